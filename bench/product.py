@@ -17,7 +17,7 @@ from pillarbox.brokers.publishing import (
     PublisherCapabilities,
 )
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.cdc.store import LogStore
+from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.memory_limit import reduced_garbage_collection
@@ -47,7 +47,7 @@ def make_relay(
     watch: Stopwatch | None = None,
 ) -> Relay:
     """A relay that is ready to run."""
-    store: Any = LogStore(relay_engine(database), relay_id=relay_id, lease=settings.lease)
+    store: Any = ModeSwitchingStore(relay_engine(database), relay_id=relay_id, lease=settings.lease)
     return RelayLoop(
         store if watch is None else TimedStore(store, watch),
         publisher,

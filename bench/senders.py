@@ -12,8 +12,8 @@ from bench.fill import event_rows, payload_of, write
 from bench.processes.child import started
 from bench.servers import Broker
 from bench.topic_rate import WARM_UP_TYPE
-from pillarbox.cdc.debezium.capture import Capture
 from pillarbox.cdc.debezium.connect import Connect
+from pillarbox.cdc.debezium.manager import Capture
 from pillarbox.cdc.debezium.settings import NO_LOCK, Choices
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.schema import outbox_event

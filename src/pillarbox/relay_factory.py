@@ -202,12 +202,12 @@ def _relay(
     keep_sent: bool = True,
 ) -> Relay:
     from pillarbox.brokers.greenlets import adapt_to_greenlets
-    from pillarbox.cdc.store import LogStore
+    from pillarbox.cdc.store import ModeSwitchingStore
     from pillarbox.relay.loop import RelayLoop
 
     if engine.dialect.name == "sqlite":
         event.listen(engine, "do_connect", lambda *_: refuse_missing_file(str(engine.url)))
-    store = LogStore(
+    store = ModeSwitchingStore(
         engine,
         source=settings.source,
         relay_id=relay_id or new_relay_id(),

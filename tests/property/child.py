@@ -10,7 +10,7 @@ from random import Random
 
 from pillarbox import faultpoints
 from pillarbox.cdc import reader
-from pillarbox.cdc.store import LogStore
+from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.db.engines import relay_engine
 from pillarbox.relay import housekeeping, rebalancing, watermark
 from pillarbox.relay.loop import RelayLoop
@@ -64,7 +64,7 @@ def relay(task: Task, lab: LabConnection) -> None:
         setattr(module, name, task["pace"][name])
     random, broker = Random(task["seed"]), FileBroker(Path(task["path"]))
     settings = RelaySettings(**{**task["settings"], "retry": RetryPolicy(**task["settings"]["retry"])})
-    store = LogStore(relay_engine(task["url"]), relay_id=task["relay"], lease=settings.lease)
+    store = ModeSwitchingStore(relay_engine(task["url"]), relay_id=task["relay"], lease=settings.lease)
     fate = AtWork(task["relay"], broker, random)
     faultpoints.attach(fate.boundary)
     publisher = DicePublisher(broker, fate, odds_of(random), random)

@@ -8,7 +8,7 @@ from random import Random
 
 from sqlalchemy import Connection
 
-from pillarbox.cdc.store import LogStore
+from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db import modes
 from pillarbox.db.engines import Timeouts, relay_engine
@@ -64,9 +64,9 @@ class LogWorld(SqlWorld):
             is_old = not self._plain and self._dice.random() < 0.2
             yield _SqlWriting(connection) if is_old else _Following(connection, self._writer, plain=self._plain)
 
-    def store(self, relay_id: str, lease: float) -> LogStore:
+    def store(self, relay_id: str, lease: float) -> ModeSwitchingStore:
         self._relay_engines.append(relay_engine(self.url, pool_size=4))
-        return LogStore(self._relay_engines[-1], relay_id=relay_id, lease=lease)
+        return ModeSwitchingStore(self._relay_engines[-1], relay_id=relay_id, lease=lease)
 
     def move(self, dice: Random) -> str:
         """To the other source, or to a new position; mostly killed at first. Returns which."""

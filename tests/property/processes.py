@@ -8,7 +8,7 @@ from dataclasses import asdict
 from random import Random
 from typing import cast
 
-from pillarbox.cdc.sources import source_of
+from pillarbox.cdc.sources import get_log_source
 from pillarbox.errors import LabError
 from pillarbox.relay.settings import RelaySettings
 from pillarbox_lab.processes.launcher import Launcher, modules_for
@@ -23,7 +23,7 @@ MILLISECONDS = 0.008  # for each boundary that a thread would pass
 
 def launcher_for(world: SqlWorld) -> Launcher:
     """With all that a relay would import."""
-    return Launcher(child.__name__, [*modules_for(world.url, None), type(source_of(world.engine)).__module__])
+    return Launcher(child.__name__, [*modules_for(world.url, None), type(get_log_source(world.engine)).__module__])
 
 
 class Child:

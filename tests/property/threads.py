@@ -4,7 +4,7 @@ import threading
 from collections import Counter
 from random import Random
 
-from pillarbox.cdc.store import LogStore
+from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.settings import RelaySettings
 from tests.property.broker import Broker, DicePublisher, odds_of
@@ -22,7 +22,7 @@ class Living:
         self._suspends = random.random() < 0.5
         publisher = DicePublisher(broker, self._fate, odds_of(random), random)
         real = world.store(name, settings.lease)
-        store, log = FatefulStore(real, self._fate), real if isinstance(real, LogStore) else None
+        store, log = FatefulStore(real, self._fate), real if isinstance(real, ModeSwitchingStore) else None
         clock = Sleeper(self._fate) if self._suspends else None
         self._relay = RelayLoop(store, publisher, settings, clock=clock, transaction_log=log)
         self._raised: BaseException | None = None

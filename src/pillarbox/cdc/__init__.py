@@ -1,15 +1,15 @@
-"""The database's log as the source of events. To the relay it is one more store.
+"""Change data capture (CDC): publish events from the database's transaction log instead of polling a table.
 
-==================  ====================================================================================
-:mod:`.source`      what a kind of server has to offer; ``postgres/`` and ``mysql/`` do
-:mod:`.feed`        the thread that reads and decodes, and stops when nobody takes its events
-:mod:`.admission`   which of them are to be sent: those that a reader of the table would see
-:mod:`.buffer`      the ready table, in memory
-:mod:`.audit`       whether the log has left anything out
-:mod:`.state`       the position, ranges, and events that move into the tables: all under the fence
-:mod:`.reader`      these parts together, for as long as one relay owns all partitions
-:mod:`.store`       the ports.Store that follows the outbox's mode
-:mod:`.switching`   from polling to the log and back, and a new start after a lost position
-:mod:`.recovery`    runs that new start in the background of a relay
-==================  ====================================================================================
+Either one relay reads the log, or a Debezium connector replaces the relays (see :mod:`.debezium`).
+
+======================  ===========================================================================
+:mod:`.store`           The relay's store for the log, and the choice between it and polling.
+:mod:`.reader`          Reads, verifies, buffers and checkpoints events.
+:mod:`.buffer`          The background thread that reads ahead, and the events waiting in memory.
+:mod:`.verification`    Checks the log against the event table, in both directions.
+:mod:`.state`           Stores the checkpoint and the published ranges in the database.
+:mod:`.switching`       Switches between polling and the log, and recovers from a lost position.
+:mod:`.interface`       The protocols that :mod:`.postgres` and :mod:`.mysql` implement.
+:mod:`.sources`         Selects the implementation for a database, and reports the log's status.
+======================  ===========================================================================
 """

@@ -1,204 +1,323 @@
-"""Events that were read from the log and are not settled: the ready table, in memory. Pure.
+"""Hold events in memory on their way from the transaction log to the broker.
 
-Partitions are sent at their own pace, but the position is one for all. So it moves over a piece of the log only when
-nothing is left of that piece and of all before it, and until then the piece counts towards the limit.
+:class:`Prefetcher` reads and decodes the log in a background thread. The relay's thread verifies those events and adds
+them to an :class:`EventBuffer`, where they stay until they are settled. Both have size limits. When they are full,
+reading stops and the server waits.
 """
 
 from __future__ import annotations
 
+import threading
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
-from pillarbox.cdc.feed import size_of
-from pillarbox.cdc.source import Logged
+from pillarbox.cdc.interface import Checkpoint, Chunk, LoggedEvent, LogStream
 from pillarbox.db.event_rows import count_within_bytes
 from pillarbox.db.ranges import Range, build_ranges, merge_ranges
 from pillarbox.errors import LogPositionLostError
 from pillarbox.relay.batch import Columns
-from pillarbox.relay.store import Delivery, DeliveryKey, OrphanDelivery, ReadResult
+from pillarbox.relay.store import DeliveryKey, ReadResult
 
-EVENTS: Final = 16_000
-BYTES: Final = 32 << 20
+MAX_PREFETCHED_EVENTS: Final = 8_000
+MAX_PREFETCHED_BYTES: Final = 4 << 20
+MAX_BUFFERED_EVENTS: Final = 16_000
+MAX_BUFFERED_BYTES: Final = 32 << 20
+
+_STOP_CHECK_SECONDS: Final = 0.1
+_MAX_PAUSE_SECONDS: Final = 0.05
+_LOW_TRAFFIC_EVENTS: Final = 50
 
 
-class Mark(NamedTuple):
-    """A position, and the highest row id that the log had shown by then."""
+class Prefetcher:
+    """Reads a log stream in a background thread.
 
-    position: str
-    seen_id: int
+    When traffic is low, waking the thread for each event would cost more than processing the event. The thread
+    therefore pauses after the first event, and :meth:`take` reads any later events itself.
+
+    Args:
+        stream: The stream, which the prefetcher closes in the end.
+        position: The log position at which the stream starts.
+        wake: Called when events become available or the stream fails.
+        scale: A factor for the size limits. It is below 1 if the process has little memory.
+
+    Attributes:
+        confirmed_position: The position that is reported to the server. Set it after each checkpoint.
+    """
+
+    def __init__(self, stream: LogStream, position: str, wake: Callable[[], None], scale: float = 1.0) -> None:
+        self.stream = stream
+        self.confirmed_position = position
+        self._wake = wake
+        self._max_events, self._max_bytes = MAX_PREFETCHED_EVENTS * scale, MAX_PREFETCHED_BYTES * scale
+        self._changed = threading.Condition()
+        self._events: list[LoggedEvent] = []
+        self._bytes = 0
+        self._position, self._offset = position, 0
+        self._error: Exception | None = None
+        self._stopping = self._paused = False
+        self._thread = threading.Thread(target=self._run, name="pillarbox-log", daemon=True)
+        self._thread.start()
+
+    def take(self, timeout: float = 0.0) -> Chunk:
+        """Return everything read since the last call. If there are no events, wait up to ``timeout`` seconds.
+
+        If the stream has failed, its error is raised after all earlier events have been returned.
+        """
+        with self._changed:
+            if timeout and not self._events and self._error is None:
+                self._changed.wait(timeout)
+            if self._paused:
+                self._paused = False
+                self._read()
+            if self._error is not None and not self._events:
+                raise self._error
+            chunk = Chunk(self._events, self._position, self._offset, self._bytes)
+            self._events, self._bytes = [], 0
+            self._changed.notify_all()
+            return chunk
+
+    def close(self) -> None:
+        """Stop the thread, which then closes the stream."""
+        with self._changed:
+            self._stopping = True
+            self._changed.notify_all()
+        self._thread.join(2.0)
+
+    def _run(self) -> None:
+        try:
+            while not self._stopping and self._error is None:
+                self.stream.confirm(self.confirmed_position)
+                if self._wait_for_space() and self._read(_STOP_CHECK_SECONDS):
+                    self._wake()
+                    self._pause_if_traffic_is_low()
+        except Exception as error:  # noqa: BLE001 - take() raises it in the relay's thread
+            self._error = error
+        finally:
+            self.stream.close()
+            if self._error is not None:
+                self._wake()
+
+    def _wait_for_space(self) -> bool:
+        with self._changed:
+            return self._changed.wait_for(
+                lambda: len(self._events) < self._max_events and self._bytes < self._max_bytes, _STOP_CHECK_SECONDS
+            )
+
+    def _read(self, timeout: float = 0.0) -> bool:
+        """Read one chunk. Return True if it contains the first events since the last :meth:`take`."""
+        try:
+            chunk = self.stream.read(timeout)
+        except Exception as error:  # noqa: BLE001 - take() raises it after the events that came before it
+            self._error = error
+            return False
+        size = _total_size(chunk.events)
+        with self._changed:
+            has_first_events = bool(chunk.events) and not self._events
+            self._events += chunk.events
+            self._bytes += size
+            self._position, self._offset = chunk.position, chunk.offset
+            self._changed.notify_all()
+        return has_first_events
+
+    def _pause_if_traffic_is_low(self) -> None:
+        """Wait briefly for :meth:`take`. During the pause, the thread that holds the lock may use the stream."""
+        with self._changed:
+            self._paused = 0 < len(self._events) < _LOW_TRAFFIC_EVENTS
+            self._changed.wait_for(lambda: not self._paused, _MAX_PAUSE_SECONDS)
+            self._paused = False
 
 
 @dataclass(slots=True)
-class _Piece:
-    unrecorded: dict[int, Logged]
+class _BufferedChunk:
+    unrecorded: dict[int, LoggedEvent]  # The events that have neither a range nor ready rows yet, by row ID.
     count: int
     size: int
-    mark: Mark | None
+    checkpoint: Checkpoint | None
 
 
-class Buffer:
-    """``mark``: everything before it is sent, or in the tables. ``share``: of its limits, in little memory."""
+class EventBuffer:
+    """The unsettled events from the log, by partition. It is the in-memory equivalent of ``outbox_ready``.
 
-    def __init__(self, partitions: int, mark: Mark, share: float = 1.0) -> None:
-        self.mark = mark
-        self.confirmed = 0
-        self._max_events, self._max_bytes = EVENTS * share, BYTES * share
-        self._waiting: set[int] = set()
-        self._queues: list[dict[int, Logged]] = [{} for _ in range(partitions)]
-        self._pieces: deque[_Piece] = deque()
-        self._events = self._bytes = 0
-        self._delayed_pieces = 0
-        self._finished: list[Range] = []
+    Partitions progress independently, but there is only one log position. The checkpoint therefore moves past a chunk
+    only when that chunk and all earlier ones have no pending events. Until then, the chunk counts towards the limits.
+
+    Args:
+        partitions: The number of partitions of the outbox.
+        checkpoint: The checkpoint at which reading starts.
+        scale: A factor for the size limits. It is below 1 if the process has little memory.
+
+    Attributes:
+        checkpoint: Every event before this checkpoint has been published or has ready rows.
+        confirmed_count: The number of events that the broker has confirmed so far.
+    """
+
+    def __init__(self, partitions: int, checkpoint: Checkpoint, scale: float = 1.0) -> None:
+        self.checkpoint = checkpoint
+        self.confirmed_count = 0
+        self._max_events, self._max_bytes = MAX_BUFFERED_EVENTS * scale, MAX_BUFFERED_BYTES * scale
+        self._pending_ids: set[int] = set()
+        self._queues: list[dict[int, LoggedEvent]] = [{} for _ in range(partitions)]
+        self._chunks: deque[_BufferedChunk] = deque()
+        self._event_count = self._bytes = 0
+        self._delayed_chunks = 0
+        self._published: list[Range] = []
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._pending_ids)
 
     @property
     def is_full(self) -> bool:
-        """True when no more should be added."""
-        return self._events >= self._max_events or self._bytes >= self._max_bytes
+        """True if no more events should be added."""
+        return self._event_count >= self._max_events or self._bytes >= self._max_bytes
 
     @property
     def has_delayed(self) -> bool:
-        """True until all events that were here at the last :meth:`mark_delayed` are gone."""
-        return self._delayed_pieces > 0
-
-    def mark_delayed(self) -> None:
-        """Note that the events that are here now have had to wait for the broker."""
-        self._delayed_pieces = len(self._pieces)
-
-    def waiting_in(self, partitions: Iterable[int]) -> list[Logged]:
-        """Return all unconfirmed events of these partitions."""
-        return [event for number in partitions for event in self._queues[number].values()]
-
-    def has(self, key: DeliveryKey) -> bool:
-        """Whether this delivery waits here."""
-        return key.id in self._queues[key.partition_no]
-
-    def has_all(self, ids: Mapping[int, Sequence[int]]) -> bool:
-        """The same for row ids by partition."""
-        return all(map(self._waiting.issuperset, ids.values()))
-
-    def known(self) -> set[int]:
-        """Ids that the tables do not know to be taken care of."""
-        finished = (range(first, last + 1) for first, last, _ in self._finished)
-        return set[int]().union(*finished, *(piece.unrecorded for piece in self._pieces))
-
-    def add(self, events: list[Logged], mark: Mark, size: int = 0) -> None:
-        """The next piece of the log: events with a key hash and one destination. ``size``: their bytes, if known."""
-        if not events and self._pieces:
-            self._pieces[-1].mark = mark
-            return
-        new = {one.id: one for one in events}
-        for row in self._waiting.intersection(new):  # a row that was copied back comes twice, and is confirmed once
-            again = new.pop(row)
-            if (first := self._queue_of(again).get(row)) is None or first.message.event_id != again.message.event_id:
-                raise LogPositionLostError(f"Row id {row} was drawn a second time, before its first event was sent.")
-        queues, partitions = self._queues, len(self._queues)
-        for row, one in new.items():
-            queues[(one.key_hash or 0) % partitions][row] = one
-        self._waiting.update(new)
-        self._pieces.append(_Piece(new, len(new), size or size_of(events), mark))
-        self._events += len(new)
-        self._bytes += self._pieces[-1].size
-        self._advance()
-
-    def rewind(self) -> None:
-        """The log is read again from ``mark``: the positions of what waits would lead ahead of the new stream."""
-        for piece in self._pieces:
-            piece.mark = None
-
-    def read(self, numbers: Iterable[int], limit: int, max_bytes: int) -> ReadResult:
-        """The first events of these partitions; they stay until they are removed."""
-        ids: dict[int, list[int]] = {}
-        events: list[Logged] = []
-        for number in numbers:
-            if rows := [*islice(self._queues[number], limit - len(events))]:
-                ids[number] = rows
-                events += islice(self._queues[number].values(), len(rows))
-        found = Columns(ids, [one.key_hash or 0 for one in events], [one.message for one in events])
-        if self._bytes > max_bytes:
-            fit = count_within_bytes([len(one.payload) for one in found.messages], max_bytes)
-            if fit < len(found):
-                return ReadResult(found[:fit], (), True)
-        # With a backlog elsewhere, too: the relay then takes the partitions in turn.
-        return ReadResult(found, (), bool(found) and len(self) >= limit)
-
-    def get(self, keys: Iterable[DeliveryKey]) -> list[Logged]:
-        """Those of the deliveries that wait here."""
-        return [self._queues[key.partition_no][key.id] for key in keys if self.has(key)]
-
-    def up_to(self, last: Mapping[int | None, int]) -> list[Logged]:
-        """What waits of these key hashes, up to a row id for each."""
-        queues = [self._queues[number] for number in {(key_hash or 0) % len(self._queues) for key_hash in last}]
-        return [one for queue in queues for one in queue.values() if one.id <= last.get(one.key_hash, 0)]
-
-    def confirm(self, ids: Mapping[int, Sequence[int]]) -> None:
-        """The broker has these, by partition."""
-        for number, rows in ids.items():
-            queue = self._queues[number]
-            for row in rows:
-                del queue[row]
-            self._waiting.difference_update(rows)
-            self.confirmed += len(rows)
-        self._advance()
-
-    def remove(self, events: Sequence[Logged]) -> None:
-        """The tables have these now."""
-        gone = {one.id for one in events if self._queue_of(one).pop(one.id, None)}
-        self._waiting -= gone
-        for piece in self._pieces:
-            for row in gone.intersection(piece.unrecorded):
-                del piece.unrecorded[row]
-        self._advance()
-
-    def take_sent(self, early: Iterable[int | None] | None = ()) -> list[Range]:
-        """What was confirmed, once.
-
-        Of finished pieces only, whose ids have few gaps; and of the key hashes ``early``, None for all.
-        """
-        wanted = None if early is None else set(early)
-        for piece in self._pieces if wanted != set() else ():
-            events = piece.unrecorded
-            sent = [row for row in events if row not in self._waiting]
-            self._finish({row: events.pop(row) for row in sent if wanted is None or events[row].key_hash in wanted})
-        found, self._finished = self._finished, []
-        return merge_ranges(found)
+        """True while the buffer contains chunks that it already contained at the last :meth:`mark_delayed`."""
+        return self._delayed_chunks > 0
 
     @property
-    def has_sent(self) -> bool:
-        """Whether finished pieces have something to be recorded."""
-        return bool(self._finished)
+    def has_ranges(self) -> bool:
+        """True if completed chunks have published events that :meth:`pop_ranges` has not returned yet."""
+        return bool(self._published)
 
-    def _queue_of(self, event: Logged) -> dict[int, Logged]:
+    def mark_delayed(self) -> None:
+        """Record that the buffered events have had to wait for the broker."""
+        self._delayed_chunks = len(self._chunks)
+
+    def add(self, events: list[LoggedEvent], checkpoint: Checkpoint, size: int = 0) -> None:
+        """Append the next chunk of the log.
+
+        Args:
+            events: Events that have a key hash and a single destination.
+            checkpoint: The checkpoint after these events.
+            size: Their size in bytes, or 0 to compute it.
+
+        Raises:
+            LogPositionLostError: A different event with the same row ID is still pending (PB-102).
+        """
+        if not events and self._chunks:
+            self._chunks[-1].checkpoint = checkpoint
+            return
+        new_events = {event.id: event for event in events}
+        # A row that was deleted and inserted again appears twice in the log, but is published only once.
+        for row_id in self._pending_ids.intersection(new_events):
+            duplicate = new_events.pop(row_id)
+            pending = self._queue_for(duplicate).get(row_id)
+            if pending is None or pending.message.event_id != duplicate.message.event_id:
+                raise LogPositionLostError(f"Row ID {row_id} was reused before its first event was published.")
+        queues, partitions = self._queues, len(self._queues)
+        for row_id, event in new_events.items():
+            queues[(event.key_hash or 0) % partitions][row_id] = event
+        self._pending_ids.update(new_events)
+        self._chunks.append(_BufferedChunk(new_events, len(new_events), size or _total_size(events), checkpoint))
+        self._event_count += len(new_events)
+        self._bytes += self._chunks[-1].size
+        self._drop_completed_chunks()
+
+    def rewind(self, checkpoint: Checkpoint) -> None:
+        """Prepare for a new stream that starts at ``checkpoint``. Pending events stay in the buffer."""
+        self.checkpoint = checkpoint
+        for chunk in self._chunks:
+            chunk.checkpoint = None  # It would be ahead of the new stream.
+
+    def read(self, partition_nos: Iterable[int], limit: int, max_bytes: int) -> ReadResult:
+        """Return the oldest pending events of these partitions, without removing them."""
+        ids: dict[int, list[int]] = {}
+        events: list[LoggedEvent] = []
+        for partition_no in partition_nos:
+            if row_ids := [*islice(self._queues[partition_no], limit - len(events))]:
+                ids[partition_no] = row_ids
+                events += islice(self._queues[partition_no].values(), len(row_ids))
+        deliveries = Columns(ids, [event.key_hash or 0 for event in events], [event.message for event in events])
+        if self._bytes > max_bytes:
+            count = count_within_bytes([len(message.payload) for message in deliveries.messages], max_bytes)
+            if count < len(deliveries):
+                return ReadResult(deliveries[:count], (), True)
+        # A backlog in other partitions also counts as "more", so that the relay rotates through the partitions.
+        return ReadResult(deliveries, (), bool(deliveries) and len(self) >= limit)
+
+    def contains(self, key: DeliveryKey) -> bool:
+        """Return True if this delivery is pending."""
+        return key.id in self._queues[key.partition_no]
+
+    def contains_all(self, ids: Mapping[int, Sequence[int]]) -> bool:
+        """Return True if all of these row IDs, which are grouped by partition, are pending."""
+        return all(map(self._pending_ids.issuperset, ids.values()))
+
+    def get(self, keys: Iterable[DeliveryKey]) -> list[LoggedEvent]:
+        """Return the events of those deliveries that are pending."""
+        return [self._queues[key.partition_no][key.id] for key in keys if self.contains(key)]
+
+    def get_by_partition(self, partition_nos: Iterable[int]) -> list[LoggedEvent]:
+        """Return all pending events of these partitions."""
+        return [event for partition_no in partition_nos for event in self._queues[partition_no].values()]
+
+    def get_by_key_hash(self, max_ids: Mapping[int | None, int]) -> list[LoggedEvent]:
+        """Return the pending events of each key hash in ``max_ids``, up to the row ID given for that hash."""
+        events = self.get_by_partition({(key_hash or 0) % len(self._queues) for key_hash in max_ids})
+        return [event for event in events if event.id <= max_ids.get(event.key_hash, 0)]
+
+    def unrecorded_ids(self) -> set[int]:
+        """Return the row IDs of the pending and published events that have no range or ready row in the database."""
+        published = (range(first, last + 1) for first, last, _ in self._published)
+        return set[int]().union(*published, *(chunk.unrecorded for chunk in self._chunks))
+
+    def confirm(self, ids: Mapping[int, Sequence[int]]) -> None:
+        """Mark these row IDs, which are grouped by partition, as confirmed by the broker."""
+        for partition_no, row_ids in ids.items():
+            queue = self._queues[partition_no]
+            for row_id in row_ids:
+                del queue[row_id]
+            self._pending_ids.difference_update(row_ids)
+            self.confirmed_count += len(row_ids)
+        self._drop_completed_chunks()
+
+    def remove(self, events: Sequence[LoggedEvent]) -> None:
+        """Remove events without marking them as published, because they now have ready rows or were deleted."""
+        removed = {event.id for event in events if self._queue_for(event).pop(event.id, None)}
+        self._pending_ids -= removed
+        for chunk in self._chunks:
+            for row_id in removed.intersection(chunk.unrecorded):
+                del chunk.unrecorded[row_id]
+        self._drop_completed_chunks()
+
+    def pop_ranges(self, key_hashes: Iterable[int | None] | None = ()) -> list[Range]:
+        """Remove and return the published events of completed chunks. Their IDs have few gaps, so ranges are long.
+
+        Args:
+            key_hashes: For these key hashes, also include published events of incomplete chunks. None means all hashes.
+        """
+        wanted = None if key_hashes is None else set(key_hashes)
+        if wanted is None or wanted:
+            for chunk in self._chunks:
+                events = chunk.unrecorded
+                published = [
+                    row_id
+                    for row_id, event in events.items()
+                    if row_id not in self._pending_ids and (wanted is None or event.key_hash in wanted)
+                ]
+                self._add_ranges({row_id: events.pop(row_id) for row_id in published})
+        ranges, self._published = self._published, []
+        return merge_ranges(ranges)
+
+    def _queue_for(self, event: LoggedEvent) -> dict[int, LoggedEvent]:
         return self._queues[(event.key_hash or 0) % len(self._queues)]
 
-    def _advance(self) -> None:
-        while self._pieces and self._waiting.isdisjoint(self._pieces[0].unrecorded):
-            piece = self._pieces.popleft()
-            self._delayed_pieces = max(0, self._delayed_pieces - 1)
-            self._events -= piece.count
-            self._bytes -= piece.size
-            self._finish(piece.unrecorded)
-            self.mark = piece.mark or self.mark
+    def _drop_completed_chunks(self) -> None:
+        while self._chunks and self._pending_ids.isdisjoint(self._chunks[0].unrecorded):
+            chunk = self._chunks.popleft()
+            self._delayed_chunks = max(0, self._delayed_chunks - 1)
+            self._event_count -= chunk.count
+            self._bytes -= chunk.size
+            self._add_ranges(chunk.unrecorded)
+            self.checkpoint = chunk.checkpoint or self.checkpoint
 
-    def _finish(self, sent: Mapping[int, Logged]) -> None:
-        self._finished += build_ranges(list(sent), lambda row: sent[row].message.event_id)
+    def _add_ranges(self, events: Mapping[int, LoggedEvent]) -> None:
+        self._published += build_ranges(list(events), lambda row_id: events[row_id].message.event_id)
 
 
-def merged(table: ReadResult, memory: ReadResult, limit: int) -> ReadResult:
-    """Both as one, by row id, as far as neither may have left out an earlier event of a key.
-
-    Memory is in the order of commits, so it must be given whole: all that waits in the partitions that were read.
-    """
-    of_table: list[Delivery | OrphanDelivery] = [*table.deliveries, *table.orphans]
-    rows = sorted([*of_table, *memory.deliveries], key=lambda one: one.key)
-    if table.more:
-        last = max(one.key for one in of_table)
-        rows = [one for one in rows if one.key <= last]
-    deliveries = [one for one in rows[:limit] if isinstance(one, Delivery)]
-    orphans = [one for one in rows[:limit] if not isinstance(one, Delivery)]
-    return ReadResult(deliveries, orphans, table.more or len(rows) > limit)
+def _total_size(events: list[LoggedEvent]) -> int:
+    return sum([len(event.message.payload) + len(event.message.headers or "") for event in events])

@@ -1,7 +1,8 @@
-"""One relay's turn at the log: for as long as it owns all partitions under the same leases.
+"""Read events from the transaction log into the buffer, and write checkpoints.
 
-Events that the broker confirms never touch a table but for their range. Any other (refused, held, suspected of a
-crash, with several destinations) gets ready rows first, and from then on is an event like those of a polling outbox.
+An event that the broker confirms causes no database write of its own, because one range covers many events. Some events
+need more state: those that failed, are held, are suspected of crashing the relay, or have several destinations. The
+reader inserts ready rows for them, and from then on they are handled exactly as in polling mode.
 """
 
 from __future__ import annotations
@@ -9,21 +10,18 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Sequence
 from operator import itemgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
 from pillarbox.cdc import state
-from pillarbox.cdc.admission import Admission, log_skipped, missing
-from pillarbox.cdc.audit import Audit, Auditor
-from pillarbox.cdc.buffer import BYTES, Buffer, Mark
-from pillarbox.cdc.feed import Feed
-from pillarbox.cdc.source import Logged, Piece
-from pillarbox.cdc.sources import source_of
-from pillarbox.cdc.state import Deposed, Fence
-from pillarbox.db import incidents as notes
-from pillarbox.db.dialects import Dialect
+from pillarbox.cdc.buffer import MAX_BUFFERED_BYTES, EventBuffer, Prefetcher
+from pillarbox.cdc.interface import Checkpoint, Chunk, LoggedEvent
+from pillarbox.cdc.sources import get_log_source
+from pillarbox.cdc.state import Fence, StepDownError
+from pillarbox.cdc.verification import Audit, Auditor, CommitFilter, find_missing_rows, log_skipped
+from pillarbox.db import incidents
 from pillarbox.db.errors import translate_error
 from pillarbox.db.ranges import Range
 from pillarbox.errors import DatabaseUnavailableError, LogPositionLostError, PillarboxError
@@ -32,251 +30,296 @@ from pillarbox.memory_limit import cap_to_memory_limit
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.store import ReadResult
 
-log = get_logger("pillarbox.db")
+log = get_logger("pillarbox.cdc")
 
 CHECKPOINT_SECONDS: Final = 0.25
-"""While events flow: what was sent in so long is sent again after a crash, beside what was in memory."""
+"""The checkpoint interval while events are flowing. A crash duplicates the events published since the last checkpoint."""
 
 HEARTBEAT_SECONDS: Final = 5.0
-"""Without events, too, the position is stored so often, and the log is audited."""
+"""The interval at which the reader writes a checkpoint, checks the stream and audits the log, even if it is idle."""
+
+
+class _OpenStream(NamedTuple):
+    prefetcher: Prefetcher
+    commit_filter: CommitFilter
 
 
 class LogReader:
-    """For the relay's own thread. Every call may raise Deposed or DatabaseUnavailableError, and may then be repeated.
+    """Reads the transaction log for as long as one relay holds the same leases on all partitions.
 
-    ``unread``: partitions that may have ready rows. Those up to ``seen_id`` may be sent: whatever their keys had
-    before them was committed before that id was drawn, and so has been read from the log.
-    ``by_table``: every event gets ready rows. ``beside`` is written with each checkpoint.
+    Use it only from the relay's main thread. Any method may raise StepDownError or DatabaseUnavailableError, and can be
+    called again afterwards.
+
+    Args:
+        engine: The relay's engine.
+        database: The connection of the relay's main thread.
+        fence: The relay's leases.
+        wake: Called from another thread when events arrive.
+        on_checkpoint: Called in the transaction of each checkpoint.
+        enqueue_all: Insert ready rows for every event instead of buffering it.
+
+    Attributes:
+        buffer: The events that wait in memory.
+        partitions_to_poll: The partitions that may have ready rows.
+        seen_id: Ready rows up to this row ID can be published without breaking the order of their key. Any earlier event
+            of that key was committed before this ID was allocated, so it has already been read from the log.
+        paused_until: Until this monotonic time, the log is not read while there are partitions to poll.
+        newest_event: The newest event of the last chunk. If its row disappears, the database has lost commits.
     """
 
     def __init__(
         self,
         engine: Engine,
         database: Database,
-        dialect: Dialect,
         fence: Fence,
-        wake: Callable[[], None],
-        beside: Callable[[Connection], None],
         *,
-        by_table: bool,
+        wake: Callable[[], None],
+        on_checkpoint: Callable[[Connection], None],
+        enqueue_all: bool,
     ) -> None:
-        stored = database.read(state.load)
+        log_state = database.read(state.read_log_state)
         database.read(fence.check)
-        if stored is None or not stored.read_to:
-            raise DatabaseUnavailableError(state.UNFINISHED, fix="Wait for it, or run it again.")
-        self.fence = fence
+        if log_state is None or not log_state.read_to:
+            raise DatabaseUnavailableError(state.SWITCH_UNFINISHED, fix="Wait for it to finish, or run it again.")
+        self._engine = engine
+        self._database = database
+        self._wake = wake
+        self._on_checkpoint = on_checkpoint
+        self._enqueue_all = enqueue_all
+        self._source = get_log_source(engine)
+        self._slot = log_state.slot
         self._partitions = len(fence.leases)
-        self._checkpoint = Mark(stored.read_to, stored.seen_id)
-        self._share = cap_to_memory_limit(BYTES) / BYTES
-        self.buffer = Buffer(self._partitions, self._checkpoint, self._share)
-        self.unread = set(range(self._partitions))
-        self.paused_until = 0.0  # until this monotonic time, nothing is taken from the log while partitions are unread
-        self.seen_id = stored.seen_id
-        self.newest: Logged | None = None  # of those admitted last: with it gone, the database has lost commits
-        self._engine, self._database, self._dialect = engine, database, dialect
-        self._wake, self._beside, self._by_table = wake, beside, by_table
-        self._stored = stored
-        self._source = source_of(engine)
-        self._auditor = Auditor(self._source, dialect, self._partitions, stored.first_id, stored.seen_id)
-        self._open: tuple[Feed, Admission] | None = None
-        self._pool = engine.pool
-        self._audit: Audit | None = None
-        self._passed: Audit | None = None
-        self._confirmed = 0  # at the last heartbeat
-        self._unwritten: list[Range] = []
+        self._memory_scale = cap_to_memory_limit(MAX_BUFFERED_BYTES) / MAX_BUFFERED_BYTES
+        self._stream: _OpenStream | None = None
+        self._pool_at_connect = engine.pool
+        self._auditor = Auditor(self._source, self._partitions, log_state.first_id, log_state.seen_id)
+        self._running_audit: Audit | None = None
+        self._passed_audit: Audit | None = None
+        self._stored_checkpoint = Checkpoint(log_state.read_to, log_state.seen_id)
+        self._unwritten_ranges: list[Range] = []
+        self._confirmed_at_heartbeat = 0
         self._checkpoint_at = self._heartbeat_at = time.monotonic()
 
-    def advance(self, seconds: float = 0.0) -> None:
-        """Take in what the log has brought, waiting at most so long for it, and store the position when that is due."""
+        self.fence = fence
+        self.buffer = EventBuffer(self._partitions, self._stored_checkpoint, self._memory_scale)
+        self.partitions_to_poll = set(range(self._partitions))
+        self.seen_id = log_state.seen_id
+        self.paused_until = 0.0
+        self.newest_event: LoggedEvent | None = None
+
+    def advance(self, timeout: float = 0.0) -> None:
+        """Buffer the events that have arrived, waiting up to ``timeout`` seconds, and write a checkpoint if it is due."""
         try:
-            self._advance(seconds)
+            self._advance(timeout)
         except BaseException as error:
-            self.hang_up()  # what was taken and not admitted comes again
+            self.disconnect()  # The next stream delivers the events again that did not reach the buffer.
             if isinstance(error, LogPositionLostError):
                 reason = error.message
-                self._checkpoint_with(lambda connection: state.store_loss(connection, reason), None)
+                self._write_checkpoint(None, lambda connection: state.record_lost_position(connection, reason))
                 log.error("the log position is lost, starting recovery: %s", reason)
-                raise Deposed from error  # the next owner of the partitions recovers, with nothing in memory
+                # The next owner of the partitions runs the recovery, starting with an empty buffer.
+                raise StepDownError from error
             raise
 
-    def catch_up(self, seconds: float) -> bool:
-        """Read on until all that is committed now is here. False: memory was full before, or the time was over."""
+    def catch_up(self, timeout: float) -> bool:
+        """Read all events that are committed now. Return False if the buffer fills up or the timeout expires first."""
         self.paused_until = 0.0
         self.advance()
-        audit = self._begin_audit()
-        until = time.monotonic() + seconds
-        while self._audit is audit and not self.buffer.is_full and time.monotonic() < until:
+        audit = self._start_audit()
+        deadline = time.monotonic() + timeout
+        while self._running_audit is audit and not self.buffer.is_full and time.monotonic() < deadline:
             self.advance(0.02)
-        return self._passed is audit
+        return self._passed_audit is audit
 
-    def hand_over(self, events: Sequence[Logged]) -> None:
-        """Give these events ready rows. Earlier ones of their keys go with them: after a crash, the tables are read
-        before the log has brought anything again."""
+    def enqueue(self, events: Sequence[LoggedEvent]) -> None:
+        """Insert ready rows for these events and remove them from the buffer.
+
+        Earlier events with the same key hash are moved too. After a crash, the relay polls the ready rows before the log
+        has delivered anything again, so those events would otherwise be overtaken.
+        """
         if not events:
             return
-        last = {one.key_hash: one.id for one in sorted(events, key=lambda one: one.id)}
-        moving = [*{one.id: one for one in (*self.buffer.up_to(last), *events)}.values()]
-        self.unread.update((key_hash or 0) % self._partitions for key_hash in last)
-        self._checkpoint_with(lambda connection: state.queue(connection, moving, self._partitions), last)
+        max_ids = {event.key_hash: event.id for event in sorted(events, key=lambda event: event.id)}
+        moved = [*{event.id: event for event in (*self.buffer.get_by_key_hash(max_ids), *events)}.values()]
+        self.partitions_to_poll.update((key_hash or 0) % self._partitions for key_hash in max_ids)
+        self._write_checkpoint(max_ids, lambda connection: state.enqueue_events(connection, moved, self._partitions))
         faultpoints.reach("log.after-enqueue")
-        self.buffer.remove(moving)
+        self.buffer.remove(moved)
 
-    def drop_deleted(self, reading: ReadResult, partitions: Sequence[int]) -> bool:
-        """If an event in ``reading`` was deleted from the table, drop all deleted ones of these partitions from memory.
+    def drop_deleted(self, result: ReadResult, partition_nos: Sequence[int]) -> bool:
+        """If an event in ``result`` was deleted from the table, drop all deleted events of these partitions.
 
-        Returns whether any were dropped. It asks the database only while the buffer has delayed events.
+        This queries the database only while the buffer has delayed events. Return True if any events were dropped.
         """
 
-        def deleted(connection: Connection) -> list[Logged]:
-            if not missing(connection, self._dialect, self.buffer.get([one.key for one in reading.deliveries])):
+        def find_deleted(connection: Connection) -> list[LoggedEvent]:
+            if not find_missing_rows(connection, self.buffer.get([delivery.key for delivery in result.deliveries])):
                 return []
-            gone = missing(connection, self._dialect, self.buffer.waiting_in(partitions))
+            events = find_missing_rows(connection, self.buffer.get_by_partition(partition_nos))
             self.fence.check(connection)
-            return gone
+            return events
 
-        if not self.buffer.has_delayed or not (gone := self._database.read(deleted)):
+        if not self.buffer.has_delayed or not (deleted := self._database.read(find_deleted)):
             return False
-        log_skipped(gone)
-        self.buffer.remove(gone)
+        log_skipped(deleted)
+        self.buffer.remove(deleted)
         return True
 
     def checkpoint(self) -> None:
-        """Record all that was confirmed, and the position."""
-        self._checkpoint_with(None, None)
+        """Record all confirmed events and the log position."""
+        self._write_checkpoint(None)
 
-    def hang_up(self) -> None:
-        """The next call connects again."""
-        if self._open is not None:
-            self._open[0].close()
-        self._open = self._audit = None
-
-    def _advance(self, seconds: float) -> None:
-        if self._pool is not self._engine.pool:  # a connection was lost: the name may lead to another server by now
-            self.hang_up()
-        feed, admission = self._open or self._connect()
-        if not self.unread:
-            self.paused_until = 0.0
-        if not self.buffer.is_full and time.monotonic() >= self.paused_until:
-            self._admit(self._take(feed, seconds), admission)
-        now = time.monotonic()
-        if now - self._heartbeat_at >= HEARTBEAT_SECONDS:
-            self._heartbeat(feed)
-            self._heartbeat_at = time.monotonic()
-        elif now - self._checkpoint_at >= CHECKPOINT_SECONDS and self._has_news:
-            self._checkpoint_with(None, ())
+    def disconnect(self) -> None:
+        """Close the stream. The next :meth:`advance` opens a new one."""
+        if self._stream is not None:
+            self._stream.prefetcher.close()
+        self._stream = self._running_audit = None
 
     @property
-    def _has_news(self) -> bool:
-        """The position alone is none: each checkpoint moves the log."""
-        return self.buffer.has_sent or bool(self._unwritten) or self.buffer.mark.seen_id != self._checkpoint.seen_id
+    def _may_have_failed_over(self) -> bool:
+        """True if the engine has lost a connection since the stream was opened, and may now reach another server."""
+        return self._pool_at_connect is not self._engine.pool
 
-    def _connect(self) -> tuple[Feed, Admission]:
+    @property
+    def _needs_checkpoint(self) -> bool:
+        """True if events were read or published. A new position is not enough, because each checkpoint causes one."""
+        has_read = self.buffer.checkpoint.seen_id != self._stored_checkpoint.seen_id
+        return has_read or self.buffer.has_ranges or bool(self._unwritten_ranges)
+
+    def _advance(self, timeout: float) -> None:
+        if self._may_have_failed_over:
+            self.disconnect()
+        prefetcher, commit_filter = self._stream or self._connect()
+        if not self.partitions_to_poll:
+            self.paused_until = 0.0
+        if not self.buffer.is_full and time.monotonic() >= self.paused_until:
+            self._buffer_chunk(self._take_chunk(prefetcher, timeout), commit_filter)
+        now = time.monotonic()
+        if now - self._heartbeat_at >= HEARTBEAT_SECONDS:
+            self._heartbeat(prefetcher)
+            self._heartbeat_at = time.monotonic()
+        elif now - self._checkpoint_at >= CHECKPOINT_SECONDS and self._needs_checkpoint:
+            self._write_checkpoint(())
+
+    def _connect(self) -> _OpenStream:
         self._database.read(self._source.check)
         pool = self._engine.pool
         self.checkpoint()
-        self.buffer.rewind()
-        self.buffer.mark = self._checkpoint
-        self._open, self._pool = self._database.read(self._start), pool
-        log.info("reads the log from %s", self._checkpoint.position)
-        return self._open
+        self.buffer.rewind(self._stored_checkpoint)
+        self._stream, self._pool_at_connect = self._database.read(self._open_stream), pool
+        log.info("reading the transaction log from %s", self._stored_checkpoint.position)
+        return self._stream
 
-    def _start(self, connection: Connection) -> tuple[Feed, Admission]:
-        slot, position = self._stored.slot, self._checkpoint.position
-        if lost := self._source.retained(connection, slot, position).lost:
-            raise LogPositionLostError(lost)
-        admission = Admission(connection, self._source, self._dialect, self.fence, self.buffer.known())
+    def _open_stream(self, connection: Connection) -> _OpenStream:
+        position = self._stored_checkpoint.position
+        if reason := self._source.inspect(connection, self._slot, position).lost:
+            raise LogPositionLostError(reason)
+        commit_filter = CommitFilter(connection, self._source, self.fence, self.buffer.unrecorded_ids())
         try:
-            stream = self._source.open(connection, slot, position)
+            stream = self._source.open(connection, self._slot, position)
         except PillarboxError:
             raise
-        except Exception as error:  # its driver may be another than the engine's
+        except Exception as error:  # The stream may use a different driver than the engine.
             raise translate_error(error, self._engine.url) from error
-        return Feed(stream, position, self._wake, self._share), admission
+        return _OpenStream(Prefetcher(stream, position, self._wake, self._memory_scale), commit_filter)
 
-    def _take(self, feed: Feed, seconds: float) -> Piece:
+    def _take_chunk(self, prefetcher: Prefetcher, timeout: float) -> Chunk:
         try:
-            return feed.take(seconds)
+            return prefetcher.take(timeout)
         except PillarboxError:
             raise
         except Exception as error:
-            self._database.read(self.fence.check)
+            self._database.read(self.fence.check)  # A new owner of the partitions may have terminated the stream.
             raise translate_error(error, self._engine.url) from error
 
-    def _admit(self, piece: Piece, admission: Admission) -> None:
-        events: list[Logged] = []
-        if piece.events:
-            events = self._database.read(lambda connection: admission.admit(connection, piece.events))
-            if self._pool is not self._engine.pool:  # the rows may have been counted on another server
-                self.hang_up()
+    def _buffer_chunk(self, chunk: Chunk, commit_filter: CommitFilter) -> None:
+        events: list[LoggedEvent] = []
+        if chunk.events:
+            events = self._database.read(lambda connection: commit_filter.select(connection, chunk.events))
+            if self._may_have_failed_over:  # The rows may have been counted on another server.
+                self.disconnect()
                 return
-            if len(events) < len(piece.events):
-                self.unread.update(range(self._partitions))
-            if self._audit is not None and self._audit.expected:
-                self._audit.expected.difference_update([one.id for one in piece.events])
-            self._note_newest(events)
-            events = self._without_table_bound(events)
-            self.seen_id = max(self.seen_id, max([one.id for one in piece.events]))
-        self.buffer.add(
-            events, Mark(piece.position, self.seen_id), piece.size if len(events) == len(piece.events) else 0
-        )
-        if self._audit is not None and piece.offset >= self._audit.end:
-            self._end_audit(self._audit)
+            if len(events) < len(chunk.events):  # The other events may have ready rows.
+                self.partitions_to_poll.update(range(self._partitions))
+            if self._running_audit is not None and self._running_audit.expected_ids:
+                self._running_audit.expected_ids.difference_update([event.id for event in chunk.events])
+            if events:
+                self.newest_event = max(events, key=itemgetter(0))
+            events = self._enqueue_unbufferable(events)
+            self.seen_id = max(self.seen_id, max([event.id for event in chunk.events]))
+        size = chunk.size if len(events) == len(chunk.events) else 0
+        self.buffer.add(events, Checkpoint(chunk.position, self.seen_id), size)
+        if self._running_audit is not None and chunk.offset >= self._running_audit.end_offset:
+            self._finish_audit(self._running_audit)
 
-    def _note_newest(self, admitted: list[Logged]) -> None:
-        if admitted:
-            self.newest = max(admitted, key=itemgetter(0))
+    def _enqueue_unbufferable(self, events: list[LoggedEvent]) -> list[LoggedEvent]:
+        """Insert ready rows for the events that need them, and return the other events.
 
-    def _without_table_bound(self, events: list[Logged]) -> list[Logged]:
-        """A range cannot say that one of several destinations has an event."""
-        keys = {one.key_hash for one in events if one.more_destinations is not None or self._by_table}
-        if not keys:
+        An event with several destinations needs them, because a range cannot record a single destination.
+        """
+        key_hashes = {event.key_hash for event in events if event.more_destinations is not None or self._enqueue_all}
+        if not key_hashes:
             return events
-        self.hand_over([one for one in events if one.key_hash in keys])
-        return [one for one in events if one.key_hash not in keys]
+        self.enqueue([event for event in events if event.key_hash in key_hashes])
+        return [event for event in events if event.key_hash not in key_hashes]
 
-    def _heartbeat(self, feed: Feed) -> None:
-        self.unread.update(range(self._partitions))  # for what operators have put there
-        is_stuck = self.buffer.confirmed == self._confirmed  # then all that was sent is recorded, gaps or not
-        self._confirmed = self.buffer.confirmed
-        self._checkpoint_with(None, None if is_stuck else ())
-        if not self._database.read(feed.stream.look):
-            self.hang_up()
-        elif self._audit is None and self._open is not None:
-            self._begin_audit()
+    def _heartbeat(self, prefetcher: Prefetcher) -> None:
+        self.partitions_to_poll.update(range(self._partitions))  # An operator may have replayed events.
+        # Without progress, chunks may stay incomplete for long, so record their published events now.
+        is_stalled = self.buffer.confirmed_count == self._confirmed_at_heartbeat
+        self._confirmed_at_heartbeat = self.buffer.confirmed_count
+        self._write_checkpoint(None if is_stalled else ())
+        if not self._database.read(prefetcher.stream.check):
+            self.disconnect()
+        elif self._running_audit is None and self._stream is not None:
+            self._start_audit()
 
-    def _begin_audit(self) -> Audit:
-        self._audit = self._database.read(lambda connection: self._auditor.begin(connection, self.buffer.known()))
-        return self._audit
+    def _start_audit(self) -> Audit:
+        buffered_ids = self.buffer.unrecorded_ids()
+        self._running_audit = self._database.read(lambda connection: self._auditor.start(connection, buffered_ids))
+        return self._running_audit
 
-    def _end_audit(self, audit: Audit) -> None:
-        if missed := self._database.read(lambda connection: self._auditor.missed(connection, audit)):
-            # An audit sees only some ids. Older events may be missing too, and a recovery queues them all in order.
-            count, ids = str(len(missed)), (missed[0], missed[-1])
-            self._checkpoint_with(
-                lambda c: notes.write(c, notes.LOG_INCOMPLETE, by=self.fence.owner, subject=count, ids=ids), ()
-            )
-            raise LogPositionLostError(f"The log does not contain {count} events of rows {ids[0]} to {ids[1]}.")
-        self._audit, self._passed, self.seen_id = None, audit, max(self.seen_id, audit.highest)
+    def _finish_audit(self, audit: Audit) -> None:
+        missed = self._database.read(lambda connection: self._auditor.find_missed(connection, audit))
+        if not missed:
+            self._running_audit, self._passed_audit = None, audit
+            self.seen_id = max(self.seen_id, audit.highest_id)
+            return
+        count, ids = str(len(missed)), (missed[0], missed[-1])
 
-    def _checkpoint_with(self, more: Callable[[Connection], None] | None, early: Iterable[int | None] | None) -> None:
-        """The server hears of a position only when it is committed, and that only with the ranges before it."""
-        self._unwritten += self.buffer.take_sent(early)
+        def write_incident(connection: Connection) -> None:
+            incidents.write(connection, incidents.LOG_INCOMPLETE, by=self.fence.owner, subject=count, ids=ids)
 
-        def write(connection: Connection) -> Mark:
+        self._write_checkpoint((), write_incident)
+        # An audit covers only some IDs, so older events may be missing too. A recovery queues all of them in order.
+        raise LogPositionLostError(f"The log does not contain {count} events of rows {ids[0]} to {ids[1]}.")
+
+    def _write_checkpoint(
+        self, key_hashes: Iterable[int | None] | None, also: Callable[[Connection], None] | None = None
+    ) -> None:
+        """Commit the published ranges together with the position, and only then confirm the position to the server.
+
+        Args:
+            key_hashes: Selects the ranges to record; see :meth:`.EventBuffer.pop_ranges`.
+            also: Additional work for the same transaction.
+        """
+        self._unwritten_ranges += self.buffer.pop_ranges(key_hashes)
+
+        def write(connection: Connection) -> Checkpoint:
             self.fence.lock(connection)
-            state.commit_durably(connection)
-            self._beside(connection)
-            state.store_ranges(connection, self.fence.owner, self._unwritten)
-            if more is not None:
-                more(connection)
-            if self._pool is not self._engine.pool:  # after a failover, other events may lie before our position
-                return state.stored_mark(connection)
-            state.store_mark(connection, self.buffer.mark)
-            return self.buffer.mark
+            self._source.require_durable_commit(connection)
+            self._on_checkpoint(connection)
+            state.write_ranges(connection, self.fence.owner, self._unwritten_ranges)
+            if also is not None:
+                also(connection)
+            if self._may_have_failed_over:  # Another server may have unread events before the buffer's position.
+                return state.read_checkpoint(connection)
+            state.write_checkpoint(connection, self.buffer.checkpoint)
+            return self.buffer.checkpoint
 
         faultpoints.reach("log.before-checkpoint")
-        mark = self._database.write(write)
+        checkpoint = self._database.write(write)
         faultpoints.reach("log.after-checkpoint")
-        self._unwritten, self._checkpoint, self._checkpoint_at = [], mark, time.monotonic()
-        if self._open is not None:
-            self._open[0].stored = mark.position
+        self._unwritten_ranges, self._stored_checkpoint, self._checkpoint_at = [], checkpoint, time.monotonic()
+        if self._stream is not None:
+            self._stream.prefetcher.confirmed_position = checkpoint.position

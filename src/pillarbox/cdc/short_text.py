@@ -1,34 +1,36 @@
-"""A regular expression for text behind its length. With it, one match cuts a row into its columns.
+"""Regular expressions for length-prefixed text, which let the decoders split a row into columns with one match.
 
-That saves a quarter of the time of a loop, and decoding is a third of what an event costs the relay. Bytes are matched
-as Latin-1, so it serves rows whose names, keys and headers are short and ASCII; the others take the loop.
+Decoding takes a third of the relay's time per event, and one match is 25% faster than a loop over the columns. The
+bytes are matched as Latin-1, so this fast path only handles rows whose names, keys and headers are short and ASCII.
 """
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-LONGEST: Final = 127
-"""So the length is ASCII, too."""
+MAX_LENGTH: Final = 127
+"""Up to this length, the length prefix is an ASCII character too."""
 
-_MOST_NAMES: Final = 1_000
+_MAX_CACHED: Final = 1_000
 
 
-def short_text(width: int = 1) -> str:
-    r"""One group: a little-endian length of ``width`` bytes, and so many characters. For re.DOTALL.
+def short_text_pattern(width: int = 1) -> str:
+    r"""Return a group that matches a little-endian length of ``width`` bytes and that many characters. Use re.DOTALL.
 
     >>> import re
-    >>> re.match(short_text(2), "\3\0abcdef")[1][2:]
+    >>> re.match(short_text_pattern(2), "\3\0abcdef")[1][2:]
     'abc'
     """
-    high = "\0" * (width - 1)
-    return "(" + "|".join(rf"\x{size:02x}{high}.{{{size}}}" for size in range(LONGEST + 1)) + ")"
+    high_bytes = "\0" * (width - 1)
+    return "(" + "|".join(rf"\x{length:02x}{high_bytes}.{{{length}}}" for length in range(MAX_LENGTH + 1)) + ")"
 
 
-class Names(dict[str | None, Any]):
-    r"""Such groups without their lengths, for what repeats. Events then share one string: memory is what is slow.
+class TextCache(dict[str | None, Any]):
+    r"""Maps a matched group to its text without the length prefix.
 
-    >>> Names(2)["\3\0abc"]
+    Use it for columns whose values repeat. The events then share one string, which saves slow memory allocations.
+
+    >>> TextCache(2)["\3\0abc"]
     'abc'
     """
 
@@ -36,7 +38,7 @@ class Names(dict[str | None, Any]):
         self._width = width
 
     def __missing__(self, group: str | None) -> str | None:
-        if len(self) >= _MOST_NAMES:
+        if len(self) >= _MAX_CACHED:
             self.clear()
-        name = self[group] = group and group[self._width :]
-        return name
+        text = self[group] = group and group[self._width :]
+        return text

@@ -1,91 +1,36 @@
-"""The log of each kind of server."""
+"""Select the log source for a database, and report the status of its transaction log to operators."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from importlib import import_module
+from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, Engine
 
 from pillarbox.cdc import state
-from pillarbox.cdc.source import Retained, Source
+from pillarbox.cdc.interface import LogRetention, LogSource
 from pillarbox.db import modes
+from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
 from pillarbox.db.errors import mask_database_url, missing_driver
-from pillarbox.db.inspection import has_table
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError
 
-
-def source_of(engine: Engine) -> Source:
-    """ConfigError (PB-001) for SQLite; MissingDependencyError (PB-003) without psycopg 3 or PyMySQL."""
-    if engine.dialect.name == "sqlite":
-        raise ConfigError("SQLite has no log that a relay could read.", fix="Leave the source out: the relay polls.")
-    try:
-        if engine.dialect.name == "postgresql":
-            from pillarbox.cdc.postgres.source import PostgresSource
-
-            return PostgresSource()
-        from pillarbox.cdc.mysql.source import MysqlSource
-    except ImportError as error:
-        raise missing_driver(error.name or "", mask_database_url(engine.url)) from error
-    return MysqlSource()
-
-
-def retained(connection: Connection) -> Retained:
-    """What the server keeps for the stored position, for somebody who is not the reader.
-
-    The reader may have moved on between the look at the table and the one at the server: then that is no loss.
-    """
-    stored = state.load(connection)
-    if stored is None or not stored.read_to:
-        return Retained(state.UNFINISHED)
-    found = source_of(connection.engine).retained(connection, stored.slot, stored.read_to)
-    has_moved = found.lost and (state.load(connection) or stored).read_to != stored.read_to
-    return found._replace(lost=stored.lost or ("" if has_moved else found.lost))
-
-
-# JOINED The log as an operator sees it, and the one thing that may be done to it without a relay.
-
-
-def stored(connection: Connection) -> LogFacts | None:
-    """What the tables say, which takes no further rights; None for an outbox that polls."""
-    if state.mode_of(connection) == modes.CDC:  # the position is Connect's: `pillarbox cdc check` asks there
-        return None
-    found = state.load(connection) if has_table(connection, "outbox_log") else None
-    if found is None:
-        return None
-    lost = found.lost or ("" if found.read_to else state.UNFINISHED)
-    return LogFacts(found.slot, found.read_to, found.age, lost)
-
-
-def with_server(connection: Connection, found: LogFacts) -> LogFacts:
-    """And what the server keeps. MySQL tells that only with REPLICATION CLIENT."""
-    return found._replace(**retained(connection)._asdict())
-
-
-def drop_slot_over(engine: Engine, limit: int, *, dry_run: bool = False) -> str:
-    """Drop the slot if it keeps more than ``limit`` bytes of WAL; says so, or nothing.
-
-    The events stay in the table.
-    """
-    tables = Transactions(engine)
-    found = tables.read(stored)
-    if found is None or not found.slot or (behind := tables.read(retained).behind) <= limit:
-        return ""
-    keeps = f"The slot {found.slot} kept {behind / 2**20:,.0f} MiB of WAL"
-    if dry_run:
-        return f"{keeps}, and would be dropped."
-    said = f"{keeps}, and was dropped by `prune --drop-slot-over`."
-    tables.write(lambda connection: state.store_loss(connection, said))
-    tables.write(lambda connection: source_of(engine).remove(connection, found.slot))
-    return said
+# Each module imports an optional driver, so it is loaded only when needed.
+_SOURCES: Final = {
+    POSTGRES: ("pillarbox.cdc.postgres.source", "PostgresSource"),
+    MYSQL: ("pillarbox.cdc.mysql.source", "MysqlSource"),
+}
 
 
 class LogFacts(NamedTuple):
-    """The database's log as a source. ``age``: seconds since ``position`` was stored; ``lost``: why it is of no use.
+    """The status of the transaction log of an outbox.
 
-    ``behind``: bytes that the server has to keep; ``room``: how many more it will, ``expires``: for how many seconds.
-    ``failover``: why one may lose the position.
-    ``withheld``: why the server hands out nothing new.
+    Attributes:
+        slot: The name of the replication slot. Empty on MySQL and MariaDB.
+        position: The checkpointed log position.
+        age: Seconds since that checkpoint was written.
+
+    The other attributes are those of :class:`~.interface.LogRetention`.
     """
 
     slot: str
@@ -97,3 +42,71 @@ class LogFacts(NamedTuple):
     expires: float | None = None
     failover: str = ""
     withheld: str = ""
+
+
+def get_log_source(engine: Engine) -> LogSource:
+    """Return the log source for the engine's database.
+
+    Raises:
+        ConfigError: The database is SQLite (PB-001).
+        MissingDependencyError: psycopg 3 or PyMySQL is not installed (PB-003).
+    """
+    dialect = dialect_of(engine)
+    if dialect not in _SOURCES:
+        raise ConfigError(
+            "SQLite has no log that a relay could read.", fix="Remove the source setting, so that the relay polls."
+        )
+    module_name, class_name = _SOURCES[dialect]
+    try:
+        module = import_module(module_name)
+    except ImportError as error:
+        raise missing_driver(error.name or "", mask_database_url(engine.url)) from error
+    source: LogSource = getattr(module, class_name)()
+    return source
+
+
+def inspect_checkpoint(connection: Connection) -> LogRetention:
+    """Report whether the log is still available from the stored checkpoint. A relay may be reading it concurrently."""
+    log_state = state.read_log_state(connection)
+    if log_state is None or not log_state.read_to:
+        return LogRetention(state.SWITCH_UNFINISHED)
+    retention = get_log_source(connection.engine).inspect(connection, log_state.slot, log_state.read_to)
+    # If the relay wrote a new checkpoint between the two queries, the server was right to discard the old position.
+    if retention.lost and (state.read_log_state(connection) or log_state).read_to != log_state.read_to:
+        return retention._replace(lost=log_state.lost)
+    return retention._replace(lost=log_state.lost or retention.lost)
+
+
+def read_log_facts(connection: Connection) -> LogFacts | None:
+    """Return the status stored in the outbox's tables, which requires no replication privileges.
+
+    Return None if relays poll, or if Debezium reads the log and Kafka Connect therefore stores the position.
+    """
+    if state.read_mode(connection) == modes.CDC or (log_state := state.read_log_state(connection)) is None:
+        return None
+    lost = log_state.lost or ("" if log_state.read_to else state.SWITCH_UNFINISHED)
+    return LogFacts(log_state.slot, log_state.read_to, log_state.age, lost)
+
+
+def add_server_facts(connection: Connection, facts: LogFacts) -> LogFacts:
+    """Complete ``facts`` with the server's view. On MySQL this requires the REPLICATION CLIENT privilege."""
+    return facts._replace(**inspect_checkpoint(connection)._asdict())
+
+
+def drop_slot_over(engine: Engine, max_bytes: int, *, dry_run: bool = False) -> str:
+    """Drop the replication slot if it retains more than ``max_bytes`` of WAL. No events are lost.
+
+    Returns:
+        A sentence for the operator, or an empty string if the slot is within the limit.
+    """
+    database = Transactions(engine)
+    facts = database.read(read_log_facts)
+    if facts is None or not facts.slot or (behind := database.read(inspect_checkpoint).behind) <= max_bytes:
+        return ""
+    usage = f"The slot {facts.slot} retained {behind / 2**20:,.0f} MiB of WAL"
+    if dry_run:
+        return f"{usage}, and would be dropped."
+    message = f"{usage}, and was dropped by `prune --drop-slot-over`."
+    database.write(lambda connection: state.record_lost_position(connection, message))
+    database.write(lambda connection: get_log_source(engine).remove(connection, facts.slot))
+    return message

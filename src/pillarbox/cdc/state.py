@@ -1,4 +1,4 @@
-"""What a reader of the log keeps in the tables: its position, ranges, and the events that it hands over to them."""
+"""The log reader's state in the database: its checkpoint, the published ranges, and events moved to ready rows."""
 
 from __future__ import annotations
 
@@ -6,25 +6,32 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from sqlalchemy import Connection, text
+from sqlalchemy import Connection
 
-from pillarbox.cdc.buffer import Mark
-from pillarbox.cdc.source import Logged
+from pillarbox.cdc.interface import Checkpoint, LoggedEvent
 from pillarbox.db import clock, modes
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.event_rows import count_destinations
+from pillarbox.db.event_rows import IDS_PER_STATEMENT, count_destinations
 from pillarbox.db.ranges import Range
 from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.db.schema import sanitize_error
 from pillarbox.relay.store import Lease
 
-UNFINISHED: Final = "`pillarbox init --source …` is at work on this outbox, or did not finish."
+SWITCH_UNFINISHED: Final = "`pillarbox init --source …` is still running on this outbox, or did not finish."
 
 
-class State(NamedTuple):
-    """The row of ``outbox_log``; see the schema. ``age``: seconds since ``read_to`` was written."""
+class LogState(NamedTuple):
+    """The single row of ``outbox_log``.
 
-    epoch: int
+    Attributes:
+        slot: The name of the replication slot, or of the Debezium connector.
+        first_id: Events up to this row ID do not have to be looked for in the log.
+        seen_id: The highest row ID that was read up to the checkpoint.
+        read_to: The checkpointed log position. It is empty during a switch, and relays then publish nothing.
+        lost: Why that position can no longer be used. Empty if it can.
+        age: Seconds since the checkpoint was written.
+    """
+
     slot: str
     first_id: int
     seen_id: int
@@ -33,111 +40,102 @@ class State(NamedTuple):
     age: float
 
 
-class Deposed(Exception):
-    """Not all partitions are this reader's any more."""
+class StepDownError(Exception):
+    """The relay must stop reading the log, because it has lost a lease or the log position. The store handles this."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fence:
-    """The right to read the log: the leases of all partitions."""
+    """The leases on all partitions. A relay may read the log only while it holds exactly these leases."""
 
     owner: str
     leases: frozenset[Lease]
 
     @property
-    def holds(self) -> str:
-        """SQL, with the owner as its parameter. Each lease has a random nonce, so their sum tells them from others."""
-        nonces = sum(one.nonce for one in self.leases)
-        return f"(SELECT SUM(nonce) FROM outbox_partition WHERE owner = %s) = {nonces:d}"
+    def condition(self) -> str:
+        """A SQL condition that is true while the leases are held. Its only parameter is the owner."""
+        nonce_sum = sum(lease.nonce for lease in self.leases)  # Nonces are random, so the sum identifies the leases.
+        return f"(SELECT SUM(nonce) FROM outbox_partition WHERE owner = %s) = {nonce_sum:d}"
 
     def check(self, connection: Connection) -> None:
-        """Raise Deposed unless it holds now, and so has held for all that was read before."""
-        if not fetch(connection, f"SELECT {self.holds}", (self.owner,))[0][0]:
-            raise Deposed
+        """Raise StepDownError unless the leases are still held. If they are, they were held for all earlier reads."""
+        if not fetch(connection, f"SELECT {self.condition}", (self.owner,))[0][0]:
+            raise StepDownError
 
     def lock(self, connection: Connection) -> None:
-        """The same until the transaction ends."""
+        """Lock the leases until the transaction ends. Raise StepDownError unless they are still held."""
         sql = "SELECT partition_no, token, nonce, owner FROM outbox_partition ORDER BY partition_no FOR UPDATE"
         if {row[:3] for row in fetch(connection, sql) if row[3] == self.owner} != self.leases:
-            raise Deposed
+            raise StepDownError
 
 
-def mode_of(connection: Connection) -> str:
-    """One of :mod:`..tables.modes`."""
-    found = fetch(connection, "SELECT mode FROM outbox_meta WHERE singleton = 1")
-    return str(found[0][0]) if found else modes.POLLING
+def read_mode(connection: Connection) -> str:
+    """Return the outbox's mode, which is one of the constants in :mod:`pillarbox.db.modes`."""
+    rows = fetch(connection, "SELECT mode FROM outbox_meta WHERE singleton = 1")
+    return str(rows[0][0]) if rows else modes.POLLING
 
 
-def load(connection: Connection) -> State | None:
-    """None for an outbox that polls."""
-    columns = ", ".join([*State._fields[:-1], clock.age(connection, "read_at")])
-    found = connection.execute(text(f"SELECT {columns} FROM outbox_log WHERE singleton = 1")).first()
-    return None if found is None else State._make([*found[:-1], float(found[-1])])
+def read_log_state(connection: Connection) -> LogState | None:
+    """Return the row of ``outbox_log``, or None if the outbox uses polling."""
+    columns = f"slot, first_id, seen_id, read_to, lost, {clock.age(connection, 'read_at')}"
+    rows = fetch(connection, f"SELECT {columns} FROM outbox_log WHERE singleton = 1")
+    return LogState._make([*rows[0][:-1], float(rows[0][-1])]) if rows else None
 
 
-def highest_id(connection: Connection) -> int:
-    """Of the events that are committed."""
-    return int(fetch(connection, "SELECT MAX(id) FROM outbox_event")[0][0] or 0)
+def read_checkpoint(connection: Connection) -> Checkpoint:
+    """Return the stored checkpoint. It is replicated with the tables, so it matches this server's history."""
+    return Checkpoint(*fetch(connection, "SELECT read_to, seen_id FROM outbox_log WHERE singleton = 1")[0])
 
 
-def stored_mark(connection: Connection) -> Mark:
-    """It came with the tables, and so is of this server's past."""
-    return Mark(*fetch(connection, "SELECT read_to, seen_id FROM outbox_log WHERE singleton = 1")[0])
-
-
-def commit_durably(connection: Connection) -> None:
-    """Make the current transaction's commit wait for the disk, even with ``synchronous_commit = off``.
-
-    A replication slot is not transactional. If a crash undid the commit, the slot would no longer match the tables.
-    """
-    if connection.dialect.name == "postgresql":
-        is_off = "current_setting('synchronous_commit') = 'off'"
-        fetch(connection, f"SELECT set_config('synchronous_commit', 'local', true) WHERE {is_off}")
-
-
-def store_mark(connection: Connection, mark: Mark) -> None:
-    """From here the next reader begins."""
+def write_checkpoint(connection: Connection, checkpoint: Checkpoint) -> None:
+    """Store the checkpoint at which the next reader starts."""
     sql = f"UPDATE outbox_log SET read_to = %s, seen_id = %s, read_at = {clock.now(connection)} WHERE singleton = 1"
-    connection.exec_driver_sql(sql, tuple(mark))
+    connection.exec_driver_sql(sql, tuple(checkpoint))
 
 
-def store_loss(connection: Connection, reason: str) -> None:
-    """No reader goes on until a relay or `init` has queued the unsent events and taken a new position."""
-    connection.exec_driver_sql(
-        "UPDATE outbox_log SET lost = %s WHERE singleton = 1 AND lost = ''", (sanitize_error(reason),)
-    )
+def write_heartbeat(connection: Connection) -> bool:
+    """Update a timestamp in order to add a transaction to the log. Return False if ``outbox_log`` has no row."""
+    sql = f"UPDATE outbox_log SET read_at = {clock.now(connection)} WHERE singleton = 1"
+    return bool(connection.exec_driver_sql(sql).rowcount)
 
 
-def store_ranges(connection: Connection, relay: str, ranges: Sequence[Range]) -> None:
-    """Over those of an attempt whose answer was lost, or of ids that were drawn before."""
-    names = ("first_id", "event_id", "sent_at", "relay")
-    if connection.dialect.name == "postgresql":
-        again = "ON CONFLICT (last_id) DO UPDATE SET " + ", ".join(f"{name} = excluded.{name}" for name in names)
-    else:
-        again = "ON DUPLICATE KEY UPDATE " + ", ".join(f"{name} = VALUES({name})" for name in names)
+def record_lost_position(connection: Connection, reason: str) -> None:
+    """Mark the position as lost. No relay reads the log until a recovery has queued the unpublished events."""
+    sql = "UPDATE outbox_log SET lost = %s WHERE singleton = 1 AND lost = ''"
+    connection.exec_driver_sql(sql, (sanitize_error(reason),))
+
+
+def write_ranges(connection: Connection, relay_id: str, ranges: Sequence[Range]) -> None:
+    """Record ranges as published.
+
+    A range with the same last ID is overwritten. It exists if the reply to a commit was lost, or if IDs were reused.
+    """
+    dialect, columns = dialect_of(connection), ("first_id", "event_id", "sent_at", "relay")
+    on_conflict = dialect.on_conflict_update("last_id", columns)
     for part in chunked(ranges, 1_000):
-        rows = ",".join([f"({last:d},{first:d},%s,{clock.now(connection)},%s)" for first, last, _ in part])
-        sql = f"INSERT INTO outbox_range (last_id, {', '.join(names)}) VALUES {rows} {again}"
-        connection.exec_driver_sql(sql, tuple(value for one in part for value in (one.event_id, relay)))
+        rows = ",".join([f"({last:d},{first:d},%s,{dialect.now},%s)" for first, last, _ in part])
+        sql = f"INSERT INTO outbox_range (last_id, {', '.join(columns)}) VALUES {rows}{on_conflict}"
+        connection.exec_driver_sql(sql, tuple(value for _, _, event_id in part for value in (event_id, relay_id)))
 
 
-def queue(connection: Connection, events: Sequence[Logged], partitions: int) -> None:
-    """Make these events what a polling writer would have made them."""
-    _make_ready(connection, [(one.id, one.key_hash or 0, one.more_destinations) for one in events], partitions)
+def enqueue_events(connection: Connection, events: Sequence[LoggedEvent], partitions: int) -> None:
+    """Insert the ready rows that a writer would have inserted for these events in polling mode."""
+    rows = [(event.id, event.key_hash or 0, event.more_destinations) for event in events]
+    _insert_ready_rows(connection, rows, partitions)
 
 
-def queue_rows(connection: Connection, ids: Sequence[int], partitions: int) -> None:
-    """The same for events in the table that were written alone."""
-    for part in chunked(ids, 1_000):
+def enqueue_ids(connection: Connection, ids: Sequence[int], partitions: int) -> None:
+    """Insert ready rows for the events with these row IDs, which were written without any."""
+    for part in chunked(ids, IDS_PER_STATEMENT):
         sql = f"SELECT id, log_key_hash, more_destinations FROM outbox_event WHERE id IN ({','.join(map(str, part))})"
-        _make_ready(connection, fetch(connection, sql), partitions)
+        _insert_ready_rows(connection, fetch(connection, sql), partitions)
 
 
-def _make_ready(connection: Connection, events: Iterable[tuple[int, int, str | None]], partitions: int) -> None:
+def _insert_ready_rows(connection: Connection, events: Iterable[tuple[int, int, str | None]], partitions: int) -> None:
     rows = [
-        (key_hash % partitions, row, destination_no, key_hash)
-        for row, key_hash, more in events
-        for destination_no in range(count_destinations(more) or 1)
+        (key_hash % partitions, row_id, destination_no, key_hash)
+        for row_id, key_hash, more_destinations in events
+        for destination_no in range(count_destinations(more_destinations) or 1)
     ]
     for part in chunked(sorted(rows), 2_000):
         sql = f"INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES {','.join(map(str, part))}"

@@ -1,6 +1,8 @@
-"""The store that follows the outbox's mode: it polls, or it reads the log, and the relay does not notice which.
+"""The relay's store for the transaction log, and the store that chooses between it and polling.
 
-A change of the mode ends all leases, so the mode that is read with a claim holds for as long as that claim.
+:class:`LogStore` and :class:`~pillarbox.relay.polling.store.PollingStore` are the two implementations of
+:class:`~pillarbox.relay.store.Store`, which documents the methods. A relay uses a :class:`ModeSwitchingStore`, which
+forwards each call to the implementation for the outbox's current mode.
 """
 
 from __future__ import annotations
@@ -10,27 +12,26 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from typing import Any, Final
 
 from sqlalchemy import Connection, Engine
 
-from pillarbox.cdc.buffer import merged
 from pillarbox.cdc.reader import LogReader
-from pillarbox.cdc.recovery import Recovery
-from pillarbox.cdc.state import Deposed, Fence, load, mode_of
+from pillarbox.cdc.state import Fence, StepDownError, read_log_state, read_mode
+from pillarbox.cdc.switching import BackgroundRecovery
 from pillarbox.db import modes
-from pillarbox.db.dialects import dialect_of
 from pillarbox.db.ranges import estimate_log_backlog
 from pillarbox.errors import DatabaseUnavailableError, SourceMismatchError
 from pillarbox.relay.batch import ids_of
-from pillarbox.relay.polling import leases as ownership
-from pillarbox.relay.polling.statements import Renewal
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import (
+    Delivery,
     DeliveryKey,
+    Hold,
     Lease,
     Members,
+    OrderingKey,
+    OrphanDelivery,
     Partition,
     PendingWork,
     Progress,
@@ -38,281 +39,452 @@ from pillarbox.relay.store import (
     Settlement,
     SettleResult,
     Span,
+    Store,
 )
 
-_NOTHING: Final = ReadResult((), (), False)
-_ACCEPTS: Final = {
+_MODES_BY_SOURCE: Final = {
     "auto": modes.RELAY_READS_LOG | {modes.POLLING},
     "polling": {modes.POLLING},
     "log": modes.RELAY_READS_LOG,
 }
-_CATCH_UP: Final = 3.0  # seconds
-_QUEUED_FIRST: Final = 5.0
+_CATCH_UP_TIMEOUT: Final = 3.0
+_PAUSE_AFTER_RECOVERY: Final = 5.0
 """After a recovery, the events that it queued are published before the log is read, for at most this many seconds.
 
-If the cause persists, reading the log ends the leases at once. No batch could then be marked as sent, and each recovery
-would publish the same events again."""
+If the cause persists, reading the log ends the leases immediately. Without the pause, no batch could be settled, and
+each recovery would publish the same events again."""
 
 
-class LogStore(PollingStore):
-    """A PollingStore that is a ports.Log, too. ``source`` polling or log: SourceMismatchError (PB-103) with the other one.
+class _SharedOperations:
+    """The operations that do not depend on the mode. Registrations, leases and parked rows are always in tables."""
 
-    While the log is the source, one relay owns all partitions and the others stand by. Calls may then raise LogMisconfiguredError
-    (PB-101) and LogPositionLostError (PB-102) as well.
+    def __init__(self, tables: PollingStore) -> None:
+        self.relay_id = tables.relay_id
+        self._tables = tables
 
-    >>> from pillarbox.db.engines import relay_engine
-    >>> LogStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0).is_active()
-    False
+    def register(self, seconds: float) -> None:
+        self._tables.register(seconds)
+
+    def renew(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
+        return self._tables.renew(seconds, leases)
+
+    def deregister(self) -> None:
+        self._tables.deregister()
+
+    def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> ReadResult:
+        return self._tables.read_parked(ordering_key, limit, max_bytes)
+
+    def holds(self, partition_nos: Sequence[int], *, drain_only: bool) -> Sequence[Hold]:
+        return self._tables.holds(partition_nos, drain_only=drain_only)
+
+    def find_stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
+        return self._tables.find_stragglers(spans)
+
+    def open_transactions(self) -> frozenset[str] | None:
+        return self._tables.open_transactions()
+
+
+class ModeSwitchingStore(_SharedOperations):
+    """A store that polls or reads the transaction log, depending on the outbox's mode.
+
+    Changing the mode ends all leases. The mode that is read while partitions are claimed therefore stays valid for as
+    long as those leases. This class also implements :class:`~pillarbox.relay.store.TransactionLog`.
+
+    Args:
+        engine: The relay's engine.
+        source: ``"auto"`` (the default) follows the mode. With ``"polling"`` or ``"log"``, the store raises
+            SourceMismatchError (PB-103) while the outbox is in the other mode.
+        keep_sent: Keep events after they are published. Defaults to True.
+        **options: The other arguments of :class:`~pillarbox.relay.polling.store.PollingStore`.
+
+    Example:
+        >>> from pillarbox.db.engines import relay_engine
+        >>> store = ModeSwitchingStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0)
     """
 
     def __init__(self, engine: Engine, *, source: str = "auto", keep_sent: bool = True, **options: Any) -> None:
-        super().__init__(engine, keep_sent=keep_sent, **options)
+        super().__init__(PollingStore(engine, keep_sent=keep_sent, **options))
+        self.journal = self._tables.journal
+        self.broker_registry = self._tables.broker_registry
         self._source = source
-        self._keep_sent = keep_sent
-        self._by_log = False
-        self._wake: Callable[[], None] = lambda: None
-        self._claimed: dict[int, Partition] = {}  # since the last reader, while the log is the source
-        self._log: LogReader | None = None
-        self._progress: dict[int, Progress] = {}  # of batches that were settled in memory
-        self._after_crash = self._stands_aside = self._is_recovering = False
-        self._recovery = Recovery(engine)
-
-    # ports.Log ------------------------------------------------------------------------------------------------------
+        self._log_store = LogStore(engine, self._tables, keep_sent=keep_sent)
+        self._current: Store = self._tables
+        self._is_standby = False
 
     def is_active(self) -> bool:
-        """See ports.Log.is_active."""
-        return self._by_log
+        """Return True if events currently come from the transaction log."""
+        return self._current is self._log_store
 
     def set_wake_callback(self, wake: Callable[[], None]) -> None:
-        """See ports.Log.wakes."""
-        self._wake = wake
+        """Set the function to call, from another thread, when events arrive from the log."""
+        self._log_store.wake = wake
 
     def note_delay(self) -> None:
-        """See ports.Log.note_delay."""
-        if self._log is not None:
-            self._log.buffer.mark_delayed()
+        """Record that the buffered events have had to wait for the broker."""
+        self._log_store.note_delay()
 
     def is_drained(self) -> bool:
-        """See ports.Log.is_drained."""
-        with self._fenced():
-            if (reader := self._current()) is not None:
-                return reader.catch_up(_CATCH_UP) and not len(reader.buffer)
-            if self._is_recovering:
-                self._recovery.is_running(_CATCH_UP)
-                return False
-        return not self._by_log or not self._database.read(estimate_log_backlog).events
-
-    # ports.Ownership ------------------------------------------------------------------------------------------------
+        """Return True if no committed event is waiting in the log."""
+        return not self.is_active() or self._log_store.is_drained()
 
     def members(self) -> Members:
-        """See ports.Ownership.members. For the log there is one relay, which has all partitions or none."""
-        with self._fenced():
-            found = super().members()
-        mine = [one.owner == self.relay_id for one in found.partitions]
-        if not any(mine):
-            self._resign()
-            if self._look_at_mode():
+        """Return the relays and partitions. While this relay owns no partition, also check whether the mode changed."""
+        members = self._log_store.read_all_members() if self.is_active() else self._tables.members()
+        if not any(partition.owner == self.relay_id for partition in members.partitions):
+            self._log_store.step_down()
+            if self._update_standby():
                 return self.members()
-        if not self._by_log:
-            return found
-        leads = mine[0] or all(one.free or is_mine for one, is_mine in zip(found.partitions, mine, strict=True))
-        return Members([self.relay_id], found.partitions if leads else [])
+        return self._log_store.as_single_relay(members) if self.is_active() else members
 
     def acquire(self, partition_nos: Sequence[int]) -> Sequence[Partition]:
-        """See ports.Ownership.acquire. No lease serves two readers: a batch of the first must not be settled."""
-        if self._log is not None:
-            self._resign()
-            self._database.write(lambda connection: ownership.end_leases(connection, self.relay_id))
-            self._log, self._progress = None, {}
-        taken = super().acquire(partition_nos, self._on_claim)
-        if self._by_log:
-            taken = [one._replace(low_watermark=0) for one in taken]  # commits come in any order of ids
-            self._claimed |= {one.lease.partition_no: one._replace(holds=()) for one in taken}
-        return taken
+        """Claim partitions, and read the mode in the same transaction."""
+        self._log_store.discard_reader()
+        partitions = self._tables.acquire(partition_nos, on_claim=self._choose_store)
+        return self._log_store.adopt(partitions) if self.is_active() else partitions
 
     def release(self, progress: Sequence[Progress]) -> None:
-        """See ports.Ownership.release."""
-        leases = {one.lease for one in progress}
-        if self._log is not None and self._claimed and not leases.isdisjoint(self._log.fence.leases):
-            with self._fenced():
-                self._log.checkpoint()
-            self._resign()
-        self._claimed = {number: one for number, one in self._claimed.items() if one.lease not in leases}
-        super().release(progress)
-
-    # ports.Deliveries -----------------------------------------------------------------------------------------------
+        """Release partitions."""
+        self._lease_holder.release(progress)
 
     def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> ReadResult:
-        """See ports.Deliveries.read. What is in memory was read as the owner, as a batch under way was."""
-        if not self._by_log:
-            return super().read(spans, limit, max_bytes, held)
-        with self._fenced():
-            if (reader := self._current()) is not None:
-                numbers = sorted({span.partition_no for span in spans})
-                reading = self._read_both(reader, numbers, limit, max_bytes)
-                if reader.drop_deleted(reading, numbers):
-                    return self._read_both(reader, numbers, limit, max_bytes)
-                return reading
-        return _NOTHING
+        """Return the next deliveries to publish."""
+        return self._current.read(spans, limit, max_bytes, held)
 
     def has_work(self, spans: Sequence[Span]) -> PendingWork:
-        """See ports.Deliveries.has_work."""
-        with self._fenced():
-            found = super().has_work(spans)
-            if (reader := self._current()) is not None:
-                if not found.ready:
-                    reader.paused_until = 0.0
-                reader.unread.update([span.partition_no for span in spans if found.ready])
-                return found._replace(ready=found.ready or len(reader.buffer) > 0, relays=1)
-        return found._replace(relays=0) if self._by_log else found  # another number: it looks at the members
+        """Check cheaply whether there is anything to do."""
+        return self._current.has_work(spans)
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
-        """See ports.Deliveries.move_due. It looks after the log, too: while the broker is away, nothing is read."""
-        with self._fenced():
-            reader, moved = self._current(), super().move_due(leases, limit)
+        """Make parked deliveries ready when they are due."""
+        return self._current.move_due(leases, limit)
+
+    def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
+        """Record that a suspect delivery is about to be published."""
+        return self._lease_holder.increment_claims(lease, key, parked)
+
+    def settle(self, settlement: Settlement) -> SettleResult:
+        """Record the outcomes of a batch."""
+        return self._lease_holder.settle(settlement)
+
+    def close(self) -> None:
+        """Close the log stream and the database connections."""
+        self._log_store.close()
+
+    @property
+    def _lease_holder(self) -> Store:
+        """The store that last used the leases. A batch from the log may still be in flight after a change of mode."""
+        return self._log_store if self._log_store.has_leases else self._current
+
+    def _choose_store(self, connection: Connection) -> None:
+        mode = read_mode(connection)
+        if mode == modes.CDC:
+            raise SourceMismatchError(
+                "Debezium publishes this outbox.", fix="Stop this relay, or run `pillarbox cdc remove`."
+            )
+        if mode not in _MODES_BY_SOURCE[self._source]:
+            source = modes.POLLING if self._source == "auto" else self._source
+            raise SourceMismatchError(
+                f"The outbox is in mode {mode!r}, but this relay's source is {self._source!r}.",
+                fix=f"Run `pillarbox init --source {source}`, or remove the relay's source setting so that it follows"
+                " the outbox's mode.",
+            )
+        self._current = self._log_store if mode in modes.RELAY_READS_LOG else self._tables
+
+    def _update_standby(self) -> bool:
+        """Read the mode. Return True if this relay was on standby and now takes part again.
+
+        A relay that rejects the mode goes on standby. Otherwise the other relays would leave partitions for it.
+        """
+        try:
+            self._tables.database.read(self._choose_store)
+        except SourceMismatchError:
+            self._is_standby = True
+            self._tables.set_standby(standby=True)
+            raise
+        if not self._is_standby:
+            return False
+        self._tables.set_standby(standby=False)
+        self._is_standby = False
+        return True
+
+
+class LogStore(_SharedOperations):
+    """A store that takes its events from the transaction log.
+
+    One relay owns all partitions and reads the log, and the others stand by. Besides the errors of the polling store,
+    the methods may raise LogMisconfiguredError (PB-101) and LogPositionLostError (PB-102).
+
+    Args:
+        engine: The relay's engine.
+        tables: The polling store, which manages the leases and the events that have ready or parked rows.
+        keep_sent: Keep events after they are published.
+
+    Attributes:
+        wake: Called from another thread when events arrive or a recovery ends.
+    """
+
+    def __init__(self, engine: Engine, tables: PollingStore, *, keep_sent: bool) -> None:
+        super().__init__(tables)
+        self.wake: Callable[[], None] = lambda: None
+        self._engine = engine
+        self._database = tables.database
+        self._keep_sent = keep_sent
+        self._claimed: dict[int, Partition] = {}
+        self._reader: LogReader | None = None
+        self._unwritten_progress: dict[int, Progress] = {}  # From batches that were settled in memory.
+        self._recovery = BackgroundRecovery(engine)
+        self._is_recovering = False
+        self._must_catch_up = False
+
+    # Leases
+
+    @property
+    def has_leases(self) -> bool:
+        """True if the relay may still use leases that it claimed in order to read the log."""
+        return self._reader is not None or bool(self._claimed)
+
+    def members(self) -> Members:
+        """Return this relay as the only member, so that it claims either all partitions or none."""
+        return self.as_single_relay(self.read_all_members())
+
+    def read_all_members(self) -> Members:
+        """Return all relays and partitions, as they are stored."""
+        try:
+            return self._tables.members()
+        except DatabaseUnavailableError:
+            self._disconnect()
+            raise
+
+    def as_single_relay(self, members: Members) -> Members:
+        """Hide the other relays. Also hide the partitions, unless this relay has the first or no other relay has any."""
+        is_leader = members.partitions[0].owner == self.relay_id or all(
+            partition.free or partition.owner == self.relay_id for partition in members.partitions
+        )
+        return Members([self.relay_id], members.partitions if is_leader else [])
+
+    def acquire(self, partition_nos: Sequence[int]) -> Sequence[Partition]:
+        """Claim partitions. Reading starts when the relay has all of them."""
+        self.discard_reader()
+        return self.adopt(self._tables.acquire(partition_nos))
+
+    def discard_reader(self) -> None:
+        """Drop the previous reader and end its leases, so that its batches cannot be settled under a new reader."""
+        if self._reader is not None:
+            self.step_down()
+            self._tables.end_leases()
+            self._reader, self._unwritten_progress = None, {}
+
+    def adopt(self, partitions: Sequence[Partition]) -> Sequence[Partition]:
+        """Remember newly claimed partitions. Reset their low watermarks, because the log is not ordered by row ID."""
+        partitions = [partition._replace(low_watermark=0) for partition in partitions]
+        self._claimed |= {partition.lease.partition_no: partition._replace(holds=()) for partition in partitions}
+        return partitions
+
+    def release(self, progress: Sequence[Progress]) -> None:
+        """Write a final checkpoint and release the partitions."""
+        leases = {entry.lease for entry in progress}
+        if self._reader is not None and self._claimed and not leases.isdisjoint(self._reader.fence.leases):
+            with self._handle_reader_errors():
+                self._reader.checkpoint()
+            self.step_down()
+        self._claimed = {
+            partition_no: partition
+            for partition_no, partition in self._claimed.items()
+            if partition.lease not in leases
+        }
+        self._tables.release(progress)
+
+    def step_down(self) -> None:
+        """Forget the claimed partitions and stop reading the log."""
+        self._claimed, self._is_recovering = {}, False
+        self._disconnect()
+
+    def close(self) -> None:
+        """Close the log stream and the database connections."""
+        self.step_down()
+        self._tables.close()
+
+    # Deliveries
+
+    def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> ReadResult:
+        """Return the next deliveries from the buffer and the ready rows.
+
+        Buffered events need no further lease check. Like a batch in flight, they were read while the leases were held.
+        """
+        with self._handle_reader_errors():
+            if (reader := self._advance_reader()) is not None:
+                partition_nos = sorted({span.partition_no for span in spans})
+                result = self._read_merged(reader, partition_nos, limit, max_bytes)
+                if reader.drop_deleted(result, partition_nos):
+                    return self._read_merged(reader, partition_nos, limit, max_bytes)
+                return result
+        return ReadResult((), (), False)
+
+    def has_work(self, spans: Sequence[Span]) -> PendingWork:
+        """Check the tables and the buffer for work."""
+        with self._handle_reader_errors():
+            work = self._tables.has_work(spans)
+            if (reader := self._advance_reader()) is not None:
+                if work.ready:
+                    reader.partitions_to_poll.update(span.partition_no for span in spans)
+                else:
+                    reader.paused_until = 0.0
+                return work._replace(ready=work.ready or len(reader.buffer) > 0, relays=1)
+        return work._replace(relays=0)  # An unexpected number of relays makes the relay call members().
+
+    def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
+        """Make due deliveries ready. Also advance the reader, because the relay skips read() during a broker outage."""
+        with self._handle_reader_errors():
+            reader = self._advance_reader()
+            moved = self._tables.move_due(leases, limit)
             if reader is not None:
-                reader.unread.update(moved)
+                reader.partitions_to_poll.update(moved)
             return moved
         return {}
 
     def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
-        """See ports.Deliveries.charge."""
-        with self._fenced():
-            if self._log is not None:
-                self._log.hand_over(self._log.buffer.get([key]))
-        return super().increment_claims(lease, key, parked)
+        """Record that a suspect delivery is about to be published. It first gets a ready row to hold the count."""
+        with self._handle_reader_errors():
+            if self._reader is not None:
+                self._reader.enqueue(self._reader.buffer.get([key]))
+        return self._tables.increment_claims(lease, key, parked)
 
     def settle(self, settlement: Settlement) -> SettleResult:
-        """See ports.Deliveries.settle. A batch from the log that is all confirmed waits for the next checkpoint."""
-        reader, leases = self._log, [one.lease for one in settlement.progress]
+        """Record the outcomes of a batch. A fully confirmed batch from the log is written with the next checkpoint."""
+        reader, leases = self._reader, [entry.lease for entry in settlement.progress]
         if reader is None or reader.fence.leases.isdisjoint(leases):
-            return super().settle(settlement)
-        with self._fenced():
-            return self._settle_both(reader, settlement)
+            return self._tables.settle(settlement)
+        with self._handle_reader_errors():
+            return self._settle_with_reader(reader, settlement)
         return SettleResult(0, 0, lost=leases)
 
-    def close(self) -> None:
-        """Hang up, too."""
-        self._resign()
-        super().close()
+    def note_delay(self) -> None:
+        """Record that the buffered events have had to wait, so that deleted ones are dropped before publishing."""
+        if self._reader is not None:
+            self._reader.buffer.mark_delayed()
 
-    # The log --------------------------------------------------------------------------------------------------------
+    def is_drained(self) -> bool:
+        """Return True if no committed event is waiting in the log. This may take a few seconds."""
+        with self._handle_reader_errors():
+            if (reader := self._advance_reader()) is not None:
+                return reader.catch_up(_CATCH_UP_TIMEOUT) and not len(reader.buffer)
+            if self._is_recovering:
+                self._recovery.is_running(_CATCH_UP_TIMEOUT)
+                return False
+        return not self._database.read(estimate_log_backlog).events
 
-    def _on_claim(self, connection: Connection) -> None:
-        self._by_log = self._is_by_log(connection)
-
-    def _look_at_mode(self) -> bool:
-        """A relay that refuses the source is to have no share: nobody would send it. True: it is a member again."""
-        try:
-            self._by_log = self._database.read(self._is_by_log)
-        except SourceMismatchError:
-            self._stands_aside = True
-            self._database.write(partial(self._registration.want_share, wanted=False))
-            raise
-        if not self._stands_aside:
-            return False
-        self._database.write(partial(self._registration.want_share, wanted=True))
-        self._stands_aside = False
-        return True
-
-    def _is_by_log(self, connection: Connection) -> bool:
-        mode = mode_of(connection)
-        if mode == modes.CDC:
-            raise SourceMismatchError(
-                "Debezium sends this outbox.", fix="Stop this relay, or run `pillarbox cdc remove`."
-            )
-        if mode not in _ACCEPTS[self._source]:
-            wanted = modes.POLLING if self._source == "auto" else self._source
-            raise SourceMismatchError(
-                f"The outbox is in mode {mode!r}, and this relay's source is {self._source!r}.",
-                fix=f"Run `pillarbox init --source {wanted}`; a relay without a source follows polling and log alike.",
-            )
-        return mode in modes.RELAY_READS_LOG
-
-    def _current(self) -> LogReader | None:
-        """The reader, with all that the log has brought; None during a recovery, or unless all partitions are ours."""
-        if not self._by_log or len(self._claimed) < self._look()[1]:
+    def _advance_reader(self) -> LogReader | None:
+        """Buffer new events and return the reader. Return None during a recovery, or without all partitions."""
+        if len(self._claimed) < self._tables.partition_count:
             return None
-        if self._log is None:
-            fence = Fence(self.relay_id, frozenset(one.lease for one in self._claimed.values()))
-            was_recovering = self._is_recovering
-            if self._recovers(fence):
-                return None
-            parts = (self._engine, self._database, dialect_of(self._engine), fence, self._wake, self._write_progress)
-            self._log = LogReader(*parts, by_table=not self._keep_sent)
-            if was_recovering:
-                self._log.paused_until = time.monotonic() + _QUEUED_FIRST
-            self._after_crash = any(one.crashes for one in self._claimed.values())
-        if self._after_crash:  # an empty read would mean that all which was on its way is through
-            self._log.catch_up(_CATCH_UP)
-            self._after_crash = False
-        self._log.advance()
-        if self._log.newest is not None:
-            self._newest.note_buffered(self._log.newest.id, self._log.newest.message.event_id)
-            self._log.newest = None
-        return self._log
+        reader = self._reader = self._reader or self._create_reader()
+        if reader is None:
+            return None
+        if self._must_catch_up:  # Crash recovery would take an empty read to mean that all suspects were published.
+            reader.catch_up(_CATCH_UP_TIMEOUT)
+            self._must_catch_up = False
+        reader.advance()
+        if reader.newest_event is not None:
+            self._tables.newest_events.note_buffered(reader.newest_event.id, reader.newest_event.message.event_id)
+            reader.newest_event = None
+        return reader
 
-    def _recovers(self, fence: Fence) -> bool:
+    def _create_reader(self) -> LogReader | None:
+        fence = Fence(self.relay_id, frozenset(partition.lease for partition in self._claimed.values()))
+        was_recovering = self._is_recovering
+        if self._recover_if_lost(fence):
+            return None
+        reader = LogReader(
+            self._engine,
+            self._database,
+            fence,
+            wake=self.wake,
+            on_checkpoint=self._write_progress,
+            enqueue_all=not self._keep_sent,
+        )
+        if was_recovering:
+            reader.paused_until = time.monotonic() + _PAUSE_AFTER_RECOVERY
+        self._must_catch_up = any(partition.crashes for partition in self._claimed.values())
+        return reader
+
+    def _recover_if_lost(self, fence: Fence) -> bool:
         """Return True while the stored position is lost, and start a recovery if none is running."""
         if self._recovery.is_running():
             self._database.read(fence.check)
             return True
-        stored = self._database.read(load)
-        self._is_recovering = bool(stored and stored.read_to and stored.lost)  # without read_to, `init` is recovering
+        log_state = self._database.read(read_log_state)
+        # If read_to is empty, `pillarbox init` is already recovering.
+        self._is_recovering = bool(log_state and log_state.read_to and log_state.lost)
         if self._is_recovering:
-            self._recovery.start(fence, self._wake)
+            self._recovery.start(fence, self.wake)
         return self._is_recovering
 
-    def _read_both(self, reader: LogReader, numbers: list[int], limit: int, max_bytes: int) -> ReadResult:
-        if unread := [number for number in numbers if number in reader.unread]:
-            table = super().read([Span(number, 0, reader.seen_id) for number in unread], limit, max_bytes, ())
-            self._database.read(reader.fence.check)  # else it only seems that nothing is ready
-            if keys := [one.key for one in table.deliveries] + [one.key for one in table.orphans]:
+    def _read_merged(self, reader: LogReader, partition_nos: list[int], limit: int, max_bytes: int) -> ReadResult:
+        if to_poll := [partition_no for partition_no in partition_nos if partition_no in reader.partitions_to_poll]:
+            spans = [Span(partition_no, 0, reader.seen_id) for partition_no in to_poll]
+            polled = self._tables.read(spans, limit, max_bytes, ())
+            self._database.read(reader.fence.check)  # Without the leases, the read is empty even if rows exist.
+            if keys := [delivery.key for delivery in polled.deliveries] + [orphan.key for orphan in polled.orphans]:
                 reader.buffer.remove(reader.buffer.get(keys))
-                return merged(table, reader.buffer.read(numbers, sys.maxsize, sys.maxsize), limit)
-            reader.unread.difference_update(unread)
-        return reader.buffer.read(numbers, limit, max_bytes)
+                return _merge_by_id(polled, reader.buffer.read(partition_nos, sys.maxsize, sys.maxsize), limit)
+            reader.partitions_to_poll.difference_update(to_poll)
+        return reader.buffer.read(partition_nos, limit, max_bytes)
 
-    def _settle_both(self, reader: LogReader, settlement: Settlement) -> SettleResult:
-        buffer, moving = reader.buffer, [one.key for one in settlement.parked]
-        if any(one.crashes > 1 for one in settlement.progress):  # each step has to outlive the relay
-            moving += [one.key for one in settlement.sent]
-        reader.hand_over(buffer.get(moving))
-        of_log = ids_of(settlement.sent)
-        if of_log and buffer.has_all(of_log) and not (settlement.parked or settlement.holds):
-            self._progress |= {one.lease.partition_no: one for one in settlement.progress}
-            settled = SettleResult(0, 0)
+    def _settle_with_reader(self, reader: LogReader, settlement: Settlement) -> SettleResult:
+        buffer = reader.buffer
+        needs_rows = [parked.key for parked in settlement.parked]
+        if any(entry.crashes > 1 for entry in settlement.progress):  # Crash recovery must store each step durably.
+            needs_rows += [sent.key for sent in settlement.sent]
+        reader.enqueue(buffer.get(needs_rows))
+        buffered_ids = ids_of(settlement.sent)
+        if buffered_ids and buffer.contains_all(buffered_ids) and not (settlement.parked or settlement.holds):
+            self._unwritten_progress |= {entry.lease.partition_no: entry for entry in settlement.progress}
+            result = SettleResult(0, 0)
         else:
-            for one in settlement.progress:
-                self._progress.pop(one.lease.partition_no, None)
-            of_log = ids_of([one for one in settlement.sent if buffer.has(one.key)])
-            of_table = [one for one in settlement.sent if not buffer.has(one.key)]
-            settled = super().settle(replace(settlement, sent=of_table))
-        for event in buffer.get([DeliveryKey(number, max(rows), 0) for number, rows in of_log.items() if rows]):
-            self._newest.note_published(event.id, event.message.event_id)
-        buffer.confirm(of_log)
-        return settled._replace(sent=settled.sent + sum(map(len, of_log.values())))
+            for entry in settlement.progress:
+                self._unwritten_progress.pop(entry.lease.partition_no, None)
+            buffered_ids = ids_of([sent for sent in settlement.sent if buffer.contains(sent.key)])
+            polled = [sent for sent in settlement.sent if not buffer.contains(sent.key)]
+            result = self._tables.settle(replace(settlement, sent=polled))
+        newest_keys = [DeliveryKey(partition_no, max(ids), 0) for partition_no, ids in buffered_ids.items() if ids]
+        for event in buffer.get(newest_keys):
+            self._tables.newest_events.note_published(event.id, event.message.event_id)
+        buffer.confirm(buffered_ids)
+        return result._replace(sent=result.sent + sum(map(len, buffered_ids.values())))
 
     def _write_progress(self, connection: Connection) -> None:
-        """Once: it renews their leases, and one that the relay has given up has to end."""
-        progress, self._progress = sorted(self._progress.values()), {}
+        """Write each progress entry only once. Writing renews its lease, and an abandoned lease has to expire."""
+        progress, self._unwritten_progress = sorted(self._unwritten_progress.values()), {}
         if progress:
-            self._statements.advance(connection, Renewal(self.relay_id, self._lease), progress)
+            self._tables.write_progress(connection, progress)
 
     @contextmanager
-    def _fenced(self) -> Iterator[None]:
-        """Leaves the block when the log is another relay's, and gives up what is left of the partitions."""
+    def _handle_reader_errors(self) -> Iterator[None]:
+        """Suppress StepDownError after giving up all partitions. Close the stream if the database is unavailable."""
         try:
             yield
-        except Deposed:
-            self._database.write(lambda connection: ownership.end_leases(connection, self.relay_id))
-            self._resign()
+        except StepDownError:
+            self._tables.end_leases()
+            self.step_down()
         except DatabaseUnavailableError:
-            if self._log is not None:
-                self._log.hang_up()
+            self._disconnect()
             raise
 
-    def _resign(self) -> None:
-        self._claimed, self._is_recovering = {}, False
-        if self._log is not None:
-            self._log.hang_up()
+    def _disconnect(self) -> None:
+        if self._reader is not None:
+            self._reader.disconnect()
+
+
+def _merge_by_id(polled: ReadResult, buffered: ReadResult, limit: int) -> ReadResult:
+    """Merge ready rows and buffered events by row ID, stopping where an unread ready row could be overtaken.
+
+    The buffer is in commit order, so ``buffered`` must contain all pending events of the partitions.
+    """
+    polled_rows: list[Delivery | OrphanDelivery] = [*polled.deliveries, *polled.orphans]
+    rows = sorted([*polled_rows, *buffered.deliveries], key=lambda row: row.key)
+    if polled.more:
+        last_key = max(row.key for row in polled_rows)
+        rows = [row for row in rows if row.key <= last_key]
+    deliveries = [row for row in rows[:limit] if isinstance(row, Delivery)]
+    orphans = [row for row in rows[:limit] if not isinstance(row, Delivery)]
+    return ReadResult(deliveries, orphans, polled.more or len(rows) > limit)

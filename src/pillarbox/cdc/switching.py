@@ -1,12 +1,14 @@
-"""From polling to the log and back, and a new start after a lost position. Applications and relays may run meanwhile.
+"""Switch an outbox between polling, the transaction log and Debezium, and recover from a lost log position.
 
-Each step that changes what relays may read ends all their leases in its own transaction. A run that is killed leaves a
-state in which nothing is lost, and the next run goes on from there; of two at once, the later one wins.
+Applications and relays can keep running. Each step that changes what relays may read also ends all their leases, in the
+same transaction. If a switch is killed, no event is lost, and the next run continues from where it stopped. If two
+switches run at the same time, the one that started later wins.
 """
 
 from __future__ import annotations
 
 import secrets
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -17,13 +19,15 @@ from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
 from pillarbox.cdc import state
-from pillarbox.cdc.buffer import Mark
-from pillarbox.cdc.debezium.sql import forget_skipped
-from pillarbox.cdc.sources import retained, source_of
-from pillarbox.db import clock, modes
-from pillarbox.db import incidents as notes
-from pillarbox.db.dialects import dialect_of
-from pillarbox.db.ranges import delete_stale_ranges, find_untracked_events
+from pillarbox.cdc.interface import Checkpoint
+from pillarbox.cdc.sources import get_log_source, inspect_checkpoint
+from pillarbox.cdc.state import Fence, LogState, StepDownError
+from pillarbox.db import clock, incidents, modes
+from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.event_rows import read_highest_id, read_partition_count
+from pillarbox.db.inspection import check_server
+from pillarbox.db.naming import naming_of
+from pillarbox.db.ranges import MAX_ROW_ID, delete_stale_ranges, find_untracked_events
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import (
@@ -36,292 +40,372 @@ from pillarbox.errors import (
 from pillarbox.logs import get_logger
 from pillarbox.relay.polling.connection import KeptConnection
 
-log = get_logger("pillarbox.db")
+log = get_logger("pillarbox.cdc")
 T = TypeVar("T")
 
-_PAGE: Final = 10_000
-_RELAY_DEADLINE: Final = 10.0  # seconds until a recovering relay reports an open transaction
-_PAUSE: Final = 1.0  # seconds for those who queued behind a lock that was waited for in vain
+MIN_RECOVERY_INTERVAL: Final = 5.0
+"""Seconds between two recoveries, so that a persistent fault does not make the relay scan the outbox continuously."""
+
+_PAGE_SIZE: Final = 10_000
+_RECOVERY_TIMEOUT: Final = 10.0  # Seconds until a recovering relay reports an open transaction.
+_LOCK_RETRY_PAUSE: Final = 1.0  # Seconds after a lock timeout, in which the sessions queued behind that lock can run.
+_TAKEN_OVER: Final = "Another `pillarbox init --source …` has taken over."
 
 
 def use_log(engine: Engine, *, deadline: float = 60.0) -> list[str]:
-    """Have the outbox sent from the database's log; says what it did. After a lost position, it closes the gap.
+    """Make relays read the transaction log. If they already do and the position is lost, recover from that.
 
-    ``engine`` is a :func:`.relay_engine` with a pool of two at least.
-    Open transactions with events are waited for ``deadline`` seconds. Raises LogMisconfiguredError (PB-101) before anything is
-    changed, MigrationLockedError (PB-009), ConfigError (PB-001).
+    Args:
+        engine: An engine from :func:`~pillarbox.db.engines.relay_engine`, with at least two connections.
+        deadline: Seconds to wait for open transactions that have added events. Defaults to 60.
+
+    Returns:
+        Sentences that describe the result to the operator.
+
+    Raises:
+        LogMisconfiguredError: The server's log cannot be read. Nothing was changed (PB-101).
+        MigrationLockedError: A transaction stayed open for too long, or another switch took over (PB-009).
+        ConfigError: The database is SQLite (PB-001).
     """
-    with _switch(engine, deadline) as switch:
+    with _open_switch(engine, deadline) as switch:
         return switch.to_log()
 
 
 def use_polling(engine: Engine, *, deadline: float = 60.0) -> list[str]:
-    """The way back: what waits in the log gets ready rows, and the slot is dropped. Raises MigrationLockedError (PB-009)."""
-    tables = Transactions(engine)
-    if tables.read(state.mode_of) == modes.POLLING and tables.read(state.load) is None:
+    """Make relays poll. Unpublished events get ready rows, and the replication slot is dropped.
+
+    The arguments and the result are those of :func:`use_log`.
+
+    Raises:
+        MigrationLockedError: A transaction stayed open for too long, or another switch took over (PB-009).
+    """
+    database = Transactions(engine)
+    if database.read(state.read_mode) == modes.POLLING and database.read(state.read_log_state) is None:
         return ["Relays poll the outbox."]
-    with _switch(engine, deadline) as switch:
+    with _open_switch(engine, deadline) as switch:
         return switch.to_polling()
 
 
 def use_connector(engine: Engine, name: str) -> None:
-    """Leave the outbox to the Debezium connector of this name, which runs already; see :mod:`.capture`."""
-    with _switch(engine, 0.0) as switch:
+    """Hand the outbox over to the Debezium connector with this name, which must already be running."""
+    with _open_switch(engine, 0.0) as switch:
         switch.to_connector(name)
 
 
-def recover(engine: Engine, fence: state.Fence) -> None:
-    """Do what :func:`use_log` does after a lost position, on behalf of the relay that holds ``fence``.
+class BackgroundRecovery:
+    """Recovers from a lost log position in a background thread of a relay. Call it from the relay's main thread.
 
-    ``outbox_log.lost`` stays set until the last step, so no relay publishes before all unsent events are queued.
-
-    Raises:
-        Deposed: The relay no longer owns all partitions.
-        LogPositionLostError: The database is a copy, so an operator has to decide (PB-102).
-        MigrationLockedError: A transaction stays open for too long (PB-009).
+    A recovery waits for open transactions and scans the whole outbox, which can take minutes. It must not block the
+    relay's health checks or its shutdown. Once the relay has released its leases, the thread can no longer write.
     """
-    with _switch(engine, _RELAY_DEADLINE, fence) as switch:
-        switch.recover(fence.owner)
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._thread: threading.Thread | None = None
+        self._error: Exception | None = None
+        self._not_before = 0.0
+
+    def start(self, fence: Fence, wake: Callable[[], None]) -> None:
+        """Start a recovery, unless the last one was too recent. ``wake`` is called when it ends."""
+        if time.monotonic() >= self._not_before:
+            self._thread = threading.Thread(target=self._run, args=(fence, wake), name="pillarbox-recover", daemon=True)
+            self._thread.start()
+
+    def is_running(self, timeout: float = 0.0) -> bool:
+        """Wait up to ``timeout`` seconds for the current recovery. If it has failed, raise its error, but only once."""
+        if self._thread is not None:
+            self._thread.join(timeout)
+            if self._thread.is_alive():
+                return True
+        error, self._error, self._thread = self._error, None, None
+        if error is not None:
+            raise error
+        return False
+
+    def _run(self, fence: Fence, wake: Callable[[], None]) -> None:
+        try:
+            # Recovery needs its own engine, because it changes session settings and needs a short lock timeout.
+            engine = relay_engine(self._engine, timeouts=Timeouts(lock=1), table_prefix=naming_of(self._engine).prefix)
+            with _open_switch(engine, _RECOVERY_TIMEOUT, fence) as switch:
+                switch.recover(fence.owner)
+        except MigrationLockedError as error:
+            self._error = DatabaseBusyError(
+                f"The relay cannot recover its log position yet. {error.message}",
+                fix="End that transaction. The relay tries again automatically.",
+            )
+        except Exception as error:  # noqa: BLE001 - is_running() raises it in the relay's thread
+            self._error = error
+        finally:
+            self._not_before = time.monotonic() + MIN_RECOVERY_INTERVAL
+            wake()
 
 
 @contextmanager
-def _switch(engine: Engine, deadline: float, fence: state.Fence | None = None) -> Iterator[_Switch]:
+def _open_switch(engine: Engine, timeout: float, fence: Fence | None = None) -> Iterator[_Switch]:
     try:
         with closing(KeptConnection(engine, Transactions(engine, tries=2))) as database:
-            yield _Switch(engine, database, deadline, fence)
+            yield _Switch(engine, database, timeout, fence)
     finally:
-        engine.dispose()  # with its session's settings
+        engine.dispose()  # The connection's session settings may have been changed.
 
 
 class _Switch:
-    def __init__(self, engine: Engine, database: KeptConnection, deadline: float, fence: state.Fence | None) -> None:
-        self._fence = fence
-        self._source = source_of(engine)
-        self._dialect = dialect_of(engine)
+    """One switch or recovery, carried out as a series of transactions called steps.
+
+    Each step first checks that it may still proceed. For a recovery in a relay, it checks the relay's leases. Otherwise
+    it checks that ``outbox_log.epoch`` still has the random number that this switch wrote when it started.
+    """
+
+    def __init__(self, engine: Engine, database: KeptConnection, timeout: float, fence: Fence | None) -> None:
+        self._source = get_log_source(engine)
+        Transactions(engine).read(check_server)
         self._database = database
         self._read = database.read
-        self._deadline = deadline
+        self._timeout = timeout
+        self._fence = fence
         self._epoch = secrets.randbits(62)
 
     def to_log(self) -> list[str]:
         self._read(self._source.check)
-        before, stored = self._write(self._claim)
-        if before == modes.CDC:
-            raise SourceMismatchError("Debezium sends this outbox.", fix="Run `pillarbox cdc remove` first.")
-        if before not in modes.RELAY_READS_LOG:
-            position = self._first_position(stored)
-            self._step(lambda c: _begin(c, Mark(position, state.highest_id(c))))
+        old_mode, log_state = self._write(self._claim)
+        if old_mode == modes.CDC:
+            raise SourceMismatchError("Debezium publishes this outbox.", fix="Run `pillarbox cdc remove` first.")
+        if old_mode not in modes.RELAY_READS_LOG:
+            try:
+                position = self._take_new_position(log_state)
+            except (LogMisconfiguredError, MigrationLockedError):  # No slot was created, so polling just continues.
+                self._step(_delete_log_state)
+                raise
+            self._step(lambda connection: _start_log(connection, Checkpoint(position, read_highest_id(connection))))
             return ["Relays read the log from now on; running applications follow within a minute."]
-        if not (lost := self._read(retained).lost):
-            if before != modes.LOG:
-                self._step(lambda connection: _set_mode(connection, modes.LOG))
+        if not (lost_reason := self._read(inspect_checkpoint).lost):
+            if old_mode != modes.LOG:
+                self._step(partial(_set_mode, mode=modes.LOG))
             return ["Relays read the log."]
-        self._step(_halt)
-        position = self._new_position(stored)
-        queued, highest = self._close_gap()
-        self._step(lambda connection: _begin(connection, Mark(position, highest)))
-        return [lost, f"Queued {queued:,} unsent events from the table; relays read the log again."]
+        self._step(_halt_relays)
+        position = self._take_new_position(log_state)
+        queued, highest_id = self._enqueue_unpublished()
+        self._step(partial(_start_log, checkpoint=Checkpoint(position, highest_id)))
+        return [lost_reason, f"Queued {queued:,} unpublished events from the table; relays read the log again."]
+
+    def to_polling(self) -> list[str]:
+        old_mode, log_state = self._write(self._claim)
+        queued = 0
+        if old_mode != modes.POLLING:
+            self._step(partial(_write_mode, mode=modes.LEAVING))
+            time.sleep(modes.CACHE_SECONDS * 1.1)  # Writers may use the mode that they have cached for this long.
+            self._wait_for_writers()
+            self._step(_halt_relays)
+            queued, highest_id = self._enqueue_unpublished()
+            queued += self._step(partial(_start_polling, after=highest_id))
+        self._remove_slot(log_state.slot)
+        self._step(_delete_log_state)
+        return [f"Queued {queued:,} unpublished events from the table; relays poll from now on."]
+
+    def to_connector(self, name: str) -> None:
+        def start_connector_mode(connection: Connection) -> None:
+            connection.exec_driver_sql("UPDATE outbox_log SET slot = %s, first_id = 0, read_to = ''", (name,))
+            incidents.remove(connection, incidents.CDC_SKIPPED)  # It would be about an earlier connector.
+            _set_mode(connection, modes.CDC)
+
+        old_mode, log_state = self._write(self._claim)
+        if old_mode in modes.RELAY_READS_LOG:
+            raise MigrationLockedError(_TAKEN_OVER)
+        if old_mode != modes.CDC:
+            self._remove_slot(log_state.slot)  # A killed switch to the log may have left one behind.
+            self._step(start_connector_mode)
 
     def recover(self, relay_id: str) -> None:
+        """Take a new log position and queue all unpublished events, on behalf of a relay.
+
+        ``outbox_log.lost`` stays set until the last step, so no relay publishes before all of these events are queued.
+
+        Raises:
+            StepDownError: The relay no longer owns all partitions.
+            LogPositionLostError: The database is a copy, so an operator has to decide (PB-102).
+            MigrationLockedError: A transaction stayed open for too long (PB-009).
+        """
         self._read(self._source.check)
-        stored = self._step(state.load)
-        if stored is None or not stored.lost:
+        log_state = self._step(state.read_log_state)
+        if log_state is None or not log_state.lost:
             return
-        if self._read(self._source.slot_name) != stored.slot:
+        if self._read(self._source.slot_name) != log_state.slot:
             raise LogPositionLostError(
-                f"{stored.lost} The relay does not create a slot for a database that was copied or renamed.",
+                f"{log_state.lost} The relay does not create a slot for a database that was copied or renamed.",
                 fix="Run `pillarbox init --source log` if the events of this database should be published.",
             )
 
         def finish(connection: Connection) -> None:
-            state.store_mark(connection, Mark(position, highest))
-            connection.exec_driver_sql("UPDATE outbox_log SET lost = '' WHERE singleton = 1")
-            kind = notes.LOG_RECOVERED
-            notes.remove(connection, kind)  # only the latest is kept
-            notes.write(connection, kind, by=relay_id, subject=str(queued), body=stored.lost, incident_id=kind)
+            _reset_position(connection, Checkpoint(position, highest_id))
+            kind = incidents.LOG_RECOVERED
+            incidents.remove(connection, kind)  # Only the latest recovery is recorded.
+            incidents.write(connection, kind, by=relay_id, subject=str(queued), body=log_state.lost, incident_id=kind)
 
         try:
-            position = self._new_position(stored)
-            queued, highest = self._close_gap()
+            position = self._take_new_position(log_state)
+            queued, highest_id = self._enqueue_unpublished()
             self._step(finish)
-        except state.Deposed:
-            if (
-                self._read(state.mode_of) not in modes.RELAY_READS_LOG
-            ):  # `init` may have dropped the slot before we created it
-                self._read(lambda connection: self._source.remove(connection, stored.slot))
+        except StepDownError:
+            # A concurrent switch to polling may have dropped the slot before this recovery created it again.
+            if self._read(state.read_mode) not in modes.RELAY_READS_LOG:
+                self._remove_slot(log_state.slot)
             raise
-        log.warning("recovered the log position, and queued %d unsent events from the table", queued)
+        log.warning("recovered the log position, and queued %d unpublished events from the table", queued)
 
-    def to_polling(self) -> list[str]:
-        before, stored = self._write(self._claim)
-        queued = 0
-        if before != modes.POLLING:
-            self._step(
-                lambda c: c.exec_driver_sql(f"UPDATE outbox_meta SET mode = '{modes.LEAVING}' WHERE singleton = 1")
-            )
-            self._await_permissions()
-            self._step(_halt)
-            queued, highest = self._close_gap()
-            queued += self._step(partial(self._begin_polling, after=highest))
-        self._read(lambda connection: self._source.remove(connection, stored.slot))
-        self._step(_forget)
-        return [f"Queued {queued:,} unsent events from the table; relays poll from now on."]
+    def _claim(self, connection: Connection) -> tuple[str, LogState]:
+        """Write this switch's epoch, and return the current mode and state.
 
-    def to_connector(self, name: str) -> None:
-        def begin(connection: Connection) -> None:
-            connection.exec_driver_sql("UPDATE outbox_log SET slot = %s, first_id = 0, read_to = ''", (name,))
-            forget_skipped(connection)  # of an earlier connector
-            _set_mode(connection, modes.CDC)
-
-        before, stored = self._write(self._claim)
-        if before in modes.RELAY_READS_LOG:
-            raise MigrationLockedError("Another `pillarbox init --source …` has taken over.")
-        if before != modes.CDC:
-            self._read(lambda connection: self._source.remove(connection, stored.slot))  # of a run that was killed
-            self._step(begin)
-
-    def _claim(self, connection: Connection) -> tuple[str, state.State]:
-        """The slot's name is written before the slot is made: none is ever left that nobody knows of."""
+        The slot's name is stored before the slot is created, so a killed switch cannot leave an unknown slot behind.
+        """
         _lock_partitions(connection)
-        mode = state.mode_of(connection)
-        if not connection.exec_driver_sql(
-            f"UPDATE outbox_log SET epoch = {self._epoch:d} WHERE singleton = 1"
-        ).rowcount:
-            first = 0 if mode in modes.RELAY_READS_LOG else state.highest_id(connection)
+        mode = state.read_mode(connection)
+        update = f"UPDATE outbox_log SET epoch = {self._epoch:d} WHERE singleton = 1"
+        if not connection.exec_driver_sql(update).rowcount:
+            first_id = 0 if mode in modes.RELAY_READS_LOG else read_highest_id(connection)
             connection.exec_driver_sql(
                 "INSERT INTO outbox_log (singleton, epoch, slot, first_id, seen_id, read_to, read_at, lost)"
                 f" VALUES (1, %s, %s, %s, 0, '', {clock.now(connection)}, '')",
-                (self._epoch, self._source.slot_name(connection), first),
+                (self._epoch, self._source.slot_name(connection), first_id),
             )
-        stored = state.load(connection)
-        assert stored is not None
-        return mode, stored
+        log_state = state.read_log_state(connection)
+        assert log_state is not None
+        return mode, log_state
 
     def _step(self, work: Callable[[Connection], T]) -> T:
-        def fenced(connection: Connection) -> T:
+        def check_and_work(connection: Connection) -> T:
             if self._fence is not None:
                 self._fence.lock(connection)
-                return work(connection)
-            _lock_partitions(connection)
-            if not fetch(connection, f"SELECT 1 FROM outbox_log WHERE epoch = {self._epoch:d} FOR UPDATE"):
-                raise MigrationLockedError("Another `pillarbox init --source …` has taken over.")
+            else:
+                _lock_partitions(connection)
+                if not fetch(connection, f"SELECT 1 FROM outbox_log WHERE epoch = {self._epoch:d} FOR UPDATE"):
+                    raise MigrationLockedError(_TAKEN_OVER)
             return work(connection)
 
-        return self._write(fenced)
+        return self._write(check_and_work)
 
     def _write(self, work: Callable[[Connection], T]) -> T:
-        def durably(connection: Connection) -> T:
-            state.commit_durably(connection)
+        """Run a durable transaction, and retry it after lock conflicts until the timeout expires."""
+
+        def work_durably(connection: Connection) -> T:
+            self._source.require_durable_commit(connection)
             return work(connection)
 
-        until = time.monotonic() + self._deadline
+        deadline = time.monotonic() + self._timeout
         while True:
             try:
-                done = self._database.write(durably)
+                result = self._database.write(work_durably)
                 break
             except DatabaseBusyError as error:
-                if time.monotonic() > until:
+                if time.monotonic() > deadline:
                     raise MigrationLockedError(
-                        f"A transaction of a writer or relay is still open after {self._deadline:g} s.",
-                        fix="End it, and run the command again.",
+                        f"A transaction of a writer or relay is still open after {self._timeout:g} s.",
+                        fix="End that transaction, and run the command again.",
                     ) from error
-                time.sleep(_PAUSE)
+                time.sleep(_LOCK_RETRY_PAUSE)
         faultpoints.reach("source.after-step")
-        return done
+        return result
 
-    def _first_position(self, stored: state.State) -> str:
-        try:
-            return self._new_position(stored)
-        except (LogMisconfiguredError, MigrationLockedError):  # there is no slot, and the outbox polls as before
-            self._step(_forget)
-            raise
-
-    def _new_position(self, stored: state.State) -> str:
+    def _take_new_position(self, log_state: LogState) -> str:
         slot = self._read(self._source.slot_name)
-        if slot != stored.slot:  # the database was renamed or copied
-            self._read(lambda connection: self._source.remove(connection, stored.slot))
+        if slot != log_state.slot:  # The database was renamed or copied.
+            self._remove_slot(log_state.slot)
             self._step(lambda connection: connection.exec_driver_sql("UPDATE outbox_log SET slot = %s", (slot,)))
-        return self._read(lambda connection: self._source.prepare(connection, slot, self._deadline))
+        return self._read(lambda connection: self._source.prepare(connection, slot, self._timeout))
 
-    def _await_writers(self) -> None:
-        self._read(lambda connection: self._source.await_writers(connection, self._deadline))
+    def _remove_slot(self, slot: str) -> None:
+        self._read(lambda connection: self._source.remove(connection, slot))
 
-    def _await_permissions(self) -> None:
-        """Until nobody writes by the mode before."""
-        time.sleep(modes.CACHE_SECONDS * 1.1)
-        self._await_writers()
+    def _wait_for_writers(self) -> None:
+        self._read(lambda connection: self._source.wait_for_writers(connection, self._timeout))
 
-    def _close_gap(self) -> tuple[int, int]:
-        """Queue every untouched event, a page of ids at a time. Returns how many, and the highest id.
-
-        The first wait is for commits that the log had before its new position, the second for lower ids.
-        """
-        after = self._step(_first_id)
-        self._await_writers()
-        highest = self._read(state.highest_id)
-        self._await_writers()
+    def _enqueue_unpublished(self) -> tuple[int, int]:
+        """Insert ready rows for all unpublished events that have none. Return their number and the highest row ID."""
+        after = self._step(_validate_first_id)
+        self._wait_for_writers()  # A commit may be in the log before the new position, but not visible yet.
+        highest_id = self._read(read_highest_id)
+        self._wait_for_writers()  # Open transactions may have lower IDs.
         queued = 0
-        while after < highest:
-            count, after = self._step(partial(self._queue_page, after=after, highest=highest))
+        while after < highest_id:
+            count, after = self._step(partial(_enqueue_page, after=after, highest_id=highest_id))
             queued += count
-        self._step(lambda connection: delete_stale_ranges(connection, after, 2**63 - 1))
-        return queued, highest
-
-    def _begin_polling(self, connection: Connection, after: int) -> int:
-        """With what writers have added alone who held the mode meanwhile: see :mod:`..insert.writer`."""
-        _set_mode(connection, modes.POLLING)
-        queued, highest = 0, state.highest_id(connection)
-        while after < highest:
-            count, after = self._queue_page(connection, after, highest)
-            queued += count
-        return queued
-
-    def _queue_page(self, connection: Connection, after: int, highest: int) -> tuple[int, int]:
-        partitions = fetch(connection, "SELECT partitions FROM outbox_meta WHERE singleton = 1")[0][0]
-        first = fetch(connection, f"SELECT MIN(id) FROM outbox_event WHERE id > {after:d}")[0][0] or highest
-        last = min(first + _PAGE, highest)
-        delete_stale_ranges(connection, after, last)
-        ids = find_untracked_events(connection, first, last, partitions)
-        state.queue_rows(connection, ids, partitions)
-        return len(ids), last
+        self._step(partial(delete_stale_ranges, after=after, to=MAX_ROW_ID))
+        return queued, highest_id
 
 
-def _first_id(connection: Connection) -> int:
-    """No event up to here was written alone, unless ids have begun again: then the row that had it is another."""
-    sql = "SELECT e.id FROM outbox_log l JOIN outbox_event e ON e.id = l.first_id WHERE e.log_key_hash IS NULL"
-    first = int((fetch(connection, f"{sql} AND l.lost = ''") or [(0,)])[0][0])
-    connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {first:d} WHERE singleton = 1")
-    return first
+def _enqueue_page(connection: Connection, after: int, highest_id: int) -> tuple[int, int]:
+    """Queue the unpublished events on the next page of row IDs. Return their number and the page's last ID."""
+    partitions = read_partition_count(connection)
+    first = fetch(connection, f"SELECT MIN(id) FROM outbox_event WHERE id > {after:d}")[0][0] or highest_id
+    last = min(first + _PAGE_SIZE, highest_id)
+    delete_stale_ranges(connection, after, last)
+    ids = find_untracked_events(connection, first, last, partitions)
+    state.enqueue_ids(connection, ids, partitions)
+    return len(ids), last
 
 
-def _lock_partitions(connection: Connection) -> None:
-    """First, as everybody does."""
-    fetch(connection, "SELECT partition_no FROM outbox_partition ORDER BY partition_no FOR UPDATE")
+def _validate_first_id(connection: Connection) -> int:
+    """Return the row ID up to which all events were written with ready rows, so that the scan can skip them.
+
+    The stored value is reset to 0 if IDs may have been reused: if the position was lost, or if the event with that ID is
+    gone or was written without ready rows.
+    """
+    sql = "SELECT e.id FROM outbox_log l JOIN outbox_event e ON e.id = l.first_id"
+    rows = fetch(connection, f"{sql} WHERE e.log_key_hash IS NULL AND l.lost = ''")
+    first_id = int(rows[0][0]) if rows else 0
+    connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {first_id:d} WHERE singleton = 1")
+    return first_id
 
 
-def _end_leases(connection: Connection) -> None:
-    """And the watermarks: events get ready rows whatever their ids."""
-    free = "owner = '', leased_until = '1970-01-01 00:00:00', in_flight_max_id = 0, low_watermark = 0"
-    connection.exec_driver_sql(f"UPDATE outbox_partition SET {free}")
+def _start_polling(connection: Connection, after: int) -> int:
+    """Set the polling mode, and queue the events that writers have added without ready rows since the scan.
+
+    Such writers had locked the previous mode; see :mod:`pillarbox.outbox.sql.writer`. Return the number of events.
+    """
+    _set_mode(connection, modes.POLLING)
+    queued, highest_id = 0, read_highest_id(connection)
+    while after < highest_id:
+        count, after = _enqueue_page(connection, after, highest_id)
+        queued += count
+    return queued
 
 
-def _forget(connection: Connection) -> None:
-    connection.exec_driver_sql("DELETE FROM outbox_log")
+def _start_log(connection: Connection, checkpoint: Checkpoint) -> None:
+    _reset_position(connection, checkpoint)
+    _set_mode(connection, modes.LOG)
 
 
-def _halt(connection: Connection) -> None:
-    """Without a position no relay reads anything: a later event would overtake one that is not queued yet."""
+def _reset_position(connection: Connection, checkpoint: Checkpoint) -> None:
+    state.write_checkpoint(connection, checkpoint)
+    connection.exec_driver_sql("UPDATE outbox_log SET lost = '' WHERE singleton = 1")
+
+
+def _halt_relays(connection: Connection) -> None:
+    """Clear the position, so that relays publish nothing. A later event could overtake one that is not queued yet."""
     connection.exec_driver_sql("UPDATE outbox_log SET read_to = '' WHERE singleton = 1")
     _end_leases(connection)
 
 
-def _begin(connection: Connection, mark: Mark) -> None:
-    state.store_mark(connection, mark)
-    connection.exec_driver_sql("UPDATE outbox_log SET lost = '' WHERE singleton = 1")
-    _set_mode(connection, modes.LOG)
-
-
 def _set_mode(connection: Connection, mode: str) -> None:
-    if state.mode_of(connection) != mode:  # on MySQL the update waits for writers that have asked for the mode
-        connection.exec_driver_sql("UPDATE outbox_meta SET mode = %s WHERE singleton = 1", (mode,))
+    """Set the mode and end all leases."""
+    if state.read_mode(connection) != mode:  # On MySQL, the update waits for writers that have read the mode.
+        _write_mode(connection, mode)
     _end_leases(connection)
+
+
+def _write_mode(connection: Connection, mode: str) -> None:
+    connection.exec_driver_sql("UPDATE outbox_meta SET mode = %s WHERE singleton = 1", (mode,))
+
+
+def _end_leases(connection: Connection) -> None:
+    """End all leases. Also reset the low watermarks, because events with any row ID may now get ready rows."""
+    values = "owner = '', leased_until = '1970-01-01 00:00:00', in_flight_max_id = 0, low_watermark = 0"
+    connection.exec_driver_sql(f"UPDATE outbox_partition SET {values}")
+
+
+def _lock_partitions(connection: Connection) -> None:
+    """Lock all partitions. To avoid deadlocks, every transaction locks partitions before any other row."""
+    fetch(connection, "SELECT partition_no FROM outbox_partition ORDER BY partition_no FOR UPDATE")
+
+
+def _delete_log_state(connection: Connection) -> None:
+    connection.exec_driver_sql("DELETE FROM outbox_log")

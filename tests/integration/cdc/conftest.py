@@ -4,7 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from pillarbox.cdc import reader, recovery
+from pillarbox.cdc import reader
+from pillarbox.cdc import switching as recovery
 from pillarbox.db import modes
 from pillarbox.outbox.sql import writer
 from pillarbox.relay import rebalancing

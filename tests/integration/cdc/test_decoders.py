@@ -13,9 +13,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from pillarbox.cdc import state
+from pillarbox.cdc.interface import Logged
 from pillarbox.cdc.mysql.stream import Packets
-from pillarbox.cdc.source import Logged
-from pillarbox.cdc.sources import source_of
+from pillarbox.cdc.sources import get_log_source
 from pillarbox.errors import LogPositionLostError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
@@ -50,7 +50,7 @@ class Tap:
         self._world = world
         with world.engine.connect() as connection:
             stored = state.load(connection)
-            self.stream: Any = source_of(world.engine).open(connection, stored.slot, stored.read_to)
+            self.stream: Any = get_log_source(world.engine).open(connection, stored.slot, stored.read_to)
         self.decode = self.stream._decoder.decode
         self.stream._decoder.decode = self._noting
         self.last = b""

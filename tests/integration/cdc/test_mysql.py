@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import Engine, create_engine, exc
 
 from pillarbox import relay_for
-from pillarbox.cdc.mysql.login import by_pymysql
+from pillarbox.cdc.mysql.source import as_pymysql_engine
 from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.status_view import STATUS_WITHOUT_ROWS
@@ -150,10 +150,10 @@ def test_mysqlclients_password_and_ssl_mode_are_those_of_the_reader_too(world: W
     relay_for(engine(), world.broker).run(until_empty=True)
 
     assert world.arrived == [1]
-    with by_pymysql(engine(ssl_mode="REQUIRED")).connect() as connection:
+    with as_pymysql_engine(engine(ssl_mode="REQUIRED")).connect() as connection:
         assert connection.exec_driver_sql("SHOW STATUS LIKE 'Ssl_cipher'").one()[1]
     with pytest.raises(exc.OperationalError, match="CERTIFICATE_VERIFY_FAILED"):
-        by_pymysql(engine(ssl_mode="VERIFY_IDENTITY")).connect()
+        as_pymysql_engine(engine(ssl_mode="VERIFY_IDENTITY")).connect()
 
 
 def test_what_init_asks_of_the_administrator_is_all_that_it_takes(mysql_url: str) -> None:

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from pillarbox.cdc import state
-from pillarbox.cdc.sources import source_of
+from pillarbox.cdc.sources import get_log_source
 from tests.integration.cdc.world import World
 from tests.waiting import wait_until
 
@@ -38,7 +38,7 @@ def test_a_large_write_to_another_table_is_skipped_without_being_buffered(
     world.add()
     with world.engine.connect() as connection:
         stored = state.load(connection)
-        stream = source_of(world.engine).open(connection, stored.slot, stored.read_to)
+        stream = get_log_source(world.engine).open(connection, stored.slot, stored.read_to)
     payloads: list[bytes] = []
 
     def has_read_both() -> bool:

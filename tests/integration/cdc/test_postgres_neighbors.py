@@ -10,9 +10,9 @@ import pytest
 from sqlalchemy import NullPool, create_engine
 
 from pillarbox.cdc import reader
-from pillarbox.cdc.debezium.capture import Capture
 from pillarbox.cdc.debezium.checks import problems
 from pillarbox.cdc.debezium.connect import Connect, Connector
+from pillarbox.cdc.debezium.manager import Capture
 from pillarbox.cdc.debezium.settings import Choices
 from pillarbox.cdc.postgres import source, stream
 from pillarbox.cdc.switching import use_log, use_polling

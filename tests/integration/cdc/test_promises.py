@@ -7,7 +7,8 @@ import pytest
 
 from pillarbox import Event, relay_for
 from pillarbox.brokers.publishing import Rejected
-from pillarbox.cdc import buffer, feed
+from pillarbox.cdc import buffer
+from pillarbox.cdc import buffer as feed
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import SourceMismatchError

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from pillarbox import faultpoints
-from pillarbox.cdc import audit, switching
+from pillarbox.cdc import switching
+from pillarbox.cdc import verification as audit
 from pillarbox.cdc.mysql.source import MysqlSource
 from pillarbox.cdc.postgres.source import PostgresSource
 from pillarbox.cdc.switching import use_polling

@@ -13,9 +13,9 @@ from sqlalchemy import Engine, create_engine, exc, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import install, relay_for
-from pillarbox.cdc.debezium.capture import identify
+from pillarbox.cdc.debezium.manager import identify
 from pillarbox.cdc.debezium.settings import Choices, connector_settings
-from pillarbox.cdc.mysql.login import by_pymysql
+from pillarbox.cdc.mysql.source import as_pymysql_engine
 from pillarbox.cdc.switching import use_log
 from pillarbox.db.consumer_engine import consumer_async_engine, consumer_engine
 from pillarbox.db.engines import relay_engine
@@ -160,10 +160,10 @@ def test_the_binlog_connection_keeps_the_tls_options_of_mysqlclient(
 ) -> None:
     url = with_driver(mysql_with_tls, "mysqldb")
     trusting = create_engine(url, connect_args={"ssl": {"ca": f"{certificates}/ca.pem"}})
-    assert first_row(by_pymysql(relay_engine(trusting)), CIPHER)[1]
+    assert first_row(as_pymysql_engine(relay_engine(trusting)), CIPHER)[1]
     distrusting = create_engine(url, connect_args={"ssl_ca": f"{certificates}/other/ca.pem"})
     with pytest.raises(exc.OperationalError, match="CERTIFICATE_VERIFY_FAILED"):
-        first_row(by_pymysql(relay_engine(distrusting)))
+        first_row(as_pymysql_engine(relay_engine(distrusting)))
 
 
 @pytest.mark.parametrize("database_name", ["mariadb"], indirect=True)

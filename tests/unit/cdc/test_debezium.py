@@ -8,12 +8,12 @@ import pytest
 from pillarbox.cdc.debezium.checks import Status, problems
 from pillarbox.cdc.debezium.connect import State
 from pillarbox.cdc.debezium.settings import RECORDS
-from pillarbox.cdc.debezium.sql import LogKept, position_of
+from pillarbox.cdc.debezium.sql import ConnectorLog, parse_offset
 from pillarbox.errors import DeserializationError
 from pillarbox.events.message import ID, PACKED, from_wire, to_headers
 from pillarbox_lab.conformance.consumer_world import a_message
 
-WELL = Status("shop", "cdc", State("RUNNING", "RUNNING"), None, LogKept(), 0, {}, False, "")
+WELL = Status("shop", "cdc", State("RUNNING", "RUNNING"), None, ConnectorLog(), 0, {}, False, "")
 PLAIN = a_message("orders")
 
 
@@ -34,8 +34,8 @@ def test_packed_headers_that_are_no_object_of_strings_cannot_be_decoded(packed: 
 
 
 def test_an_offset_within_a_snapshot_or_a_transaction_proves_nothing_of_them() -> None:
-    assert position_of({"file": "binlog.000002", "pos": 4, "snapshot": "INITIAL"}) is None
-    assert position_of({"lsn": 9, "lsn_proc": 9, "lsn_commit": 5}) == 5
+    assert parse_offset({"file": "binlog.000002", "pos": 4, "snapshot": "INITIAL"}) is None
+    assert parse_offset({"lsn": 9, "lsn_proc": 9, "lsn_commit": 5}) == 5
 
 
 @pytest.mark.parametrize(
@@ -43,10 +43,10 @@ def test_an_offset_within_a_snapshot_or_a_transaction_proves_nothing_of_them() -
     [
         ({}, []),
         ({"state": State("RUNNING")}, [("not-running", True)]),
-        ({"log": LogKept("invalidated")}, [("position-lost", True)]),
-        ({"log": LogKept(behind=2**31, read=False)}, [("far-behind", False), ("not-reading", False)]),
-        ({"mode": "polling", "needs_relay": True}, [("two-senders", True), ("needs-relay", False)]),
-        ({"unfit": "binlog_format is MIXED"}, [("server-unfit", True)]),
+        ({"log": ConnectorLog("invalidated")}, [("position-lost", True)]),
+        ({"log": ConnectorLog(behind=2**31, read=False)}, [("far-behind", False), ("not-reading", False)]),
+        ({"mode": "polling", "needs_relay": True}, [("two-publishers", True), ("needs-relay", False)]),
+        ({"unfit": "binlog_format is MIXED"}, [("server-misconfigured", True)]),
     ],
 )
 def test_a_connector_that_connect_calls_running_may_not_be_well(changes: dict[str, Any], expected: object) -> None:

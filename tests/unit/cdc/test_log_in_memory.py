@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pillarbox.brokers.publishing import Confirmed
-from pillarbox.cdc import feed
+from pillarbox.cdc import buffer as feed
 from pillarbox.cdc.buffer import Buffer, Mark
-from pillarbox.cdc.source import Logged, Piece
+from pillarbox.cdc.interface import Logged, Piece
 from pillarbox.db.ranges import Range, merge_ranges
 from pillarbox.db.schema import MAX_RANGE_LENGTH
 from pillarbox.errors import LogPositionLostError

@@ -16,8 +16,8 @@ from sqlalchemy import Engine
 
 from pillarbox.brokers.registry import topic_reader_class
 from pillarbox.cdc.debezium import plugin
-from pillarbox.cdc.debezium.capture import Capture
 from pillarbox.cdc.debezium.connect import Connect, Connector
+from pillarbox.cdc.debezium.manager import Capture
 from pillarbox.cdc.debezium.receipts import write_receipts
 from pillarbox.cdc.debezium.settings import CONNECTORS, NO_LOCK, NO_LOSS, Choices, bootstrap_servers
 from pillarbox.cdc.state import highest_id

@@ -13,7 +13,7 @@ from typing import Any, Final
 from pillarbox import __version__
 from pillarbox.brokers.publishing import Outcome, Publisher, Unknown
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.cdc.store import LogStore
+from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.db.engines import relay_engine, sqlite_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
@@ -78,14 +78,14 @@ def relay(task: Task, lab: LabConnection) -> None:
     if "relay.stored" in task["waits_at"]:
         publisher = _LosesAcknowledgements(publisher)
     engine, host = relay_engine(task["shop_url"]), socket.gethostname()
-    kind = _CaughtUp if task["waits_at"] else LogStore
+    kind = _CaughtUp if task["waits_at"] else ModeSwitchingStore
     store = kind(engine, relay_id=new_relay_id(), lease=settings.lease, host=host, version=__version__)
     working = RelayLoop(store, publisher, settings, transaction_log=store)
     lab.when_told(working.stop)
     working.run()
 
 
-class _CaughtUp(LogStore):
+class _CaughtUp(ModeSwitchingStore):
     """Reads the log to its end before each batch, so that a fault meets all events that wait, as with polling."""
 
     def read(self, *asked: Any, **named: Any) -> ReadResult:

@@ -17,10 +17,10 @@ import org.apache.kafka.connect.header.Headers;
 import org.apache.kafka.connect.transforms.Transformation;
 
 /**
- * Runs after the Outbox Event Router and makes its headers those of Pillarbox's relay (to_headers in event/message.py).
+ * Runs after Debezium's Outbox Event Router and rewrites a record's headers to match those of a Pillarbox relay.
  *
- * No stock transform can: a NULL column gets no header, the time has six decimals, and the application's own headers,
- * one JSON object in the table, become a header each.
+ * The built-in transforms cannot do this. A NULL column must produce no header, the timestamp must have six decimals,
+ * and the application's own headers, which are stored as one JSON object, must become separate headers.
  */
 public final class RelayHeaders<R extends ConnectRecord<R>> implements Transformation<R> {
     private static final String PACKED = "packedHeaders";
@@ -32,7 +32,7 @@ public final class RelayHeaders<R extends ConnectRecord<R>> implements Transform
     @Override
     public R apply(R record) {
         if (record.headers().lastWithName(PACKED) == null) {
-            return record; // a heartbeat
+            return record; // This is a heartbeat.
         }
         Headers headers = new ConnectHeaders();
         for (Header header : record.headers()) {
@@ -45,7 +45,7 @@ public final class RelayHeaders<R extends ConnectRecord<R>> implements Transform
                 default -> headers.add(header);
             }
         }
-        // No timestamp, so the producer's: retention goes by it, and an old event must not expire on arrival.
+        // Let the producer set the timestamp. Retention is based on it, and an old event must not expire on arrival.
         return record.newRecord(record.topic(), record.kafkaPartition(), record.keySchema(), record.key(),
                 record.valueSchema(), record.value(), null, headers);
     }

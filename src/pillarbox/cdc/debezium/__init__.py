@@ -1,1 +1,1 @@
-"""Debezium in place of a relay: the connector's settings, its life on Kafka Connect, and what can be wrong with it."""
+"""Publish an outbox with a Debezium connector instead of a relay. Start reading at :mod:`.manager`."""

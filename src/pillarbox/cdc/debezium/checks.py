@@ -1,4 +1,4 @@
-"""What is wrong with a connector, from what Connect and the database say. Pure."""
+"""Diagnose a Debezium connector from the status that Kafka Connect and the database report. This does no I/O."""
 
 from __future__ import annotations
 
@@ -6,56 +6,67 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from pillarbox.cdc.debezium.connect import State
-from pillarbox.cdc.debezium.sql import LogKept, Offset, Skipped
+from pillarbox.cdc.debezium.connect import ConnectorState
+from pillarbox.cdc.debezium.databases import ConnectorLog, Offset
+from pillarbox.cdc.debezium.receipts import SkippedEvents
 from pillarbox.db import modes
 from pillarbox.wording import counted
 
-FAR_BEHIND: Final = 2**30
-"""Bytes of log."""
+_FAR_BEHIND_BYTES: Final = 2**30
 
-OVERDUE: Final = 10.0
+OVERDUE_SECONDS: Final = 10.0
 """Seconds after which `cdc check` expects an event to be in Kafka."""
 
 _REGISTER: Final = "Run `pillarbox cdc register`."
-_SNAPSHOT: Final = "Run `pillarbox cdc register --snapshot`: it sends every event without a receipt, some again."
+_SNAPSHOT: Final = (
+    "Run `pillarbox cdc register --snapshot`. It publishes every event without a receipt, which may cause duplicates."
+)
 _SKIP_CAUSES: Final = (
     "Debezium skips events of a MySQL or MariaDB session whose binlog_format is not ROW or whose sql_log_bin is 0, and"
     " events that were written while a PostgreSQL publication lacked the table or had a row filter."
 )
-_FIXES: Final = {
+_FIXES_BY_ERROR_TEXT: Final = {
     "no longer available on the server": _SNAPSHOT,
     "history topic is missing": _SNAPSHOT,
-    "same server_uuid/server_id": "Another replica has its id: register it with --set database.server.id=NUMBER.",
-    "RecordTooLargeException": f"One event stops all others: raise its topic's max.message.bytes. {_REGISTER}",
+    "same server_uuid/server_id": "Another replica has the same ID. Register with --set database.server.id=NUMBER.",
+    "RecordTooLargeException": f"A large event blocks all others. Raise its topic's max.message.bytes. {_REGISTER}",
 }
-"""By what the stack trace of a failed task says."""
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
-    """``state`` is None for a connector that Connect does not know.
+class ConnectorStatus:
+    """The status of a connector and its outbox.
 
-    ``unsettled``: about so many events have no receipt. ``changed`` has what settings should be that are not.
-    ``unfit``: what the database server lacks. ``skipped``: the events that the last settlement did not find in Kafka.
+    Attributes:
+        name: The connector's name.
+        mode: The outbox's mode.
+        state: The connector's state, or None if it does not exist in Kafka Connect.
+        offset: The connector's stored offset, or None if it has none yet.
+        log: The server's view of the connector's log position.
+        unsettled: The approximate number of events without a receipt.
+        changed_settings: The correct values of the required settings that currently have other values.
+        needs_relay: Whether there are deliveries that only a relay can publish.
+        misconfiguration: Why the database server's log cannot be read. Empty if it can.
+        skipped: The events that the last settlement did not find in Kafka.
+        counts_as_standby: Whether PostgreSQL may count the connector as a synchronous standby.
     """
 
     name: str
     mode: str
-    state: State | None
+    state: ConnectorState | None
     offset: Offset | None
-    log: LogKept
+    log: ConnectorLog
     unsettled: int
-    changed: Mapping[str, str]
+    changed_settings: Mapping[str, str]
     needs_relay: bool
-    unfit: str
-    skipped: Skipped | None = None
+    misconfiguration: str
+    skipped: SkippedEvents | None = None
     counts_as_standby: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """``fatal``: the connector does not send, or what it sends cannot be trusted."""
+    """A problem with a connector. If it is ``fatal``, the connector publishes nothing or its output may be wrong."""
 
     cause: str
     message: str
@@ -71,13 +82,16 @@ SYNCHRONOUS_STANDBY: Final = Problem(
 )
 
 
-def problems(status: Status) -> list[Problem]:
-    """The fatal ones first, and among them causes before their effects."""
-    skipped = [events_skipped(status.skipped)] if status.skipped and status.mode == modes.CDC else []
-    return sorted((*_of_database(status), *_of_connector(status), *skipped), key=lambda one: not one.fatal)
+def find_problems(status: ConnectorStatus) -> list[Problem]:
+    """Return all problems. Fatal problems come first, and causes come before their effects."""
+    skipped = [describe_skipped(status.skipped)] if status.skipped and status.mode == modes.CDC else []
+    return sorted(
+        (*_find_database_problems(status), *_find_connector_problems(status), *skipped),
+        key=lambda problem: not problem.fatal,
+    )
 
 
-def events_skipped(skipped: Skipped) -> Problem:
+def describe_skipped(skipped: SkippedEvents) -> Problem:
     """Describe events that the connector has passed without publishing them."""
     return Problem(
         "events-skipped",
@@ -88,49 +102,51 @@ def events_skipped(skipped: Skipped) -> Problem:
     )
 
 
-def events_overdue(event_ids: Sequence[str]) -> Problem:
+def describe_overdue(event_ids: Sequence[str]) -> Problem:
     """Describe events that should be in Kafka by now. The connector may only be slow, so this is a warning."""
     return Problem(
         "events-overdue",
-        f"Kafka does not have at least {counted(len(event_ids), 'event')} written more than {OVERDUE:g} s ago, for"
+        f"Kafka does not have at least {counted(len(event_ids), 'event')} written more than {OVERDUE_SECONDS:g} s ago, for"
         f" example {event_ids[0]}. The connector is behind, or it has skipped them. {_SKIP_CAUSES}",
         "Run `pillarbox cdc settle`. It waits for the connector and reports the events that were skipped.",
         fatal=False,
     )
 
 
-def _of_database(status: Status) -> Iterator[Problem]:
-    if status.unfit:
-        yield Problem("server-unfit", status.unfit, f"Correct that. {_SNAPSHOT}")
+def _find_database_problems(status: ConnectorStatus) -> Iterator[Problem]:
+    if status.misconfiguration:
+        yield Problem("server-misconfigured", status.misconfiguration, f"Correct the configuration. {_SNAPSHOT}")
     if status.counts_as_standby:
         yield SYNCHRONOUS_STANDBY
     if status.log.lost:
         yield Problem("position-lost", status.log.lost, _SNAPSHOT)
-    if (behind := status.log.behind or 0) > FAR_BEHIND:
-        fix = "See that it runs and catches up before the disk is full or the log expires."
+    if (behind := status.log.behind or 0) > _FAR_BEHIND_BYTES:
+        fix = "Make sure that it is running and catches up before the disk is full or the log expires."
         yield Problem("far-behind", f"The connector still needs {behind / 2**30:.1f} GiB of log.", fix, fatal=False)
     if status.needs_relay:
-        message = "Some events are parked, replayed or have a second destination: Debezium will not send those."
-        yield Problem("needs-relay", message, "Let a relay send them: `pillarbox cdc remove`.", fatal=False)
+        message = "Some events are parked, were replayed or have a second destination. Debezium will not publish them."
+        yield Problem(
+            "needs-relay", message, "Run `pillarbox cdc remove`, so that a relay publishes them.", fatal=False
+        )
 
 
-def _of_connector(status: Status) -> Iterator[Problem]:
+def _find_connector_problems(status: ConnectorStatus) -> Iterator[Problem]:
     state = status.state
     if state is None:
-        yield Problem("not-registered", f"Connect has no connector {status.name}.", _REGISTER)
+        yield Problem("not-registered", f"Kafka Connect has no connector named {status.name}.", _REGISTER)
         return
     if state.failure:
-        known = (fix for sign, fix in _FIXES.items() if sign in state.failure)
-        yield Problem("task-failed", state.failure, next(known, f"Remove the cause. {_REGISTER}"))
+        fixes = (fix for text, fix in _FIXES_BY_ERROR_TEXT.items() if text in state.failure)
+        yield Problem("task-failed", state.failure, next(fixes, f"Remove the cause. {_REGISTER}"))
     elif state.task != "RUNNING":
-        message = f"The connector is {state.connector}, its task {state.task or 'missing'}."
+        message = f"The connector is {state.connector}, and its task is {state.task or 'missing'}."
         yield Problem("not-running", message, _REGISTER)
-    elif status.log.read is False:
-        fix = "That is normal during a snapshot; otherwise the worker's log says why."
-        yield Problem("not-reading", "The task is RUNNING, but nobody reads its slot.", fix, fatal=False)
-    if status.changed:
-        wanted = "; ".join(f"{key} should be {value[:80]}" for key, value in status.changed.items())
-        yield Problem("settings-changed", f"Records may differ or be missing: {wanted}.", _SNAPSHOT)
+    elif status.log.is_slot_active is False:
+        fix = "This is normal during a snapshot. Otherwise, check the worker's log."
+        yield Problem("not-reading", "The task is RUNNING, but its replication slot is not in use.", fix, fatal=False)
+    if status.changed_settings:
+        differences = "; ".join(f"{key} should be {value[:80]}" for key, value in status.changed_settings.items())
+        yield Problem("settings-changed", f"Records may differ or be missing: {differences}.", _SNAPSHOT)
     if status.mode != modes.CDC:
-        message = f"The outbox is in mode {status.mode!r}: a relay and the connector would both send each event."
-        yield Problem("two-senders", message, "Run `pillarbox cdc register` or `pillarbox cdc remove`.")
+        message = f"The outbox is in mode {status.mode!r}, so both a relay and the connector would publish each event."
+        yield Problem("two-publishers", message, "Run `pillarbox cdc register` or `pillarbox cdc remove`.")

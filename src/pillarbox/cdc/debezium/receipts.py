@@ -1,46 +1,94 @@
-"""Finding events in Kafka. An event gets its receipt only after its record has been read from its topic.
+"""Write receipts for the events that Debezium has published, so that they count as sent and can be pruned.
 
-The connector's offset proves only that Debezium has passed a position in the log. It also passes events that the log
-leaves out, or that it cannot decode, and it reports no error for them.
+An event gets its receipt only after its record has been read from its topic. The connector's offset proves only that
+Debezium has passed a position in the log. It also passes, without reporting an error, events that the log leaves out or
+that it cannot decode.
+
+While Debezium publishes an outbox, ``outbox_log.slot`` holds the connector's name, and ``outbox_log.first_id`` holds the
+row ID up to which all events are settled.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
+
+from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import StoredRecord, TopicReader
-from pillarbox.cdc.debezium import sql as capture
-from pillarbox.cdc.debezium.sql import Skipped, Unsettled
+from pillarbox.cdc.state import read_log_state, read_mode
+from pillarbox.db import clock, incidents, modes
+from pillarbox.db.raw_sql import fetch
+from pillarbox.db.status_view import range_column
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import SourceMissingError
+from pillarbox.errors import SourceMismatchError, SourceMissingError
+
+IS_UNSETTLED: Final = (
+    f"NOT EXISTS (SELECT 1 FROM outbox_receipt r WHERE r.id = e.id) AND ({range_column('last_id')}) IS NULL"
+    " AND NOT EXISTS (SELECT 1 FROM outbox_parked p"
+    " WHERE p.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'DISCARDED') AND p.id = e.id)"
+)
+"""The SQL condition that the event ``e`` has no receipt, range or parked row."""
 
 CLOCK_SKEW: Final = timedelta(minutes=2)
-"""Topics are searched by time. The clock of a Connect worker may be behind the database's clock by this much."""
+"""Topics are searched by time. The clock of a Kafka Connect worker may be behind the database's clock by this much."""
+
+_PAGE_SIZE: Final = 2_000
+_VALID_EVENT_ID: Final = re.compile(r"[!-~]{1,36}")
 
 
-def write_receipts(tables: Transactions, browser: TopicReader, highest: int) -> tuple[int, Skipped | None]:
-    """Write receipts for the events up to row ID ``highest`` that are in Kafka. The connector must have passed them.
+class UnsettledEvent(NamedTuple):
+    """An event without a receipt. ``id`` is its row ID."""
 
-    Returns the number of new receipts, and the events that are not in Kafka. Those are also recorded in the database,
-    where `status` and `cdc check` find them.
+    id: int
+    event_id: str
+    topic: str
+    recorded_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class SkippedEvents:
+    """The number of events that the connector has passed but that are not in Kafka, and the range of their row IDs."""
+
+    events: int
+    first_id: int
+    last_id: int
+
+
+def write_receipts(database: Transactions, reader: TopicReader, highest_id: int) -> tuple[int, SkippedEvents | None]:
+    """Write receipts for the events up to ``highest_id`` that are in Kafka. The connector must have passed them.
+
+    Returns:
+        The number of new receipts, and the events that are not in Kafka. Those are also recorded in the database, where
+        `pillarbox status` and `pillarbox cdc check` find them.
     """
     written = 0
-    for topic, records in _read_topics(browser, _unsettled(tables, highest)):
-        written += tables.write(partial(capture.store_receipts, topic=topic, records=records, highest=highest))
+    for topic, records in _read_topics(reader, _iterate_unsettled(database, highest_id)):
+        written += database.write(partial(_insert_receipts, topic=topic, records=records, highest_id=highest_id))
     skipped = None
-    for event in _unsettled(tables, highest):
-        skipped = Skipped(skipped.events + 1, skipped.first_id, event.id) if skipped else Skipped(1, event.id, event.id)
-    tables.write(partial(capture.store_progress, highest=highest, skipped=skipped))
+    for event in _iterate_unsettled(database, highest_id):
+        count, first_id = (skipped.events, skipped.first_id) if skipped else (0, event.id)
+        skipped = SkippedEvents(count + 1, first_id, event.id)
+    database.write(partial(_write_progress, highest_id=highest_id, skipped=skipped))
     return written, skipped
 
 
-def missing_from_kafka(browser: TopicReader, events: Sequence[Unsettled]) -> list[str]:
-    """Return the IDs of those events that are not in their topics. Changes nothing."""
+def sample_overdue_events(connection: Connection, seconds: float) -> list[UnsettledEvent]:
+    """Return up to one page of the newest events that have no receipt and were written more than ``seconds`` ago."""
+    is_overdue = f"id > {_require_settled_id(connection):d} AND {clock.age(connection, 'recorded_at')} > {seconds:f}"
+    page = f"SELECT id FROM outbox_event WHERE {is_overdue} ORDER BY id DESC LIMIT {_PAGE_SIZE}"
+    ((first, last),) = fetch(connection, f"SELECT MIN(id), MAX(id) FROM ({page}) p")
+    return [] if last is None else _read_unsettled(connection, f"e.id BETWEEN {first:d} AND {last:d}")
+
+
+def find_missing_in_kafka(reader: TopicReader, events: Sequence[UnsettledEvent]) -> list[str]:
+    """Return the IDs of the events that are not in their topics. This changes nothing."""
     missing = dict.fromkeys((event.topic, event.event_id) for event in events)
-    for topic, records in _read_topics(browser, events):
+    for topic, records in _read_topics(reader, events):
         for record in records:
             missing.pop((topic, record.event_id), None)
         if not missing:
@@ -48,22 +96,117 @@ def missing_from_kafka(browser: TopicReader, events: Sequence[Unsettled]) -> lis
     return [event_id for _, event_id in missing]
 
 
-def _unsettled(tables: Transactions, highest: int) -> Iterator[Unsettled]:
+def read_settled_id(connection: Connection) -> int | None:
+    """Return the row ID up to which all events are settled, or None if Debezium does not publish this outbox."""
+    log_state = read_log_state(connection) if read_mode(connection) == modes.CDC else None
+    return None if log_state is None else log_state.first_id
+
+
+def read_skipped(connection: Connection) -> SkippedEvents | None:
+    """Return the events that the last settlement did not find in Kafka."""
+    rows = incidents.newest(connection, incidents.CDC_SKIPPED, 1)
+    return SkippedEvents(int(rows[0].subject), rows[0].first_id, rows[0].last_id) if rows else None
+
+
+def _iterate_unsettled(database: Transactions, highest_id: int) -> Iterator[UnsettledEvent]:
     after: int | None = 0
     while after is not None:
-        events, after = tables.read(partial(capture.unsettled_page, after=after, highest=highest))
+        events, after = database.read(partial(_read_unsettled_page, after=after, highest_id=highest_id))
         yield from events
 
 
-def _read_topics(browser: TopicReader, events: Iterable[Unsettled]) -> Iterator[tuple[str, Sequence[StoredRecord]]]:
+def _read_unsettled_page(
+    connection: Connection, after: int, highest_id: int
+) -> tuple[list[UnsettledEvent], int | None]:
+    """Return the unsettled events on the next page of rows, and the ``after`` for the next page, or None at the end."""
+    after = max(after, _require_settled_id(connection))
+    page = f"SELECT id FROM outbox_event WHERE id > {after:d} AND id <= {highest_id:d} ORDER BY id LIMIT {_PAGE_SIZE}"
+    ((last,),) = fetch(connection, f"SELECT MAX(id) FROM ({page}) p")
+    return ([], None) if last is None else (_read_unsettled(connection, f"e.id > {after:d} AND e.id <= {last:d}"), last)
+
+
+def _read_unsettled(connection: Connection, condition: str) -> list[UnsettledEvent]:
+    columns = "e.id, e.event_id, e.destination, e.recorded_at"
+    rows = fetch(connection, f"SELECT {columns} FROM outbox_event e WHERE {condition} AND {IS_UNSETTLED} ORDER BY e.id")
+    return [
+        UnsettledEvent(row_id, event_id, topic, clock.aware(recorded_at))
+        for row_id, event_id, topic, recorded_at in rows
+    ]
+
+
+def _read_topics(reader: TopicReader, events: Iterable[UnsettledEvent]) -> Iterator[tuple[str, Sequence[StoredRecord]]]:
     """Read each topic of these events, from the time of its oldest event to its end."""
     oldest: dict[str, datetime] = {}
     for event in events:
         oldest[event.topic] = min(event.recorded_at, oldest.get(event.topic, event.recorded_at))
     for topic, since in oldest.items():
         try:
-            offsets = browser.offsets(topic, since - CLOCK_SKEW)
+            offsets = reader.offsets(topic, since - CLOCK_SKEW)
         except SourceMissingError:
-            offsets = {}  # the caller reports all events of this topic as missing
-        for records in browser.read(topic, offsets) if offsets else ():
+            offsets = {}  # The caller reports all events of this topic as missing.
+        for records in reader.read(topic, offsets) if offsets else ():
             yield topic, records
+
+
+def _insert_receipts(connection: Connection, topic: str, records: Sequence[StoredRecord], highest_id: int) -> int:
+    """Insert a receipt for each unsettled event up to ``highest_id`` that is in ``records``. Return their number."""
+    _lock_log_state(connection)
+    # Other producers may write to the topic, with IDs that the database cannot compare with its ASCII column.
+    by_id = {record.event_id: record for record in reversed(records) if _VALID_EVENT_ID.fullmatch(record.event_id)}
+    if not by_id:
+        return 0
+    rows = fetch(
+        connection,
+        "SELECT e.id, e.event_id, e.destination FROM outbox_event e"
+        f" WHERE e.event_id IN ({', '.join(['%s'] * len(by_id))}) AND {IS_UNSETTLED}",
+        tuple(by_id),
+    )
+    matches = {
+        row_id: by_id[event_id]
+        for row_id, event_id, destination in rows
+        if destination == topic and row_id <= highest_id
+    }
+    if not matches:
+        return 0
+    # Applications that had not noticed the switch to Debezium yet have inserted ready rows.
+    connection.exec_driver_sql(
+        "DELETE FROM outbox_ready WHERE partition_no IN (SELECT partition_no FROM outbox_partition)"
+        f" AND destination_no = 0 AND id IN ({', '.join(map(str, matches))})"
+    )
+    values = ", ".join(
+        f"({row_id:d}, 0, {clock.now(connection)}, 'debezium', 0, {record.partition:d}, {record.offset:d})"
+        for row_id, record in sorted(matches.items())
+    )
+    connection.exec_driver_sql(
+        "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
+        f" VALUES {values}"
+    )
+    return len(matches)
+
+
+def _write_progress(connection: Connection, highest_id: int, skipped: SkippedEvents | None) -> None:
+    """Record the result of a settlement. ``first_id`` stays below skipped events, so they remain PENDING."""
+    _lock_log_state(connection)
+    settled_id = skipped.first_id - 1 if skipped else highest_id
+    connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {settled_id:d} WHERE first_id < {settled_id:d}")
+    kind = incidents.CDC_SKIPPED
+    if skipped is None:
+        incidents.remove(connection, kind)
+    else:
+        ids = (skipped.first_id, skipped.last_id)
+        incidents.write(connection, kind, by="cdc settle", subject=str(skipped.events), ids=ids, incident_id=kind)
+
+
+def _lock_log_state(connection: Connection) -> None:
+    """Prevent a switch back to relays until the transaction ends."""
+    fetch(connection, "SELECT 1 FROM outbox_log FOR UPDATE")
+    _require_settled_id(connection)
+
+
+def _require_settled_id(connection: Connection) -> int:
+    if (settled_id := read_settled_id(connection)) is None:
+        raise SourceMismatchError(
+            "The outbox was switched back to relays in the meantime.",
+            fix="No action is needed. The relays publish the remaining events.",
+        )
+    return settled_id

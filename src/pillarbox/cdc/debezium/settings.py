@@ -1,4 +1,4 @@
-"""The settings with which Debezium 3.6 sends an outbox's events as the relay would. Pure."""
+"""Build the connector configuration with which Debezium 3.6 publishes the same records as a relay."""
 
 from __future__ import annotations
 
@@ -10,18 +10,11 @@ from typing import Final
 
 from sqlalchemy import URL
 
-from pillarbox.cdc.debezium import plugin
-from pillarbox.cdc.debezium.sql import HEARTBEAT, CapturedTable
-from pillarbox.cdc.debezium.tls import database_tls_settings, history_tls_settings
+from pillarbox.cdc.debezium.connect import PLUGIN_CLASS
+from pillarbox.cdc.debezium.databases import CapturedTable
 from pillarbox.errors import ConfigError, InvalidUrlError
 from pillarbox.events import message
 from pillarbox.masking import MASK, mask_whole_url
-
-CONNECTORS: Final = {
-    "PostgreSQL": "io.debezium.connector.postgresql.PostgresConnector",
-    "MySQL": "io.debezium.connector.mysql.MySqlConnector",
-    "MariaDB": "io.debezium.connector.mariadb.MariaDbConnector",
-}
 
 _HEADERS: Final = {
     "event_type": message.TYPE,
@@ -32,11 +25,11 @@ _HEADERS: Final = {
     "aggregate_id": message.AGGREGATE_ID,
     "headers": message.PACKED,
 }
-"""By column, in the order of ``to_headers``. The router itself puts ``id`` first."""
+"""The header for each column, in the order in which a relay writes them. Debezium's event router puts ``id`` first."""
 
-_STRING: Final = "org.apache.kafka.connect.storage.StringConverter"
+_STRING_CONVERTER: Final = "org.apache.kafka.connect.storage.StringConverter"
 
-RECORDS: Final = {
+RECORD_FORMAT: Final = {
     "transforms.outbox.type": "io.debezium.transforms.outbox.EventRouter",
     "transforms.outbox.table.field.event.id": "event_id",
     "transforms.outbox.table.field.event.key": "event_key",
@@ -46,19 +39,19 @@ RECORDS: Final = {
     "transforms.outbox.table.fields.additional.placement": ",".join(map(":header:".join, _HEADERS.items())),
     "time.precision.mode": "isostring",
     "extended.headers.enabled": "false",
-    "key.converter": _STRING,
-    "header.converter": _STRING,
-    # Payloads pass as they are; heartbeats, which are no bytes, go to the delegate.
+    "key.converter": _STRING_CONVERTER,
+    "header.converter": _STRING_CONVERTER,
+    # Payloads pass through unchanged. Heartbeats are not bytes, so they go to the delegate converter.
     "value.converter": "io.debezium.converters.BinaryDataConverter",
     "value.converter.delegate.converter.type": "org.apache.kafka.connect.json.JsonConverter",
     "value.converter.delegate.converter.type.schemas.enable": "false",
     "skipped.operations": "u,d,t",
 }
-"""What decides how a record looks."""
+"""The settings that determine the format of a record."""
 
 NO_LOSS: Final = {
-    # Without an offset it reads the table, and with one that the log no longer has it fails. `no_data` would skip the
-    # gap, and `when_needed` would hide that there was one.
+    # Without an offset, the connector reads the table. If the log no longer has its offset, it fails. `no_data` would
+    # skip the missing events, and `when_needed` would hide that there was a gap.
     "snapshot.mode": "initial",
     "errors.tolerance": "none",
     "producer.override.acks": "all",
@@ -75,30 +68,30 @@ TUNED: Final = {
 }
 
 NO_LOCK: Final = {"snapshot.locking.mode": "none"}
-"""For an idle outbox on a MySQL server that others use."""
+"""Avoids the snapshot's global lock on a shared MySQL server. This is safe only while the outbox is idle."""
 
-_RUNNING: Final = {
+_OPERATION: Final = {
     "tasks.max": "1",
     "heartbeat.interval.ms": "10000",
-    # The heartbeats' topic must exist, or nothing behind them is sent. -1: as the brokers' defaults say.
+    # The heartbeat topic must exist, or it blocks all later records. -1 selects the broker's default.
     "topic.creation.default.partitions": "-1",
     "topic.creation.default.replication.factor": "-1",
-    # The broker is the judge of what is too large, topic by topic; the producer's own limit is 1 MiB.
+    # Leave the size limit to each topic's configuration. The producer's own default is 1 MiB.
     "producer.override.max.request.size": "33554432",
 }
 
-_KAFKA: Final = re.compile(r"kafka://(?:[^/?]*@)?([^/?@#]+)/?(?:\?[^=@]*=|\??\Z)")
-_NAME: Final = re.compile(r"[a-z0-9_]{1,63}")
-_REFERENCE: Final = re.compile(r"\$\{[^{}]+\}")
+_KAFKA_URL: Final = re.compile(r"kafka://(?:[^/?]*@)?([^/?@#]+)/?(?:\?[^=@]*=|\??\Z)")
+_VALID_NAME: Final = re.compile(r"[a-z0-9_]{1,63}")
+_SECRET_REFERENCE: Final = re.compile(r"\$\{[^{}]+\}")
 
 # `cdc config` prints the values of these settings only. Any other name given with --set may hold a secret.
 _SAFE_SETTINGS: Final = frozenset(
     {
-        *RECORDS,
+        *RECORD_FORMAT,
         *NO_LOSS,
         *TUNED,
         *NO_LOCK,
-        *_RUNNING,
+        *_OPERATION,
         *("connector.class", "topic.prefix", "slot.name", "publication.name", "transforms", "transforms.headers.type"),
         *("database.hostname", "database.port", "database.user", "database.dbname", "database.server.id"),
         *("database.sslmode", "database.ssl.mode", "database.sslfactory", "database.sslrootcert", "database.sslcert"),
@@ -112,106 +105,100 @@ _SAFE_SUFFIXES: Final = (".security.protocol", ".sasl.mechanism", ".bootstrap.se
 
 
 @dataclass(frozen=True, slots=True)
-class Choices:
-    """``plugin``: the workers have our transform. ``overrides`` win over all but the essential settings."""
+class ConnectorOptions:
+    """The options of `pillarbox cdc register` that affect the connector's configuration.
+
+    Attributes:
+        tuned: Use Pillarbox's settings for throughput and latency instead of Debezium's defaults.
+        plugin: Use the transform from :func:`~.connect.build_plugin`, which must be installed on the workers.
+        overrides: Additional settings. They can replace any setting except the :func:`required_settings`.
+    """
 
     tuned: bool = True
     plugin: bool = True
     overrides: Mapping[str, str] = field(default_factory=dict, repr=False)
 
 
-def connector_name(table: CapturedTable, url: URL, chosen: str | None = None) -> str:
-    """It also names slot and publication, hence the few characters. Raises ConfigError (PB-001)."""
-    if chosen is None:
-        whole = f"{url.host}:{url.port}/{table.database}.{table.schema}.{table.name}"  # one Connect, many servers
+def connector_name(table: CapturedTable, url: URL, name: str | None = None) -> str:
+    """Validate ``name``, or derive a name from the table. It must also be valid for a slot and a publication.
+
+    Raises:
+        ConfigError: The name is invalid (PB-001).
+    """
+    if name is None:
+        # One Kafka Connect cluster may serve several database servers.
+        location = f"{url.host}:{url.port}/{table.database}.{table.schema}.{table.name}"
         readable = re.sub(r"[^a-z0-9]", "_", table.database.lower())[:40]
-        return f"pillarbox_cdc_{readable}_{zlib.crc32(whole.encode()):08x}"
-    if not _NAME.fullmatch(chosen):
-        raise ConfigError(f"{chosen!r} cannot name a connector and its slot.", fix="Use up to 63 of a-z, 0-9 and _.")
-    return chosen
+        return f"pillarbox_cdc_{readable}_{zlib.crc32(location.encode()):08x}"
+    if not _VALID_NAME.fullmatch(name):
+        raise ConfigError(
+            f"{name!r} is not a valid connector name.", fix="Use up to 63 characters from a-z, 0-9 and _."
+        )
+    return name
 
 
-def connector_settings(name: str, table: CapturedTable, url: URL, broker: str, choices: Choices) -> dict[str, str]:
-    """All of them. ``url`` is the database's, ``broker`` Kafka's. Raises ConfigError (PB-001), InvalidUrlError (PB-002)."""
-    fixed, bootstrap = essential(name, table), bootstrap_servers(broker)
-    if clash := sorted(key for key, value in choices.overrides.items() if fixed.get(key, value) != value):
-        raise ConfigError(f"With another {clash[0]}, records may differ or be missing.", fix="Leave it out of --set.")
-    source = {
+def connector_settings(
+    name: str, table: CapturedTable, url: URL, broker: str, options: ConnectorOptions
+) -> dict[str, str]:
+    """Return the complete configuration for the database at ``url`` and the Kafka cluster at ``broker``.
+
+    Raises:
+        ConfigError: An override changes a required setting, or a TLS option cannot be translated (PB-001).
+        InvalidUrlError: Debezium cannot publish to this broker URL (PB-002).
+    """
+    required, bootstrap, overrides = required_settings(name, table), bootstrap_servers(broker), options.overrides
+    if conflicts := sorted(key for key, value in overrides.items() if required.get(key, value) != value):
+        raise ConfigError(
+            f"Changing {conflicts[0]} could alter or lose records.", fix="Remove it from the --set options."
+        )
+    transforms = {"transforms": "outbox"}
+    if options.plugin:
+        transforms = {"transforms": "outbox,headers", "transforms.headers.type": PLUGIN_CLASS}
+    return {
         "database.hostname": url.host or "localhost",
         "database.user": url.username or "",
         "database.password": url.password or "",
-        **(_postgres(table, url) if table.server == "PostgreSQL" else _mysql(name, table, url, bootstrap)),
-        **database_tls_settings(table.server, table.tls, choices.overrides),
-        **({} if table.server == "PostgreSQL" else history_tls_settings(broker, choices.overrides)),
+        **table.kind.source_settings(name, table, url, bootstrap),
+        **table.kind.tls_settings(table.tls, broker, overrides),
+        **transforms,
+        **required,
+        **_OPERATION,
+        **(TUNED if options.tuned else {}),
+        **overrides,
     }
-    transforms = {"transforms": "outbox"}
-    if choices.plugin:
-        transforms = {"transforms": "outbox,headers", "transforms.headers.type": plugin.CLASS}
-    return {**source, **transforms, **fixed, **_RUNNING, **(TUNED if choices.tuned else {}), **choices.overrides}
 
 
-def essential(name: str, table: CapturedTable) -> dict[str, str]:
-    """The settings that decide which events are sent and how they look."""
-    qualified = f"{table.schema}.{table.name}"
+def required_settings(name: str, table: CapturedTable) -> dict[str, str]:
+    """Return the settings that determine which events are published, and in what format."""
+    qualified_name = f"{table.schema}.{table.name}"
     return {
-        "connector.class": CONNECTORS[table.server],
+        "connector.class": table.kind.connector_class,
         "topic.prefix": name,
-        **({"slot.name": name, "publication.name": name} if table.server == "PostgreSQL" else {}),
-        "table.include.list": re.escape(qualified),
-        "snapshot.select.statement.overrides": qualified,
-        f"snapshot.select.statement.overrides.{qualified}": table.snapshot,
+        **dict.fromkeys(table.kind.name_settings, name),
+        "table.include.list": re.escape(qualified_name),
+        "snapshot.select.statement.overrides": qualified_name,
+        f"snapshot.select.statement.overrides.{qualified_name}": table.snapshot,
         **NO_LOSS,
-        **RECORDS,
+        **RECORD_FORMAT,
     }
 
 
 def bootstrap_servers(broker: str) -> str:
-    """``host:port,…`` of a kafka:// URL. Raises InvalidUrlError (PB-002) for one that asks for what Debezium cannot do."""
-    found = _KAFKA.match(broker)
-    if found is None or re.search(r"[?&]cloudevents=", broker):
+    """Return the ``host:port`` list of a kafka:// URL. Raise InvalidUrlError (PB-002) if Debezium cannot use the URL."""
+    match = _KAFKA_URL.match(broker)
+    if match is None or re.search(r"[?&]cloudevents=", broker):
         raise InvalidUrlError(
-            f"Debezium cannot send as {mask_whole_url(broker)} says.",
-            fix="Give kafka://host:9092. Other brokers, and CloudEvents, take a relay.",
+            f"Debezium cannot publish to {mask_whole_url(broker)}.",
+            fix="Use a URL like kafka://host:9092. Other brokers and CloudEvents require a relay.",
         )
-    return ",".join(host if re.search(r":\d+$", host) else f"{host}:9092" for host in found[1].split(","))
+    return ",".join(host if re.search(r":\d+$", host) else f"{host}:9092" for host in match[1].split(","))
 
 
-def masked(settings: Mapping[str, str]) -> dict[str, str]:
+def mask_settings(settings: Mapping[str, str]) -> dict[str, str]:
     """Hide each value that is not known to be safe. A reference to a secret (``${file:…}``) is safe."""
     return {name: value if _is_safe(name, value) else MASK for name, value in settings.items()}
 
 
 def _is_safe(name: str, value: str) -> bool:
     is_known = name in _SAFE_SETTINGS or name.startswith(_SAFE_PREFIXES) or name.endswith(_SAFE_SUFFIXES)
-    return is_known or not value or _REFERENCE.fullmatch(value) is not None
-
-
-def _postgres(table: CapturedTable, url: URL) -> dict[str, str]:
-    return {
-        "database.port": str(url.port or 5432),
-        "database.dbname": table.database,
-        "plugin.name": "pgoutput",
-        "publication.autocreate.mode": "filtered",
-        "publish.via.partition.root": "true",
-        # A slot moves only with what happens in its own database: an idle one would pin the whole server's log.
-        "heartbeat.action.query": HEARTBEAT,
-        "message.prefix.exclude.list": ".*",
-    }
-
-
-def _mysql(name: str, table: CapturedTable, url: URL, bootstrap: str) -> dict[str, str]:
-    return {
-        "database.port": str(url.port or 3306),
-        "database.include.list": re.escape(table.database),
-        # To the server it is a replica, and two of one id throw each other out.
-        "database.server.id": str(2**30 + zlib.crc32(name.encode()) % 2**30),
-        # Only under the lock do snapshot and position agree. Without it, at REPEATABLE READ, MySQL's snapshot is
-        # seconds older than the position, and the events in between are never sent.
-        "snapshot.locking.mode": "minimal",
-        "database.initial.statements": "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
-        "include.schema.changes": "false",
-        "schema.history.internal.kafka.bootstrap.servers": bootstrap,
-        "schema.history.internal.kafka.topic": f"{name}.history",
-        "schema.history.internal.store.only.captured.tables.ddl": "true",
-        "schema.history.internal.store.only.captured.databases.ddl": "true",
-    }
+    return is_known or not value or _SECRET_REFERENCE.fullmatch(value) is not None

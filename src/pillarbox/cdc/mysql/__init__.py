@@ -1,1 +1,1 @@
-"""MySQL and MariaDB: the binary log, on PyMySQL."""
+"""Read the binary log of MySQL and MariaDB, using PyMySQL."""

@@ -1,30 +1,30 @@
-"""The binary log's events, of which one table's inserts are kept. Pure: bytes in, events or LogPositionLostError out."""
+"""Decode binary log events, keeping only the inserts into the event table. This module does no I/O."""
 
 from __future__ import annotations
 
 import re
 import struct
+import sys
 import zlib
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from pillarbox.cdc.mysql.rows import BROKEN, Layout
-from pillarbox.cdc.source import Logged
+from pillarbox.cdc.interface import LoggedEvent
+from pillarbox.cdc.mysql.rows import DECODE_ERRORS, TableLayout
 from pillarbox.errors import LogPositionLostError
 
-if TYPE_CHECKING:
-    from pillarbox.cdc.mysql.compressed import CompressedTransaction
+PREFIX_BYTES: Final = 1 << 16
+"""This many bytes at the start of a binary log event are enough to determine whether it concerns the outbox."""
 
-HEAD: Final = 1 << 16
-"""Bytes at the start of a binary log event that are enough to tell whether it concerns the outbox."""
-
-_QUERY, _ROTATE, _FORMAT, _XID, _TABLE_MAP, _ROWS_V1, _INCIDENT, _ROWS, _COMPRESSED = 2, 4, 15, 16, 19, 23, 26, 30, 40
+# Binary log event types.
+_QUERY, _ROTATE, _FORMAT_DESCRIPTION, _XID, _TABLE_MAP = 2, 4, 15, 16, 19
+_ROWS_V1, _INCIDENT, _ROWS, _COMPRESSED = 23, 26, 30, 40
 _COMPRESSED_ROWS: Final = (166, 169)  # MariaDB's log_bin_compress
 _INSERTS: Final = frozenset({_ROWS, _ROWS_V1, *_COMPRESSED_ROWS})
-_BODY: Final = 19
-_INTACT: Final = 0x2144DF1C  # the CRC-32 of any bytes with their own CRC-32 behind them
-_header = struct.Struct("<IB4xII").unpack_from  # time, kind, size, where the next one begins
-_query = struct.Struct("<8xB2xH").unpack_from  # lengths of the database's name and of the variables before it
+_HEADER_BYTES: Final = 19
+_CRC_RESIDUE: Final = 0x2144DF1C  # The CRC-32 of any bytes followed by their own CRC-32.
+_unpack_header = struct.Struct("<IB4xII").unpack_from  # Timestamp, type, size, offset of the next event.
+_unpack_query_header = struct.Struct("<8xB2xH").unpack_from  # Lengths of the database name and the status variables.
 _STATEMENT: Final = re.compile(
     rb"\s*(?:/\*.{0,2000}?\*/\s*)?(INSERT|REPLACE|TRUNCATE|DROP|ALTER)\s+(?:(?:IGNORE|INTO|TABLE|ONLINE|IF EXISTS)\s+)*"
     rb"(?:`?([^`\s.(]+)`?\.)?`?(\w+)",
@@ -33,147 +33,216 @@ _STATEMENT: Final = re.compile(
 
 
 class Decoder:
-    """For one stream. ``places``: see :class:`.rows.Layout`.
+    """Decodes the binary log events of one stream.
 
-    In ``file``, begun at the time ``born``, it has read up to ``offset``; a transaction may begin at ``boundary``.
-    ``altered``: ALTER TABLE was seen, and ``places`` may be wrong until somebody has looked.
-    ``missing``: bytes of a large event that still have to be passed to :meth:`resume`.
+    Args:
+        database: The name of the outbox's database.
+        table: The name of the event table.
+        column_indexes: The position in the table of each column in :data:`~pillarbox.cdc.interface.COLUMNS`.
+
+    Attributes:
+        file: The name of the current binary log file.
+        file_created_at: The Unix time at which that file was created, or 0 until its first event has been read.
+        offset: How far the file has been read.
+        boundary: The last offset between two transactions. A new stream can start there.
+        altered: True after an ALTER TABLE. The caller must verify ``column_indexes`` and reset this.
+        missing_bytes: The bytes of a large event that still have to be passed to :meth:`resume`.
     """
 
-    def __init__(self, database: str, table: str, places: Sequence[int]) -> None:
+    def __init__(self, database: str, table: str, column_indexes: Sequence[int]) -> None:
         self.file = ""
-        self.born = self.offset = self.boundary = self.missing = 0
+        self.file_created_at = self.offset = self.boundary = self.missing_bytes = 0
         self.altered = False
-        self.places = places
+        self.column_indexes = column_indexes
         self._names = (database.encode(), table.encode())
-        self._key = b"".join(bytes([len(name)]) + name + b"\0" for name in self._names)
-        self._tail = 0  # bytes of the checksum
-        self._table = self._map = b""
-        self._layout: Layout | None = None
+        self._encoded_names = b"".join(bytes([len(name)]) + name + b"\0" for name in self._names)
+        self._checksum_bytes = 0
+        self._table_id = self._column_metadata = b""
+        self._layout: TableLayout | None = None
         self._parts: list[bytes] = []
         self._keeps_parts = False
-        self._compressed: CompressedTransaction | None = None
+        self._compressed: _CompressedTransaction | None = None
 
-    def decode(self, data: bytes, *, is_resumed: bool = False) -> Sequence[Logged]:
-        """Return the outbox events in one binary log event. Of a large one, ``data`` may be the first HEAD bytes.
+    def decode(self, data: bytes, *, is_resumed: bool = False) -> Sequence[LoggedEvent]:
+        """Return the outbox events in one binary log event. For a large event, ``data`` may be just its beginning.
 
         Raises:
             LogPositionLostError: The event cannot be read, or may hide outbox events (PB-102).
         """
         try:
-            time, kind, size, end = _header(data)
-            if kind == _COMPRESSED and not is_resumed:
-                self._compressed = self._search(data)
+            timestamp, event_type, size, end = _unpack_header(data)
+            if event_type == _COMPRESSED and not is_resumed:
+                self._compressed = self._start_search(data)
             if size != len(data) and not is_resumed:
-                self._begin_large(kind, size, data)
+                self._start_large_event(event_type, size, data)
                 return ()
-            if end > self.offset:  # 0 in what the server makes up, and it wraps in a file beyond 4 GiB
+            if end > self.offset:  # `end` is 0 in artificial events, and wraps around in a file larger than 4 GiB.
                 self.offset = end
-                if kind in (_XID, _COMPRESSED):
+                if event_type in (_XID, _COMPRESSED):
                     self.boundary = end
-            if kind in _INSERTS:
-                return self._rows(kind, data) if data[_BODY : _BODY + 6] == self._table else ()
-            if kind == _TABLE_MAP:
-                self._table_map(data)
-            elif kind == _QUERY:
-                self._statement(data)
-            elif kind in (_ROTATE, _FORMAT, _COMPRESSED, _INCIDENT):
-                self._rare(kind, time, data)
-        except BROKEN as error:
+            if event_type in _INSERTS:
+                return (
+                    self._decode_rows(event_type, data)
+                    if data[_HEADER_BYTES : _HEADER_BYTES + 6] == self._table_id
+                    else ()
+                )
+            if event_type == _TABLE_MAP:
+                self._decode_table_map(data)
+            elif event_type == _QUERY:
+                self._check_statement(data)
+            elif event_type in (_ROTATE, _FORMAT_DESCRIPTION, _COMPRESSED, _INCIDENT):
+                self._decode_control_event(event_type, timestamp, data)
+        except DECODE_ERRORS as error:
             raise LogPositionLostError(
-                f"The event before {self._place} cannot be read ({type(error).__name__})."
+                f"The binary log event before {self._location} cannot be decoded ({type(error).__name__})."
             ) from error
         return ()
 
-    def resume(self, data: bytes) -> Sequence[Logged]:
-        """Take the next part of a large event. Only events of the outbox table are kept in memory."""
-        self.missing -= len(data)
+    def resume(self, data: bytes) -> Sequence[LoggedEvent]:
+        """Process the next part of a large event. Only events of the outbox table are kept in memory."""
+        self.missing_bytes -= len(data)
         if self._keeps_parts:
             self._parts.append(data)
         elif self._compressed is not None:
             self._compressed.feed(data)
-        if self.missing < 0:
-            raise LogPositionLostError(f"The event after {self._place} is longer than its header says.")
-        if self.missing:
+        if self.missing_bytes < 0:
+            raise LogPositionLostError(f"The binary log event after {self._location} exceeds its declared size.")
+        if self.missing_bytes:
             return ()
         data, self._parts = b"".join(self._parts), []
         return self.decode(data, is_resumed=True)
 
-    def _begin_large(self, kind: int, size: int, data: bytes) -> None:
-        if not HEAD <= len(data) < size:
+    def _start_large_event(self, event_type: int, size: int, data: bytes) -> None:
+        if not PREFIX_BYTES <= len(data) < size:
             raise ValueError("length")
-        self.missing, self._parts = size - len(data), [data]
-        if kind == _TABLE_MAP:
-            self._keeps_parts = data.startswith(self._key, _BODY + 8)
+        self.missing_bytes, self._parts = size - len(data), [data]
+        if event_type == _TABLE_MAP:
+            self._keeps_parts = data.startswith(self._encoded_names, _HEADER_BYTES + 8)
         else:
-            self._keeps_parts = kind in _INSERTS and data[_BODY : _BODY + 6] == self._table
+            self._keeps_parts = event_type in _INSERTS and data[_HEADER_BYTES : _HEADER_BYTES + 6] == self._table_id
 
-    def _search(self, data: bytes) -> CompressedTransaction:
-        """A compressed transaction has only row events, so it names each table that it changes in a table map."""
+    def _start_search(self, data: bytes) -> _CompressedTransaction:
+        """Search a compressed transaction for the table's name. It has a table map for each table that it changes."""
         try:
-            from pillarbox.cdc.mysql.compressed import CompressedTransaction
+            return _CompressedTransaction(data[_HEADER_BYTES:], self._encoded_names)
         except ImportError as error:
             raise LogPositionLostError(
-                f"A transaction after {self._place} is compressed, and {error.name} is not installed:"
-                " install pillarbox[mysql]."
+                f"A transaction after {self._location} is compressed, and {error.name} is not installed."
+                " Install pillarbox[mysql]."
             ) from error
-        return CompressedTransaction(data[_BODY:], self._key)
 
     @property
-    def _place(self) -> str:
+    def _location(self) -> str:
         return f"{self.file}:{self.offset}"
 
-    def _checked(self, data: bytes, start: int) -> bytes:
-        if self._tail and zlib.crc32(data) != _INTACT:
+    def _verify_checksum(self, data: bytes, start: int) -> bytes:
+        if self._checksum_bytes and zlib.crc32(data) != _CRC_RESIDUE:
             raise ValueError("checksum")
-        return data[start : len(data) - self._tail]
+        return data[start : len(data) - self._checksum_bytes]
 
-    def _table_map(self, data: bytes) -> None:
-        """One comes before the rows of each statement. A table's number may be another's after a while."""
-        number = data[_BODY : _BODY + 6]
-        if data.startswith(self._key, _BODY + 8):
-            self._table, columns = number, self._checked(data, _BODY + 8 + len(self._key))
-            if columns != self._map:
-                self._layout, self._map = Layout(columns, self.places), columns
-        elif number == self._table:
-            self._table = b""
+    def _decode_table_map(self, data: bytes) -> None:
+        """Track the table's ID. A table map precedes the rows of each statement, and the server reuses table IDs."""
+        table_id = data[_HEADER_BYTES : _HEADER_BYTES + 6]
+        if data.startswith(self._encoded_names, _HEADER_BYTES + 8):
+            self._table_id, columns = (
+                table_id,
+                self._verify_checksum(data, _HEADER_BYTES + 8 + len(self._encoded_names)),
+            )
+            if columns != self._column_metadata:
+                self._layout, self._column_metadata = TableLayout(columns, self.column_indexes), columns
+        elif table_id == self._table_id:
+            self._table_id = b""
 
-    def _rows(self, kind: int, data: bytes) -> list[Logged]:
-        if kind in _COMPRESSED_ROWS or self._layout is None:
-            raise LogPositionLostError(f"Events before {self._place} are compressed: turn log_bin_compress off.")
-        extra = data[_BODY + 8] + (data[_BODY + 9] << 8) if kind == _ROWS else 0
-        return self._layout.rows(self._checked(data, _BODY + 8 + extra))
+    def _decode_rows(self, event_type: int, data: bytes) -> list[LoggedEvent]:
+        if event_type in _COMPRESSED_ROWS or self._layout is None:
+            raise LogPositionLostError(f"Events before {self._location} are compressed. Turn log_bin_compress off.")
+        extra = data[_HEADER_BYTES + 8] + (data[_HEADER_BYTES + 9] << 8) if event_type == _ROWS else 0
+        return self._layout.decode_rows(self._verify_checksum(data, _HEADER_BYTES + 8 + extra))
 
-    def _statement(self, data: bytes) -> None:
-        length, variables = _query(data, _BODY)
-        at = _BODY + 13 + variables
-        if len(data) - at - length < len(self._names[1]):  # BEGIN: too short to name our table
+    def _check_statement(self, data: bytes) -> None:
+        name_length, variables_length = _unpack_query_header(data, _HEADER_BYTES)
+        start = _HEADER_BYTES + 13 + variables_length
+        if len(data) - start - name_length < len(self._names[1]):  # Too short to name the table, such as BEGIN.
             return
-        found = _STATEMENT.match(data, at + length + 1, len(data) - self._tail)
-        if found is None or (found[2] or data[at : at + length], found[3]) != self._names:
+        match = _STATEMENT.match(data, start + name_length + 1, len(data) - self._checksum_bytes)
+        if match is None or (match[2] or data[start : start + name_length], match[3]) != self._names:
             return
-        if found[1].upper() in (b"TRUNCATE", b"DROP"):
-            raise LogPositionLostError("outbox_event was truncated or dropped: its ids may have begun again.")
-        if found[1].upper() != b"ALTER":
+        if match[1].upper() in (b"TRUNCATE", b"DROP"):
+            raise LogPositionLostError("outbox_event was truncated or dropped, so its row IDs may be reused.")
+        if match[1].upper() != b"ALTER":
             raise LogPositionLostError(
-                f"Events before {self._place} are logged as a statement: a writer's binlog_format is not ROW."
+                f"Events before {self._location} were logged as a statement, because a writer's binlog_format is not"
+                " ROW."
             )
         self.altered = True
 
-    def _rare(self, kind: int, time: int, data: bytes) -> None:
-        if kind == _ROTATE:
-            # Whether the server puts a checksum here depends on its version, and on the file before.
-            name = data[_BODY + 8 : -4 if zlib.crc32(data) == _INTACT else None]
-            self.file, self.born = name.decode(), 0
-            self.offset = self.boundary = int.from_bytes(data[_BODY : _BODY + 8], "little")
-        elif kind == _FORMAT:
-            self.born, self._tail = time, 4 * (data[-5] == 1)
-        elif kind == _COMPRESSED:
+    def _decode_control_event(self, event_type: int, timestamp: int, data: bytes) -> None:
+        if event_type == _ROTATE:
+            # Whether this event has a checksum depends on the server's version and on the previous file.
+            name = data[_HEADER_BYTES + 8 : -4 if zlib.crc32(data) == _CRC_RESIDUE else None]
+            self.file, self.file_created_at = name.decode(), 0
+            self.offset = self.boundary = int.from_bytes(data[_HEADER_BYTES : _HEADER_BYTES + 8], "little")
+        elif event_type == _FORMAT_DESCRIPTION:
+            self.file_created_at, self._checksum_bytes = timestamp, 4 * (data[-5] == 1)
+        elif event_type == _COMPRESSED:
             transaction, self._compressed = self._compressed, None
             if transaction is None or not transaction.can_be_skipped:
                 raise LogPositionLostError(
-                    f"A transaction before {self._place} is compressed and may contain events:"
-                    " turn binlog_transaction_compression off in the sessions that write to the outbox."
+                    f"A transaction before {self._location} is compressed and may contain events."
+                    " Turn binlog_transaction_compression off in the sessions that write to the outbox."
                 )
         else:
-            raise LogPositionLostError(f"The server says that changes before {self._place} are missing in its log.")
+            raise LogPositionLostError(f"The server reports that its log is missing changes before {self._location}.")
+
+
+_DECOMPRESS_BYTES: Final = 1 << 18
+_MAX_WINDOW_LOG: Final = 25  # 32 MiB, which is enough up to compression level 20
+_END_OF_FIELDS, _UNCOMPRESSED_SIZE = 0, 3
+
+
+class _CompressedTransaction:
+    """Searches a compressed transaction (``binlog_transaction_compression``) without holding it in memory.
+
+    The transaction can be skipped if ``needle`` does not occur in its decompressed bytes. ``body`` is the start of the
+    binary log event, after the common header. Pass the rest to :meth:`feed`.
+    """
+
+    def __init__(self, body: bytes, needle: bytes) -> None:
+        # Import this only when needed, so that servers without compression do not require the backport.
+        if sys.version_info >= (3, 14):
+            from compression import zstd
+        else:
+            from backports import zstd
+
+        self._zstd_error = zstd.ZstdError
+        self._needle = needle
+        self._decompressor = zstd.ZstdDecompressor(
+            options={zstd.DecompressionParameter.window_log_max: _MAX_WINDOW_LOG}
+        )
+        self._overlap = b""
+        self._may_contain_needle = False
+        self._unsearched_bytes = -1
+        offset = 0
+        while body[offset] != _END_OF_FIELDS:  # Each field has a type, a length and a length-encoded integer.
+            value = body[offset + 2 : offset + 2 + body[offset + 1]]
+            if body[offset] == _UNCOMPRESSED_SIZE:
+                self._unsearched_bytes = int.from_bytes(value[1:] or value, "little")
+            offset += 2 + len(value)
+        self.feed(body[offset + 1 :])
+
+    @property
+    def can_be_skipped(self) -> bool:
+        """True if the whole transaction was searched without a match."""
+        return not self._may_contain_needle and self._unsearched_bytes == 0
+
+    def feed(self, data: bytes) -> None:
+        """Search the next part of the event."""
+        while not (self._may_contain_needle or self._decompressor.eof) and (data or not self._decompressor.needs_input):
+            try:
+                chunk = self._decompressor.decompress(data, _DECOMPRESS_BYTES)
+            except self._zstd_error:  # The caller reports this and recovers the events from the table.
+                self._may_contain_needle = True
+                return
+            self._unsearched_bytes -= len(chunk)
+            text, data = self._overlap + chunk, b""
+            self._may_contain_needle, self._overlap = self._needle in text, text[-len(self._needle) :]

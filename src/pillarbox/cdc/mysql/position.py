@@ -1,4 +1,4 @@
-"""Where a reader of the binary log stands: file and offset on the same server, GTIDs on any other."""
+"""Positions in the binary log. A file and offset are valid on one server; GTIDs are also valid after a failover."""
 
 from __future__ import annotations
 
@@ -8,64 +8,76 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.db.dialects import is_mariadb
 from pillarbox.db.raw_sql import fetch
 
 
 class Position(NamedTuple):
-    """``born``: when the file was begun, which tells it from one of the same name after a RESET; 0 for not known.
+    """A position in the binary log. It is stored as JSON.
 
-    ``gtids``: transactions that are all before the offset, though maybe not all of those; empty without GTIDs.
+    Attributes:
+        server: The server's UUID on MySQL, or its ID on MariaDB.
+        file: The name of the binary log file.
+        file_created_at: The Unix time at which the file was created, or 0 if it is unknown. It distinguishes the file
+            from one with the same name after a RESET.
+        offset: The offset in the file.
+        gtids: A GTID set of transactions before the offset. It may lag behind the offset, and is empty without GTIDs.
     """
 
     server: str
     file: str
-    born: int
+    file_created_at: int
     offset: int
     gtids: str
 
     @classmethod
     def parse(cls, text: str) -> Position:
-        """From what is stored."""
+        """Parse the stored form of a position."""
         return cls(**json.loads(text))
 
     def __str__(self) -> str:
         return json.dumps(self._asdict())
 
 
-def as_number(file: str, offset: int) -> int:
-    """Places in one server's log, so that they compare.
+def to_offset(file: str, offset: int) -> int:
+    """Combine a file name and an offset into one number, so that positions on the same server can be compared.
 
-    >>> as_number("binlog.000010", 4) > as_number("binlog.000009", 2**32)
+    >>> to_offset("binlog.000010", 4) > to_offset("binlog.000009", 2**32)
     True
     """
     return int(file.rpartition(".")[2] or 0) << 48 | offset
 
 
-def is_mariadb(connection: Connection) -> bool:
-    """A URL does not tell."""
-    return bool(getattr(connection.dialect, "is_mariadb", False))
+def count_bytes_after(file_sizes: dict[str, int], file: str, offset: int) -> int:
+    """Return the bytes of log between a position and the end."""
+    return sum(size for name, size in file_sizes.items() if to_offset(name, 0) >= to_offset(file, 0)) - offset
 
 
-def binlog_status(connection: Connection) -> tuple[str, int, str, str]:
+def read_file_sizes(connection: Connection) -> dict[str, int]:
+    """Return the size of each binary log file, by name."""
+    return {name: size for name, size, *_ in fetch(connection, "SHOW BINARY LOGS")}
+
+
+def read_binlog_status(connection: Connection) -> tuple[str, int, str, str]:
     """Return the current file, its size, binlog-do-db and binlog-ignore-db. All are empty if the binary log is off."""
-    renamed = not is_mariadb(connection) and (connection.dialect.server_version_info or ()) >= (8, 2)
-    rows = fetch(connection, "SHOW BINARY LOG STATUS" if renamed else "SHOW MASTER STATUS")
+    has_new_syntax = not is_mariadb(connection) and (connection.dialect.server_version_info or ()) >= (8, 2)
+    rows = fetch(connection, "SHOW BINARY LOG STATUS" if has_new_syntax else "SHOW MASTER STATUS")
     file, size, included, ignored, *_ = rows[0] if rows else ("", 0, "", "")
     return file, size, included or "", ignored or ""
 
 
-def current(connection: Connection) -> Position:
-    """The end of the log. GTIDs are asked for first: so none of them is behind the offset."""
+def read_end_position(connection: Connection) -> Position:
+    """Return the end of the log. The GTIDs are read first, so that none of them comes after the offset."""
     if is_mariadb(connection):
-        facts = "@@server_id, @@gtid_binlog_pos"
+        variables = "@@server_id, @@gtid_binlog_pos"
     else:
-        facts = "@@server_uuid, IF(@@gtid_mode = 'ON', @@global.gtid_executed, '')"
-    ((server, gtids),) = fetch(connection, f"SELECT {facts}")
-    file, offset, *_ = binlog_status(connection)
+        variables = "@@server_uuid, IF(@@gtid_mode = 'ON', @@global.gtid_executed, '')"
+    ((server, gtids),) = fetch(connection, f"SELECT {variables}")
+    file, offset, *_ = read_binlog_status(connection)
     return Position(str(server), file, 0, offset, gtids.replace("\n", ""))
 
 
-def encoded(gtids: str) -> bytes:
+def encode_gtids(gtids: str) -> bytes:
     """Encode a GTID set such as ``uuid:1-5:7:tag:1-2,uuid:1-3`` for COM_BINLOG_DUMP_GTID.
 
     A set with tags needs the format of MySQL 8.3 and newer. Older servers have no tags.
@@ -85,6 +97,6 @@ def encoded(gtids: str) -> bytes:
     for (uuid, tag), packed in intervals.items():
         data += bytes.fromhex(uuid.replace("-", ""))
         if has_tags:
-            data += bytes([len(tag) << 1]) + tag.encode()  # a tag has at most 32 characters
+            data += bytes([len(tag) << 1]) + tag.encode()  # A tag has at most 32 characters.
         data += struct.pack("<Q", len(packed)) + b"".join(packed)
     return data

@@ -1,4 +1,4 @@
-"""Rows of outbox_event as the binary log has them. Pure; what does not add up raises one of BROKEN."""
+"""Decode rows of ``outbox_event`` from the binary log. Malformed data raises one of ``DECODE_ERRORS``."""
 
 from __future__ import annotations
 
@@ -9,206 +9,265 @@ from datetime import UTC, datetime
 from functools import lru_cache, partial
 from typing import Any, Final
 
-from pillarbox.cdc.short_text import Names, short_text
-from pillarbox.cdc.source import COLUMNS, Logged
+from pillarbox.cdc.interface import COLUMNS, LoggedEvent
+from pillarbox.cdc.short_text import TextCache, short_text_pattern
 from pillarbox.errors import LogPositionLostError
 from pillarbox.events.message import Message
 
-BROKEN: Final = (IndexError, KeyError, ValueError, TypeError, AttributeError, struct.error)
+DECODE_ERRORS: Final = (IndexError, KeyError, ValueError, TypeError, AttributeError, struct.error)
 
+# The numbers are MySQL's column types.
 _VARCHAR, _BIT, _DECIMAL, _STRING = 15, 16, 246, 254
-_FIXED: Final = {1: 1, 2: 2, 3: 4, 4: 4, 5: 8, 8: 8, 9: 3, 10: 3, 13: 1}  # integers, floats, DATE, YEAR
-_TIMES: Final = {17: 4, 18: 5, 19: 3}  # TIMESTAMP, DATETIME and TIME, without their fractions
+_FIXED_WIDTHS: Final = {1: 1, 2: 2, 3: 4, 4: 4, 5: 8, 8: 8, 9: 3, 10: 3, 13: 1}  # integers, floats, DATE, YEAR
+_TIME_WIDTHS: Final = {17: 4, 18: 5, 19: 3}  # TIMESTAMP, DATETIME and TIME, without their fractions
 _BLOBS: Final = (245, 252, 255)  # JSON, BLOB and TEXT, GEOMETRY
-_META: Final = dict.fromkeys((4, 5, *_TIMES, *_BLOBS), 1) | dict.fromkeys((_VARCHAR, _BIT, _DECIMAL, _STRING), 2)
-_TYPES: Final = bytes([8, 15, 15, 3, 15, 15, 15, 15, 15, 252, 252, 15, 252, 18, 8])  # of COLUMNS
-_OTHER: Final = len(COLUMNS)  # where the values of all other columns go
-_VERSION, _MORE, _PAYLOAD, _AT, _LANE = map(COLUMNS.index, ("schema_version", "more_destinations", *COLUMNS[-3:]))
-_A_SECOND: Final = (1_000_000).to_bytes(3)
-_USUAL_BYTES: Final = 1 << 16  # servers cut their rows events at 8 KiB, unless one row is larger
+_METADATA_BYTES: Final = dict.fromkeys((4, 5, *_TIME_WIDTHS, *_BLOBS), 1) | dict.fromkeys(
+    (_VARCHAR, _BIT, _DECIMAL, _STRING), 2
+)
+_EXPECTED_TYPES: Final = bytes([8, 15, 15, 3, 15, 15, 15, 15, 15, 252, 252, 15, 252, 18, 8])  # One for each of COLUMNS.
+_OTHER: Final = len(COLUMNS)  # The index that stands for any column that is not in COLUMNS.
+_VERSION, _MORE_DESTINATIONS, _PAYLOAD, _OCCURRED_AT, _KEY_HASH = map(
+    COLUMNS.index, ("schema_version", "more_destinations", *COLUMNS[-3:])
+)
+_ONE_SECOND: Final = (1_000_000).to_bytes(3)
+_FAST_PATH_BYTES: Final = 1 << 16  # Servers split rows events at 8 KiB, unless a single row is larger.
 
 _int4, _int8 = struct.Struct("<i").unpack, struct.Struct("<q").unpack
 _length, _row_id = struct.Struct("<I").unpack_from, struct.Struct("<q").unpack_from
-_new: Any = tuple.__new__  # quicker than the constructors of named tuples
+_new_tuple: Any = tuple.__new__  # This is faster than the constructor of a named tuple.
 
-Step = tuple[int, int]
-"""A column: its place in COLUMNS, and its width in bytes; below 0, that of the length which comes first."""
+Column = tuple[int, int]
+"""A column's index in COLUMNS and its width in bytes. A width of -n means that an n-byte length precedes the value."""
 
-ReadRows = Callable[[bytes, str, int, list[Logged]], int]
-"""Gets rows, their beginning as Latin-1, and where one's values begin. Adds its event to the list, and maybe more that
-have the same NULLs; gives where the last one ends."""
+RowDecoder = Callable[[bytes, str, int, list[LoggedEvent]], int]
+"""Decodes one row, and possibly the following rows that have the same NULL columns.
+
+The arguments are the rows' bytes, the beginning of those bytes as Latin-1 text, the offset of the row's first value, and
+the list to which events are appended. The result is the offset after the last decoded row."""
 
 
-class Layout:
-    """The columns as a table map gives them, from their number on. The log has no names: ``places`` says where ours
-    are, and the types must agree, or it is LogPositionLostError (PB-102)."""
+class TableLayout:
+    """The columns of the event table, as a table map event describes them.
 
-    def __init__(self, data: bytes, places: Sequence[int]) -> None:
-        count, at = _packed(data, 0)
-        types, (_, at) = data[at : at + count], _packed(data, at + count)
-        if max(places) >= count or bytes(types[place] for place in places) != _TYPES:
+    Args:
+        data: The table map event, starting at its column count.
+        column_indexes: The position in the table of each column in COLUMNS. The log does not contain column names.
+
+    Raises:
+        LogPositionLostError: The columns at these positions do not have the expected types (PB-102).
+    """
+
+    def __init__(self, data: bytes, column_indexes: Sequence[int]) -> None:
+        count, offset = _read_packed_int(data, 0)
+        types, (_, offset) = data[offset : offset + count], _read_packed_int(data, offset + count)
+        if max(column_indexes) >= count or bytes(types[index] for index in column_indexes) != _EXPECTED_TYPES:
             raise LogPositionLostError(
-                f"outbox_event has another layout in the log: its column types are {list(types)}."
+                f"outbox_event has an unexpected layout in the log. Its column types are {list(types)}."
             )
-        self._steps: list[Step] = []
-        for column, kind in enumerate(types):
-            meta, at = data[at : at + _META.get(kind, 0)], at + _META.get(kind, 0)
-            self._steps.append((places.index(column) if column in places else _OTHER, _width(kind, meta)))
-        self._head: bytes | tuple[()] = ()  # of the last rows event: the number of columns, and which are present
-        self._present: list[Step] = []
-        self._plans: dict[bytes, ReadRows] = {}  # by the bits that say which of those are NULL
+        self._columns: list[Column] = []
+        for index, column_type in enumerate(types):
+            metadata, offset = (
+                data[offset : offset + _METADATA_BYTES.get(column_type, 0)],
+                offset + _METADATA_BYTES.get(column_type, 0),
+            )
+            self._columns.append(
+                (
+                    column_indexes.index(index) if index in column_indexes else _OTHER,
+                    _column_width(column_type, metadata),
+                )
+            )
+        self._header: bytes | tuple[()] = ()  # The column count and bitmap of the last rows event. () matches nothing.
+        self._present: list[Column] = []
+        self._decoders: dict[bytes, RowDecoder] = {}  # By NULL bitmap.
 
-    def rows(self, data: bytes) -> list[Logged]:
-        """The events of one rows event, from its number of columns on."""
-        if not data.startswith(self._head):
-            self._read_head(data)
-        found: list[Logged] = []
-        text, at, width = data[:_USUAL_BYTES].decode("latin-1"), len(self._head), (len(self._present) + 7) // 8
-        while at < len(data):
-            nulls = data[at : at + width]
-            at = (self._plans.get(nulls) or self._plan(nulls))(data, text, at + width, found)
-        if at != len(data):
+    def decode_rows(self, data: bytes) -> list[LoggedEvent]:
+        """Return the outbox events in a rows event. ``data`` starts at its column count."""
+        if not data.startswith(self._header):
+            self._read_header(data)
+        events: list[LoggedEvent] = []
+        text, offset, width = (
+            data[:_FAST_PATH_BYTES].decode("latin-1"),
+            len(self._header),
+            (len(self._present) + 7) // 8,
+        )
+        while offset < len(data):
+            null_bitmap = data[offset : offset + width]
+            offset = (self._decoders.get(null_bitmap) or self._create_decoder(null_bitmap))(
+                data, text, offset + width, events
+            )
+        if offset != len(data):
             raise ValueError("length")
-        return found
+        return events
 
-    def _read_head(self, data: bytes) -> None:
-        """All columns are present, unless binlog_row_image is MINIMAL."""
-        count, start = _packed(data, 0)
-        head = data[: start + (count + 7) // 8]
-        present = [step for column, step in enumerate(self._steps) if _bit(head[start:], column)]
-        if count != len(self._steps) or not present:
+    def _read_header(self, data: bytes) -> None:
+        """Read which columns are present. All of them are, unless ``binlog_row_image`` is MINIMAL."""
+        count, start = _read_packed_int(data, 0)
+        header = data[: start + (count + 7) // 8]
+        present = [column for index, column in enumerate(self._columns) if _get_bit(header[start:], index)]
+        if count != len(self._columns) or not present:
             raise ValueError("columns")
-        self._head, self._present, self._plans = head, present, {}
+        self._header, self._present, self._decoders = header, present, {}
 
-    def _plan(self, nulls: bytes) -> ReadRows:
-        plan = tuple(step for place, step in enumerate(self._present) if not _bit(nulls, place))
-        read = self._plans[nulls] = _usual_rows(plan, nulls) or partial(_any_row, plan)
-        return read
+    def _create_decoder(self, null_bitmap: bytes) -> RowDecoder:
+        columns = tuple(column for index, column in enumerate(self._present) if not _get_bit(null_bitmap, index))
+        decode = self._decoders[null_bitmap] = _create_fast_decoder(columns, null_bitmap) or partial(
+            _decode_any_row, columns
+        )
+        return decode
 
 
 @lru_cache(maxsize=64)
-def _usual_rows(plan: tuple[Step, ...], nulls: bytes) -> ReadRows | None:
-    """For events that are written alone, for one destination, in the table as we made it. See :mod:`..short_text`."""
-    head, tail = dict(plan[:-4]), plan[-4:]
-    if tail != ((_PAYLOAD, -4), (_AT, 8), (_OTHER, 8), (_LANE, 8)) or [*plan[:-4]] != sorted(head.items()):
-        return None
-    if head.keys() & {_MORE, _OTHER} or not head.keys() >= {0, _VERSION}:
-        return None
-    places = [place for place in range(1, _PAYLOAD) if place != _MORE]
-    widths = [-head.get(place, 0) for place in places]
-    columns = [short_text(width) if width > 0 else "(.)\0\0\0" if width else "(){0}" for width in widths]
-    match, tail_at = re.compile("".join(columns), re.DOTALL).match, struct.Struct("<5s3s8xq").unpack_from
-    in_id, _, _, _, in_of, in_key, _, in_routing, in_headers, _ = (slice(width, None) for width in widths)
-    _, names, _, kinds, _, _, destinations, _, _, contents = map(Names, widths)
-    to_next = 24 + len(nulls)
+def _create_fast_decoder(columns: tuple[Column, ...], null_bitmap: bytes) -> RowDecoder | None:
+    """Return a decoder that uses :mod:`~pillarbox.cdc.short_text`, or None if rows with these columns do not allow it.
 
-    def read(data: bytes, text: str, at: int, events: list[Logged]) -> int:
-        while (found := match(text, at + 8)) and found[0].isascii():
-            start = found.end() + 4
+    This fast path handles events with a key hash and one destination, in a table without additional columns.
+    """
+    leading, trailing = dict(columns[:-4]), columns[-4:]
+    if trailing != ((_PAYLOAD, -4), (_OCCURRED_AT, 8), (_OTHER, 8), (_KEY_HASH, 8)) or [*columns[:-4]] != sorted(
+        leading.items()
+    ):
+        return None
+    if leading.keys() & {_MORE_DESTINATIONS, _OTHER} or not leading.keys() >= {0, _VERSION}:
+        return None
+    indexes = [index for index in range(1, _PAYLOAD) if index != _MORE_DESTINATIONS]
+    widths = [-leading.get(index, 0) for index in indexes]
+    # A text column has a length prefix, schema_version is a small 4-byte integer, and a NULL column has no bytes.
+    patterns = [short_text_pattern(width) if width > 0 else "(.)\0\0\0" if width else "(){0}" for width in widths]
+    match, unpack_trailing = re.compile("".join(patterns), re.DOTALL).match, struct.Struct("<5s3s8xq").unpack_from
+    id_text, _, _, _, aggregate_id_text, key_text, _, routing_key_text, headers_text, _ = (
+        slice(width, None) for width in widths
+    )
+    _, event_types, _, aggregate_types, _, _, destinations, _, _, content_types = map(TextCache, widths)
+    bytes_to_next_row = 24 + len(null_bitmap)
+
+    def read(data: bytes, text: str, offset: int, events: list[LoggedEvent]) -> int:
+        while (prefix := match(text, offset + 8)) and prefix[0].isascii():
+            start = prefix.end() + 4
             end = start + _length(data, start - 4)[0]
-            second, fraction, key_hash = tail_at(data, end)
-            event_id, name, version, kind, of, key, to, routing, headers, content = found.groups()
-            aggregate_id = of and of[in_of]
+            second, fraction, key_hash = unpack_trailing(data, end)
+            (
+                event_id,
+                event_type,
+                version,
+                aggregate_type,
+                raw_aggregate_id,
+                key,
+                destination,
+                routing_key,
+                headers,
+                content_type,
+            ) = prefix.groups()
+            aggregate_id = raw_aggregate_id and raw_aggregate_id[aggregate_id_text]
             message = (
-                event_id[in_id],
-                names[name],
+                event_id[id_text],
+                event_types[event_type],
                 ord(version),
-                kinds[kind],
+                aggregate_types[aggregate_type],
                 aggregate_id,
-                aggregate_id if key == of else key and key[in_key],
-                _moment(second, fraction),
-                headers and headers[in_headers],
-                contents[content],
+                aggregate_id if key == raw_aggregate_id else key and key[key_text],
+                _decode_datetime(second, fraction),
+                headers and headers[headers_text],
+                content_types[content_type],
                 data[start:end],
-                destinations[to],
-                routing and routing[in_routing],
+                destinations[destination],
+                routing_key and routing_key[routing_key_text],
             )
-            events.append(_new(Logged, (_row_id(data, at)[0], key_hash, _new(Message, message), None, 0)))
-            at = end + to_next
-            if data[end + 24 : at] != nulls:
-                return at - len(nulls)
-        return _any_row(plan, data, text, at, events)
+            events.append(
+                _new_tuple(LoggedEvent, (_row_id(data, offset)[0], key_hash, _new_tuple(Message, message), None, 0))
+            )
+            offset = end + bytes_to_next_row
+            if data[end + 24 : offset] != null_bitmap:
+                return offset - len(null_bitmap)
+        return _decode_any_row(columns, data, text, offset, events)
 
-    return read
+    return decode
 
 
-def _any_row(plan: Sequence[Step], data: bytes, _text: str, at: int, events: list[Logged]) -> int:
+def _decode_any_row(columns: Sequence[Column], data: bytes, _text: str, offset: int, events: list[LoggedEvent]) -> int:
     values: list[Any] = [None] * (_OTHER + 1)
-    for place, width in plan:
-        if width == -2:  # most of ours
-            start = at + 2
-            at = start + data[at] + (data[at + 1] << 8)
+    for index, width in columns:
+        if width == -2:  # The most common case.
+            start = offset + 2
+            offset = start + data[offset] + (data[offset + 1] << 8)
         elif width >= 0:
-            start, at = at, at + width
+            start, offset = offset, offset + width
         else:
-            start = at - width
-            at = start + int.from_bytes(data[at:start], "little")
-        values[place] = data[start:at]
-    events.append(_event(values))
-    return at
+            start = offset - width
+            offset = start + int.from_bytes(data[offset:start], "little")
+        values[index] = data[start:offset]
+    events.append(_to_event(values))
+    return offset
 
 
-def _event(values: list[Any]) -> Logged:
-    row, event_id, name, version, kind, of, key, to, routing, more, headers, content, payload, at, key_hash, _ = values
+def _to_event(values: list[Any]) -> LoggedEvent:
+    row_id, event_id, event_type, version, aggregate_type, aggregate_id, key, destination = values[:8]
+    routing_key, more, headers, content_type, payload, occurred_at, key_hash, _ = values[8:]
     message = (
         event_id.decode(),
-        name.decode(),
+        event_type.decode(),
         _int4(version)[0],
-        None if kind is None else kind.decode(),
-        None if of is None else of.decode(),
+        None if aggregate_type is None else aggregate_type.decode(),
+        None if aggregate_id is None else aggregate_id.decode(),
         None if key is None else key.decode(),
-        _moment(at[:5], at[5:]),
+        _decode_datetime(occurred_at[:5], occurred_at[5:]),
         None if headers is None else headers.decode(),
-        content.decode(),
+        content_type.decode(),
         bytes(payload),
-        to.decode(),
-        None if routing is None else routing.decode(),
+        destination.decode(),
+        None if routing_key is None else routing_key.decode(),
     )
     key_hash, more = None if key_hash is None else _int8(key_hash)[0], None if more is None else more.decode()
-    found: Logged = _new(Logged, (_int8(row)[0], key_hash, _new(Message, message), more, 0))
-    return found
+    event: LoggedEvent = _new_tuple(LoggedEvent, (_int8(row_id)[0], key_hash, _new_tuple(Message, message), more, 0))
+    return event
 
 
-def _moment(second: bytes, fraction: bytes) -> datetime:
-    """DATETIME(6). Its fraction is written as in a pickled datetime, which is read in a third of the time."""
-    if len(fraction) != 3 or fraction >= _A_SECOND:
+def _decode_datetime(second: bytes, fraction: bytes) -> datetime:
+    """Decode a DATETIME(6). Its fraction has the format of a pickled datetime, which loads three times as fast."""
+    if len(fraction) != 3 or fraction >= _ONE_SECOND:
         raise ValueError("fraction")
-    return datetime(_pickled(second) + fraction, UTC)  # type: ignore[call-arg, arg-type]  # noqa: DTZ001
+    return datetime(_to_pickle_format(second) + fraction, UTC)  # type: ignore[call-arg, arg-type]  # noqa: DTZ001
 
 
 @lru_cache(maxsize=64)
-def _pickled(second: bytes) -> bytes:
-    """From a sign bit, 17 bits of year * 13 + month, then 5, 5, 6 and 6 bits. ValueError unless that is a moment."""
+def _to_pickle_format(second: bytes) -> bytes:
+    """Convert the whole seconds of a DATETIME, or raise ValueError if they are not a valid time.
+
+    MySQL stores a sign bit, 17 bits for year * 13 + month, and then 5, 5, 6 and 6 bits for day, hour, minute and second.
+    """
     bits = int.from_bytes(second)
     fields = *divmod((bits >> 22) - (1 << 17), 13), bits >> 17 & 31, bits >> 12 & 31, bits >> 6 & 63, bits & 63
     return struct.pack(">H5B", *datetime(*fields, tzinfo=UTC).timetuple()[:6])
 
 
-def _width(kind: int, meta: bytes) -> int:
-    """See Step. For any column that somebody may add."""
-    if kind in _FIXED:
-        return _FIXED[kind]
-    if kind in _TIMES:
-        return _TIMES[kind] + (meta[0] + 1) // 2
-    if kind in _BLOBS:
-        return -meta[0]
-    if kind == _VARCHAR:
-        return -2 if meta[1] else -1
-    if kind == _STRING:  # ENUM and SET, or CHAR, whose first byte hides the high bits of its length
-        return meta[1] if meta[0] in (247, 248) else -1 if meta[0] == _STRING else -2
-    if kind == _DECIMAL:
-        return sum(digits // 9 * 4 + (digits % 9 + 1) // 2 for digits in (meta[0] - meta[1], meta[1]))
-    if kind == _BIT:
-        return meta[1] + (meta[0] > 0)
+def _column_width(column_type: int, metadata: bytes) -> int:
+    """Return a column's width as defined by ``Column``. This also covers types of columns that users may add."""
+    if column_type in _FIXED_WIDTHS:
+        return _FIXED_WIDTHS[column_type]
+    if column_type in _TIME_WIDTHS:
+        return _TIME_WIDTHS[column_type] + (metadata[0] + 1) // 2
+    if column_type in _BLOBS:
+        return -metadata[0]
+    if column_type == _VARCHAR:
+        return -2 if metadata[1] else -1
+    if column_type == _STRING:  # ENUM, SET or CHAR. For CHAR, the first byte also holds the high bits of the length.
+        return metadata[1] if metadata[0] in (247, 248) else -1 if metadata[0] == _STRING else -2
+    if column_type == _DECIMAL:
+        return sum(digits // 9 * 4 + (digits % 9 + 1) // 2 for digits in (metadata[0] - metadata[1], metadata[1]))
+    if column_type == _BIT:
+        return metadata[1] + (metadata[0] > 0)
     raise LogPositionLostError(
-        f"outbox_event has a column of type {kind}, which cannot be read from the log: drop it first."
+        f"outbox_event has a column of type {column_type}, which cannot be read from the log. Drop that column."
     )
 
 
-def _packed(data: bytes, at: int) -> tuple[int, int]:
-    """A number below 65,536 in MySQL's packed form, and where it ends."""
-    return (data[at], at + 1) if data[at] < 251 else (int.from_bytes(data[at + 1 : at + 3], "little"), at + 3)
+def _read_packed_int(data: bytes, offset: int) -> tuple[int, int]:
+    """Return a length-encoded integer below 65,536, and the offset after it."""
+    return (
+        (data[offset], offset + 1)
+        if data[offset] < 251
+        else (int.from_bytes(data[offset + 1 : offset + 3], "little"), offset + 3)
+    )
 
 
-def _bit(bits: bytes, place: int) -> int:
-    return bits[place >> 3] >> (place & 7) & 1
+def _get_bit(bits: bytes, index: int) -> int:
+    return bits[index >> 3] >> (index & 7) & 1

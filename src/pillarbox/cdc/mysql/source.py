@@ -1,145 +1,189 @@
-"""The server's binary log: whether it will do, and whether it still has a position."""
+"""The log source for MySQL and MariaDB: check the server's configuration, inspect the binary log, and open streams."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from typing import Final
+from typing import Any, Final
 
 from pymysql import err
-from sqlalchemy import Connection, exc
+from sqlalchemy import Connection, Engine, event, exc
+from sqlalchemy.pool import ConnectionPoolEntry
 
+from pillarbox.cdc.interface import COLUMNS, LoggedEvent, LogRetention
 from pillarbox.cdc.mysql.binlog import Decoder
-from pillarbox.cdc.mysql.filters import check_database_is_logged, check_write_is_logged
-from pillarbox.cdc.mysql.login import by_pymysql
-from pillarbox.cdc.mysql.position import Position, as_number, current, is_mariadb
+from pillarbox.cdc.mysql.position import (
+    Position,
+    count_bytes_after,
+    read_binlog_status,
+    read_end_position,
+    read_file_sizes,
+    to_offset,
+)
 from pillarbox.cdc.mysql.stream import MysqlStream
-from pillarbox.cdc.source import COLUMNS, Logged, Retained
+from pillarbox.cdc.state import write_heartbeat
+from pillarbox.db.credentials import resolve_credentials
+from pillarbox.db.dialects import is_mariadb
+from pillarbox.db.engines import relay_engine
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.naming import naming_of
 from pillarbox.db.raw_sql import chunked, fetch
+from pillarbox.db.tls import MYSQL_MODES, read_mysql_tls
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusyError, LogMisconfiguredError, MigrationLockedError
 
-_WANTED: Final = {
-    "log_bin": ("ON", "put log_bin and server_id into the server's options, and restart it."),
-    "binlog_format": ("ROW", "SET GLOBAL binlog_format = 'ROW'; (in its options, too), and have writers reconnect."),
+# The required value of each variable, and how to set it.
+_REQUIRED_SETTINGS: Final = {
+    "log_bin": ("ON", "add log_bin and server_id to the server's options, and restart it."),
+    "binlog_format": (
+        "ROW",
+        "SET GLOBAL binlog_format = 'ROW'; also set it in the options, and reconnect all writers.",
+    ),
     "binlog_transaction_compression": ("OFF", "SET PERSIST binlog_transaction_compression = OFF;"),
     "log_bin_compress": ("OFF", "SET GLOBAL log_bin_compress = OFF;"),
 }
-_PAGE: Final = 10_000
+_PAGE_SIZE: Final = 10_000
+
+# The PyMySQL name of each mysqlclient argument that is needed to log in.
+_PYMYSQL_ARGUMENTS: Final = {
+    name: name
+    for name in (
+        "host",
+        "port",
+        "unix_socket",
+        "user",
+        "password",
+        "database",
+        "read_default_file",
+        "read_default_group",
+    )
+} | {"passwd": "password", "db": "database"}
 
 
 class MysqlSource:
-    """See :class:`..source.Source`. The server keeps nothing for a reader, so there is no slot."""
+    """The :class:`~pillarbox.cdc.interface.LogSource` for MySQL and MariaDB, which have no replication slots."""
 
     def check(self, connection: Connection) -> None:
-        """See Source.check."""
-        found = _variables(connection, *_WANTED)
-        needs = {f"{name} is {value}": _WANTED[name][1] for name, value in found.items() if value != _WANTED[name][0]}
-        if needs:
-            raise LogMisconfiguredError.from_problems(needs)
-        _places(connection)
-        with _rights(connection):
-            check_database_is_logged(connection)
+        """Check the server's variables and filters, the table's columns, and the user's privileges."""
+        problems = {
+            f"{name} is {value}": _REQUIRED_SETTINGS[name][1]
+            for name, value in _read_variables(connection, *_REQUIRED_SETTINGS).items()
+            if value != _REQUIRED_SETTINGS[name][0]
+        }
+        if problems:
+            raise LogMisconfiguredError.from_problems(problems)
+        _read_column_indexes(connection)
+        with _explain_missing_privileges(connection):
+            _check_database_is_logged(connection)
 
     def slot_name(self, connection: Connection) -> str:
-        """None."""
+        """Return an empty name, because there is no slot."""
         return ""
 
-    def prepare(self, connection: Connection, slot: str, seconds: float) -> str:
-        """See Source.prepare. It reads a little, which proves the right to."""
-        check_write_is_logged(connection)
-        end = current(connection)
+    def prepare(self, connection: Connection, slot: str, timeout: float) -> str:
+        """Return the end of the log. A stream is opened briefly, which also proves that the user may read the log."""
+        _check_write_is_logged(connection)
+        end = read_end_position(connection)
         with closing(self.open(connection, slot, str(end))) as stream:
-            return str(end._replace(born=stream.born))
+            return str(end._replace(file_created_at=stream.file_created_at))
 
     def remove(self, connection: Connection, slot: str) -> None:
-        """Nothing."""
+        """Do nothing, because the server stores nothing for a reader."""
 
-    def retained(self, connection: Connection, slot: str, position: str) -> Retained:
-        """See Source.retained."""
-        stored, end = Position.parse(position), current(connection)
+    def inspect(self, connection: Connection, slot: str, position: str) -> LogRetention:
+        """Report whether the binary log still contains the position, and when its files expire."""
+        stored, end = Position.parse(position), read_end_position(connection)
         if not end.file:
-            return Retained("The server writes no binary log any more.")
-        sizes = {name: size for name, size, *_ in fetch(connection, "SHOW BINARY LOGS")}
-        later = sum(size for name, size in sizes.items() if as_number(name, 0) >= as_number(stored.file, 0))
-        behind = max(0, later - stored.offset) if stored.server == end.server else 0
-        kept = _variables(connection, "binlog_expire_logs_seconds", "expire_logs_days")
-        expires = float(kept.get("binlog_expire_logs_seconds", 0)) or float(kept.get("expire_logs_days", 0)) * 86_400
-        failover = "" if end.gtids else "gtid_mode is not ON: file and offset mean nothing on another server."
-        return Retained(_lost(connection, stored, end, sizes), behind, None, expires or None, failover)
+            return LogRetention("The server no longer writes a binary log.")
+        file_sizes = read_file_sizes(connection)
+        behind = max(0, count_bytes_after(file_sizes, stored.file, stored.offset)) if stored.server == end.server else 0
+        settings = _read_variables(connection, "binlog_expire_logs_seconds", "expire_logs_days")
+        expires = float(settings.get("binlog_expire_logs_seconds", 0))
+        expires = expires or float(settings.get("expire_logs_days", 0)) * 86_400
+        failover = "" if end.gtids else "gtid_mode is not ON, and a file and offset are not valid on another server."
+        return LogRetention(
+            _explain_lost_position(connection, stored, end, file_sizes), behind, None, expires or None, failover
+        )
 
     def open(self, connection: Connection, slot: str, position: str) -> MysqlStream:
-        """See Source.open. Any number may read at once."""
+        """Open a stream. The server allows any number of concurrent readers."""
         engine = connection.engine
         database = fetch(connection, "SELECT DATABASE()")[0][0]
-        decoder = Decoder(database, naming_of(engine).name("outbox_event"), _places(connection))
-        with _rights(connection):
-            with by_pymysql(engine).connect() as own:
-                end, driver = current(own), own.connection.driver_connection
-                own.rollback()
-                own.detach()
-                own.connection.dbapi_connection = None  # type: ignore[misc]  # it is the stream's, and stays open
-            places = Transactions(engine).read
-            return MysqlStream(driver, end, Position.parse(position), decoder, lambda: places(_places))
+        decoder = Decoder(database, naming_of(engine).name("outbox_event"), _read_column_indexes(connection))
+        with _explain_missing_privileges(connection):
+            with as_pymysql_engine(engine).connect() as stream_connection:
+                end, driver = read_end_position(stream_connection), stream_connection.connection.driver_connection
+                stream_connection.rollback()
+                stream_connection.detach()
+                # The stream now owns the driver's connection, so SQLAlchemy must not close it.
+                stream_connection.connection.dbapi_connection = None  # type: ignore[misc]
+            read = Transactions(engine).read
+            return MysqlStream(driver, end, Position.parse(position), decoder, lambda: read(_read_column_indexes))
 
-    def end(self, connection: Connection) -> int:
-        """See Source.end."""
-        end = current(connection)
-        return as_number(end.file, end.offset)
+    def end_offset(self, connection: Connection) -> int:
+        """Return the current end of the binary log."""
+        end = read_end_position(connection)
+        return to_offset(end.file, end.offset)
 
-    def await_commits(self, connection: Connection, events: Sequence[Logged]) -> None:
-        """See Source.await_commits. A transaction is in the log before InnoDB commits it, and from XA PREPARE on."""
-        if not _await_rows(connection, [one.id for one in events]):
-            raise DatabaseBusyError(
-                "A transaction with events is in the log, but neither committed nor rolled back.",
-                fix="End it if XA RECOVER lists it; else it waits for a semi-synchronous replica.",
-            )
+    def require_durable_commit(self, connection: Connection) -> None:
+        """Do nothing, because there is no slot that could get ahead of the checkpoint."""
 
-    def await_writers(self, connection: Connection, seconds: float) -> None:
-        """See Source.await_writers. A locking read of the rows since the move to the log, page by page."""
-        deadline = time.monotonic() + seconds
+    def wait_for_commits(self, connection: Connection, events: Sequence[LoggedEvent]) -> None:
+        """Wait by locking the events' rows.
+
+        A transaction appears in the log before InnoDB commits it. An XA transaction appears when it is prepared.
+        """
+        lock_row = "(SELECT id FROM outbox_event WHERE id = {:d} LOCK IN SHARE MODE)"  # IN (...) might scan the table.
+        for ids in chunked([logged.id for logged in events], 100):
+            if _try_locking_read(connection, " UNION ALL ".join(map(lock_row.format, ids))) is None:
+                raise DatabaseBusyError(
+                    "A transaction with events is in the log, but is neither committed nor rolled back.",
+                    fix="If XA RECOVER lists it, commit it or roll it back. Otherwise it is waiting for a"
+                    " semi-synchronous replica.",
+                )
+
+    def wait_for_writers(self, connection: Connection, timeout: float) -> None:
+        """Wait by locking, page by page, all rows that were added since the switch to the log."""
+        deadline = time.monotonic() + timeout
         after = fetch(connection, "SELECT first_id FROM outbox_log")[0][0]
-        connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")  # for one statement
-        highest = fetch(connection, "SELECT MAX(id) FROM outbox_event")[0][0] or 0
-        while after < highest:
-            page = f"SELECT id FROM outbox_event FORCE INDEX (PRIMARY) WHERE id > {after:d} ORDER BY id LIMIT {_PAGE}"
-            found = _locking(connection, f"SELECT MAX(id) FROM ({page} LOCK IN SHARE MODE) p")
-            if found is not None:
-                after = found[0][0] or highest
+        connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")  # Only for the next statement.
+        highest_id = fetch(connection, "SELECT MAX(id) FROM outbox_event")[0][0] or 0
+        while after < highest_id:
+            page = f"SELECT id FROM outbox_event FORCE INDEX (PRIMARY) WHERE id > {after:d} ORDER BY id"
+            rows = _try_locking_read(
+                connection, f"SELECT MAX(id) FROM ({page} LIMIT {_PAGE_SIZE} LOCK IN SHARE MODE) p"
+            )
+            if rows is not None:
+                after = rows[0][0] or highest_id
             elif time.monotonic() > deadline:
                 raise MigrationLockedError(
-                    f"A transaction that has added events is still open after {seconds:g} s.",
-                    fix="End it (information_schema.innodb_trx, XA RECOVER), and run the command again.",
+                    f"A transaction that has added events is still open after {timeout:g} s.",
+                    fix="Find it in information_schema.innodb_trx or XA RECOVER, end it, and run the command again.",
                 )
 
 
-def _lost(connection: Connection, stored: Position, end: Position, sizes: dict[str, int]) -> str:
+def _explain_lost_position(connection: Connection, stored: Position, end: Position, file_sizes: dict[str, int]) -> str:
+    """Return why the log cannot be read from the stored position, or an empty string if it can."""
     if stored.gtids and end.gtids and not is_mariadb(connection):
         missing = fetch(connection, "SELECT GTID_SUBTRACT(%s, %s)", (stored.gtids, end.gtids))[0][0]
         if missing:
-            return f"The server lacks transactions that were read ({missing}): a failover, a restore or a RESET."
+            return f"After a failover, a restore or a RESET, the server lacks transactions that were read ({missing})."
     if stored.server != end.server:
-        has_gtids = stored.gtids and end.gtids
-        return "" if has_gtids else f"The position is of server {stored.server}, this is {end.server}, without GTIDs."
-    if stored.file not in sizes:
-        return f"{stored.file} was purged before it was read, or the log was reset; it begins with {min(sizes)}."
-    return (
-        f"{stored.file} ends before {stored.offset}: it was reset or cut." if sizes[stored.file] < stored.offset else ""
-    )
+        if stored.gtids and end.gtids:
+            return ""
+        return f"The position belongs to server {stored.server}, but this is server {end.server} and GTIDs are off."
+    if stored.file not in file_sizes:
+        return (
+            f"{stored.file} was purged before it was read, or the log was reset. The oldest file is {min(file_sizes)}."
+        )
+    if file_sizes[stored.file] < stored.offset:
+        return f"{stored.file} ends before offset {stored.offset}, so the log was reset or truncated."
+    return ""
 
 
-def _await_rows(connection: Connection, ids: Sequence[int]) -> bool:
-    one = "(SELECT id FROM outbox_event WHERE id = {:d} LOCK IN SHARE MODE)"  # a list of ids might be scanned for
-    return all(
-        _locking(connection, " UNION ALL ".join(map(one.format, part))) is not None for part in chunked(ids, 100)
-    )
-
-
-def _locking(connection: Connection, sql: str) -> Sequence[tuple[int, ...]] | None:
-    """None when a lock was waited for in vain."""
+def _try_locking_read(connection: Connection, sql: str) -> Sequence[tuple[int, ...]] | None:
+    """Return the rows of a locking query, or None if it could not get a lock."""
     try:
         return fetch(connection, sql)
     except exc.DBAPIError as error:
@@ -148,26 +192,29 @@ def _locking(connection: Connection, sql: str) -> Sequence[tuple[int, ...]] | No
         return None
 
 
-def _places(connection: Connection) -> list[int]:
-    """Where our columns are. Rows in the log may be older than the table, so only one order can be trusted."""
+def _read_column_indexes(connection: Connection) -> list[int]:
+    """Return the position in the table of each column in COLUMNS.
+
+    Rows in the log may have been written before a change to the table, so only the original column order is accepted.
+    """
     names = [row[0] for row in fetch(connection, "SHOW COLUMNS FROM outbox_event")]
-    *front, last = COLUMNS
-    if names[: len(front)] != front or last not in names:
+    *leading, last = COLUMNS
+    if names[: len(leading)] != leading or last not in names:
         raise LogMisconfiguredError(
-            f"outbox_event has another layout: {', '.join(names)}.",
-            fix="Move columns of your own to the end: ALTER TABLE outbox_event MODIFY name type AFTER log_key_hash;",
+            f"outbox_event has an unexpected layout: {', '.join(names)}.",
+            fix="Move your own columns to the end: ALTER TABLE outbox_event MODIFY name type AFTER log_key_hash;",
         )
     return [names.index(name) for name in COLUMNS]
 
 
-def _variables(connection: Connection, *names: str) -> dict[str, str]:
-    """Those that this server knows."""
-    listed = ", ".join(f"'{name}'" for name in names)
-    return {row[0]: row[1] for row in fetch(connection, f"SHOW GLOBAL VARIABLES WHERE variable_name IN ({listed})")}
+def _read_variables(connection: Connection, *names: str) -> dict[str, str]:
+    """Return the values of those global variables that exist on this server."""
+    literals = ", ".join(f"'{name}'" for name in names)
+    return {row[0]: row[1] for row in fetch(connection, f"SHOW GLOBAL VARIABLES WHERE variable_name IN ({literals})")}
 
 
 @contextmanager
-def _rights(connection: Connection) -> Iterator[None]:
+def _explain_missing_privileges(connection: Connection) -> Iterator[None]:
     try:
         yield
     except (exc.DBAPIError, err.OperationalError) as error:
@@ -176,3 +223,82 @@ def _rights(connection: Connection) -> Iterator[None]:
         user, _, host = fetch(connection, "SELECT CURRENT_USER()")[0][0].rpartition("@")
         grant = f"GRANT REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO '{user}'@'{host}';"
         raise LogMisconfiguredError.from_problems({f"{user} may not read the binary log": grant}) from error
+
+
+def _check_database_is_logged(connection: Connection) -> None:
+    """Reject a database that ``binlog-do-db`` or ``binlog-ignore-db`` excludes from the binary log.
+
+    Args:
+        connection: A MySQL or MariaDB connection to the outbox's database, with the REPLICATION CLIENT privilege.
+
+    Raises:
+        LogMisconfiguredError: The server does not log changes to this database (PB-101).
+    """
+    _, _, included, ignored = read_binlog_status(connection)
+    ((database, ignores_case),) = fetch(connection, "SELECT DATABASE(), @@lower_case_table_names")
+
+    def lists_database(names: str) -> bool:
+        return f",{database.lower()}," in f",{names.lower()}," if ignores_case else f",{database}," in f",{names},"
+
+    # The server ignores binlog-ignore-db when binlog-do-db is set.
+    if included and not lists_database(included):
+        option, remedy = f"binlog-do-db={included}", f"Add a separate line binlog-do-db={database} to"
+    elif not included and lists_database(ignored):
+        option, remedy = f"binlog-ignore-db={ignored}", f"Remove binlog-ignore-db={database} from"
+    else:
+        return
+    raise LogMisconfiguredError(
+        f"The server does not write changes to the database {database} to its binary log ({option}).",
+        fix=f"{remedy} the server's options and restart it, or use polling.",
+    )
+
+
+def _check_write_is_logged(connection: Connection) -> None:
+    """Reject ``binlog-do-db=a,b``, which MySQL interprets as the name of a single database.
+
+    The server reports it exactly like two separate options, so only a write shows the difference. A concurrent write to
+    a logged database hides the fault; the reader's audit then finds the missing events.
+
+    Args:
+        connection: An autocommit connection to the outbox's database. ``outbox_log`` must have its row.
+
+    Raises:
+        LogMisconfiguredError: The write did not reach the binary log (PB-101).
+    """
+    file, size, included, _ = read_binlog_status(connection)
+    if "," not in included:
+        return
+    if write_heartbeat(connection) and read_binlog_status(connection)[:2] == (file, size):
+        raise LogMisconfiguredError(
+            f"A write to the outbox did not reach the binary log (binlog-do-db={included}). "
+            "The server reads a list with commas as the name of one database.",
+            fix="Put a separate binlog-do-db line for each database in the server's options and restart it, "
+            "or use polling.",
+        )
+
+
+def as_pymysql_engine(engine: Engine) -> Engine:
+    """Return a PyMySQL engine that logs in like ``engine``. The log is read with PyMySQL even if it uses mysqlclient.
+
+    Copying the URL is not enough, because it may not contain the password. That is the case with Django.
+    """
+    if engine.driver == "pymysql":
+        return engine
+    pymysql_engine = relay_engine(engine.url.set(drivername="mysql+pymysql"))
+
+    @event.listens_for(pymysql_engine, "do_connect")
+    def log_in(_dialect: object, record: ConnectionPoolEntry, _arguments: object, parameters: dict[str, Any]) -> None:
+        credentials = resolve_credentials(engine, record)
+        if isinstance(credentials, Mapping):
+            parameters |= {new: credentials[old] for old, new in _PYMYSQL_ARGUMENTS.items() if old in credentials}
+            parameters |= {name: value for name, value in credentials.items() if name.startswith("ssl")}
+        else:
+            credentials.close()
+            raise LogMisconfiguredError(
+                "This engine creates its connections with a custom function that does not use PyMySQL.",
+                fix="Give the relay a URL, or make that function use PyMySQL.",
+            )
+        # Interpret the TLS options in the way that mysqlclient does.
+        parameters["ssl_mode"] = MYSQL_MODES[read_mysql_tls(parameters, engine.driver).mode]
+
+    return pymysql_engine

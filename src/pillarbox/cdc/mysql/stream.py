@@ -1,4 +1,4 @@
-"""The dump connection: PyMySQL connects and logs in, and the rest is read from its socket."""
+"""The replication connection to MySQL or MariaDB. PyMySQL logs in, and then the log is read from its socket."""
 
 from __future__ import annotations
 
@@ -12,162 +12,177 @@ from typing import Any, Final
 from pymysql import err
 from sqlalchemy import Connection
 
-from pillarbox.cdc.mysql.binlog import HEAD, Decoder
-from pillarbox.cdc.mysql.position import Position, as_number, current, encoded
-from pillarbox.cdc.source import Logged, Piece
+from pillarbox.cdc.interface import Chunk, LoggedEvent
+from pillarbox.cdc.mysql.binlog import PREFIX_BYTES, Decoder
+from pillarbox.cdc.mysql.position import Position, encode_gtids, read_end_position, to_offset
+from pillarbox.db import private_pymysql
 from pillarbox.errors import LogPositionLostError
 
-_SILENCE: Final = 20.0  # seconds; the server says something every second
-_DUMP, _DUMP_GTID = 0x12, 0x1E
-_FULL: Final = 0xFFFFFF  # a packet of this size goes on in the next one
-_CANNOT_READ: Final = 1236
-_SESSION: Final = (
+_SILENCE_TIMEOUT: Final = 20.0  # Seconds. The server sends a heartbeat every second.
+_COM_BINLOG_DUMP, _COM_BINLOG_DUMP_GTID = 0x12, 0x1E
+_LENGTH_MASK: Final = 0xFFFFFF  # A packet header has a 3-byte length, followed by a sequence number.
+_ER_CANNOT_READ_BINLOG: Final = 1236
+_SESSION_SETUP: Final = (
     "SET @master_binlog_checksum = @@global.binlog_checksum, @source_binlog_checksum = @@global.binlog_checksum,"
     " @master_heartbeat_period = 1000000000, @source_heartbeat_period = 1000000000, @mariadb_slave_capability = 4,"
     " net_write_timeout = 600 /*M!100101 , max_statement_time = 0 */"
 )
-_length = struct.Struct("<I").unpack_from  # three bytes of it; the fourth counts packets
+_unpack_packet_header = struct.Struct("<I").unpack_from
 
 
-class Packets:
+class PacketSplitter:
     """Removes MySQL's packet framing from the bytes of a socket."""
 
     def __init__(self) -> None:
-        self._rest = b""
-        self._missing = 0  # bytes of a large packet that have not arrived yet
+        self._remainder = b""
+        self._missing_bytes = 0  # The bytes of a large packet that have not arrived yet.
 
-    def feed(self, more: bytes) -> list[bytes]:
-        """Return complete packets. A large packet is returned in parts, and the first has more than HEAD bytes."""
-        data, at, parts = self._rest + more, 0, []
+    def feed(self, received: bytes) -> list[bytes]:
+        """Return complete packets. A large packet is returned in parts, of which the first exceeds PREFIX_BYTES."""
+        data, offset, parts = self._remainder + received, 0, []
         size = len(data)
-        if self._missing and size:
-            at = min(size, self._missing)
-            self._missing -= at
-            parts.append(data[:at])
-        while (start := at + 4) <= size:
-            if (end := start + (_length(data, at)[0] & _FULL)) > size:
-                if size - start <= HEAD:
+        if self._missing_bytes and size:
+            offset = min(size, self._missing_bytes)
+            self._missing_bytes -= offset
+            parts.append(data[:offset])
+        while (start := offset + 4) <= size:
+            if (end := start + (_unpack_packet_header(data, offset)[0] & _LENGTH_MASK)) > size:
+                if size - start <= PREFIX_BYTES:
                     break
-                self._missing, end = end - size, size
-            if end > start:  # an empty packet follows an event that fills its last packet exactly
+                self._missing_bytes, end = end - size, size
+            if end > start:  # An empty packet follows an event that fills its last packet exactly.
                 parts.append(data[start:end])
-            at = end
-        self._rest = data[at:]
+            offset = end
+        self._remainder = data[offset:]
         return parts
 
 
 class MysqlStream:
-    """See :class:`..source.Stream`. ``driver`` is a PyMySQL connection, which this stream owns from now on.
+    """The :class:`~pillarbox.cdc.interface.LogStream` for MySQL and MariaDB.
 
-    ``end`` is the current end of that server's log.
-    ``places`` asks where our columns are. It has read the beginning of its first file when it is made.
+    The constructor returns after it has read the header of the first file.
+
+    Args:
+        driver: A PyMySQL connection, which the stream closes in the end.
+        end: The current end of that server's log.
+        start: The position to read from.
+        decoder: A new decoder.
+        read_column_indexes: Queries the positions of the columns. It is called after an ALTER TABLE.
     """
 
     def __init__(
-        self, driver: Any, end: Position, start: Position, decoder: Decoder, places: Callable[[], Sequence[int]]
+        self,
+        driver: Any,
+        end: Position,
+        start: Position,
+        decoder: Decoder,
+        read_column_indexes: Callable[[], Sequence[int]],
     ) -> None:
         self._driver = driver
         self._server = end.server
         self._position = start
         self._decoder = decoder
-        self._places = places
-        self._packets = Packets()
-        self._events: list[Logged] = []
-        self._coming: Position | None = end  # its GTIDs are ours once its offset is
-        self._heard_at = time.monotonic()
+        self._read_column_indexes = read_column_indexes
+        self._packets = PacketSplitter()
+        self._events: list[LoggedEvent] = []
+        # The GTIDs of this sample become part of the stream's position when the stream reaches its offset.
+        self._gtid_sample: Position | None = end
+        self._received_at = time.monotonic()
         try:
-            self._ask(start)
-            while not decoder.born:
+            self._request_dump(start)
+            while not decoder.file_created_at:
                 self._receive(1.0, 64)
-            if start.server == end.server and start.born not in (0, decoder.born):
+            if start.server == end.server and start.file_created_at not in (0, decoder.file_created_at):
                 raise LogPositionLostError(
-                    f"{start.file} is not the file that was read: the log was reset, or the server restored."
+                    f"{start.file} is not the file that was read before. The log was reset, or the server was restored."
                 )
         except BaseException:
             self.close()
             raise
 
-    def take(self, seconds: float) -> Piece:
-        """See Stream.take."""
-        self._receive(seconds, 1 << 17)
-        at, gtids, coming = self._decoder, self._position.gtids, self._coming
-        if at.born:
-            if coming is not None and as_number(at.file, at.boundary) >= as_number(coming.file, coming.offset):
-                gtids, self._coming = coming.gtids, None
-            self._position = Position(self._server, at.file, at.born, at.boundary, gtids)
+    def read(self, timeout: float) -> Chunk:
+        """Return the events that have arrived."""
+        self._receive(timeout, 1 << 17)
+        decoder, gtids, sample = self._decoder, self._position.gtids, self._gtid_sample
+        if decoder.file_created_at:
+            if sample is not None and to_offset(decoder.file, decoder.boundary) >= to_offset(
+                sample.file, sample.offset
+            ):
+                gtids, self._gtid_sample = sample.gtids, None
+            self._position = Position(self._server, decoder.file, decoder.file_created_at, decoder.boundary, gtids)
         events, self._events = self._events, []
-        return Piece(events, str(self._position), as_number(at.file, at.offset))
+        return Chunk(events, str(self._position), to_offset(decoder.file, decoder.offset))
 
     @property
-    def born(self) -> int:
-        """Of the file that it reads."""
-        return self._decoder.born
+    def file_created_at(self) -> int:
+        """The Unix time at which the current file was created."""
+        return self._decoder.file_created_at
 
     def confirm(self, position: str) -> None:
-        """The server keeps its files for a time, whoever has read them."""
+        """Do nothing, because the server deletes log files by age, whether or not they were read."""
 
-    def look(self, connection: Connection) -> bool:
-        """See Stream.look. GTIDs are noted here, now and then, instead of with each transaction."""
-        end = current(connection)
-        if end.server == self._server and self._coming is None:
-            self._coming = end
+    def check(self, connection: Connection) -> bool:
+        """Return False after a failover. Also sample the GTIDs, which is cheaper than tracking each transaction."""
+        end = read_end_position(connection)
+        if end.server == self._server and self._gtid_sample is None:
+            self._gtid_sample = end
         return end.server == self._server
 
     def close(self) -> None:
-        """See Stream.close."""
-        self._driver._force_close()
+        """Close the connection."""
+        private_pymysql.force_close(self._driver)
 
-    def _ask(self, start: Position) -> None:
-        replica = 2**31 + secrets.randbits(31)  # of two with the same id, the server drops one
-        command, body = _DUMP, struct.pack("<IHI", start.offset, 0, replica) + start.file.encode()
+    def _request_dump(self, start: Position) -> None:
+        server_id = 2**31 + secrets.randbits(31)  # If two replicas have the same ID, the server disconnects one.
+        command, body = _COM_BINLOG_DUMP, struct.pack("<IHI", start.offset, 0, server_id) + start.file.encode()
         with self._driver.cursor() as cursor:
-            cursor.execute(_SESSION)
+            cursor.execute(_SESSION_SETUP)
             if start.server != self._server and "mariadb" in self._driver.get_server_info().lower():
                 cursor.execute("SET @slave_connect_state = %s, @slave_gtid_strict_mode = 1", (start.gtids,))
-                body = struct.pack("<IHI", 4, 0, replica)
+                body = struct.pack("<IHI", 4, 0, server_id)
             elif start.server != self._server:
-                gtids = encoded(start.gtids)
-                command, body = _DUMP_GTID, struct.pack("<HIIQI", 4, replica, 0, 4, len(gtids)) + gtids
-        self._driver._execute_command(command, body)
+                gtids = encode_gtids(start.gtids)
+                command, body = _COM_BINLOG_DUMP_GTID, struct.pack("<HIIQI", 4, server_id, 0, 4, len(gtids)) + gtids
+        private_pymysql.send_command(self._driver, command, body)
 
-    def _receive(self, seconds: float, most: int) -> None:
+    def _receive(self, timeout: float, max_bytes: int) -> None:
         decoder = self._decoder
-        for packet in self._packets.feed(self._arrived(seconds, most)):
-            if decoder.missing:
+        for packet in self._packets.feed(self._read_socket(timeout, max_bytes)):
+            if decoder.missing_bytes:
                 self._events += decoder.resume(packet)
             elif packet[0]:
-                raise _refusal(packet)
+                raise _to_error(packet)
             else:
                 self._events += decoder.decode(packet[1:])
             if decoder.altered:
-                if self._places() != decoder.places:
+                if self._read_column_indexes() != decoder.column_indexes:
                     raise LogPositionLostError("ALTER TABLE has moved the columns of outbox_event.")
                 decoder.altered = False
 
-    def _arrived(self, seconds: float, most: int) -> bytes:
-        """TLS gives one record at a time."""
-        socket, data = self._driver._sock, bytearray()
+    def _read_socket(self, timeout: float, max_bytes: int) -> bytes:
+        """Return the bytes that have arrived. This loops because a TLS socket returns only one record at a time."""
+        socket, data = private_pymysql.get_socket(self._driver), bytearray()
         try:
-            while len(data) < most:
-                if socket.gettimeout() != seconds:
-                    socket.settimeout(seconds)
-                if not (more := socket.recv(min(most - len(data), 1 << 16))):
-                    raise ConnectionError("the server has hung up")
-                data += more
-                self._heard_at, seconds = time.monotonic(), 0.0
+            while len(data) < max_bytes:
+                if socket.gettimeout() != timeout:
+                    socket.settimeout(timeout)
+                if not (received := socket.recv(min(max_bytes - len(data), 1 << 16))):
+                    raise ConnectionError("the server has closed the connection")
+                data += received
+                self._received_at, timeout = time.monotonic(), 0.0
         except (TimeoutError, BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
-            if time.monotonic() - self._heard_at > _SILENCE:
-                raise TimeoutError(f"the log has been silent for {_SILENCE:g} s") from None
+            if time.monotonic() - self._received_at > _SILENCE_TIMEOUT:
+                raise TimeoutError(f"the server has sent no log data for {_SILENCE_TIMEOUT:g} s") from None
         except OSError:
-            if not data:  # else its last words are read first, and the next call fails again
+            if not data:  # Otherwise return the data, which may contain an error packet. The next call fails again.
                 raise
         return bytes(data)
 
 
-def _refusal(packet: bytes) -> Exception:
+def _to_error(packet: bytes) -> Exception:
     if packet[0] != 0xFF:
         return ConnectionError("the server has ended the stream")
     code, text = int.from_bytes(packet[1:3], "little"), packet[9:].decode(errors="replace")
-    if code == _CANNOT_READ and not any(word in text for word in ("net_", "Unknown error", "server_id")):
-        return LogPositionLostError(f"The server cannot give its log from the stored position: {text.rstrip('.')}.")
+    if code == _ER_CANNOT_READ_BINLOG and not any(word in text for word in ("net_", "Unknown error", "server_id")):
+        return LogPositionLostError(f"The server cannot send its log from the stored position: {text.rstrip('.')}.")
     return err.OperationalError(code, text)

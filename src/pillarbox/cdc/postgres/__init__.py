@@ -1,1 +1,1 @@
-"""PostgreSQL: logical replication by pgoutput, on psycopg 3."""
+"""Read PostgreSQL's write-ahead log through logical replication, using pgoutput and psycopg 3."""

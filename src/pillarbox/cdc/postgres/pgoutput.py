@@ -1,4 +1,4 @@
-"""pgoutput's messages (protocol 1, binary) as events. Pure: bytes in, events or LogPositionLostError out."""
+"""Decode pgoutput messages (protocol version 1, binary format) into events. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -8,159 +8,192 @@ from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Any, Final
 
-from pillarbox.cdc.short_text import LONGEST, Names, short_text
-from pillarbox.cdc.source import COLUMNS, Logged
+from pillarbox.cdc.interface import COLUMNS, LoggedEvent
+from pillarbox.cdc.short_text import MAX_LENGTH, TextCache, short_text_pattern
 from pillarbox.errors import LogPositionLostError
 from pillarbox.events.message import Message
 
 _INSERT, _BEGIN, _COMMIT, _RELATION, _TRUNCATE = b"IBCRT"
 _NULL, _BINARY = b"nb"
-_TEXT: Final = (25, 1043)
-_TYPES: Final = {"id": (20,), "log_key_hash": (20,), "schema_version": (23,), "payload": (17,), "occurred_at": (1184,)}
-_BROKEN: Final = (IndexError, ValueError, TypeError, AttributeError, OverflowError, struct.error, RecursionError)
+_TEXT_OIDS: Final = (25, 1043)
+_TYPE_OIDS: Final = {
+    "id": (20,),
+    "log_key_hash": (20,),
+    "schema_version": (23,),
+    "payload": (17,),
+    "occurred_at": (1184,),
+}
+_DECODE_ERRORS: Final = (IndexError, ValueError, TypeError, AttributeError, OverflowError, struct.error, RecursionError)
 _EPOCH: Final = datetime(2000, 1, 1, tzinfo=UTC)
 
 _u16, _u32, _u64 = (struct.Struct(f">{kind}").unpack_from for kind in "HIQ")
 _int4, _int8 = struct.Struct(">i").unpack, struct.Struct(">q").unpack
-_row_id, _end = struct.Struct(">q").unpack_from, struct.Struct(">5sq5sq").unpack_from
-_EIGHT: Final = b"b\0\0\0\x08"
-_HEAD: Final = 21 + 12 * (5 + LONGEST)
-_new: Any = tuple.__new__  # quicker than the constructors of named tuples
+_row_id, _unpack_trailing = struct.Struct(">q").unpack_from, struct.Struct(">5sq5sq").unpack_from
+_EIGHT_BYTE_VALUE: Final = b"b\0\0\0\x08"  # The prefix of a binary value with a length of 8.
+_FAST_PATH_BYTES: Final = 21 + 12 * (5 + MAX_LENGTH)
+_new_tuple: Any = tuple.__new__  # This is faster than the constructor of a named tuple.
 
 
 class Decoder:
-    """For one stream. ``table`` is the oid of outbox_event.
+    """Decodes the messages of one stream.
 
-    ``committed``: where the last whole transaction ends. ``xid``: the one that is being read, 0 between two.
+    Args:
+        table_oid: The OID of ``outbox_event``.
+
+    Attributes:
+        committed_lsn: The end of the last complete transaction.
+        xid: The ID of the transaction that is being read, or 0 between transactions.
     """
 
-    def __init__(self, table: int) -> None:
-        self.committed = 0
+    def __init__(self, table_oid: int) -> None:
+        self.committed_lsn = 0
         self.xid = 0
-        self._table = table
-        self._count = 0
-        self._usual: bytes | tuple[()] = ()  # how a row begins, while our columns are all that there is
-        self._match = _usual_columns().match
-        self._names = Names()
-        self._places: list[int] | None = None  # where our columns are, unless they are all that there is
+        self._table_oid = table_oid
+        self._column_count = 0
+        # The first bytes of an insert, if the table has exactly COLUMNS. An empty tuple matches nothing.
+        self._fast_path_prefix: bytes | tuple[()] = ()
+        self._match = _fast_path_pattern().match
+        self._texts = TextCache()
+        self._column_indexes: list[int] | None = None  # The positions of COLUMNS, if the table has other columns too.
 
-    def decode(self, data: bytes) -> Logged | None:
-        """The event in one message, if it has one. LogPositionLostError (PB-102) for what cannot be read."""
+    def decode(self, data: bytes) -> LoggedEvent | None:
+        """Return the event in a message, if there is one. Raise LogPositionLostError (PB-102) if it is malformed."""
         try:
-            if data.startswith(self._usual):
-                return self._usual_insert(data) or self._insert(data)
-            kind = data[0]
-            if kind == _INSERT:
-                return self._insert(data) if _u32(data, 1)[0] == self._table else None
-            if kind == _BEGIN:
+            if data.startswith(self._fast_path_prefix):
+                return self._decode_insert_fast(data) or self._decode_insert(data)
+            message_type = data[0]
+            if message_type == _INSERT:
+                return self._decode_insert(data) if _u32(data, 1)[0] == self._table_oid else None
+            if message_type == _BEGIN:
                 self.xid = _u32(data, 17)[0]
-            elif kind == _COMMIT:
-                self.committed, self.xid = _u64(data, 10)[0], 0
-            elif kind == _RELATION and _u32(data, 1)[0] == self._table:
-                self._relation(data)
-            elif kind == _TRUNCATE and self._table in struct.unpack_from(f">{_u32(data, 1)[0]}I", data, 6):
-                raise LogPositionLostError("outbox_event was truncated: its ids may have begun again.")
-        except _BROKEN as error:
+            elif message_type == _COMMIT:
+                self.committed_lsn, self.xid = _u64(data, 10)[0], 0
+            elif message_type == _RELATION and _u32(data, 1)[0] == self._table_oid:
+                self._decode_relation(data)
+            elif message_type == _TRUNCATE and self._table_oid in struct.unpack_from(f">{_u32(data, 1)[0]}I", data, 6):
+                raise LogPositionLostError("outbox_event was truncated, so its row IDs may be reused.")
+        except _DECODE_ERRORS as error:
             raise LogPositionLostError(
-                f"A message {data[:1]!r} in the log cannot be read ({type(error).__name__})."
+                f"A message of type {data[:1]!r} in the log cannot be decoded ({type(error).__name__})."
             ) from error
         return None
 
-    def _usual_insert(self, data: bytes) -> Logged | None:
-        """None unless it is written alone, for one destination, with :mod:`..short_text` only."""
-        head = self._match(data[:_HEAD].decode("latin-1"), 21)
-        if head is None or not head[0].isascii():
+    def _decode_insert_fast(self, data: bytes) -> LoggedEvent | None:
+        """Decode an event that has a key hash, one destination and only short ASCII text. Otherwise return None."""
+        match = self._match(data[:_FAST_PATH_BYTES].decode("latin-1"), 21)
+        if match is None or not match[0].isascii():
             return None
-        start = head.end() + 4
+        start = match.end() + 4
         end = start + _u32(data, start - 4)[0]
         if len(data) - end != 26:
             return None
-        before_at, at, before_key_hash, key_hash = _end(data, end)
-        if not before_at == before_key_hash == _EIGHT:
+        time_prefix, occurred_at, key_hash_prefix, key_hash = _unpack_trailing(data, end)
+        if not time_prefix == key_hash_prefix == _EIGHT_BYTE_VALUE:
             return None
-        event_id, name, version, kind, of, key, to, routing, headers, content = head.groups()
-        names, aggregate_id = self._names, of and of[1:]
+        (
+            event_id,
+            event_type,
+            version,
+            aggregate_type,
+            raw_aggregate_id,
+            key,
+            destination,
+            routing_key,
+            headers,
+            content_type,
+        ) = match.groups()
+        texts, aggregate_id = self._texts, raw_aggregate_id and raw_aggregate_id[1:]
         message = (
             event_id[1:],
-            names[name],
+            texts[event_type],
             ord(version),
-            names[kind],
+            texts[aggregate_type],
             aggregate_id,
-            aggregate_id if key == of else key and key[1:],
-            _EPOCH + timedelta(0, 0, at),
+            aggregate_id if key == raw_aggregate_id else key and key[1:],
+            _EPOCH + timedelta(0, 0, occurred_at),
             headers and headers[1:],
-            names[content],
+            texts[content_type],
             data[start:end],
-            names[to],
-            routing and routing[1:],
+            texts[destination],
+            routing_key and routing_key[1:],
         )
-        found: Logged = _new(Logged, (_row_id(data, 13)[0], key_hash, _new(Message, message), None, self.xid))
-        return found
+        event: LoggedEvent = _new_tuple(
+            LoggedEvent, (_row_id(data, 13)[0], key_hash, _new_tuple(Message, message), None, self.xid)
+        )
+        return event
 
-    def _insert(self, data: bytes) -> Logged:
-        values = _values(data, self._count)
-        if self._places is not None:
-            values = [values[place] for place in self._places]
-        row, event_id, name, version, kind, of, key, to, routing, more, headers, content, payload, at, key_hash = values
+    def _decode_insert(self, data: bytes) -> LoggedEvent:
+        values = _split_values(data, self._column_count)
+        if self._column_indexes is not None:
+            values = [values[index] for index in self._column_indexes]
+        row_id, event_id, event_type, version, aggregate_type, aggregate_id, key, destination = values[:8]
+        routing_key, more, headers, content_type, payload, occurred_at, key_hash = values[8:]
         message = (
             event_id.decode(),
-            name.decode(),
+            event_type.decode(),
             _int4(version)[0],
-            None if kind is None else kind.decode(),
-            None if of is None else of.decode(),
+            None if aggregate_type is None else aggregate_type.decode(),
+            None if aggregate_id is None else aggregate_id.decode(),
             None if key is None else key.decode(),
-            _EPOCH + timedelta(0, 0, _int8(at)[0]),
+            _EPOCH + timedelta(0, 0, _int8(occurred_at)[0]),
             None if headers is None else headers.decode(),
-            content.decode(),
+            content_type.decode(),
             bytes(payload),
-            to.decode(),
-            None if routing is None else routing.decode(),
+            destination.decode(),
+            None if routing_key is None else routing_key.decode(),
         )
         key_hash, more = None if key_hash is None else _int8(key_hash)[0], None if more is None else more.decode()
-        found: Logged = _new(Logged, (_int8(row)[0], key_hash, _new(Message, message), more, self.xid))
-        return found
+        event: LoggedEvent = _new_tuple(
+            LoggedEvent, (_int8(row_id)[0], key_hash, _new_tuple(Message, message), more, self.xid)
+        )
+        return event
 
-    def _relation(self, data: bytes) -> None:
-        """The table's layout: sent before its first row, and again after each change."""
-        at = data.index(0, data.index(0, 5) + 1) + 2  # behind schema, name and replica identity
-        (count,), at = _u16(data, at), at + 2
+    def _decode_relation(self, data: bytes) -> None:
+        """Read the table's columns. The server sends them before the first row, and again after each change."""
+        offset = data.index(0, data.index(0, 5) + 1) + 2  # Skip the schema, the table name and the replica identity.
+        (count,), offset = _u16(data, offset), offset + 2
         types: dict[str, int] = {}
         for _ in range(count):
-            end = data.index(0, at + 1)
-            types[data[at + 1 : end].decode()] = _u32(data, end + 1)[0]
-            at = end + 9
-        if wrong := [name for name in COLUMNS if types.get(name) not in _TYPES.get(name, _TEXT)]:
+            end = data.index(0, offset + 1)
+            types[data[offset + 1 : end].decode()] = _u32(data, end + 1)[0]
+            offset = end + 9
+        if unexpected := [name for name in COLUMNS if types.get(name) not in _TYPE_OIDS.get(name, _TEXT_OIDS)]:
             raise LogPositionLostError(
-                f"outbox_event has another layout in the log: {', '.join(wrong)} missing or of another type."
+                "outbox_event has an unexpected layout in the log."
+                f" These columns are missing or have a different type: {', '.join(unexpected)}."
             )
-        self._count = count
-        self._places = None if tuple(types) == COLUMNS else [[*types].index(name) for name in COLUMNS]
-        self._usual = () if self._places else struct.pack(">cIcH5s", b"I", self._table, b"N", count, _EIGHT)
+        self._column_count = count
+        self._column_indexes = None if tuple(types) == COLUMNS else [[*types].index(name) for name in COLUMNS]
+        self._fast_path_prefix = (
+            ()
+            if self._column_indexes
+            else struct.pack(">cIcH5s", b"I", self._table_oid, b"N", count, _EIGHT_BYTE_VALUE)
+        )
 
 
 @cache
-def _usual_columns() -> re.Pattern[str]:
-    """From event_id up to the payload's length."""
-    text = f"b\0\0\0{short_text()}"
+def _fast_path_pattern() -> re.Pattern[str]:
+    """Return the pattern for the columns from ``event_id`` up to the length of the payload."""
+    text = f"b\0\0\0{short_text_pattern()}"
     or_null = f"(?:n|{text})"
     return re.compile(f"{text * 2}b\0\0\0\4\0\0\0(.){or_null * 3}{text}{or_null}n{or_null}{text}b", re.DOTALL)
 
 
-def _values(data: bytes, count: int) -> list[Any]:
-    """Lengths only lead forward, so a wrong one cannot end where the message does."""
+def _split_values(data: bytes, count: int) -> list[Any]:
+    """Split an insert into column values. A corrupt length is detected because the row would not end with the message."""
     values: list[bytes | None] = []
-    at = 8
+    offset = 8
     for _ in range(count):
-        kind = data[at]
-        if kind == _BINARY:
-            start = at + 5
-            at = start + _u32(data, at + 1)[0]
-            values.append(data[start:at])
-        elif kind == _NULL:
+        value_type = data[offset]
+        if value_type == _BINARY:
+            start = offset + 5
+            offset = start + _u32(data, offset + 1)[0]
+            values.append(data[start:offset])
+        elif value_type == _NULL:
             values.append(None)
-            at += 1
+            offset += 1
         else:
             raise ValueError("kind")
-    if at != len(data) or _u16(data, 6)[0] != count:
+    if offset != len(data) or _u16(data, 6)[0] != count:
         raise ValueError("length")
     return values

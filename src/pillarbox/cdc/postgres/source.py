@@ -1,4 +1,4 @@
-"""Slot and publication: making them, looking at them, taking them away."""
+"""The log source for PostgreSQL: create, inspect and drop the replication slot and the publication."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, exc
 
+from pillarbox.cdc.interface import COLUMNS, LoggedEvent, LogRetention
 from pillarbox.cdc.postgres.pgoutput import Decoder
-from pillarbox.cdc.postgres.stream import APPLICATION, PostgresStream, lsn
-from pillarbox.cdc.source import COLUMNS, Logged, Retained
+from pillarbox.cdc.postgres.stream import APPLICATION_NAME, PostgresStream, parse_lsn
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.naming import naming_of
 from pillarbox.db.pooler import transaction_setup_sql
@@ -20,35 +20,36 @@ from pillarbox.db.raw_sql import array_literal, fetch
 from pillarbox.errors import DatabaseBusyError, LogMisconfiguredError, MigrationLockedError
 from pillarbox.logs import get_logger
 
-log = get_logger("pillarbox.db")
+log = get_logger("pillarbox.cdc")
 
-_PATIENCE: Final = 5.0
-_REPORT_AFTER: Final = 2.0  # seconds
-_MAX_NAMED: Final = 5
-_TIMED_OUT: Final = ("55P03", "57014")  # lock_timeout, statement_timeout
-_NO_SLOT_LEFT: Final = "53400"
-_SETTINGS: Final = (
+_WAIT_TIMEOUT: Final = 5.0  # Seconds to wait for a commit, or for an old reader to exit.
+_REPORT_AFTER: Final = 2.0  # Seconds after which the transactions that are being waited for are logged.
+_MAX_DESCRIBED: Final = 5
+_TIMEOUT_CODES: Final = ("55P03", "57014")  # lock_timeout, statement_timeout
+_NO_SLOT_LEFT_CODE: Final = "53400"
+_WAL_LEVEL_AND_USER: Final = (
     "SELECT current_setting('wal_level'), quote_ident(rolname), rolsuper OR rolreplication OR EXISTS"
     " (SELECT 1 FROM pg_roles g WHERE g.rolname = 'rds_replication' AND pg_has_role(g.oid, 'member'))"
     " FROM pg_roles WHERE rolname = session_user"
 )
-_MAY_NOT_EMIT: Final = (
+_DENIED_EMIT_FUNCTIONS: Final = (
     "SELECT oid::regprocedure::text FROM pg_proc WHERE proname = 'pg_logical_emit_message'"
     " AND proargtypes[2] = 'text'::regtype AND NOT has_function_privilege(oid, 'execute')"
 )
-_SLOT: Final = (
+_SLOT_STATUS: Final = (
     "SELECT to_jsonb(s), database = current_database(), CAST(pg_current_wal_lsn() AS text),"
     " EXISTS (SELECT 1 FROM pg_stat_replication r WHERE NOT EXISTS"
     " (SELECT 1 FROM pg_replication_slots o WHERE o.active_pid = r.pid AND o.slot_type = 'logical')"
-    f" AND r.application_name <> '{APPLICATION}'), current_setting('synchronized_standby_slots', true)"
+    f" AND r.application_name <> '{APPLICATION_NAME}'), current_setting('synchronized_standby_slots', true)"
     " FROM pg_replication_slots s WHERE slot_name = %s"
 )
-_PUBLISHED: Final = (
+_PUBLISHES_INSERTS: Final = (
     "SELECT 1 FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid WHERE p.pubname = %s"
     " AND p.pubinsert AND p.pubviaroot AND r.prrelid = 'outbox_event'::regclass AND to_jsonb(r) ->> 'prqual' IS NULL"
 )
-# Drawing an id locks the sequence until the transaction ends. PREPARE changes its virtual name, but not its xid.
-_WRITERS: Final = (
+# Allocating an ID locks the sequence until the transaction ends. PREPARE changes the virtual transaction ID, so the
+# real ID is preferred.
+_EVENT_WRITERS: Final = (
     "WITH l AS MATERIALIZED (SELECT * FROM pg_locks) SELECT COALESCE(CAST(transactionid AS text), virtualtransaction)"
     " FROM l WHERE mode = 'ExclusiveLock' AND virtualtransaction IN (SELECT virtualtransaction FROM l"
     " WHERE mode = 'RowExclusiveLock' AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
@@ -59,7 +60,7 @@ _ALL_WRITERS: Final = (
     "SELECT CAST(transactionid AS text) FROM pg_locks WHERE locktype = 'transactionid' AND mode = 'ExclusiveLock'"
     " AND granted AND pid IS DISTINCT FROM pg_backend_pid()"
 )
-_DESCRIBE: Final = (
+_DESCRIBE_TRANSACTIONS: Final = (
     "SELECT DISTINCT l.pid, x.gid, COALESCE(a.datname, x.database), COALESCE(a.usename, x.owner), a.application_name,"
     " a.state, CAST(EXTRACT(EPOCH FROM clock_timestamp() - COALESCE(a.xact_start, x.prepared)) AS bigint) AS seconds"
     " FROM pg_locks l LEFT JOIN pg_stat_activity a ON a.pid = l.pid"
@@ -71,190 +72,218 @@ _BLOCKS_SLOT: Final = "PostgreSQL cannot create the replication slot while an ea
 
 
 class PostgresSource:
-    """See :class:`..source.Source`."""
+    """The :class:`~pillarbox.cdc.interface.LogSource` for PostgreSQL. The publication has the same name as the slot."""
 
     def check(self, connection: Connection) -> None:
-        """See Source.check."""
-        if _version(connection) < 14:
+        """Check the server's version and WAL level, the user's privileges, and that there is no connection pooler."""
+        if _major_version(connection) < 14:
             raise LogMisconfiguredError(
-                "Reading the log takes PostgreSQL 14 or newer.", fix="Stay with polling, or upgrade."
+                "Reading the log requires PostgreSQL 14 or newer.", fix="Use polling, or upgrade the server."
             )
         driver: Any = connection.connection.driver_connection
         if fetch(connection, "SELECT pg_backend_pid()")[0][0] != driver.info.backend_pid:
             raise LogMisconfiguredError(
-                "The URL leads to a pooler such as PgBouncer, and the log cannot be read through one.",
-                fix="Give the relay and `init` the server's own address; applications may keep the pooler.",
+                "The URL points to a connection pooler such as PgBouncer, and the log cannot be read through a pooler.",
+                fix="Give the relay and `init` the server's own address. Applications can keep using the pooler.",
             )
-        ((level, user, may),) = fetch(connection, _SETTINGS)
-        needs = {} if may else {f"{user} has no REPLICATION right": f"ALTER ROLE {user} REPLICATION;"}
+        ((level, user, can_replicate),) = fetch(connection, _WAL_LEVEL_AND_USER)
+        problems = {} if can_replicate else {f"{user} has no REPLICATION privilege": f"ALTER ROLE {user} REPLICATION;"}
         if level != "logical":
-            needs[f"wal_level is {level}"] = "ALTER SYSTEM SET wal_level = logical; and restart the server."
-        for (function,) in fetch(connection, _MAY_NOT_EMIT):
-            needs[f"{user} may not mark the end of the log"] = f"GRANT EXECUTE ON FUNCTION {function} TO {user};"
-        if needs:
-            raise LogMisconfiguredError.from_problems(needs)
+            problems[f"wal_level is {level}"] = "ALTER SYSTEM SET wal_level = logical; and restart the server."
+        for (function,) in fetch(connection, _DENIED_EMIT_FUNCTIONS):
+            problems[f"{user} may not mark the end of the log"] = f"GRANT EXECUTE ON FUNCTION {function} TO {user};"
+        if problems:
+            raise LogMisconfiguredError.from_problems(problems)
 
     def slot_name(self, connection: Connection) -> str:
-        """See Source.slot_name. Names of slots are server-wide."""
+        """Derive the name from the database, schema and table, because slot names are unique across the server."""
         sql = "SELECT current_database(), relnamespace::regnamespace::text, relname::text FROM pg_class"
-        place = fetch(connection, f"{sql} WHERE oid = 'outbox_event'::regclass")[0]
-        return f"pillarbox_{sha256('.'.join(place).encode()).hexdigest()[:16]}"
+        qualified_name = fetch(connection, f"{sql} WHERE oid = 'outbox_event'::regclass")[0]
+        return f"pillarbox_{sha256('.'.join(qualified_name).encode()).hexdigest()[:16]}"
 
-    def prepare(self, connection: Connection, slot: str, seconds: float) -> str:
-        """See Source.prepare. The publication first: a slot cannot decode what was written before there was one."""
+    def prepare(self, connection: Connection, slot: str, timeout: float) -> str:
+        """Create the publication and then the slot. A slot cannot decode changes that are older than its publication."""
         self.drop_slot(connection, slot)
-        _await_transactions(connection, _ALL_WRITERS, seconds, _BLOCKS_SLOT)
+        _wait_for_transactions(connection, _ALL_WRITERS, timeout, _BLOCKS_SLOT)
         if not _is_published(connection, slot):
-            _publish(connection, slot)
-            if settings := transaction_setup_sql(
-                connection
-            ):  # a connection of the application's making is in a transaction
-                connection.exec_driver_sql(f"COMMIT; BEGIN; {settings}")
-        if fetch(connection, _SLOT, (slot,)):
-            raise LogMisconfiguredError(f"The slot {slot} belongs to another database.", fix=_dropping(slot))
-        failover = ", failover => true" if _version(connection) >= 17 else ""
+            _create_publication(connection, slot)
+            # A connection that the application has created is inside a transaction, which has to be committed.
+            if setup := transaction_setup_sql(connection):
+                connection.exec_driver_sql(f"COMMIT; BEGIN; {setup}")
+        if fetch(connection, _SLOT_STATUS, (slot,)):
+            raise LogMisconfiguredError(
+                f"The slot {slot} belongs to another database.",
+                fix=f"If it is not in use, run: SELECT pg_drop_replication_slot('{slot}');",
+            )
+        failover = ", failover => true" if _major_version(connection) >= 17 else ""
         create = f"pg_create_logical_replication_slot(%s, 'pgoutput'{failover})"
         try:
-            # It may still have to wait for newer transactions. Nobody waits for it in turn.
+            # This may still have to wait for newer transactions, but it does not block any.
             sql = f"SELECT CAST(({create}).lsn AS text) FROM set_config('lock_timeout', %s, true)"
-            return str(fetch(connection, sql, (slot, f"{max(seconds, 0.001) * 1000:.0f}"))[0][0])
+            return str(fetch(connection, sql, (slot, f"{max(timeout, 0.001) * 1000:.0f}"))[0][0])
         except exc.DBAPIError as error:
             code = getattr(error.orig, "sqlstate", None) or getattr(error.orig, "pgcode", None)
-            if code in _TIMED_OUT:
-                if settings := transaction_setup_sql(connection):
-                    connection.exec_driver_sql(f"ROLLBACK; BEGIN; {settings}")
-                raise _blocked(connection, set(fetch(connection, _ALL_WRITERS)), seconds, _BLOCKS_SLOT) from error
-            if code != _NO_SLOT_LEFT:
+            if code in _TIMEOUT_CODES:
+                if setup := transaction_setup_sql(connection):
+                    connection.exec_driver_sql(f"ROLLBACK; BEGIN; {setup}")
+                raise _timeout_error(connection, set(fetch(connection, _ALL_WRITERS)), timeout, _BLOCKS_SLOT) from error
+            if code != _NO_SLOT_LEFT_CODE:
                 raise
-            more = "drop one that nobody reads, or raise max_replication_slots and restart the server."
-            raise LogMisconfiguredError.from_problems({"all replication slots are in use": more}) from error
+            fix = "drop an unused slot, or raise max_replication_slots and restart the server."
+            raise LogMisconfiguredError.from_problems({"all replication slots are in use": fix}) from error
 
     def remove(self, connection: Connection, slot: str) -> None:
-        """See Source.remove. A publication of somebody else's stays, and costs nothing."""
+        """Drop the slot and the publication. A publication that another role owns is kept, which has no cost."""
         self.drop_slot(connection, slot)
-        if fetch(
-            connection, "SELECT 1 FROM pg_publication WHERE pubname = %s AND pg_has_role(pubowner, 'usage')", (slot,)
-        ):
+        own_publication = "SELECT 1 FROM pg_publication WHERE pubname = %s AND pg_has_role(pubowner, 'usage')"
+        if fetch(connection, own_publication, (slot,)):
             connection.exec_driver_sql(f"DROP PUBLICATION {slot}")
 
     def drop_slot(self, connection: Connection, slot: str) -> None:
-        """Never that of another database, of which this one may be a copy."""
-        _evict(connection, slot)
-        ours = "FROM pg_replication_slots WHERE slot_name = %s AND database = current_database()"
-        fetch(connection, f"SELECT pg_drop_replication_slot(slot_name) {ours}", (slot,))
+        """Drop the slot, unless it belongs to another database. This database may be a copy of that one."""
+        _terminate_old_reader(connection, slot)
+        own_slot = "FROM pg_replication_slots WHERE slot_name = %s AND database = current_database()"
+        fetch(connection, f"SELECT pg_drop_replication_slot(slot_name) {own_slot}", (slot,))
 
-    def retained(self, connection: Connection, slot: str, position: str) -> Retained:
-        """See Source.retained."""
-        rows = fetch(connection, _SLOT, (slot,))
+    def inspect(self, connection: Connection, slot: str, position: str) -> LogRetention:
+        """Report whether the slot and the publication are still usable, and how much WAL the slot retains."""
+        rows = fetch(connection, _SLOT_STATUS, (slot,))
         if not rows:
-            return Retained(f"The slot {slot} does not exist: dropped, or left behind by a failover or a restore.")
-        ((found, is_here, end, has_standby, synchronized),) = rows
-        if not is_here:
-            return Retained(f"The slot {slot} belongs to the database {found['database']}, of which this is a copy.")
-        lost = _lost(found, position, end)
+            return LogRetention(f"The slot {slot} does not exist. It was dropped, or lost in a failover or a restore.")
+        ((status, is_own_database, end, has_standby, synchronized_slots),) = rows
+        if not is_own_database:
+            return LogRetention(
+                f"The slot {slot} belongs to the database {status['database']}. This database is a copy of it."
+            )
+        lost = _explain_lost_position(status, position, end)
         if not lost and not _is_published(connection, slot):
-            lost = f"The publication {slot} is gone, or leaves out inserts or columns of outbox_event."
-        failover = _failover(found, synchronized) if has_standby else ""
-        withheld = _withheld(connection, synchronized) if found.get("failover") and synchronized else ""
-        behind = lsn(end) - lsn(found["restart_lsn"] or end)
-        return Retained(lost, behind, found["safe_wal_size"], None, failover, withheld)
+            lost = f"The publication {slot} does not exist, or omits inserts or columns of outbox_event."
+        failover = _explain_failover_risk(status, synchronized_slots) if has_standby else ""
+        withheld = (
+            _explain_withheld_changes(connection, synchronized_slots)
+            if status.get("failover") and synchronized_slots
+            else ""
+        )
+        behind = parse_lsn(end) - parse_lsn(status["restart_lsn"] or end)
+        return LogRetention(lost, behind, status["safe_wal_size"], None, failover, withheld)
 
     def open(self, connection: Connection, slot: str, position: str) -> PostgresStream:
-        """See Source.open. It logs in as ``connection`` did."""
-        _evict(connection, slot)
-        ((table,),) = fetch(connection, "SELECT 'outbox_event'::regclass::oid")
-        return PostgresStream(_login(connection), slot, position, Decoder(table))
+        """Open a stream, with the same credentials as ``connection``."""
+        _terminate_old_reader(connection, slot)
+        ((table_oid,),) = fetch(connection, "SELECT 'outbox_event'::regclass::oid")
+        return PostgresStream(_connection_parameters(connection), slot, position, Decoder(table_oid))
 
-    def end(self, connection: Connection) -> int:
-        """See Source.end. A record of our own, since a commit may be visible before it is flushed; and in a
-        transaction, so that it is flushed soon."""
-        return lsn(fetch(connection, "SELECT CAST(pg_logical_emit_message(true, 'pillarbox', '') AS text)")[0][0])
+    def end_offset(self, connection: Connection) -> int:
+        """Write a logical message and return its LSN.
 
-    def await_commits(self, connection: Connection, events: Sequence[Logged]) -> None:
-        """See Source.await_commits. A commit is in the log before a synchronous standby has confirmed it."""
+        The server's flush position would not do, because a commit can be visible before it is flushed. The message is
+        transactional, so that it is flushed soon.
+        """
+        return parse_lsn(fetch(connection, "SELECT CAST(pg_logical_emit_message(true, 'pillarbox', '') AS text)")[0][0])
+
+    def require_durable_commit(self, connection: Connection) -> None:
+        """Make this transaction's commit wait for the disk, even with ``synchronous_commit = off``.
+
+        A replication slot is not transactional. If a crash undid the commit, the slot would no longer match the tables.
+        """
+        is_off = "current_setting('synchronous_commit') = 'off'"
+        fetch(connection, f"SELECT set_config('synchronous_commit', 'local', true) WHERE {is_off}")
+
+    def wait_for_commits(self, connection: Connection, events: Sequence[LoggedEvent]) -> None:
+        """Wait for the events' transactions. A commit is in the log before a synchronous standby has confirmed it."""
         sql = "SELECT 1 FROM pg_locks WHERE mode = 'ExclusiveLock' AND transactionid::text::bigint = ANY(%s::bigint[])"
-        xids = (array_literal({one.xid for one in events}),)
-        if not _until(lambda: not fetch(connection, sql, xids), _PATIENCE):
+        xids = (array_literal({event.xid for event in events}),)
+        if not _wait_until(lambda: not fetch(connection, sql, xids), _WAIT_TIMEOUT):
             raise DatabaseBusyError(
-                "A transaction with events is in the log, but its commit does not end.",
-                fix="It waits for a synchronous standby: see pg_stat_replication.",
+                "A transaction with events is in the log, but its commit has not completed.",
+                fix="It is waiting for a synchronous standby. Check pg_stat_replication.",
             )
 
-    def await_writers(self, connection: Connection, seconds: float) -> None:
-        """See Source.await_writers."""
-        _await_transactions(connection, _WRITERS, seconds, "A transaction that has added events is still open")
+    def wait_for_writers(self, connection: Connection, timeout: float) -> None:
+        """Wait for the transactions that have locked the event table or its sequence for writing."""
+        _wait_for_transactions(connection, _EVENT_WRITERS, timeout, "A transaction that has added events is still open")
 
 
-def _await_transactions(connection: Connection, query: str, seconds: float, reason: str) -> None:
-    """Wait for the transactions that ``query`` returns now. Log them if that takes long; raise MigrationLockedError in the end."""
+def _wait_for_transactions(connection: Connection, query: str, timeout: float, reason: str) -> None:
+    """Wait for the transactions that ``query`` returns now. Raise MigrationLockedError if the timeout expires."""
     transactions = set(fetch(connection, query))
 
     def have_ended() -> bool:
         transactions.intersection_update(fetch(connection, query))
         return not transactions
 
-    if _until(have_ended, min(seconds, _REPORT_AFTER)):
+    if _wait_until(have_ended, min(timeout, _REPORT_AFTER)):
         return
-    log.warning("%s. Waiting up to %g s for: %s", reason, seconds, _describe(connection, transactions))
-    if not _until(have_ended, seconds - _REPORT_AFTER):
-        raise _blocked(connection, transactions, seconds, reason)
+    log.warning("%s. Waiting up to %g s for: %s", reason, timeout, _describe_transactions(connection, transactions))
+    if not _wait_until(have_ended, timeout - _REPORT_AFTER):
+        raise _timeout_error(connection, transactions, timeout, reason)
 
 
-def _blocked(connection: Connection, transactions: set[Any], seconds: float, reason: str) -> MigrationLockedError:
+def _timeout_error(connection: Connection, transactions: set[Any], timeout: float, reason: str) -> MigrationLockedError:
     return MigrationLockedError(
-        f"{reason}. Waited {seconds:g} s for: {_describe(connection, transactions)}.",
+        f"{reason}. Waited {timeout:g} s for: {_describe_transactions(connection, transactions)}.",
         fix="Let the transaction finish, or end it with SELECT pg_terminate_backend(PID), COMMIT PREPARED or ROLLBACK"
         " PREPARED. Then run the command again.",
     )
 
 
-def _describe(connection: Connection, transactions: set[Any]) -> str:
-    """Name the oldest transactions. Their SQL is left out, because it may contain data."""
-    rows = fetch(connection, _DESCRIBE, ([transaction for (transaction,) in transactions],))
+def _describe_transactions(connection: Connection, transactions: set[Any]) -> str:
+    """Describe the oldest transactions. Their SQL is left out, because it may contain data."""
+    rows = fetch(connection, _DESCRIBE_TRANSACTIONS, ([transaction for (transaction,) in transactions],))
     names = []
-    for pid, gid, database, user, application, state, age in rows[:_MAX_NAMED]:
+    for pid, gid, database, user, application, state, age in rows[:_MAX_DESCRIBED]:
         details = [f"database {database}", f"user {user}", application and f"application {application!r}", state]
-        if age is not None:  # the state and age of another user's session need pg_read_all_stats
+        if age is not None:  # The state and age of another user's session require pg_read_all_stats.
             details.append(f"open for {age} s")
         name = f"process {pid}" if gid is None else f"prepared transaction {gid!r}"
         names.append(f"{name} ({', '.join(filter(None, details))})")
-    if len(rows) > _MAX_NAMED:
-        names.append(f"{len(rows) - _MAX_NAMED} more")
+    if len(rows) > _MAX_DESCRIBED:
+        names.append(f"{len(rows) - _MAX_DESCRIBED} more")
     return "; ".join(names) or "a transaction that has ended since"
 
 
-def _lost(slot: dict[str, Any], position: str, end: str) -> str:
+def _explain_lost_position(slot: dict[str, Any], position: str, end: str) -> str:
     name, confirmed = slot["slot_name"], slot["confirmed_flush_lsn"] or end
     if slot["wal_status"] == "lost" or slot.get("invalidation_reason"):
+        reason = slot.get("invalidation_reason", "max_slot_wal_keep_size")
+        return f"The server has invalidated the slot {name} ({reason})."
+    if parse_lsn(confirmed) > parse_lsn(position):
         return (
-            f"The server has invalidated the slot {name} ({slot.get('invalidation_reason', 'max_slot_wal_keep_size')})."
+            f"The slot {name} is at {confirmed}, which is after the checkpoint {position}."
+            " Another client has read it, or the tables were restored."
         )
-    if lsn(confirmed) > lsn(position):
-        return f"The slot {name} is at {confirmed}, beyond {position}: somebody else read it, or tables were restored."
-    return f"The log ends at {end}, before {position}: this is another server." if lsn(end) < lsn(position) else ""
+    if parse_lsn(end) < parse_lsn(position):
+        return f"The log ends at {end}, which is before the checkpoint {position}. This is a different server."
+    return ""
 
 
-def _failover(slot: dict[str, Any], synchronized: str | None) -> str:
+def _explain_failover_risk(slot: dict[str, Any], synchronized_slots: str | None) -> str:
     if not slot.get("failover"):
-        return "The server has a standby, and the slot is not copied to it: that takes PostgreSQL 17."
-    return "" if synchronized else "synchronized_standby_slots is empty: the relay may be ahead of the standby."
+        return "The server has a standby, but the slot is not copied to it. That requires PostgreSQL 17."
+    return (
+        "" if synchronized_slots else "synchronized_standby_slots is empty, so the relay may be ahead of the standby."
+    )
 
 
-def _withheld(connection: Connection, synchronized: str) -> str:
-    """To its reader such a log looks like one in which nothing happens."""
-    read = fetch(connection, "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'physical' AND active")
-    absent = ", ".join(sorted(set(re.findall(r"\w+", synchronized.lower())) - {name for (name,) in read}))
-    return absent and f"synchronized_standby_slots names {absent}, which no standby reads."
+def _explain_withheld_changes(connection: Connection, synchronized_slots: str) -> str:
+    """Detect that the server waits for a disconnected standby. To the reader, the log would just appear idle."""
+    active_slots = fetch(
+        connection, "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'physical' AND active"
+    )
+    absent = ", ".join(sorted(set(re.findall(r"\w+", synchronized_slots.lower())) - {name for (name,) in active_slots}))
+    return absent and f"synchronized_standby_slots names {absent}, to which no standby is connected."
 
 
 def _is_published(connection: Connection, name: str) -> bool:
-    listed = "SELECT to_jsonb(t) -> 'attnames' FROM pg_publication_tables t WHERE pubname = %s"
-    has_all = any(names is None or set(COLUMNS) <= set(names) for (names,) in fetch(connection, listed, (name,)))
-    return has_all and bool(fetch(connection, _PUBLISHED, (name,)))
+    column_lists = "SELECT to_jsonb(t) -> 'attnames' FROM pg_publication_tables t WHERE pubname = %s"
+    has_all_columns = any(
+        names is None or set(COLUMNS) <= set(names) for (names,) in fetch(connection, column_lists, (name,))
+    )
+    return has_all_columns and bool(fetch(connection, _PUBLISHES_INSERTS, (name,)))
 
 
-def _publish(connection: Connection, name: str) -> None:
-    columns = f" ({', '.join(COLUMNS)})" if _version(connection) >= 15 else ""
+def _create_publication(connection: Connection, name: str) -> None:
+    columns = f" ({', '.join(COLUMNS)})" if _major_version(connection) >= 15 else ""
     sql = (
         f"DROP PUBLICATION IF EXISTS {name}; CREATE PUBLICATION {name} FOR TABLE outbox_event{columns}"
         " WITH (publish = 'insert, truncate', publish_via_partition_root = true);"
@@ -269,41 +298,39 @@ def _publish(connection: Connection, name: str) -> None:
         ) from error
 
 
-def _evict(connection: Connection, slot: str) -> None:
-    """A relay that is frozen keeps the slot though its lease has ended. Anybody else is left alone."""
+def _terminate_old_reader(connection: Connection, slot: str) -> None:
+    """Disconnect a frozen relay that still uses the slot after its lease has ended. Other clients are not touched."""
     holder = (
         "SELECT pid, application_name FROM pg_replication_slots JOIN pg_stat_activity ON pid = active_pid"
         " WHERE slot_name = %s AND database = current_database()"
     )
-    # Again and again: with a full socket it hangs in its last words, until the next signal.
-    end = f"SELECT pg_terminate_backend(pid) FROM ({holder} AND application_name = '{APPLICATION}') h"
+    # This is repeated. If its socket is full, the process blocks while sending its final error, until the next signal.
+    terminate = f"SELECT pg_terminate_backend(pid) FROM ({holder} AND application_name = '{APPLICATION_NAME}') h"
     for pid, name in fetch(connection, holder, (slot,)):
-        if name != APPLICATION or not _until(lambda: not fetch(connection, end, (slot,)), _PATIENCE):
+        if name != APPLICATION_NAME or not _wait_until(
+            lambda: not fetch(connection, terminate, (slot,)), _WAIT_TIMEOUT
+        ):
             raise LogMisconfiguredError(
                 f"The slot {slot} is in use by process {pid} ({name or 'no name'}).",
-                fix="Stop that reader, and give it a slot of its own.",
+                fix="Stop that client, and give it its own slot.",
             )
 
 
-def _login(connection: Connection) -> dict[str, Any]:
-    """Of several hosts, the one that it has reached."""
+def _connection_parameters(connection: Connection) -> dict[str, Any]:
+    """Return the connection's libpq parameters. If they list several hosts, keep only the one that it is connected to."""
     driver: Any = connection.connection.driver_connection
     info = driver.info
-    given = info.get_parameters() if hasattr(info, "get_parameters") else info.dsn_parameters  # psycopg2
-    return {**given, "host": info.host, "port": info.port, "password": info.password or None}
+    parameters = info.get_parameters() if hasattr(info, "get_parameters") else info.dsn_parameters  # psycopg2
+    return {**parameters, "host": info.host, "port": info.port, "password": info.password or None}
 
 
-def _dropping(slot: str) -> str:
-    return f"If nobody reads it: SELECT pg_drop_replication_slot('{slot}');"
-
-
-def _version(connection: Connection) -> int:
+def _major_version(connection: Connection) -> int:
     return int((connection.dialect.server_version_info or (0,))[0])
 
 
-def _until(is_so: Callable[[], bool], seconds: float) -> bool:
-    deadline, pause = time.monotonic() + seconds, 0.0005
-    while not is_so():
+def _wait_until(condition: Callable[[], bool], timeout: float) -> bool:
+    deadline, pause = time.monotonic() + timeout, 0.0005
+    while not condition():
         if time.monotonic() > deadline:
             return False
         time.sleep(pause)

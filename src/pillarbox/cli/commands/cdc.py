@@ -19,7 +19,7 @@ from pillarbox.wording import counted
 
 if TYPE_CHECKING:
     from pillarbox.brokers.consuming import TopicReader
-    from pillarbox.cdc.debezium.capture import Capture
+    from pillarbox.cdc.debezium.manager import Capture
     from pillarbox.cdc.debezium.settings import Choices
 
 app = group("Publish events with Debezium instead of a relay.")
@@ -62,7 +62,7 @@ def print_config(
     overrides: Overrides = None,
 ) -> Result:
     """Print the connector configuration, with secrets masked."""
-    from pillarbox.cdc.debezium.capture import identify
+    from pillarbox.cdc.debezium.manager import identify
     from pillarbox.cdc.debezium.settings import connector_settings, masked
     from pillarbox.relay_factory import broker_url, open_checked_engine
 
@@ -163,8 +163,8 @@ def remove(context: CommandContext, connect: ConnectUrl, name: Name = None) -> R
 
 @contextmanager
 def _open_connector(context: CommandContext, url: str, name: str | None = None) -> Iterator[Capture]:
-    from pillarbox.cdc.debezium.capture import Capture
     from pillarbox.cdc.debezium.connect import Connect
+    from pillarbox.cdc.debezium.manager import Capture
     from pillarbox.db.engines import Timeouts
     from pillarbox.relay_factory import open_checked_engine
 

@@ -9,8 +9,8 @@ from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 from sqlalchemy import Engine
 
 from pillarbox import Event, Outbox
-from pillarbox.cdc.debezium.capture import Capture
 from pillarbox.cdc.debezium.connect import Connect, Connector
+from pillarbox.cdc.debezium.manager import Capture
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from tests.acceptance.processes import Finished, Inline

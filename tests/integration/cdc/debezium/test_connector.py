@@ -107,7 +107,7 @@ def test_nothing_is_settled_past_a_transaction_that_is_still_open(shop: Shop) ->
 @BOTH
 def test_a_connector_that_has_lost_its_offset_sends_what_has_no_receipt(shop: Shop) -> None:
     added = settled_and_stopped(shop) + shop.add(2)
-    shop.connector.forget_offset()
+    shop.connector.reset_offset()
     shop.connector.start()
     shop.cdc("settle")
     assert shop.sent() == added

@@ -13,7 +13,7 @@ from sqlalchemy import Engine
 from pillarbox import Event, Outbox, relay_for
 from pillarbox.brokers.kafka.reader import KafkaTopicReader
 from pillarbox.cdc.debezium import sql as capture
-from pillarbox.cdc.debezium.receipts import missing_from_kafka, write_receipts
+from pillarbox.cdc.debezium.receipts import find_missing_in_kafka, write_receipts
 from pillarbox.cdc.switching import use_connector, use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
@@ -79,13 +79,15 @@ def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recover
     publish(other_topic, skipped)
 
     with closing(KafkaTopicReader(kafka_url, deadline=60)) as browser:
-        assert missing_from_kafka(browser, tables.read(partial(capture.overdue_sample, seconds=0))) == [skipped]
+        assert find_missing_in_kafka(browser, tables.read(partial(capture.sample_overdue_events, seconds=0))) == [
+            skipped
+        ]
         assert write_receipts(tables, browser, highest=3) == (2, capture.Skipped(1, 2, 2))
         assert column("SELECT broker_offset FROM outbox_receipt ORDER BY id") == [0, 2]
         assert column("SELECT id FROM outbox_ready") == []
         assert inline.run("prune", "--database", database_url, "--keep", "0s").code == 0
         assert column("SELECT id FROM outbox_status WHERE status = 'PENDING' ORDER BY id") == [2, 4]
-        assert column(tables.read(capture.captured_table).snapshot) == [2, 4]
+        assert column(tables.read(capture.locate_table).snapshot) == [2, 4]
         assert causes() == ["cdc-skipped"]
 
         publish(topic, skipped)

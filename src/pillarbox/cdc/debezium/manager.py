@@ -1,0 +1,242 @@
+"""Register, check, settle and remove the Debezium connector of an outbox. This implements `pillarbox cdc`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+
+from sqlalchemy import Connection, Engine
+
+from pillarbox.brokers.consuming import TopicReader
+from pillarbox.cdc.debezium import checks, receipts
+from pillarbox.cdc.debezium.checks import ConnectorStatus, Problem
+from pillarbox.cdc.debezium.connect import PLUGIN_CLASS, ConnectClient, Connector
+from pillarbox.cdc.debezium.databases import CapturedTable, ConnectorLog, Offset, locate_table, parse_offset
+from pillarbox.cdc.debezium.settings import ConnectorOptions, connector_name, connector_settings, required_settings
+from pillarbox.cdc.sources import get_log_source
+from pillarbox.cdc.state import read_log_state, read_mode, write_heartbeat
+from pillarbox.cdc.switching import use_connector, use_polling
+from pillarbox.db import modes
+from pillarbox.db.event_rows import read_highest_id
+from pillarbox.db.raw_sql import fetch
+from pillarbox.db.transactions import Transactions
+from pillarbox.errors import (
+    ConfigError,
+    ConnectorFailedError,
+    EventsSkippedError,
+    LogMisconfiguredError,
+    LogPositionLostError,
+    SourceMismatchError,
+    UnsupportedWithDebeziumError,
+)
+
+
+def identify_connector(connection: Connection, name: str | None) -> tuple[CapturedTable, str]:
+    """Return the event table and the connector's name: the registered name, or ``name``, or a generated one."""
+    table = locate_table(connection)
+    if read_mode(connection) == modes.CDC and (log_state := read_log_state(connection)) is not None:
+        if name not in (None, log_state.slot):
+            raise ConfigError(f"This outbox already has the connector {log_state.slot}.", fix="Omit --name.")
+        name = log_state.slot
+    return table, connector_name(table, connection.engine.url, name)
+
+
+class ConnectorManager:
+    """Manages the Debezium connector of one outbox. Every method can be called again after a failure.
+
+    The methods raise KafkaConnectUnavailableError (PB-112), ConnectorFailedError (PB-113) and database errors.
+
+    Args:
+        engine: An engine from :func:`~pillarbox.db.engines.relay_engine`.
+        connect: The Kafka Connect cluster.
+        name: The connector's name. Defaults to the registered name, or to one derived from the table.
+    """
+
+    def __init__(self, engine: Engine, connect: ConnectClient, name: str | None = None) -> None:
+        self._engine = engine
+        self._database = Transactions(engine)
+        self._run_in_autocommit = Transactions(engine.execution_options(isolation_level="AUTOCOMMIT")).read
+        self.table, self.name = self._database.read(partial(identify_connector, name=name))
+        self._source = get_log_source(engine)
+        self.connector = Connector(connect, self.name)
+
+    def register(self, broker: str, options: ConnectorOptions, *, snapshot: bool = False) -> None:
+        """Start or restart the connector. Once it runs, relays stand by and writers stop inserting ready rows.
+
+        The errors below are raised before anything is changed.
+
+        Args:
+            broker: The URL of the Kafka cluster.
+            options: Options for the connector's configuration.
+            snapshot: Discard the connector's offset, and start with all events that have no receipt.
+
+        Raises:
+            LogMisconfiguredError: The server's log cannot be read (PB-101).
+            LogPositionLostError: The connector's position is lost, and ``snapshot`` is False (PB-102).
+            SourceMismatchError: Relays read this outbox from the log (PB-103).
+            UnsupportedWithDebeziumError: The outbox has events that only a relay can publish (PB-114).
+        """
+        settings = connector_settings(self.name, self.table, self._engine.url, broker, options)
+        self._run_in_autocommit(self._source.check)
+        _check_can_register(self.status(), snapshot=snapshot)
+        _check_plugins(self.connector.connect, settings)
+        if self.connector.settings() is None:
+            self.connector.create(settings)
+            snapshot = True  # Kafka Connect may still have the offset of a deleted connector with this name.
+        else:
+            self.connector.configure(settings)
+        self.connector.stop()
+        if snapshot:
+            self.connector.reset_offset()
+            self._drop_slot()
+        self.connector.start()
+        use_connector(self._engine, self.name)
+
+    def status(self) -> ConnectorStatus:
+        """Query Kafka Connect and the database for the current status."""
+        settings = self.connector.settings()
+        state, offset = (None, None) if settings is None else (self.connector.state(), self.connector.offset())
+        required = required_settings(self.name, self.table)
+
+        def read_status(connection: Connection) -> ConnectorStatus:
+            settled_id = receipts.read_settled_id(connection)
+            misconfiguration = self._describe_misconfiguration(connection)
+            return ConnectorStatus(
+                name=self.name,
+                mode=read_mode(connection),
+                state=state,
+                offset=offset,
+                log=ConnectorLog() if misconfiguration else self.table.kind.inspect_log(connection, self.name, offset),
+                unsettled=0 if settled_id is None else max(0, read_highest_id(connection) - settled_id),
+                changed_settings={
+                    key: value for key, value in required.items() if settings and settings.get(key) != value
+                },
+                needs_relay=_needs_relay(connection, settled_id or 0),
+                misconfiguration=misconfiguration,
+                skipped=receipts.read_skipped(connection),
+                counts_as_standby=self.table.kind.counts_as_standby(connection),
+            )
+
+        return self._run_in_autocommit(read_status)
+
+    def check(self, reader: TopicReader) -> list[Problem]:
+        """Return the problems, fatal ones first. If none is fatal, also look for the newest events in Kafka."""
+        problems = checks.find_problems(self.status())
+        if not any(problem.fatal for problem in problems):
+            sample = self._database.read(partial(receipts.sample_overdue_events, seconds=checks.OVERDUE_SECONDS))
+            if missing := receipts.find_missing_in_kafka(reader, sample):
+                problems.append(checks.describe_overdue(missing))
+        return problems
+
+    def settle(self, reader: TopicReader, timeout: float) -> int:
+        """Wait for the connector to pass all events committed so far, and write receipts for those that are in Kafka.
+
+        Returns:
+            The number of new receipts.
+
+        Raises:
+            EventsSkippedError: Some events are not in Kafka. The other events have their receipts (PB-135).
+        """
+        self._read_trusted_offset()
+        highest_id = self._database.read(read_highest_id)
+        # Open transactions may have lower row IDs.
+        self._run_in_autocommit(lambda connection: self._source.wait_for_writers(connection, timeout))
+        self._wait_for_offset(self._read_end_offset(), timeout)
+        written, skipped = receipts.write_receipts(self._database, reader, highest_id)
+        if skipped:
+            problem = checks.describe_skipped(skipped)
+            raise EventsSkippedError(problem.message, fix=problem.fix)
+        return written
+
+    def remove(self) -> list[str]:
+        """Delete the connector, its offset and its slot, and queue the events without a receipt for relays.
+
+        Returns:
+            Sentences that describe the result to the operator.
+        """
+        messages = []
+        if self.connector.settings() is not None:
+            self.connector.delete()
+            messages.append(f"Removed the connector {self.name}.")
+        self._drop_slot()
+        if self._database.read(read_mode) != modes.LOG:
+            messages += use_polling(self._engine)
+        return messages
+
+    def _wait_for_offset(self, target: int, timeout: float) -> None:
+        """Wait until the connector's stored offset reaches ``target``. Kafka has then acknowledged all earlier records.
+
+        An offset beyond the end of the log does not count, because it comes from another server.
+        """
+        deadline = time.monotonic() + timeout
+        while not target <= (parse_offset(self._read_trusted_offset()) or -1) <= self._read_end_offset():
+            if time.monotonic() > deadline:
+                raise ConnectorFailedError(
+                    f"The connector {self.name} has not caught up within {timeout:g} s; nothing was settled.",
+                    fix="Increase --timeout. If the connector's offset does not move, check Kafka and the worker's log.",
+                )
+            # On an idle MySQL server, the offset stays before the last transaction until another one follows.
+            self._database.write(write_heartbeat)
+            time.sleep(1.0)
+
+    def _read_end_offset(self) -> int:
+        return self._run_in_autocommit(self._source.end_offset)
+
+    def _read_trusted_offset(self) -> Offset | None:
+        """Return the connector's offset, or raise ConnectorFailedError if the connector has a fatal problem."""
+        status = self.status()
+        for problem in checks.find_problems(replace(status, skipped=None)):  # Settling is what clears skipped events.
+            if problem.fatal:
+                raise ConnectorFailedError(problem.message, fix=problem.fix)
+        return status.offset
+
+    def _drop_slot(self) -> None:
+        self._run_in_autocommit(lambda connection: self._source.remove(connection, self.name))
+
+    def _describe_misconfiguration(self, connection: Connection) -> str:
+        try:
+            self._source.check(connection)
+        except LogMisconfiguredError as error:
+            return f"{error.message} {error.how_to_fix}"
+        return ""
+
+
+def _needs_relay(connection: Connection, settled_id: int) -> bool:
+    """Return True if there are deliveries that Debezium will not publish: parked, replayed or second destinations."""
+    parked = "SELECT 1 FROM outbox_parked WHERE state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD') LIMIT 1"
+    ready = f"SELECT 1 FROM outbox_ready WHERE destination_no > 0 OR id <= {settled_id:d} LIMIT 1"
+    return bool(fetch(connection, parked) or fetch(connection, ready))
+
+
+def _check_can_register(status: ConnectorStatus, *, snapshot: bool) -> None:
+    if status.mode in modes.RELAY_READS_LOG:
+        raise SourceMismatchError(
+            "Relays read this outbox from the log.", fix="Run `pillarbox init --source polling` first."
+        )
+    if status.counts_as_standby:
+        raise LogMisconfiguredError(checks.SYNCHRONOUS_STANDBY.message, fix=checks.SYNCHRONOUS_STANDBY.fix)
+    if status.mode != modes.CDC and status.needs_relay:
+        raise UnsupportedWithDebeziumError(
+            "The outbox has events that are scheduled, have failed, or wait for a second destination.",
+            fix="Let a relay publish them first, and replay or discard the dead letters.",
+        )
+    if status.log.lost and not snapshot:
+        raise LogPositionLostError(
+            status.log.lost,
+            fix="Add --snapshot. It publishes every event without a receipt, which may cause duplicates.",
+        )
+
+
+def _check_plugins(connect: ConnectClient, settings: Mapping[str, str]) -> None:
+    installed = connect.plugins()
+    if (connector_class := settings["connector.class"]) not in installed:
+        raise ConnectorFailedError(
+            f"{connector_class} is not installed on the workers.", fix="Add Debezium 3.6 to their plugin.path."
+        )
+    if PLUGIN_CLASS in settings.values() and PLUGIN_CLASS not in installed:
+        raise ConnectorFailedError(
+            f"The transform {PLUGIN_CLASS} is not installed on the workers.",
+            fix="Build it with `pillarbox cdc plugin` and restart them, or register with --no-plugin.",
+        )

@@ -1,0 +1,166 @@
+"""The interface to a database's transaction log. The packages ``postgres`` and ``mysql`` implement it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple, Protocol
+
+from sqlalchemy import Connection
+
+from pillarbox.events.message import Message
+
+COLUMNS: Final = (
+    *("id", "event_id", "event_type", "schema_version", "aggregate_type", "aggregate_id", "event_key", "destination"),
+    *("routing_key", "more_destinations", "headers", "content_type", "payload", "occurred_at", "log_key_hash"),
+)
+"""The columns of ``outbox_event`` that are decoded from the log, in the table's order."""
+
+
+class LoggedEvent(NamedTuple):
+    """An event decoded from the transaction log.
+
+    Attributes:
+        id: The event's row ID.
+        key_hash: The hash of its ordering key. It is None if the writer also inserted ready rows, in which case the
+            event is published from those rows and not from the log.
+        message: The encoded event, with its first destination.
+        more_destinations: Any further destinations as JSON, or None.
+        xid: The ID of the transaction on PostgreSQL, and 0 on MySQL.
+    """
+
+    id: int
+    key_hash: int | None
+    message: Message
+    more_destinations: str | None
+    xid: int = 0
+
+
+class Chunk(NamedTuple):
+    """The result of one read from the transaction log.
+
+    Attributes:
+        events: The events, in commit order.
+        position: A log position from which a new stream receives all later events. If the chunk ends in the middle of a
+            transaction, this is the start of that transaction.
+        offset: How far the log has been read. It can be compared with :meth:`LogSource.end_offset`.
+        size: The size of the events in bytes, or 0 if it has not been computed.
+    """
+
+    events: list[LoggedEvent]
+    position: str
+    offset: int
+    size: int = 0
+
+
+class Checkpoint(NamedTuple):
+    """A log position, and the highest row ID that was read up to that position."""
+
+    position: str
+    seen_id: int
+
+
+class LogRetention(NamedTuple):
+    """Whether, and for how long, the server can supply its log from a given position.
+
+    Attributes:
+        lost: Why the log can no longer be read from that position. Empty if it can.
+        behind: The bytes of log between that position and the end.
+        room: The bytes that can still be written before the server invalidates the position. None means no limit.
+        expires: The age in seconds at which the server deletes log files. None means never.
+        failover: Why a failover could lose the position. Empty if it is safe.
+        withheld: Why the server currently sends no new changes. Empty if it does.
+    """
+
+    lost: str = ""
+    behind: int = 0
+    room: int | None = None
+    expires: float | None = None
+    failover: str = ""
+    withheld: str = ""
+
+
+class LogStream(Protocol):
+    """One replication connection. Except for :meth:`check`, only one thread may use it at a time.
+
+    The methods raise LogPositionLostError (PB-102) or the driver's own errors.
+    """
+
+    def read(self, timeout: float) -> Chunk:
+        """Return the events that have arrived. If there is no data, wait up to ``timeout`` seconds for some."""
+        ...
+
+    def confirm(self, position: str) -> None:
+        """Allow the server to discard the log before this checkpointed position, and keep the connection alive."""
+        ...
+
+    def check(self, connection: Connection) -> bool:
+        """Check the stream through ``connection``. Return False if it must be reopened, as after a failover."""
+        ...
+
+    def close(self) -> None:
+        """Close the connection."""
+        ...
+
+
+class LogSource(Protocol):
+    """Access to the transaction log of one kind of database.
+
+    Connections are in autocommit mode unless stated otherwise. ``slot`` is the name of the replication slot, and is
+    empty on databases that have no slots.
+    """
+
+    def check(self, connection: Connection) -> None:
+        """Check that the server's settings and the user's privileges allow reading the log.
+
+        Raises:
+            LogMisconfiguredError: They do not. The error lists the statements that fix the problems (PB-101).
+        """
+        ...
+
+    def slot_name(self, connection: Connection) -> str:
+        """Return a slot name that is stable for this outbox and unique on the server."""
+        ...
+
+    def prepare(self, connection: Connection, slot: str, timeout: float) -> str:
+        """Make the log readable from its current end, and return that position.
+
+        Raises:
+            MigrationLockedError: Open transactions prevented this for ``timeout`` seconds (PB-009).
+        """
+        ...
+
+    def remove(self, connection: Connection, slot: str) -> None:
+        """Drop the objects that :meth:`prepare` has created on the server."""
+        ...
+
+    def inspect(self, connection: Connection, slot: str, position: str) -> LogRetention:
+        """Report whether the log is still available from ``position``, without reading it."""
+        ...
+
+    def open(self, connection: Connection, slot: str, position: str) -> LogStream:
+        """Start reading at ``position``. If a slot allows only one reader, an earlier relay's stream is terminated."""
+        ...
+
+    def end_offset(self, connection: Connection) -> int:
+        """Return an offset that lies after every transaction committed so far."""
+        ...
+
+    def require_durable_commit(self, connection: Connection) -> None:
+        """Make sure that a crash cannot undo the connection's open transaction after the slot has advanced past it."""
+        ...
+
+    def wait_for_commits(self, connection: Connection, events: Sequence[LoggedEvent]) -> None:
+        """Wait until other sessions can see whether the transactions of these events have committed.
+
+        Raises:
+            DatabaseBusyError: A transaction did not end in time (PB-031).
+        """
+        ...
+
+    def wait_for_writers(self, connection: Connection, timeout: float) -> None:
+        """Wait for all open transactions that have already added events.
+
+        Raises:
+            MigrationLockedError: A transaction is still open after ``timeout`` seconds (PB-009).
+        """
+        ...

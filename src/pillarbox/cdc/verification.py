@@ -1,0 +1,184 @@
+"""Check the transaction log against the event table.
+
+:class:`CommitFilter` drops events that are in the log but not in the table, which prevents ghost messages.
+:class:`Auditor` detects events that are in the table but not in the log, which prevents lost messages.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from sqlalchemy import Connection
+
+from pillarbox.cdc.interface import LoggedEvent, LogSource
+from pillarbox.cdc.state import Fence
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.event_rows import IDS_PER_STATEMENT, group_ids, read_highest_id
+from pillarbox.db.ranges import filter_log_only, filter_untracked, find_untracked_events
+from pillarbox.db.raw_sql import chunked, fetch
+from pillarbox.logs import get_logger
+
+log = get_logger("pillarbox.cdc")
+
+_MAX_BETWEEN_CLAUSES: Final = 20
+
+# The limits of one audit.
+_AUDIT_NEWEST_IDS: Final = 2_000
+_AUDIT_OLDER_IDS: Final = 5_000
+_AUDIT_RANGES: Final = 1_000
+
+
+class CommitFilter:
+    """Selects the events of one log stream that are visible in the table and have not been handled yet.
+
+    The log is ahead of the table. It contains a commit before a synchronous replica has confirmed it. MySQL's log also
+    contains transactions that are only prepared, and rows that were rolled back to a savepoint. Publishing any of these
+    could create a ghost message. One statement per chunk counts the events' rows to rule that out.
+
+    Args:
+        connection: A connection to the outbox's database.
+        source: The database's log source.
+        fence: The relay's leases.
+        buffered_ids: The row IDs that an earlier stream has already added to the buffer.
+    """
+
+    def __init__(self, connection: Connection, source: LogSource, fence: Fence, buffered_ids: set[int]) -> None:
+        self._source = source
+        self._fence = fence
+        self._buffered_ids = buffered_ids
+        self._max_old_id = read_highest_id(connection)  # No earlier stream can have read a higher ID.
+
+    def select(self, connection: Connection, events: Sequence[LoggedEvent]) -> list[LoggedEvent]:
+        """Return the events to publish. This waits until each of ``events`` is either committed or rolled back.
+
+        Raises:
+            StepDownError: The relay has lost a lease.
+        """
+        selected = [event for event in events if event.key_hash is not None]
+        ids = {event.id for event in events}
+        sorted_ids = sorted(ids)
+        handled = self._buffered_ids & ids
+        if old_ids := sorted_ids[: bisect(sorted_ids, self._max_old_id)]:
+            handled |= set(old_ids).difference(filter_untracked(connection, old_ids, len(self._fence.leases)))
+        if handled:
+            selected = [event for event in selected if event.id not in handled]
+        if self._are_all_visible(connection, events, sorted_ids):
+            return selected
+        invisible = find_missing_rows(connection, events)
+        self._source.wait_for_commits(connection, invisible)
+        missing = {(event.id, event.message.event_id) for event in find_missing_rows(connection, invisible)}
+        self._fence.check(connection)
+        log_skipped([event for event in selected if (event.id, event.message.event_id) in missing])
+        return [event for event in selected if (event.id, event.message.event_id) not in missing]
+
+    def _are_all_visible(self, connection: Connection, events: Sequence[LoggedEvent], ids: Sequence[int]) -> bool:
+        """Return True if every event has its row and the relay still holds its leases.
+
+        Without the leases, another relay could have parked an earlier event that these events must not overtake.
+
+        After a restore, the row IDs may belong to different events. In that case an ID appears twice, or the event ID of
+        the first or last row differs.
+        """
+        dialect = dialect_of(connection)
+        first_and_last = [events[0], events[-1]] if events else []
+        id_ranges = group_ids(ids, gap=2)
+        if len(id_ranges) > _MAX_BETWEEN_CLAUSES:
+            conditions, bounds = [dialect.id_in(ids)], []
+        else:
+            # Parameters let PostgreSQL reuse a prepared statement. This matters because each event waits for the query.
+            conditions = ["id BETWEEN %s AND %s"] * len(id_ranges)
+            bounds = [row_id for id_range in id_ranges for row_id in id_range]
+        table = f"outbox_event{dialect.force_index()}"
+        count = " + ".join(f"(SELECT COUNT(*) FROM {table} WHERE {condition})" for condition in conditions)
+        event_ids = ", (SELECT event_id FROM outbox_event WHERE id = %s)" * len(first_and_last)
+        parameters = (self._fence.owner, *bounds, *(event.id for event in first_and_last))
+        (row,) = fetch(connection, f"SELECT {self._fence.condition}, {count or 0}{event_ids}", parameters)
+        return row == (True, len(events), *(event.message.event_id for event in first_and_last))
+
+
+def find_missing_rows(connection: Connection, events: Sequence[LoggedEvent]) -> list[LoggedEvent]:
+    """Return the events that have no row in the table."""
+    dialect = dialect_of(connection)
+    sql = f"SELECT id, event_id FROM outbox_event{dialect.force_index()} WHERE "
+    parts = chunked(sorted(event.id for event in events), IDS_PER_STATEMENT)
+    existing = {row for part in parts for row in fetch(connection, sql + dialect.id_in(part))}
+    return [event for event in events if (event.id, event.message.event_id) not in existing]
+
+
+def log_skipped(events: Sequence[LoggedEvent]) -> None:
+    """Log a warning about events that are not published because they have no row."""
+    if ids := [event.id for event in events]:
+        template = "skipping %d events of rows %d to %d (first: %s): their rows were deleted or rolled back"
+        log.warning(template, len(ids), min(ids), max(ids), events[0].message.event_id)
+
+
+@dataclass(frozen=True, slots=True)
+class Audit:
+    """A set of events that must appear in the log before a certain offset.
+
+    Attributes:
+        end_offset: The end of the log when the audit started.
+        highest_id: The highest row ID in the table at that time.
+        expected_ids: The row IDs that the log has not delivered yet. The reader removes IDs as they arrive.
+    """
+
+    end_offset: int
+    highest_id: int
+    expected_ids: set[int]
+
+
+class Auditor:
+    """Detects events that are missing from the log.
+
+    The causes include ``sql_log_bin = 0``, a binary log filter, and a temporary change to the publication.
+
+    An audit lists unpublished events in the table and then notes the end of the log. All of these events must have
+    arrived when the stream reaches that point. Each audit covers the newest row IDs and a limited number of older ones.
+    Successive audits cycle through the older IDs.
+
+    Args:
+        source: The database's log source.
+        partitions: The number of partitions of the outbox.
+        first_id: The row ID after which each new cycle starts.
+        start_id: The row ID after which the first cycle starts.
+    """
+
+    def __init__(self, source: LogSource, partitions: int, first_id: int, start_id: int) -> None:
+        self._source = source
+        self._partitions = partitions
+        self._first_id = first_id
+        self._after = start_id
+
+    def start(self, connection: Connection, buffered_ids: set[int]) -> Audit:
+        """Start an audit. ``buffered_ids`` have already arrived from the log, but are not recorded in the database."""
+        highest_id = read_highest_id(connection)
+        expected = set(find_untracked_events(connection, highest_id - _AUDIT_NEWEST_IDS, highest_id, self._partitions))
+        older_ids, last_id = self._next_uncovered_ids(connection, highest_id)
+        expected.update(filter_untracked(connection, filter_log_only(connection, older_ids), self._partitions))
+        audit = Audit(self._source.end_offset(connection), highest_id, expected - buffered_ids)
+        self._after = self._first_id if last_id >= highest_id else last_id
+        return audit
+
+    def find_missed(self, connection: Connection, audit: Audit) -> list[int]:
+        """Return the row IDs that the log has left out. Call this when the stream has reached ``audit.end_offset``."""
+        untracked = filter_untracked(connection, sorted(audit.expected_ids), self._partitions)
+        # The event table is read last, because an event also looks untracked right after it was pruned.
+        return filter_log_only(connection, untracked)
+
+    def _next_uncovered_ids(self, connection: Connection, highest_id: int) -> tuple[list[int], int]:
+        """Return the next row IDs that lie between ranges, and the last ID that was examined."""
+        next_id = fetch(connection, f"SELECT MIN(id) FROM outbox_event WHERE id > {self._after:d}")[0][0]
+        examined_id = (next_id or highest_id + 1) - 1
+        sql = f"SELECT first_id, last_id FROM outbox_range WHERE last_id > {examined_id:d} ORDER BY last_id"
+        # The empty range at the end makes the loop include the IDs after the last real range.
+        ranges = [*fetch(connection, f"{sql} LIMIT {_AUDIT_RANGES}"), (highest_id + 1, highest_id)][:_AUDIT_RANGES]
+        ids: list[int] = []
+        for first, last in ranges:
+            ids += range(examined_id + 1, first)[: _AUDIT_OLDER_IDS - len(ids)]
+            if len(ids) == _AUDIT_OLDER_IDS:
+                return ids, ids[-1]
+            examined_id = max(examined_id, last)
+        return ids, examined_id
