@@ -12,9 +12,9 @@ from bench.fill import event_rows, payload_of, write
 from bench.processes.child import started
 from bench.servers import Broker
 from bench.topic_rate import WARM_UP_TYPE
-from pillarbox.cdc.debezium.connect import Connect
-from pillarbox.cdc.debezium.manager import Capture
-from pillarbox.cdc.debezium.settings import NO_LOCK, Choices
+from pillarbox.cdc.debezium.connect import ConnectClient
+from pillarbox.cdc.debezium.manager import ConnectorManager
+from pillarbox.cdc.debezium.settings import NO_LOCK, ConnectorOptions
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.schema import outbox_event
 from tests.kafka_connect import delete_topics_of
@@ -24,9 +24,9 @@ WARM_UP_EVENTS: Final = 2
 
 _BATCHING: Final = {"producer.override.linger.ms": "50", "producer.override.batch.size": "1000000"}
 DEBEZIUM: Final = {
-    "tuned": Choices(tuned=True, overrides=NO_LOCK),
-    "batching": Choices(tuned=True, overrides=NO_LOCK | _BATCHING),  # for backlogs, at the price of latency
-    "untuned": Choices(tuned=False, overrides=NO_LOCK),
+    "tuned": ConnectorOptions(tuned=True, overrides=NO_LOCK),
+    "batching": ConnectorOptions(tuned=True, overrides=NO_LOCK | _BATCHING),  # for backlogs, at the price of latency
+    "untuned": ConnectorOptions(tuned=False, overrides=NO_LOCK),
 }
 
 
@@ -51,7 +51,7 @@ def debezium(connect: str, url: str, broker: Broker, *, side: str) -> Iterator[S
     """As `pillarbox cdc register` makes it, stopped at the end of the log."""
     assert broker.arrived is not None
     engine = relay_engine(url)
-    capture = Capture(engine, Connect(connect))
+    capture = ConnectorManager(engine, ConnectClient(connect))
     try:
         capture.register(broker.url, DEBEZIUM[side])
         for row in event_rows(range(1, WARM_UP_EVENTS + 1), broker.destination, payload_of(300), 1):

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from pillarbox.cdc.debezium import connect, plugin
+from pillarbox.cdc.debezium import connect
 from pillarbox_lab.connect_worker import LocalWorker
 from services import apt, maven
 from services.apt import Package
@@ -64,7 +64,7 @@ class Connect:
         if not self.running():
             command = worker.command(self.place.path("data") / "connect.properties", JVM, PROPERTIES)
             self.process.spawn(command, user=user_for("nobody"))
-        self.process.wait(connect.Connect(self.url).is_ready, seconds=180)
+        self.process.wait(connect.ConnectClient(self.url).is_ready, seconds=180)
 
     def start_part(self, part: str) -> None:
         self.start()
@@ -77,12 +77,12 @@ class Connect:
 
         def make(new: Path) -> None:
             (new / "libs").symlink_to(maven.jars(self.place, f"connect-{VERSIONS['connect']}", *WORKER))
-            plugin.build(new / "libs", new / "plugins")
+            connect.build_plugin(new / "libs", new / "plugins")
             debezium = maven.jars(self.place, f"debezium-connectors-{VERSIONS['debezium']}", *DEBEZIUM)
             (new / "plugins" / "debezium").symlink_to(debezium)
 
         return kept(self._home(), make)
 
     def _home(self) -> Path:
-        digest = hashlib.sha256(plugin.SOURCE.read_bytes() + repr(VERSIONS).encode()).hexdigest()[:12]
+        digest = hashlib.sha256(connect.PLUGIN_SOURCE.read_bytes() + repr(VERSIONS).encode()).hexdigest()[:12]
         return self.place.cache / f"connect-home-{digest}"

@@ -6,6 +6,7 @@ These attributes have no public equivalent. ``pyproject.toml`` has an upper boun
 
 from __future__ import annotations
 
+from socket import socket
 from typing import Any
 
 
@@ -13,3 +14,19 @@ def set_socket_timeouts(connection: Any, *, read: float, write: float) -> None:
     """Change the timeouts, in seconds, of an open PyMySQL connection. Other drivers' connections are left unchanged."""
     if hasattr(connection, "_read_timeout"):  # PyMySQL applies both values again for each packet.
         connection._read_timeout, connection._write_timeout = read, write
+
+
+def send_command(connection: Any, command: int, body: bytes) -> None:
+    """Send a protocol command that PyMySQL has no method for, without reading the response."""
+    connection._execute_command(command, body)
+
+
+def get_socket(connection: Any) -> socket:
+    """Return the socket of an open connection."""
+    raw_socket: socket = connection._sock
+    return raw_socket
+
+
+def force_close(connection: Any) -> None:
+    """Close the socket without sending COM_QUIT, which could block or fail in the middle of a binary log stream."""
+    connection._force_close()

@@ -4,8 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from pillarbox.cdc import reader
-from pillarbox.cdc import switching as recovery
+from pillarbox.cdc import reader, switching
 from pillarbox.db import modes
 from pillarbox.outbox.sql import writer
 from pillarbox.relay import rebalancing
@@ -20,7 +19,7 @@ from tests.services_fixtures import _need
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 0.3)
     monkeypatch.setattr(reader, "CHECKPOINT_SECONDS", 0.05)
-    monkeypatch.setattr(recovery, "MIN_INTERVAL", 0.1)
+    monkeypatch.setattr(switching, "MIN_RECOVERY_INTERVAL", 0.1)
     monkeypatch.setattr(rebalancing, "LOOK_SECONDS", 0.1)
     monkeypatch.setattr(modes, "CACHE_SECONDS", 0.3)
     monkeypatch.setattr(writer, "MODE_REFRESH_INTERVAL", 0.1)

@@ -13,8 +13,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from pillarbox.cdc import state
-from pillarbox.cdc.interface import Logged
-from pillarbox.cdc.mysql.stream import Packets
+from pillarbox.cdc.interface import LoggedEvent
+from pillarbox.cdc.mysql.stream import PacketSplitter
 from pillarbox.cdc.sources import get_log_source
 from pillarbox.errors import LogPositionLostError
 from pillarbox.events.destination import Destination
@@ -49,7 +49,7 @@ class Tap:
     def __init__(self, world: World) -> None:
         self._world = world
         with world.engine.connect() as connection:
-            stored = state.load(connection)
+            stored = state.read_log_state(connection)
             self.stream: Any = get_log_source(world.engine).open(connection, stored.slot, stored.read_to)
         self.decode = self.stream._decoder.decode
         self.stream._decoder.decode = self._noting
@@ -66,12 +66,12 @@ class Tap:
     def again(self, data: bytes) -> Any:
         return type(self._then).decode(copy.copy(self._then), data)
 
-    def through(self, rows: list[Row]) -> list[Logged]:
+    def through(self, rows: list[Row]) -> list[LoggedEvent]:
         with self._world.engine.begin() as connection:
             insert(connection, rows, "log")
-        found: list[Logged] = []
+        found: list[LoggedEvent] = []
         while len(found) < len(rows):
-            found += self.stream.take(0.1).events
+            found += self.stream.read(0.1).events
         return found
 
 
@@ -136,6 +136,6 @@ def test_any_event_comes_out_as_it_went_in_and_a_wrong_length_is_an_error(world:
 @fuzzed
 @given(st.lists(st.binary(min_size=1, max_size=300)), st.integers(1, 50))
 def test_packets_are_the_same_wherever_the_socket_cuts_them(sent: list[bytes], size: int) -> None:
-    data, packets = b"".join(struct.pack("<I", len(one)) + one for one in sent), Packets()
+    data, packets = b"".join(struct.pack("<I", len(one)) + one for one in sent), PacketSplitter()
 
     assert [one for at in range(0, len(data), size) for one in packets.feed(data[at : at + size])] == sent

@@ -16,7 +16,7 @@ def test_an_event_deleted_during_a_broker_outage_is_not_published(
     world.add(3, "a")
     world.add(2, "b")
     with world.relay().started() as relay:
-        wait_until(lambda: relay.stats.outages and len(relay._store._log.buffer) == 5)
+        wait_until(lambda: relay.stats.outages and len(relay._store._log_store._reader.buffer) == 5)
         world.sql("DELETE FROM outbox_event WHERE id IN (2, 4)")
         calls = world.broker.calls
         wait_until(lambda: world.broker.calls > calls + 2)  # no batch from before the DELETE is in flight
@@ -24,7 +24,7 @@ def test_an_event_deleted_during_a_broker_outage_is_not_published(
         wait_until(lambda: world.sql("SELECT seen_id FROM outbox_log") == [(5,)])
 
     assert sorted(world.arrived) == [1, 3, 5]
-    assert "the table lacks them" in caplog.text
+    assert "their rows were deleted or rolled back" in caplog.text
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
@@ -36,7 +36,7 @@ def test_an_event_deleted_while_the_broker_hangs_is_not_published(world: World) 
         try:
             wait_until(lambda: world.broker.calls)
             world.add(2)
-            wait_until(lambda: len(relay._store._log.buffer) == 3 and relay._sender.unanswered_for > 1.5)
+            wait_until(lambda: len(relay._store._log_store._reader.buffer) == 3 and relay._sender.unanswered_for > 1.5)
             world.sql("DELETE FROM outbox_event WHERE id = 2")
         finally:
             thawed.set()
@@ -56,7 +56,7 @@ def test_deleting_the_newest_events_counts_as_a_restore_only_if_one_was_publishe
         wait_until(lambda: world.count("outbox_range"))
         world.broker.down = True
         world.add(2)
-        newest = relay._store._newest
+        newest = relay._store._tables.newest_events
         wait_until(lambda: newest.newest.row == 3)
         world.sql(f"DELETE FROM outbox_event WHERE id >= {first_deleted}")
         wait_until(lambda: newest.newest.row != 3)

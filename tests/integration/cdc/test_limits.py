@@ -26,7 +26,7 @@ def test_in_little_memory_less_of_the_log_is_read_ahead(world: World, monkeypatc
 
     with world.relay().started() as relay:
         wait_until(lambda: world.broker.calls)
-        buffer = relay._store._log.buffer
+        buffer = relay._store._log_store._reader.buffer
         wait_until(lambda: buffer.is_full or len(buffer) == 10)
         assert len(buffer) <= 2
         world.broker.down = False
@@ -44,7 +44,7 @@ def test_only_a_broker_that_has_been_quick_gets_large_batches(
     world.broker.down = True
 
     with patch.object(world.broker, "publish", wraps=world.broker.publish) as publish, world.relay().started() as relay:
-        wait_until(lambda: world.broker.calls and len(relay._store._log.buffer) == 7_000)
+        wait_until(lambda: world.broker.calls and len(relay._store._log_store._reader.buffer) == 7_000)
         world.broker.down = False
         wait_until(lambda: relay.stats.sent == 7_000)
 

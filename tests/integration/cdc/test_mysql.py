@@ -134,10 +134,10 @@ def test_a_minimal_row_image_partitions_and_columns_of_the_users_will_do(world: 
 
     world.sql("ALTER TABLE outbox_event ADD tenant VARCHAR(9) AFTER event_type")
     world.add()
-    with pytest.raises(LogMisconfiguredError, match="another layout"):
+    with pytest.raises(LogMisconfiguredError, match="unexpected layout"):
         world.drain()
     world.sql("ALTER TABLE outbox_event MODIFY tenant VARCHAR(9) AFTER log_key_hash")
-    check_loss_is_said_and_cured(world, "another layout")
+    check_loss_is_said_and_cured(world, "unexpected layout")
 
 
 def test_mysqlclients_password_and_ssl_mode_are_those_of_the_reader_too(world: World, mysqldb: object) -> None:

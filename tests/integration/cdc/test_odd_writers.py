@@ -56,7 +56,7 @@ def test_a_row_that_is_copied_back_while_it_waits_does_not_pin_the_position(worl
                 "WITH e AS (DELETE FROM outbox_event RETURNING *) INSERT INTO outbox_event SELECT * FROM e"
             )
         world.add()
-        wait_until(lambda: len(relay._store._log.buffer) == 2)
+        wait_until(lambda: len(relay._store._log_store._reader.buffer) == 2)
 
         world.broker.down = False
 

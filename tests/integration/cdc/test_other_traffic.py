@@ -37,13 +37,13 @@ def test_a_large_write_to_another_table_is_skipped_without_being_buffered(
     world.app.dispose()
     world.add()
     with world.engine.connect() as connection:
-        stored = state.load(connection)
+        stored = state.read_log_state(connection)
         stream = get_log_source(world.engine).open(connection, stored.slot, stored.read_to)
     payloads: list[bytes] = []
 
     def has_read_both() -> bool:
         for _ in range(100):
-            payloads.extend(event.message.payload for event in stream.take(0.001).events)
+            payloads.extend(event.message.payload for event in stream.read(0.001).events)
         return len(payloads) == 2
 
     tracemalloc.start()

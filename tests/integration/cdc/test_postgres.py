@@ -90,7 +90,7 @@ def test_an_idle_outbox_pins_no_wal(world: World) -> None:
 
 
 def test_a_commit_that_waits_for_its_standby_is_not_sent(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(source, "_PATIENCE", 0.3)
+    monkeypatch.setattr(source, "_WAIT_TIMEOUT", 0.3)
     world.sql(f"ALTER DATABASE {world.app.url.database} SET synchronous_commit = local")
     configure(world, "synchronous_standby_names", "absent")
     world.sql("CHECKPOINT")  # the checkpointer tells the others of it
@@ -163,7 +163,7 @@ def test_what_init_asks_of_the_administrator_is_all_that_it_takes(postgres_url: 
         world.url = world.url.replace("pillarbox@", "humble@")
         arguments = "boolean, text, text" + ", boolean" * (VERSION >= 17)
         world.sql(f"REVOKE EXECUTE ON FUNCTION pg_logical_emit_message({arguments}) FROM PUBLIC")
-        for lacking in ("no REPLICATION right; humble may not mark", "may not create the publication"):
+        for lacking in ("no REPLICATION privilege; humble may not mark", "may not create the publication"):
             with pytest.raises(LogMisconfiguredError, match=lacking) as refusal:
                 use_log(relay_engine(world.url))
             assert "log-lost" not in findings(world)

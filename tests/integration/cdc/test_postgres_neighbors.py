@@ -10,10 +10,10 @@ import pytest
 from sqlalchemy import NullPool, create_engine
 
 from pillarbox.cdc import reader
-from pillarbox.cdc.debezium.checks import problems
-from pillarbox.cdc.debezium.connect import Connect, Connector
-from pillarbox.cdc.debezium.manager import Capture
-from pillarbox.cdc.debezium.settings import Choices
+from pillarbox.cdc.debezium.checks import find_problems
+from pillarbox.cdc.debezium.connect import ConnectClient, Connector
+from pillarbox.cdc.debezium.manager import ConnectorManager
+from pillarbox.cdc.debezium.settings import ConnectorOptions
 from pillarbox.cdc.postgres import source, stream
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.errors import LogMisconfiguredError, MigrationLockedError
@@ -95,13 +95,13 @@ def test_debezium_is_refused_where_it_would_be_a_synchronous_standby(
 ) -> None:
     monkeypatch.setattr(Connector, "settings", lambda _: None)  # no connector exists, so Connect is not needed
     use_polling(world.engine)
-    capture = Capture(world.engine, Connect("http://127.0.0.1:9"))
+    capture = ConnectorManager(world.engine, ConnectClient("http://127.0.0.1:9"))
     with standby_names(world, "FIRST 1 (a, *)"):
-        assert "synchronous-standby" in {problem.cause for problem in problems(capture.status())}
+        assert "synchronous-standby" in {problem.cause for problem in find_problems(capture.status())}
         with pytest.raises(LogMisconfiguredError, match="synchronous_standby_names"):
-            capture.register("kafka://127.0.0.1:9", Choices())
+            capture.register("kafka://127.0.0.1:9", ConnectorOptions())
     with standby_names(world, "FIRST 1 (a, b)"):
-        assert "synchronous-standby" not in {problem.cause for problem in problems(capture.status())}
+        assert "synchronous-standby" not in {problem.cause for problem in find_problems(capture.status())}
 
 
 def test_doctor_reports_a_wildcard_that_a_logical_replication_client_can_match(world: World) -> None:
@@ -170,11 +170,11 @@ def test_init_names_the_open_transactions_that_block_it(
 def test_init_names_a_transaction_that_begins_just_before_the_slot_is_created(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    publish = source._publish
+    publish = source._create_publication
     with world_at(postgres_url, log=False) as world, world.app.connect() as other:
         pid = other.exec_driver_sql("SELECT pg_backend_pid()").scalar()
         monkeypatch.setattr(
-            source, "_publish", lambda *a: (publish(*a), other.exec_driver_sql("SELECT txid_current()"))
+            source, "_create_publication", lambda *a: (publish(*a), other.exec_driver_sql("SELECT txid_current()"))
         )
 
         with pytest.raises(MigrationLockedError, match=f"process {pid} "):
@@ -183,8 +183,8 @@ def test_init_names_a_transaction_that_begins_just_before_the_slot_is_created(
 
 @pytest.fixture
 def short_silence_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stream, "_SILENCE", 0.2)
-    monkeypatch.setattr(stream, "_STATUS_EVERY", 0.02)
+    monkeypatch.setattr(stream, "_SILENCE_TIMEOUT", 0.2)
+    monkeypatch.setattr(stream, "_STATUS_INTERVAL", 0.02)
     monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 0.05)
 
 
@@ -205,7 +205,7 @@ def test_a_silent_connection_whose_server_process_is_not_working_is_replaced(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     with pytest.MonkeyPatch.context() as patch, world.relay().started():
-        patch.setattr(stream, "_SILENCE", 600.0)
+        patch.setattr(stream, "_SILENCE_TIMEOUT", 600.0)
         world.add()
         wait_until(lambda: world.arrived == [1] and world.sql("SELECT 1 FROM pg_replication_slots WHERE active"))
         ((pid,),) = world.sql("SELECT active_pid FROM pg_replication_slots")

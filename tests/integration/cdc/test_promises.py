@@ -8,7 +8,6 @@ import pytest
 from pillarbox import Event, relay_for
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.cdc import buffer
-from pillarbox.cdc import buffer as feed
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import SourceMismatchError
@@ -95,15 +94,15 @@ def test_one_relay_reads_while_the_other_stands_by_and_then_takes_over(world: Wo
 def test_while_the_broker_is_away_the_log_waits_and_the_position_stays(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(buffer, "EVENTS", 10)
-    monkeypatch.setattr(feed, "AHEAD", 10)
+    monkeypatch.setattr(buffer, "MAX_BUFFERED_EVENTS", 10)
+    monkeypatch.setattr(buffer, "MAX_PREFETCHED_EVENTS", 10)
     world.broker.down = True
     with world.relay().started() as relay:
         for key in "abcdefgh":
             calls = world.broker.calls
             world.add(1_000, key)
             wait_until(lambda calls=calls: world.broker.calls > calls)
-        assert len(relay._store._log.buffer) < 8_000
+        assert len(relay._store._log_store._reader.buffer) < 8_000
     assert world.sql("SELECT seen_id FROM outbox_log") == [(0,)]
 
     world.broker.down = False

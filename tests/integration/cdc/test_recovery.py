@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 
 from pillarbox import faultpoints
-from pillarbox.cdc import switching
-from pillarbox.cdc import verification as audit
+from pillarbox.cdc import switching, verification
 from pillarbox.cdc.mysql.source import MysqlSource
 from pillarbox.cdc.postgres.source import PostgresSource
 from pillarbox.cdc.switching import use_polling
@@ -42,9 +41,9 @@ def test_running_relays_recover_without_init_and_report_it(world: World) -> None
 
 @pytest.mark.parametrize("database_name", ["mysql"], indirect=True)
 def test_events_missing_from_the_log_are_published_oldest_first(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(audit, "NEWEST", 20)
-    monkeypatch.setattr(audit, "_WIDEST", 50)
-    monkeypatch.setattr(switching, "_PAGE", 30)
+    monkeypatch.setattr(verification, "_AUDIT_NEWEST_IDS", 20)
+    monkeypatch.setattr(verification, "_AUDIT_OLDER_IDS", 50)
+    monkeypatch.setattr(switching, "_PAGE_SIZE", 30)
     add_with(world, "sql_log_bin = 0", 200)
 
     assert world.drain() == [*range(1, 201)]
@@ -72,7 +71,7 @@ def test_queued_events_are_marked_as_sent_although_the_position_is_lost_again_at
 def test_a_recovery_that_is_interrupted_is_repeated_by_the_next_relay(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(switching, "_PAGE", 2)
+    monkeypatch.setattr(switching, "_PAGE_SIZE", 2)
     world.add(10)
     world.sql(f"SELECT pg_drop_replication_slot('{world.slot}')")
     paused, resume = threading.Event(), threading.Event()

@@ -13,8 +13,8 @@ from sqlalchemy import Engine, create_engine, exc, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import install, relay_for
-from pillarbox.cdc.debezium.manager import identify
-from pillarbox.cdc.debezium.settings import Choices, connector_settings
+from pillarbox.cdc.debezium.manager import identify_connector
+from pillarbox.cdc.debezium.settings import ConnectorOptions, connector_settings
 from pillarbox.cdc.mysql.source import as_pymysql_engine
 from pillarbox.cdc.switching import use_log
 from pillarbox.db.consumer_engine import consumer_async_engine, consumer_engine
@@ -80,9 +80,9 @@ def first_row_as_async_consumer(url: str, sql: str = "SELECT 1") -> Any:
 def settings_for(database: Engine | str, broker: str = "kafka://host", **overrides: str) -> dict[str, str]:
     engine = relay_engine(database)
     with engine.connect() as connection:
-        table, name = identify(connection, None)
+        table, name = identify_connector(connection, None)
     engine.dispose()
-    return connector_settings(name, table, engine.url, broker, Choices(overrides=overrides))
+    return connector_settings(name, table, engine.url, broker, ConnectorOptions(overrides=overrides))
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from pillarbox.cdc.debezium.connect import Connect
+from pillarbox.cdc.debezium.connect import ConnectClient
 from pillarbox.errors import ConnectorFailedError
 
 
@@ -23,7 +23,7 @@ def test_a_rebalance_is_waited_for_and_no_other_internal_error() -> None:
 
     with HTTPServer(("127.0.0.1", 0), Worker) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        connect = Connect(f"http://127.0.0.1:{server.server_port}")
+        connect = ConnectClient(f"http://127.0.0.1:{server.server_port}")
         try:
             assert connect.call("GET", "/connectors/shop/config") == {"name": "shop"}
             with pytest.raises(ConnectorFailedError, match="broken"):

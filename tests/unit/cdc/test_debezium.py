@@ -5,20 +5,20 @@ from typing import Any
 
 import pytest
 
-from pillarbox.cdc.debezium.checks import Status, problems
-from pillarbox.cdc.debezium.connect import State
-from pillarbox.cdc.debezium.settings import RECORDS
-from pillarbox.cdc.debezium.sql import ConnectorLog, parse_offset
+from pillarbox.cdc.debezium.checks import ConnectorStatus, find_problems
+from pillarbox.cdc.debezium.connect import ConnectorState
+from pillarbox.cdc.debezium.databases import ConnectorLog, parse_offset
+from pillarbox.cdc.debezium.settings import RECORD_FORMAT
 from pillarbox.errors import DeserializationError
 from pillarbox.events.message import ID, PACKED, from_wire, to_headers
 from pillarbox_lab.conformance.consumer_world import a_message
 
-WELL = Status("shop", "cdc", State("RUNNING", "RUNNING"), None, ConnectorLog(), 0, {}, False, "")
+WELL = ConnectorStatus("shop", "cdc", ConnectorState("RUNNING", "RUNNING"), None, ConnectorLog(), 0, {}, False, "")
 PLAIN = a_message("orders")
 
 
 def test_the_router_is_told_the_relays_headers_in_the_relays_order() -> None:
-    placed = RECORDS["transforms.outbox.table.fields.additional.placement"].split(",")
+    placed = RECORD_FORMAT["transforms.outbox.table.fields.additional.placement"].split(",")
     assert [ID, *(one.split(":")[2] for one in placed)] == [*dict(to_headers(PLAIN)), PACKED]
 
 
@@ -42,12 +42,12 @@ def test_an_offset_within_a_snapshot_or_a_transaction_proves_nothing_of_them() -
     ("changes", "expected"),
     [
         ({}, []),
-        ({"state": State("RUNNING")}, [("not-running", True)]),
+        ({"state": ConnectorState("RUNNING")}, [("not-running", True)]),
         ({"log": ConnectorLog("invalidated")}, [("position-lost", True)]),
-        ({"log": ConnectorLog(behind=2**31, read=False)}, [("far-behind", False), ("not-reading", False)]),
+        ({"log": ConnectorLog(behind=2**31, is_slot_active=False)}, [("far-behind", False), ("not-reading", False)]),
         ({"mode": "polling", "needs_relay": True}, [("two-publishers", True), ("needs-relay", False)]),
-        ({"unfit": "binlog_format is MIXED"}, [("server-misconfigured", True)]),
+        ({"misconfiguration": "binlog_format is MIXED"}, [("server-misconfigured", True)]),
     ],
 )
 def test_a_connector_that_connect_calls_running_may_not_be_well(changes: dict[str, Any], expected: object) -> None:
-    assert [(one.cause, one.fatal) for one in problems(replace(WELL, **changes))] == expected
+    assert [(one.cause, one.fatal) for one in find_problems(replace(WELL, **changes))] == expected

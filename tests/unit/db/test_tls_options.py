@@ -12,7 +12,7 @@ from pillarbox.brokers.kafka.client import parse_consumer_url
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
-from pillarbox.cdc.debezium.connect import Connect
+from pillarbox.cdc.debezium.connect import ConnectClient
 from pillarbox.errors import InvalidUrlError, KafkaConnectUnavailableError
 from tests.certificates import Authority
 
@@ -22,7 +22,7 @@ def parse(url: str) -> object:
         return parse_rabbitmq_url(url, connect_timeout=1)
     if url.startswith("kafka"):
         return parse_kafka_url(url, deadline=1)
-    return parse_nats_url(url) if url.startswith("nats") else Connect(url)
+    return parse_nats_url(url) if url.startswith("nats") else ConnectClient(url)
 
 
 @pytest.mark.parametrize(
@@ -76,6 +76,6 @@ def https_url(tmp_path: Path) -> Iterator[str]:
 
 def test_connects_client_uses_the_given_ca_and_refuses_a_redirect_to_plain_text(https_url: str, tmp_path: Path) -> None:
     with pytest.raises(KafkaConnectUnavailableError, match="certificate verify failed"):
-        Connect(https_url).plugins()
+        ConnectClient(https_url).plugins()
     with pytest.raises(KafkaConnectUnavailableError, match="redirects from https"):
-        Connect(f"{https_url}?ca={tmp_path}/tls/ca.pem").plugins()
+        ConnectClient(f"{https_url}?ca={tmp_path}/tls/ca.pem").plugins()

@@ -15,13 +15,12 @@ from typing import Final
 from sqlalchemy import Engine
 
 from pillarbox.brokers.registry import topic_reader_class
-from pillarbox.cdc.debezium import plugin
-from pillarbox.cdc.debezium.connect import Connect, Connector
-from pillarbox.cdc.debezium.manager import Capture
+from pillarbox.cdc.debezium.connect import PLUGIN_CLASS, ConnectClient, Connector
+from pillarbox.cdc.debezium.manager import ConnectorManager
 from pillarbox.cdc.debezium.receipts import write_receipts
-from pillarbox.cdc.debezium.settings import CONNECTORS, NO_LOCK, NO_LOSS, Choices, bootstrap_servers
-from pillarbox.cdc.state import highest_id
+from pillarbox.cdc.debezium.settings import NO_LOCK, NO_LOSS, ConnectorOptions, bootstrap_servers
 from pillarbox.db.engines import relay_engine
+from pillarbox.db.event_rows import read_highest_id
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import LabError
 from pillarbox_lab.connect_worker import LocalWorker
@@ -96,10 +95,10 @@ class _Workers:
             **(_ON_POSTGRES if self._cell.database.name == "postgres" else NO_LOCK),
         }
         connect = self.connector.connect
-        choices = Choices(plugin=plugin.CLASS in connect.plugins(), overrides=overrides)
-        capture = Capture(engine, connect, self.connector.name)
+        choices = ConnectorOptions(plugin=PLUGIN_CLASS in connect.plugins(), overrides=overrides)
+        capture = ConnectorManager(engine, connect, self.connector.name)
         capture.register(self._cell.broker.url, choices)
-        shown = {"version": connect.plugins()[CONNECTORS[capture.table.server]], **NO_LOSS, **_WORKER}
+        shown = {"version": connect.plugins()[capture.table.kind.connector_class], **NO_LOSS, **_WORKER}
         self._cell.connector = {f"connector.{name}": value for name, value in shown.items()}
         by_snapshot, by_log, after_restart = opening
         self.deliver([by_snapshot])
@@ -114,7 +113,7 @@ class _Workers:
         open_browser = topic_reader_class(url)
         assert open_browser is not None
         with closing(open_browser(url)) as browser:
-            write_receipts(tables, browser, tables.read(highest_id))
+            write_receipts(tables, browser, tables.read(read_highest_id))
 
     def deliver(self, alarms: Sequence[ScheduledAlarm]) -> None:
         """Have them committed, and wait until the broker has them."""
@@ -160,7 +159,7 @@ class _Workers:
         port = free_port()
         worker = LocalWorker(cell.debezium, bootstrap_servers(cell.broker.url), f"{self._topic}.connect", port)
         self.process = cell.worker(worker.command(cell.log.with_suffix(f".{port}.properties"), _JVM, _WORKER))
-        self.connector = Connector(Connect(worker.url), self._topic.lower())
+        self.connector = Connector(ConnectClient(worker.url), self._topic.lower())
         self._until(self.connector.connect.is_ready, "Kafka Connect")
 
     def _strike(self, alarms: Sequence[ScheduledAlarm]) -> Sequence[ScheduledAlarm]:

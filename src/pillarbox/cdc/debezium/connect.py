@@ -136,7 +136,7 @@ class ConnectClient:
         try:
             with open_url(request, timeout=TIMEOUT, context=self._tls) as response:
                 return response.status, response.read()
-        except urllib.error.HTTPError as refusal:
+        except urllib.error.HTTPError as error_response:
             with error_response:
                 return error_response.code, error_response.read()
         except (OSError, HTTPException) as error:

@@ -184,7 +184,7 @@ def required_settings(name: str, table: CapturedTable) -> dict[str, str]:
 
 
 def bootstrap_servers(broker: str) -> str:
-    """Return the ``host:port`` list of a kafka:// URL. Raise InvalidUrlError (PB-002) if Debezium cannot use the URL."""
+    """Return the ``host:port`` list of a kafka:// URL. Raise InvalidUrlError (PB-002) if Debezium cannot use it."""
     match = _KAFKA_URL.match(broker)
     if match is None or re.search(r"[?&]cloudevents=", broker):
         raise InvalidUrlError(

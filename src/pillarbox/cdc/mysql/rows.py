@@ -140,7 +140,7 @@ def _create_fast_decoder(columns: tuple[Column, ...], null_bitmap: bytes) -> Row
     _, event_types, _, aggregate_types, _, _, destinations, _, _, content_types = map(TextCache, widths)
     bytes_to_next_row = 24 + len(null_bitmap)
 
-    def read(data: bytes, text: str, offset: int, events: list[LoggedEvent]) -> int:
+    def decode(data: bytes, text: str, offset: int, events: list[LoggedEvent]) -> int:
         while (prefix := match(text, offset + 8)) and prefix[0].isascii():
             start = prefix.end() + 4
             end = start + _length(data, start - 4)[0]

@@ -180,7 +180,7 @@ def _fast_path_pattern() -> re.Pattern[str]:
 
 
 def _split_values(data: bytes, count: int) -> list[Any]:
-    """Split an insert into column values. A corrupt length is detected because the row would not end with the message."""
+    """Split an insert into column values. A corrupt length makes the row end before or after the message."""
     values: list[bytes | None] = []
     offset = 8
     for _ in range(count):

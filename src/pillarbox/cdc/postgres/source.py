@@ -96,7 +96,7 @@ class PostgresSource:
             raise LogMisconfiguredError.from_problems(problems)
 
     def slot_name(self, connection: Connection) -> str:
-        """Derive the name from the database, schema and table, because slot names are unique across the server."""
+        """Derive the name from the database, schema and table, because slot names are server-wide."""
         sql = "SELECT current_database(), relnamespace::regnamespace::text, relname::text FROM pg_class"
         qualified_name = fetch(connection, f"{sql} WHERE oid = 'outbox_event'::regclass")[0]
         return f"pillarbox_{sha256('.'.join(qualified_name).encode()).hexdigest()[:16]}"

@@ -19,8 +19,8 @@ from pillarbox.wording import counted
 
 if TYPE_CHECKING:
     from pillarbox.brokers.consuming import TopicReader
-    from pillarbox.cdc.debezium.manager import Capture
-    from pillarbox.cdc.debezium.settings import Choices
+    from pillarbox.cdc.debezium.manager import ConnectorManager
+    from pillarbox.cdc.debezium.settings import ConnectorOptions
 
 app = group("Publish events with Debezium instead of a relay.")
 
@@ -46,9 +46,9 @@ def build_plugin(
 
     The transform gives Debezium's records the same headers as those of a relay. Compiling it requires a JDK.
     """
-    from pillarbox.cdc.debezium.plugin import build
+    from pillarbox.cdc.debezium.connect import build_plugin
 
-    jar = build(libs, out)
+    jar = build_plugin(libs, out)
     return Result({"jar": jar}, lambda: f"Wrote {jar}; workers load it when they start.")
 
 
@@ -62,14 +62,17 @@ def print_config(
     overrides: Overrides = None,
 ) -> Result:
     """Print the connector configuration, with secrets masked."""
-    from pillarbox.cdc.debezium.manager import identify
-    from pillarbox.cdc.debezium.settings import connector_settings, masked
+    from pillarbox.cdc.debezium.manager import identify_connector
+    from pillarbox.cdc.debezium.settings import connector_settings, mask_settings
     from pillarbox.relay_factory import broker_url, open_checked_engine
 
     options, config = _connector_options(no_tuning, no_plugin, overrides), context.settings()
     with open_checked_engine(config) as engine, engine.connect() as connection:
-        events, name = identify(connection, name)
-    data = {"name": name, "config": masked(connector_settings(name, events, engine.url, broker_url(config), options))}
+        events, name = identify_connector(connection, name)
+    data = {
+        "name": name,
+        "config": mask_settings(connector_settings(name, events, engine.url, broker_url(config), options)),
+    }
     return Result(data, json.dumps(data, indent=2).splitlines)
 
 
@@ -162,16 +165,16 @@ def remove(context: CommandContext, connect: ConnectUrl, name: Name = None) -> R
 
 
 @contextmanager
-def _open_connector(context: CommandContext, url: str, name: str | None = None) -> Iterator[Capture]:
-    from pillarbox.cdc.debezium.connect import Connect
-    from pillarbox.cdc.debezium.manager import Capture
+def _open_connector(context: CommandContext, url: str, name: str | None = None) -> Iterator[ConnectorManager]:
+    from pillarbox.cdc.debezium.connect import ConnectClient
+    from pillarbox.cdc.debezium.manager import ConnectorManager
     from pillarbox.db.engines import Timeouts
     from pillarbox.relay_factory import open_checked_engine
 
-    connect = Connect(url)
+    connect = ConnectClient(url)
     # Keep the lock timeout short, because writers queue behind a waiting lock request.
     with open_checked_engine(context.settings(), timeouts=Timeouts(lock=1)) as engine:
-        yield Capture(engine, connect, name)
+        yield ConnectorManager(engine, connect, name)
 
 
 def _open_topic_reader(context: CommandContext) -> TopicReader:
@@ -186,10 +189,10 @@ def _open_topic_reader(context: CommandContext) -> TopicReader:
     return reader_class(url, deadline=30.0)
 
 
-def _connector_options(no_tuning: bool, no_plugin: bool, overrides: list[str] | None) -> Choices:
-    from pillarbox.cdc.debezium.settings import Choices
+def _connector_options(no_tuning: bool, no_plugin: bool, overrides: list[str] | None) -> ConnectorOptions:
+    from pillarbox.cdc.debezium.settings import ConnectorOptions
 
     pairs = [override.partition("=") for override in overrides or ()]
     if not all(key and equals for key, equals, _ in pairs):
         raise typer.BadParameter("expected KEY=VALUE", param_hint="--set")
-    return Choices(not no_tuning, not no_plugin, {key: value for key, _, value in pairs})
+    return ConnectorOptions(not no_tuning, not no_plugin, {key: value for key, _, value in pairs})

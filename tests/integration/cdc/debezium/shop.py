@@ -9,8 +9,8 @@ from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 from sqlalchemy import Engine
 
 from pillarbox import Event, Outbox
-from pillarbox.cdc.debezium.connect import Connect, Connector
-from pillarbox.cdc.debezium.manager import Capture
+from pillarbox.cdc.debezium.connect import ConnectClient, Connector
+from pillarbox.cdc.debezium.manager import ConnectorManager
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from tests.acceptance.processes import Finished, Inline
@@ -77,9 +77,9 @@ def open_shop(inline: Inline, connect: str, url: str, kafka: str, topic: str, pr
 
 
 @contextmanager
-def captured(engine: Engine, connect: str, kafka: str) -> Iterator[Capture]:
+def captured(engine: Engine, connect: str, kafka: str) -> Iterator[ConnectorManager]:
     """Not registered yet; nothing of it is left on Kafka afterwards."""
-    capture = Capture(engine, Connect(connect))
+    capture = ConnectorManager(engine, ConnectClient(connect))
     try:
         yield capture
     finally:

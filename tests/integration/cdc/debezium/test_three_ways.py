@@ -13,8 +13,8 @@ from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine
 
 from pillarbox import relay_for
-from pillarbox.cdc.debezium.settings import NO_LOCK, Choices
-from pillarbox.cdc.state import mode_of
+from pillarbox.cdc.debezium.settings import NO_LOCK, ConnectorOptions
+from pillarbox.cdc.state import read_mode
 from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
@@ -58,7 +58,7 @@ def sending(way: str, server: str, kafka: str, connect: str, waiting: Sequence[M
         if way.startswith("debezium"):
             with captured(engine, connect, kafka) as capture:
                 ours = way == "debezium"
-                capture.register(kafka, Choices(tuned=ours, plugin=ours, overrides=NO_LOCK))
+                capture.register(kafka, ConnectorOptions(tuned=ours, plugin=ours, overrides=NO_LOCK))
                 yield engine
         else:
             with relay_for(url, kafka).started():
@@ -69,7 +69,7 @@ def sending(way: str, server: str, kafka: str, connect: str, waiting: Sequence[M
 def write(engine: Engine, messages: Sequence[Message]) -> None:
     with engine.begin() as connection:
         for message in messages:
-            insert(connection, [build_row(message)], mode_of(connection))
+            insert(connection, [build_row(message)], read_mode(connection))
 
 
 def content_of(record: Record) -> tuple[Any, ...]:

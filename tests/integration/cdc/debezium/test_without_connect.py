@@ -12,8 +12,8 @@ from sqlalchemy import Engine
 
 from pillarbox import Event, Outbox, relay_for
 from pillarbox.brokers.kafka.reader import KafkaTopicReader
-from pillarbox.cdc.debezium import sql as capture
-from pillarbox.cdc.debezium.receipts import find_missing_in_kafka, write_receipts
+from pillarbox.cdc.debezium.databases import locate_table
+from pillarbox.cdc.debezium.receipts import SkippedEvents, find_missing_in_kafka, sample_overdue_events, write_receipts
 from pillarbox.cdc.switching import use_connector, use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
@@ -79,19 +79,17 @@ def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recover
     publish(other_topic, skipped)
 
     with closing(KafkaTopicReader(kafka_url, deadline=60)) as browser:
-        assert find_missing_in_kafka(browser, tables.read(partial(capture.sample_overdue_events, seconds=0))) == [
-            skipped
-        ]
-        assert write_receipts(tables, browser, highest=3) == (2, capture.Skipped(1, 2, 2))
+        assert find_missing_in_kafka(browser, tables.read(partial(sample_overdue_events, seconds=0))) == [skipped]
+        assert write_receipts(tables, browser, highest_id=3) == (2, SkippedEvents(1, 2, 2))
         assert column("SELECT broker_offset FROM outbox_receipt ORDER BY id") == [0, 2]
         assert column("SELECT id FROM outbox_ready") == []
         assert inline.run("prune", "--database", database_url, "--keep", "0s").code == 0
         assert column("SELECT id FROM outbox_status WHERE status = 'PENDING' ORDER BY id") == [2, 4]
-        assert column(tables.read(capture.locate_table).snapshot) == [2, 4]
+        assert column(tables.read(locate_table).snapshot) == [2, 4]
         assert causes() == ["cdc-skipped"]
 
         publish(topic, skipped)
-        assert write_receipts(tables, browser, highest=4) == (2, None)
+        assert write_receipts(tables, browser, highest_id=4) == (2, None)
         assert causes() == []
 
 
