@@ -33,7 +33,7 @@ from pillarbox.relay.store import ReadResult
 log = get_logger("pillarbox.cdc")
 
 CHECKPOINT_SECONDS: Final = 0.25
-"""The checkpoint interval while events are flowing. A crash duplicates the events published since the last checkpoint."""
+"""The checkpoint interval under load. A crash duplicates the events published since the last checkpoint."""
 
 HEARTBEAT_SECONDS: Final = 5.0
 """The interval at which the reader writes a checkpoint, checks the stream and audits the log, even if it is idle."""
@@ -61,8 +61,8 @@ class LogReader:
     Attributes:
         buffer: The events that wait in memory.
         partitions_to_poll: The partitions that may have ready rows.
-        seen_id: Ready rows up to this row ID can be published without breaking the order of their key. Any earlier event
-            of that key was committed before this ID was allocated, so it has already been read from the log.
+        seen_id: Ready rows up to this row ID can be published without breaking the order of their key. Any earlier
+            event of that key was committed before this ID was allocated, so it has already been read from the log.
         paused_until: Until this monotonic time, the log is not read while there are partitions to poll.
         newest_event: The newest event of the last chunk. If its row disappears, the database has lost commits.
     """
@@ -108,7 +108,7 @@ class LogReader:
         self.newest_event: LoggedEvent | None = None
 
     def advance(self, timeout: float = 0.0) -> None:
-        """Buffer the events that have arrived, waiting up to ``timeout`` seconds, and write a checkpoint if it is due."""
+        """Buffer new events, waiting up to ``timeout`` seconds, and write a checkpoint if it is due."""
         try:
             self._advance(timeout)
         except BaseException as error:
@@ -134,8 +134,8 @@ class LogReader:
     def enqueue(self, events: Sequence[LoggedEvent]) -> None:
         """Insert ready rows for these events and remove them from the buffer.
 
-        Earlier events with the same key hash are moved too. After a crash, the relay polls the ready rows before the log
-        has delivered anything again, so those events would otherwise be overtaken.
+        Earlier events with the same key hash are moved too. After a crash, the relay polls the ready rows before the
+        log has delivered anything again, so those events would otherwise be overtaken.
         """
         if not events:
             return

@@ -256,7 +256,7 @@ class LogStore(_SharedOperations):
             raise
 
     def as_single_relay(self, members: Members) -> Members:
-        """Hide the other relays. Also hide the partitions, unless this relay has the first or no other relay has any."""
+        """Hide the other relays. Show the partitions only if this relay owns the first or no other relay owns any."""
         is_leader = members.partitions[0].owner == self.relay_id or all(
             partition.free or partition.owner == self.relay_id for partition in members.partitions
         )

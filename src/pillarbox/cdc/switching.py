@@ -346,8 +346,8 @@ def _enqueue_page(connection: Connection, after: int, highest_id: int) -> tuple[
 def _validate_first_id(connection: Connection) -> int:
     """Return the row ID up to which all events were written with ready rows, so that the scan can skip them.
 
-    The stored value is reset to 0 if IDs may have been reused: if the position was lost, or if the event with that ID is
-    gone or was written without ready rows.
+    The stored value is reset to 0 if IDs may have been reused: if the position was lost, or if the event with that ID
+    is gone or was written without ready rows.
     """
     sql = "SELECT e.id FROM outbox_log l JOIN outbox_event e ON e.id = l.first_id"
     rows = fetch(connection, f"{sql} WHERE e.log_key_hash IS NULL AND l.lost = ''")

@@ -79,8 +79,8 @@ class CommitFilter:
 
         Without the leases, another relay could have parked an earlier event that these events must not overtake.
 
-        After a restore, the row IDs may belong to different events. In that case an ID appears twice, or the event ID of
-        the first or last row differs.
+        After a restore, the row IDs may belong to different events. In that case an ID appears twice, or the event ID
+        of the first or last row differs.
         """
         dialect = dialect_of(connection)
         first_and_last = [events[0], events[-1]] if events else []

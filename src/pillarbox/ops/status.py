@@ -1,16 +1,19 @@
 """Collect an outbox's facts and findings for `pillarbox status`, the metrics and the dashboard."""
 
 from __future__ import annotations
+
+import time
 from collections import Counter
-from collections.abc import Callable
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from pillarbox.cdc.sources import add_server_facts
-from pillarbox.cdc.sources import read_log_facts
-from pillarbox.db import clock
-from pillarbox.db import incidents
+from typing import Final, NamedTuple, TypeVar
+
+from sqlalchemy import Connection, Engine
+
+from pillarbox.cdc.sources import add_server_facts, read_log_facts
+from pillarbox.db import clock, incidents
 from pillarbox.db.backlog import read_stats
 from pillarbox.db.engines import Timeouts
 from pillarbox.db.errors import mask_database_url
@@ -18,25 +21,12 @@ from pillarbox.db.incidents import Incident
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.orphans import known_orphans
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError
-from pillarbox.errors import DatabaseBusyError
-from pillarbox.errors import DatabaseUnavailableError
-from pillarbox.ops.diagnose import CAUSES
-from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES
-from pillarbox.ops.diagnose import diagnose
-from pillarbox.ops.facts import Backlog
-from pillarbox.ops.facts import Facts
-from pillarbox.ops.facts import Finding
+from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseUnavailableError
+from pillarbox.ops.diagnose import CAUSES, MANUALLY_CLOSED_CAUSES, diagnose
+from pillarbox.ops.facts import Backlog, Facts, Finding
 from pillarbox.ops.sql import facts as queries
 from pillarbox.ops.sql.inbox import summarize_problems
-from pillarbox.ops.sql.locks import MIN_LOCK_SECONDS
-from pillarbox.ops.sql.locks import find_blocking_sessions
-from sqlalchemy import Connection
-from sqlalchemy import Engine
-from typing import Final
-from typing import NamedTuple
-from typing import TypeVar
-import time
+from pillarbox.ops.sql.locks import MIN_LOCK_SECONDS, find_blocking_sessions
 
 T = TypeVar("T")
 

@@ -1,7 +1,7 @@
 """Delete inbox records and completed external effects once the broker can no longer redeliver their events.
 
 ``inbox_event.applied_at`` has no index, because an index would slow down every insert and pruning runs rarely. The
-pruner scans the primary key instead. Pillarbox's event IDs are ordered by time, so a consumer's old records are adjacent.
+pruner scans the primary key instead. Pillarbox's event IDs are ordered by time, so old records are adjacent.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class InboxPruneSettings:
             raise ConfigError(
                 f"Inbox records would be kept for {self.keep / DAY:g} days, but the broker may deliver an event again"
                 f" for {self.horizon / DAY:g} days.",
-                fix="Keep the records longer than that. If the broker's retention is shorter, set it with --redelivery-window.",
+                fix="Keep the records longer. If the broker's retention is shorter, set it with --redelivery-window.",
             )
         if self.batch > MAX_BATCH:
             raise ConfigError(

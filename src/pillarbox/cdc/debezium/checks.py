@@ -106,8 +106,8 @@ def describe_overdue(event_ids: Sequence[str]) -> Problem:
     """Describe events that should be in Kafka by now. The connector may only be slow, so this is a warning."""
     return Problem(
         "events-overdue",
-        f"Kafka does not have at least {counted(len(event_ids), 'event')} written more than {OVERDUE_SECONDS:g} s ago, for"
-        f" example {event_ids[0]}. The connector is behind, or it has skipped them. {_SKIP_CAUSES}",
+        f"Kafka does not have at least {counted(len(event_ids), 'event')} written more than {OVERDUE_SECONDS:g} s"
+        f" ago, for example {event_ids[0]}. The connector is behind, or it has skipped them. {_SKIP_CAUSES}",
         "Run `pillarbox cdc settle`. It waits for the connector and reports the events that were skipped.",
         fatal=False,
     )

@@ -175,7 +175,7 @@ class ConnectorManager:
             if time.monotonic() > deadline:
                 raise ConnectorFailedError(
                     f"The connector {self.name} has not caught up within {timeout:g} s; nothing was settled.",
-                    fix="Increase --timeout. If the connector's offset does not move, check Kafka and the worker's log.",
+                    fix="Increase --timeout. If the offset does not move, check Kafka and the worker's log.",
                 )
             # On an idle MySQL server, the offset stays before the last transaction until another one follows.
             self._database.write(write_heartbeat)

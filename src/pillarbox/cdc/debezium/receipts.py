@@ -4,8 +4,8 @@ An event gets its receipt only after its record has been read from its topic. Th
 Debezium has passed a position in the log. It also passes, without reporting an error, events that the log leaves out or
 that it cannot decode.
 
-While Debezium publishes an outbox, ``outbox_log.slot`` holds the connector's name, and ``outbox_log.first_id`` holds the
-row ID up to which all events are settled.
+While Debezium publishes an outbox, ``outbox_log.slot`` holds the connector's name, and ``outbox_log.first_id`` holds
+the row ID up to which all events are settled.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ _METADATA_BYTES: Final = dict.fromkeys((4, 5, *_TIME_WIDTHS, *_BLOBS), 1) | dict
     (_VARCHAR, _BIT, _DECIMAL, _STRING), 2
 )
 _EXPECTED_TYPES: Final = bytes([8, 15, 15, 3, 15, 15, 15, 15, 15, 252, 252, 15, 252, 18, 8])  # One for each of COLUMNS.
-_OTHER: Final = len(COLUMNS)  # The index that stands for any column that is not in COLUMNS.
+_OTHER: Final = len(COLUMNS)  # The index used for any column that is not in COLUMNS.
 _VERSION, _MORE_DESTINATIONS, _PAYLOAD, _OCCURRED_AT, _KEY_HASH = map(
     COLUMNS.index, ("schema_version", "more_destinations", *COLUMNS[-3:])
 )
@@ -42,8 +42,8 @@ Column = tuple[int, int]
 RowDecoder = Callable[[bytes, str, int, list[LoggedEvent]], int]
 """Decodes one row, and possibly the following rows that have the same NULL columns.
 
-The arguments are the rows' bytes, the beginning of those bytes as Latin-1 text, the offset of the row's first value, and
-the list to which events are appended. The result is the offset after the last decoded row."""
+The arguments are the rows' bytes, the beginning of those bytes as Latin-1 text, the offset of the row's first value,
+and the list to which events are appended. The result is the offset after the last decoded row."""
 
 
 class TableLayout:
@@ -232,7 +232,7 @@ def _decode_datetime(second: bytes, fraction: bytes) -> datetime:
 def _to_pickle_format(second: bytes) -> bytes:
     """Convert the whole seconds of a DATETIME, or raise ValueError if they are not a valid time.
 
-    MySQL stores a sign bit, 17 bits for year * 13 + month, and then 5, 5, 6 and 6 bits for day, hour, minute and second.
+    MySQL stores a sign bit, 17 bits for year * 13 + month, 5 each for day and hour, and 6 each for minute and second.
     """
     bits = int.from_bytes(second)
     fields = *divmod((bits >> 22) - (1 << 17), 13), bits >> 17 & 31, bits >> 12 & 31, bits >> 6 & 63, bits & 63

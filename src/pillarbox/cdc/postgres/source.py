@@ -102,7 +102,7 @@ class PostgresSource:
         return f"pillarbox_{sha256('.'.join(qualified_name).encode()).hexdigest()[:16]}"
 
     def prepare(self, connection: Connection, slot: str, timeout: float) -> str:
-        """Create the publication and then the slot. A slot cannot decode changes that are older than its publication."""
+        """Create the publication and then the slot. A slot cannot decode changes older than its publication."""
         self.drop_slot(connection, slot)
         _wait_for_transactions(connection, _ALL_WRITERS, timeout, _BLOCKS_SLOT)
         if not _is_published(connection, slot):
@@ -317,7 +317,7 @@ def _terminate_old_reader(connection: Connection, slot: str) -> None:
 
 
 def _connection_parameters(connection: Connection) -> dict[str, Any]:
-    """Return the connection's libpq parameters. If they list several hosts, keep only the one that it is connected to."""
+    """Return the connection's libpq parameters. If they list several hosts, keep only the connected one."""
     driver: Any = connection.connection.driver_connection
     info = driver.info
     parameters = info.get_parameters() if hasattr(info, "get_parameters") else info.dsn_parameters  # psycopg2
