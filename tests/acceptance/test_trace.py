@@ -31,7 +31,7 @@ def test_an_event_is_followed_to_its_consumer_and_each_printed_command_takes_it_
     verdict_is("not_applied")
     world.poison = one
     with world.consuming():
-        wait_until(lambda: "among its dead letters" in world.run(*trace).out, 60)
+        wait_until(lambda: "in its dead letters" in world.run(*trace).out, 60)
         wait_until(lambda: world.shop.rows("SELECT 1 FROM inbox_effect WHERE state = 'dead'") != [], 60)
         assert world.run("reconcile", "--json").json["found"] == {"consumer_dead_letter": 1}
         world.poison = ""
@@ -41,7 +41,9 @@ def test_an_event_is_followed_to_its_consumer_and_each_printed_command_takes_it_
     done = world.run(*trace)
     assert (done.code, done.out.splitlines()[0]) == (0, "Published, and applied by stock.")
     at_broker = "keeps nothing" if world.shop.broker.startswith("amqp") else "read back at"
-    order = [done.out.index(words) for words in ("committed", "requeued for", "replayed for", "sent to", at_broker)]
+    order = [
+        done.out.index(words) for words in ("committed", "requeued for", "replayed for", "published to", at_broker)
+    ]
     assert order == sorted(order)
 
 
@@ -49,7 +51,7 @@ def test_attempts_are_in_the_timeline_and_older_tables_without_them_are_named(in
     (one,) = shop.place(1)
     shop.execute("INSERT INTO outbox_attempt VALUES (1, 0, '2030-01-01 00:00:00', 'r1', 'unknown', 'timed out')")
     shop.kill_all()
-    assert "no answer from orders (relay r1)" in inline.run("trace", one, env=shop.env).out
+    assert "no response from orders (relay r1)" in inline.run("trace", one, env=shop.env).out
     assert one in inline.run("find", "--error", "timed out", env=shop.env).out
     inline.run("dead-letters", "replay", one, "--dry-run", env=shop.env).says("may have arrived")
     shop.execute("DROP VIEW outbox_status")
@@ -66,7 +68,7 @@ def test_servers_that_say_nothing_are_named_and_the_others_still_answer(inline: 
         places = ("--broker", f"kafka://{address}", "--inbox", "mysql://u:secret@127.0.0.1:1/stock")
         done = inline.run("trace", one, *places, "--consumer", "stock", "--timeout", "2", env=shop.env)
     assert done.code == 4
-    assert done.out.startswith("Not known: no answer from broker, inbox mysql")
+    assert done.out.startswith("Unknown: no response from broker, inbox mysql")
     assert "published to orders" in done.out
     assert "secret" not in done.out
     assert "no inbox record" not in done.out
@@ -80,7 +82,7 @@ def test_all_outboxes_are_searched_and_one_that_is_away_is_named(inline: Inline,
     found = inline.run("find", "--aggregate", "1", "--since", "1h", "--json")
     assert (found.code, [(e["outbox"], e["event_id"]) for e in found.json["events"]]) == (4, [("shop", one)])
     assert inline.run("trace", one, "--json").json["outbox"] == "shop"
-    assert inline.run("trace", str(uuid4())).out.startswith("Not known: no answer from away")
+    assert inline.run("trace", str(uuid4())).out.startswith("Unknown: no response from away")
     assert inline.run("trace", str(uuid4()), "--outbox", "shop").out.startswith("Not found")
     assert "add --before 3" in inline.run("find", "--limit", "1", "--outbox", "shop").out
 
