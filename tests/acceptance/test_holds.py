@@ -43,12 +43,15 @@ def held(shop: Shop) -> HeldShop:
     key_hash, destination_hash = hash_of("7"), hash_of("orders")
     head = int(str(shop.rows("SELECT MIN(id) FROM outbox_event")[0][0]))
     for sql in (
-        "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, attempts, destination_hash, error, error_at)"
-        f" SELECT partition_no, key_hash, id, destination_no, CASE WHEN id = {head} THEN 'DEAD' ELSE 'HELD' END, 3, {destination_hash},"
+        "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, attempts,"
+        " destination_hash, error, error_at)"
+        f" SELECT partition_no, key_hash, id, destination_no,"
+        f" CASE WHEN id = {head} THEN 'DEAD' ELSE 'HELD' END, 3, {destination_hash},"
         " 'unroutable: [no] such exchange', '2026-01-01 00:00:00.000' FROM outbox_ready",
         "DELETE FROM outbox_ready",
         "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
-        f" VALUES ({partition_of(key_hash)}, {key_hash}, {destination_hash}, 'dead', {head}, '2026-01-01 00:00:00.000', 'orders',"
+        f" VALUES ({partition_of(key_hash)}, {key_hash}, {destination_hash}, 'dead', {head},"
+        " '2026-01-01 00:00:00.000', 'orders',"
         " 'unroutable: [no] such exchange')",
     ):
         shop.execute(sql)

@@ -40,7 +40,7 @@ def test_an_event_is_followed_to_its_consumer_and_each_printed_command_takes_it_
         world.wait_for_marks(1)
     done = world.run(*trace)
     assert (done.code, done.out.splitlines()[0]) == (0, "Published, and applied by stock.")
-    at_broker = "keeps nothing" if world.shop.broker.startswith("amqp") else "read back at"
+    at_broker = "does not keep delivered messages" if world.shop.broker.startswith("amqp") else "read back at"
     order = [
         done.out.index(words) for words in ("committed", "requeued for", "replayed for", "published to", at_broker)
     ]
