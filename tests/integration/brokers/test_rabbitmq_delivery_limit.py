@@ -95,8 +95,8 @@ def test_a_queue_that_is_declared_again_with_a_limit_is_refused_on_reconnection(
         source.open()
         channel.queue_delete("orders")
         channel.queue_declare("orders", durable=True, arguments=QUORUM)
-        wait_until(lambda: "delivery limit of 20" in source.trouble)
-        assert "?allow_delivery_limit=QUEUE" in source.trouble  # masking must not hide the remedy
+        wait_until(lambda: "delivery limit of 20" in source.outage_reason)
+        assert "?allow_delivery_limit=QUEUE" in source.outage_reason  # masking must not hide the remedy
         assert channel.queue_declare("orders", passive=True).method.consumer_count == 0
 
 

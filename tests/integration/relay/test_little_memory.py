@@ -91,7 +91,7 @@ def test_a_rabbitmq_consumer_reads_no_more_than_it_has_room_for(each_rabbitmq_ur
     until = time.monotonic() + 60
     while got < 40 and time.monotonic() < until:
         time.sleep(0.02)  # a handler at work
-        most = max(most, source.arrived_bytes)
+        most = max(most, source.buffered_bytes)
         found = source.poll(1.0, 1)
         source.acknowledge(found)
         got += len(found)
