@@ -13,9 +13,9 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql import insert
-from pillarbox.relay.polling import leases as ownership
-from pillarbox.relay.polling.leases import Wanted
-from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.polling.leases import Claim, acquire
+from pillarbox.relay.polling.statements import LeaseTerms
+from pillarbox.relay.polling.store import PollingStore, statements_for
 from pillarbox.relay.store import Delivery, DeliveryKey, OrderingKey
 from pillarbox_lab.conformance.store_world import Owner, StoreCapabilities, StoredReceipt
 
@@ -80,8 +80,8 @@ class SqlOutbox:
 
     def _close_stores(self) -> None:
         for store in self._stores:  # but the pool stays: connecting anew would take most of a test's time
-            store._database.close()
-            store._renewals.close()
+            store.database.close()
+            store._heartbeat_database.close()
         self._stores.clear()
 
     # Relays -----------------------------------------------------------------------------------------------------------
@@ -180,7 +180,8 @@ class SqlOutbox:
     @contextmanager
     def claiming(self, relay_id: str, numbers: Sequence[int]) -> Iterator[list[int]]:
         with self.engine.begin() as connection:
-            taken = ownership.acquire(connection, Wanted.of(numbers, relay_id, 60.0), set(), skip_locked=True)
+            claim = Claim.for_partitions(numbers, LeaseTerms(relay_id, 60.0))
+            taken = acquire(connection, statements_for(connection), claim, set(), skip_locked=True)
             yield [one.lease.partition_no for one in taken]
 
     @contextmanager

@@ -16,7 +16,7 @@ from pillarbox.db.errors import mask_database_url
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.ops.systems import BrokerAccess, BrokerDeadLetter, InboxAccess, OutboxAccess, Systems
-from pillarbox.relay_factory import broker_to_read, config_for, open_engine, refuse_missing_file
+from pillarbox.relay_factory import config_for, open_engine, require_sqlite_file, resolve_consumer_broker
 
 
 @contextmanager
@@ -46,7 +46,7 @@ def open_systems(
 
         def open_database(config: Config) -> tuple[str, Transactions]:
             engine = stack.enter_context(open_engine(config, timeouts=timeouts))
-            refuse_missing_file(engine.url)
+            require_sqlite_file(engine.url)
             return mask_database_url(engine.url), Transactions(engine, tries=2)
 
         outbox_databases = {name: open_database(config) for name, config in outboxes.items()}
@@ -67,7 +67,7 @@ def open_systems(
 def _broker_access(config: Config, timeout: int) -> BrokerAccess | None:
     if config.broker is None:
         return None
-    url = broker_to_read(config.broker)
+    url = resolve_consumer_broker(config.broker)
     reader_class = topic_reader_class(url)
     open_reader = None if reader_class is None else lambda: closing(reader_class(url, deadline=timeout))
     return BrokerAccess(open_reader, partial(_find_dead_letter, url, timeout))

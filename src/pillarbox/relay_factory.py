@@ -1,4 +1,4 @@
-"""Putting the parts together: from settings to an engine, a connection with checked tables, a relay."""
+"""Creating a relay, and the engines, publisher and monitor around it, from the configuration."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import secrets
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import fields
 from typing import TYPE_CHECKING, Any, cast
 
 from sqlalchemy import URL, Engine, event, make_url
@@ -23,7 +24,8 @@ from pillarbox.masking import mask_whole_url
 from pillarbox.memory_limit import cap_to_memory_limit
 from pillarbox.signatures import signature_of
 
-if TYPE_CHECKING:  # slow to import: the library does without the settings, and most commands without a relay
+# These modules are slow to import. Applications do not need the configuration, and most commands do not need a relay.
+if TYPE_CHECKING:
     from pillarbox.brokers.publishing import Publisher
     from pillarbox.config import Config, RelayConfig
     from pillarbox.ops.facts import Backlog
@@ -34,8 +36,8 @@ if TYPE_CHECKING:  # slow to import: the library does without the settings, and 
 
 @contextmanager
 def open_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None = None) -> Iterator[Engine]:
-    """The engine of the configured database, disposed of at the end. Driver errors become PillarboxErrors."""
-    database = database_of(config)
+    """Create the engine for the configured database, and translate driver errors in the block into PillarboxErrors."""
+    database = resolve_database(config)
     url = url_of(database)
     engine = relay_engine(database, pool_size=pool_size, timeouts=timeouts, table_prefix=config.table_prefix)
     try:
@@ -43,7 +45,8 @@ def open_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None
     except SQLAlchemyError as error:
         raise translate_error(error, url) from error
     except RuntimeError as error:
-        if "cryptography" not in str(error):  # PyMySQL's way to say that caching_sha2_password needs that package
+        # PyMySQL raises RuntimeError if caching_sha2_password needs the missing package "cryptography".
+        if "cryptography" not in str(error):
             raise
         raise translate_error(error, url) from error
     finally:
@@ -52,8 +55,8 @@ def open_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None
 
 @contextmanager
 def open_checked_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None = None) -> Iterator[Engine]:
-    """`open_engine`, tables checked: TablesMissingError (PB-006) or SchemaMismatchError (PB-007) when they do not fit."""
-    refuse_missing_file(url_of(database_of(config)))
+    """Like :func:`open_engine`, but raise TablesMissingError or SchemaMismatchError unless the tables are current."""
+    require_sqlite_file(url_of(resolve_database(config)))
     with open_engine(config, pool_size=pool_size, timeouts=timeouts) as engine:
         Transactions(engine).read(check_schema)
         yield engine
@@ -61,27 +64,27 @@ def open_checked_engine(config: Config, *, pool_size: int = 4, timeouts: Timeout
 
 @contextmanager
 def open_tables(config: Config) -> Iterator[Transactions]:
-    """Short transactions on a database with outbox tables, for looking and for operations."""
+    """Provide short transactions on the configured outbox, for inspection and repair commands."""
     with open_checked_engine(config) as engine:
         yield Transactions(engine)
 
 
 @contextmanager
 def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[Monitor]:
-    """A monitor of the configured outbox. Nothing is connected yet. ``inboxes``: further databases of consumers."""
+    """Create a monitor for the configured outbox and for the consumer databases in ``inboxes``, without connecting."""
     from pillarbox.ops.status import MONITOR_TIMEOUTS, Monitor
 
-    refuse_missing_file(url_of(database_of(config)))
+    require_sqlite_file(url_of(resolve_database(config)))
     with open_engine(config, pool_size=2, timeouts=MONITOR_TIMEOUTS) as engine, ExitStack() as stack:
-        others = [relay_engine(one, pool_size=1, timeouts=MONITOR_TIMEOUTS) for one in inboxes]
-        for one in others:
-            stack.callback(one.dispose)
-            refuse_missing_file(one.url)
-        yield Monitor(engine, others)
+        inbox_engines = [relay_engine(inbox, pool_size=1, timeouts=MONITOR_TIMEOUTS) for inbox in inboxes]
+        for inbox_engine in inbox_engines:
+            stack.callback(inbox_engine.dispose)
+            require_sqlite_file(inbox_engine.url)
+        yield Monitor(engine, inbox_engines)
 
 
-def look_at(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
-    """One look for the metrics, with a new login. That the database does not answer is a finding, too."""
+def read_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
+    """Read the backlog for the metrics on a new connection. An unavailable database is returned as a finding."""
     from pillarbox.ops.diagnose.database import diagnose_database_error
     from pillarbox.ops.facts import Backlog
 
@@ -94,42 +97,45 @@ def look_at(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
 
 @contextmanager
 def open_pruning_engine(config: Config) -> Iterator[Engine]:
-    """`open_checked_engine` for a pruner: it waits for a lock no longer than a second, others come first."""
+    """Like :func:`open_checked_engine`, but wait at most a second for a lock, so that pruning yields to other work."""
     with open_checked_engine(config, pool_size=2, timeouts=Timeouts(lock=1)) as engine:
         yield engine
 
 
-def prune_rules(config: Config, archive_function: ArchiveFunction | None = None) -> PruneSettings:
-    """The configured retention. ``archive_function`` is what ``retention.archive`` names, unless that is a table."""
+def prune_settings(config: Config, archive_function: ArchiveFunction | None = None) -> PruneSettings:
+    """Build the pruner's settings. ``archive_function`` is the imported ``retention.archive``, if it is a function."""
     from pillarbox.retention.policy import RetentionPeriods
     from pillarbox.retention.pruner import ARCHIVE_TO_TABLE, PruneSettings
 
-    found = config.retention
-    archive = ARCHIVE_TO_TABLE if found.archive == ARCHIVE_TO_TABLE else archive_function
-    keep = RetentionPeriods(sent=found.keep, dead=found.keep_dead)
+    retention = config.retention
+    archive = ARCHIVE_TO_TABLE if retention.archive == ARCHIVE_TO_TABLE else archive_function
+    keep = RetentionPeriods(sent=retention.keep, dead=retention.keep_dead)
     return PruneSettings(
         keep,
-        rate=found.rate,
-        batch=found.batch,
-        interval=found.interval,
+        rate=retention.rate,
+        batch=retention.batch,
+        interval=retention.interval,
         archive=archive,
-        minimal_row_image=found.minimal_row_image,
+        minimal_row_image=retention.minimal_row_image,
     )
 
 
 @contextmanager
 def build_relay(config: Config, relay_id: str | None = None, *, wait_for_database: bool = True) -> Iterator[Relay]:
-    """A relay that is ready to run, and waits for database, tables and broker by itself.
+    """Create a relay from the configuration.
 
-    ``relay_id`` is its name in leases and receipts; the default is a new one. Raises what is wrong with either URL; not
-    ``patient``: also what is wrong with the database or its tables now.
+    Args:
+        config: The configuration.
+        relay_id: The relay's ID in leases and receipts. Defaults to a newly generated ID.
+        wait_for_database: If False, check the database and its tables now and raise any error. By default, the running
+            relay waits for them. An invalid URL raises an error in either case.
     """
     settings = relay_settings(config.relay)
-    publisher = publisher_for(broker_of(config), settings)
+    publisher = publisher_for(resolve_broker(config), settings)
     with open_engine(config) if wait_for_database else open_checked_engine(config) as engine:
-        # What is archived goes by the pruner, which hands it over first.
-        at_once = config.retention.by_relay and config.retention.keep == 0 and config.retention.archive is None
-        yield _relay(engine, publisher, settings, relay_id, keep_sent=not at_once)
+        # Events that have to be archived are left to the pruner, which archives them before it deletes them.
+        delete_sent = config.retention.by_relay and config.retention.keep == 0 and config.retention.archive is None
+        yield _create_relay(engine, publisher, settings, relay_id, keep_sent=not delete_sent)
 
 
 def relay_for(
@@ -141,32 +147,53 @@ def relay_for(
     keep_sent: bool = True,
     table_prefix: str = "",
 ) -> Relay:
-    """A relay for an application that runs its own: ``with relay_for(engine, broker_url).started(): …``.
+    """Create a relay that runs inside your application.
 
-    ``database`` is an Engine, an AsyncEngine or a URL. Of an engine it takes how that logs in, asked anew for each
-    connection, so that tokens stay fresh. ``broker`` is a URL or a publisher of your own (:class:`.ports.Publisher`);
-    ``options`` are the publisher's, for Kafka ``{"config": {"oauth_cb": …}}`` with further settings of its client.
+    The relay has its own threads and its own connection pool, so requests never wait for it. Nothing connects until it
+    runs, and an unavailable database or broker does not keep your application from starting.
 
-    ``keep_sent`` False deletes each event with its settlement, but never the highest id.
-    ``table_prefix`` is the Outbox's. It has its own pool of connections and its own threads, so that requests do not
-    wait for it. Nothing is connected yet, and nothing that is away keeps the application from starting: see
-    :meth:`.Relay.run`. Raises InvalidUrlError, MissingDependencyError or InvalidTablePrefixError.
+    Args:
+        database: An ``Engine``, an ``AsyncEngine`` or a database URL. The relay asks an engine for its credentials on
+            every new connection, so short-lived tokens keep working.
+        broker: A broker URL, or your own implementation of :class:`pillarbox.brokers.Publisher`.
+        settings: Defaults to ``RelaySettings()``.
+        options: Additional arguments for the publisher, if ``broker`` is a URL. For example, Kafka takes client
+            settings as ``{"config": {"oauth_cb": ...}}``. Defaults to none.
+        keep_sent: If False, delete each event as soon as it is sent, except the one with the highest row ID. Defaults
+            to True.
+        table_prefix: The same prefix as that of the ``Outbox``. Defaults to no prefix.
+
+    Returns:
+        A relay that is not running yet. Start it with :meth:`Relay.started` or :meth:`Relay.run`.
+
+    Raises:
+        InvalidUrlError: The database URL or the broker URL is invalid.
+        MissingDependencyError: The database driver or the broker's client is not installed.
+        InvalidTablePrefixError: ``table_prefix`` is invalid.
+        ConfigError: ``broker`` is not a publisher, or does not accept ``options``.
+
+    Example:
+        ::
+
+            relay = relay_for(engine, "kafka://localhost:9092", RelaySettings(lease=30, broker_deadline=10))
+            with relay.started():
+                serve_requests()
     """
     from pillarbox.relay import RelaySettings
 
     settings = settings or RelaySettings()
     publisher = publisher_for(broker, settings, options)
-    return _relay(relay_engine(database, table_prefix=table_prefix), publisher, settings, keep_sent=keep_sent)
+    return _create_relay(relay_engine(database, table_prefix=table_prefix), publisher, settings, keep_sent=keep_sent)
 
 
 def publisher_for(
     broker: str | Publisher, settings: RelaySettings, options: Mapping[str, Any] | None = None
 ) -> Publisher:
-    """Not opened. ConfigError (PB-001) for something that is neither a URL nor a publisher, or for other options."""
+    """Create an unopened publisher from a URL, or validate a custom one. Raise ConfigError (PB-001) if that fails."""
     if not isinstance(broker, str):
-        if why := _unfit(broker) or (options and "takes no options here"):
-            fix = "Give a broker's URL, or an object like pillarbox.ports.Publisher, made with all that it needs."
-            raise ConfigError(f"The publisher {type(broker).__name__} {why}.", fix=fix)
+        if problem := _find_publisher_problem(broker) or (options and "takes no options here"):
+            fix = "Pass a broker URL, or a fully configured object that implements pillarbox.brokers.Publisher."
+            raise ConfigError(f"The publisher {type(broker).__name__} {problem}.", fix=fix)
         return broker
     from pillarbox.brokers.registry import make_publisher
 
@@ -176,24 +203,24 @@ def publisher_for(
         if not options:
             raise
         raise ConfigError(
-            f"The options {', '.join(options)} do not fit {mask_whole_url(broker)}: {error}.",
-            fix="Leave them out; settings of Kafka's client go into options={'config': {…}}.",
+            f"The options {', '.join(options)} are not valid for {mask_whole_url(broker)}: {error}.",
+            fix="Remove them. Settings for the Kafka client belong in options={'config': {...}}.",
         ) from error
 
 
-def _unfit(publisher: object) -> str:
-    """What a publisher of the user's own lacks; empty when nothing."""
+def _find_publisher_problem(publisher: object) -> str:
+    """Describe why an object is not a publisher, or return an empty string if it is one."""
     missing = [name for name in ("capabilities", "open", "publish", "close") if not hasattr(publisher, name)]
     if missing:
         return f"has no {', '.join(missing)}"
     try:
         signature_of(cast("Publisher", publisher).publish).bind([], ())
     except TypeError:
-        return "has a method publish that does not take (messages, unordered=())"
+        return "has a publish method that does not take (messages, unordered=())"
     return ""
 
 
-def _relay(
+def _create_relay(
     engine: Engine,
     publisher: Publisher,
     settings: RelaySettings,
@@ -206,7 +233,7 @@ def _relay(
     from pillarbox.relay.loop import RelayLoop
 
     if engine.dialect.name == "sqlite":
-        event.listen(engine, "do_connect", lambda *_: refuse_missing_file(str(engine.url)))
+        event.listen(engine, "do_connect", lambda *_: require_sqlite_file(str(engine.url)))
     store = ModeSwitchingStore(
         engine,
         source=settings.source,
@@ -223,47 +250,35 @@ def _relay(
 
 
 def relay_settings(relay: RelayConfig) -> RelaySettings:
-    """What the relay itself wants to know, out of the command line's tree."""
+    """Convert the ``relay`` section of the configuration, which has a key for every field of ``RelaySettings``."""
     from pillarbox.relay import RelaySettings
     from pillarbox.retry import RetryPolicy
 
-    retry = RetryPolicy(**relay.retry.model_dump())
-    return RelaySettings(
-        lease=relay.lease,
-        broker_deadline=relay.broker_deadline,
-        batch=relay.batch,
-        retry=retry,
-        poll_min=relay.poll_min,
-        poll_max=relay.poll_max,
-        due_interval=relay.due_interval,
-        linger=relay.linger,
-        on_failure=relay.on_failure,
-        max_bytes=cap_to_memory_limit(relay.max_bytes),
-        source=relay.source,
-        late_commit=relay.late_commit,
-        probe_interval=relay.probe_interval,
-    )
+    values = {field.name: getattr(relay, field.name) for field in fields(RelaySettings)}
+    values["retry"] = RetryPolicy(**relay.retry.model_dump())
+    values["max_bytes"] = cap_to_memory_limit(relay.max_bytes)
+    return RelaySettings(**values)
 
 
 def new_relay_id() -> str:
-    """``host-pid-random``: unique, also when a container gets the same host name and pid again."""
-    tail = f"-{os.getpid()}-{secrets.token_hex(3)}"
+    """Return ``host-pid-random``, which is unique even if a new container has the same host name and process ID."""
+    suffix = f"-{os.getpid()}-{secrets.token_hex(3)}"
     host = socket.gethostname().encode("ascii", "replace").decode().replace(" ", "_")
-    return host[: 64 - len(tail)] + tail
+    return host[: 64 - len(suffix)] + suffix
 
 
 def database_url(config: Config) -> str:
-    """The configured database, or ConfigError (PB-001) that says where to put it."""
-    return _needed(config.database, "database", "mysql+pymysql://user:password@host/name")
+    """Return the ``database`` setting, or raise ConfigError (PB-001) if it is missing."""
+    return _require_setting(config.database, "database", "mysql+pymysql://user:password@host/name")
 
 
 def broker_url(config: Config) -> str:
-    """The configured broker, or ConfigError (PB-001) that says where to put it."""
-    return _needed(config.broker, "broker", "kafka://host:9092")
+    """Return the ``broker`` setting, or raise ConfigError (PB-001) if it is missing."""
+    return _require_setting(config.broker, "broker", "kafka://host:9092")
 
 
 def config_for(database: Database, broker: str | None = None, table_prefix: str = "") -> Config:
-    """Settings for a caller that has no file. An engine stays as it is, so that how it logs in is kept."""
+    """Create a configuration without a file. An engine is stored as it is, which preserves how it authenticates."""
     from pillarbox.config import Config
 
     if not isinstance(database, str) and not _is_database(database):
@@ -271,66 +286,66 @@ def config_for(database: Database, broker: str | None = None, table_prefix: str 
     return Config(table_prefix=table_prefix).model_copy(update={"database": database, "broker": broker})
 
 
-def database_of(config: Config) -> Database:
-    """The configured database: its URL, or what ``module:attribute`` names. ConfigError (PB-001), ObjectImportError
-    (PB-051)."""
+def resolve_database(config: Config) -> Database:
+    """Return the configured database URL, or import the object that the setting names as ``module:attribute``."""
     from pillarbox.config.import_path import is_import_path
 
     text = database_url(config)
     if _is_database(text) or not is_import_path(text):
         return text
-    return cast("Database", _named(text, "an engine or URL", _is_database))
+    return cast("Database", _import_setting(text, "an engine or URL", _is_database))
 
 
-def broker_of(config: Config) -> Any:
-    """The configured broker: its URL, or what ``module:attribute`` names: a URL or a publisher."""
-    return _broker(broker_url(config))
+def resolve_broker(config: Config) -> Any:
+    """Return the configured broker URL, or import the URL or publisher that the setting names."""
+    return _resolve_broker_setting(broker_url(config))
 
 
-def broker_to_read(text: str) -> Any:
-    """The same for consumers and their dead letters (:class:`.consume.brokers.DeadLetterBroker`). A publisher of tasks
-    stands for the URL in its ``events``."""
-    found = _broker(text)
-    return url if isinstance(url := getattr(found, "events", None), str) else found
+def resolve_consumer_broker(text: str) -> Any:
+    """Resolve a broker setting for a consumer. A task publisher is replaced with the broker URL in its ``events``."""
+    broker = _resolve_broker_setting(text)
+    return url if isinstance(url := getattr(broker, "events", None), str) else broker
 
 
-def _broker(text: str) -> Any:
+def _resolve_broker_setting(text: str) -> Any:
     from pillarbox.brokers.registry import is_registered
     from pillarbox.config.import_path import is_import_path
 
-    if not is_import_path(text) or is_registered(text.partition(":")[0].lower()):  # embedded:log
+    # A URL such as "embedded:log" also looks like an import path.
+    if not is_import_path(text) or is_registered(text.partition(":")[0].lower()):
         return text
-    return _named(text, "a publisher or URL", _is_broker)
+    return _import_setting(text, "a publisher or URL", _is_broker)
 
 
-def _named(name: str, what: str, fits: Callable[[object], bool]) -> object:
-    """The object, or what a function of that name returns: a new one for each use."""
+def _import_setting(name: str, expected: str, is_valid: Callable[[object], bool]) -> object:
+    """Import an object. If it is a class or a factory function, call it, so that each use gets a new instance."""
     from pillarbox.config.import_path import import_object
 
-    found = import_object(name)
-    if isinstance(found, type) or (callable(found) and not fits(found)):
-        found = found()
-    if not isinstance(found, str) and not fits(found):
+    value = import_object(name)
+    if isinstance(value, type) or (callable(value) and not is_valid(value)):
+        value = value()
+    if not isinstance(value, str) and not is_valid(value):
         raise ObjectImportError(
-            f"{name} is a {type(found).__name__}, not {what}.", fix=f"Name {what}, or a function for it."
+            f"{name} is a {type(value).__name__}, not {expected}.",
+            fix=f"Name {expected}, or a function that returns one.",
         )
-    return found
+    return value
 
 
-def _is_broker(found: object) -> bool:
-    return hasattr(found, "publish") or hasattr(found, "dead_letters")
+def _is_broker(value: object) -> bool:
+    return hasattr(value, "publish") or hasattr(value, "dead_letters")
 
 
-def _is_database(found: object) -> bool:
-    return isinstance(found, (Engine, URL)) or hasattr(found, "sync_engine")
+def _is_database(value: object) -> bool:
+    return isinstance(value, (Engine, URL)) or hasattr(value, "sync_engine")
 
 
 def dialect_name(database: Database) -> str:
-    """The SQL dialect of a database, without connecting or importing a driver."""
+    """Return the name of a database's SQL dialect, without connecting or importing a driver."""
     return parse_url(url_of(database)).get_backend_name()
 
 
-def _needed(value: str | None, key: str, example: str) -> str:
+def _require_setting(value: str | None, key: str, example: str) -> str:
     if value:
         return value
     from pillarbox.config import environment_variable
@@ -341,11 +356,11 @@ def _needed(value: str | None, key: str, example: str) -> str:
     )
 
 
-def refuse_missing_file(url: str | URL) -> None:
-    """SQLite creates a missing file on connect; a mistyped path would leave an empty database behind."""
+def require_sqlite_file(url: str | URL) -> None:
+    """Raise TablesMissingError if an SQLite file is missing. Connecting to a mistyped path would create the file."""
     if not str(url).startswith("sqlite") or dialect_name(url) != "sqlite":
         return
     name = make_url(url).database
-    # Not Path.exists, which raises for a name that is too long.
+    # Path.exists() is unsuitable, because it raises an error if the name is too long.
     if name and name != ":memory:" and not name.startswith("file:") and not os.path.exists(name):
         raise TablesMissingError(f"There is no SQLite file {name}.")

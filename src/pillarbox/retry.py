@@ -1,4 +1,4 @@
-"""When a failed event is tried again, and when it is given up."""
+"""The retry policy that relays and consumers share."""
 
 from __future__ import annotations
 
@@ -9,14 +9,27 @@ from pillarbox.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
-    """Exponential backoff with full jitter, and an attempt limit.
+    """Exponential backoff with full jitter and a limit on the number of attempts.
 
-    The n-th failure waits a random time between 0 and ``min(cap, base * 2 ** (n - 1))`` seconds: 1, 2, 4, … 60, 60.
-    ``max_unknown`` is another limit for an event that was sent and not answered by a healthy destination (None: the
-    same). Full jitter spreads retries best (M. Brooker, "Exponential Backoff and Jitter", AWS Architecture Blog, 2015).
+    After the n-th failure, the event waits for a random time between 0 and ``min(cap, base * 2 ** (n - 1))`` seconds.
+    Full jitter spreads retries best (M. Brooker, "Exponential Backoff and Jitter", AWS Architecture Blog, 2015).
 
-    >>> RetryPolicy(jitter=False).delay(4, chance=0.0)
-    8.0
+    Args:
+        base: The longest delay after the first failure, in seconds. Defaults to 1.
+        cap: The longest delay after any failure, in seconds. Defaults to 60.
+        max_attempts: The number of failed attempts after which the event becomes a dead letter. Defaults to 10.
+        jitter: If False, always wait for the longest delay instead of a random one. Defaults to True.
+        max_unknown: Replaces ``max_attempts`` if the latest attempt had an unknown outcome, which means that a healthy
+            destination did not answer. Defaults to ``max_attempts``.
+
+    Raises:
+        ConfigError: ``base`` is not between 0 and ``cap``, or a limit is below 1 (PB-001).
+
+    Example:
+        >>> from pillarbox import RetryPolicy
+        >>> policy = RetryPolicy(base=2, cap=10, max_attempts=5, jitter=False)
+        >>> [policy.delay(attempts, 0.0) for attempts in (1, 2, 3)]
+        [2.0, 4.0, 8.0]
     """
 
     base: float = 1.0
@@ -31,14 +44,38 @@ class RetryPolicy:
             or self.max_attempts < 1
             or (self.max_unknown is not None and self.max_unknown < 1)
         ):
-            raise ConfigError(f"Retry needs 0 < base <= cap and limits of at least 1, got {self}.")
+            raise ConfigError(f"A retry policy needs 0 < base <= cap and attempt limits of at least 1, got {self}.")
 
-    def delay(self, attempts: int, chance: float) -> float:
-        """Seconds to wait after ``attempts`` failures (from 1); ``chance`` is a random number in [0, 1)."""
+    def delay(self, attempts: int, random_fraction: float) -> float:
+        """Calculate the backoff before the next attempt.
+
+        Args:
+            attempts: The number of failed attempts so far, starting at 1.
+            random_fraction: A random number in [0, 1), which is used for the jitter.
+
+        Returns:
+            The delay in seconds.
+
+        Example:
+            >>> RetryPolicy().delay(4, random_fraction=0.5)
+            4.0
+        """
         ceiling = min(self.cap, self.base * 2.0 ** min(attempts - 1, 60))
-        return ceiling * chance if self.jitter else ceiling
+        return ceiling * random_fraction if self.jitter else ceiling
 
     def exhausted(self, attempts: int, *, unknown: bool = False) -> bool:
-        """True when ``attempts`` failures are all that is allowed; ``unknown``: the last one had no answer."""
+        """Check whether an event has used up its attempts.
+
+        Args:
+            attempts: The number of failed attempts so far.
+            unknown: Whether the latest attempt had an unknown outcome. Defaults to False.
+
+        Returns:
+            True if the event must not be retried.
+
+        Example:
+            >>> RetryPolicy(max_attempts=3).exhausted(3)
+            True
+        """
         limit = self.max_attempts if not unknown or self.max_unknown is None else self.max_unknown
         return attempts >= limit

@@ -196,7 +196,7 @@ def test_a_relay_that_is_started_before_its_tables_and_their_migration_waits_for
         shop.execute(f"UPDATE outbox_meta SET schema_version = {SCHEMA_VERSION}")
         assert cli.run("init", env=missing).code == 0
         for one in (relay, early):
-            one.wait_for("takes partitions", 60)
+            one.wait_for("acquired partitions", 60)
             one.interrupt()
             assert one.ended().code == 0
 

@@ -54,7 +54,7 @@ def test_it_becomes_ready_counts_what_it_sends_and_ends_as_before(cli: Cli, shop
 def test_a_broker_that_is_away_makes_it_unready_and_not_unhealthy(cli: Cli, shop: Shop) -> None:
     shop.place(3)
     with cli.started("relay", *ANYWHERE, "--broker", "amqp://127.0.0.1:1", env=shop.env) as relay:
-        relay.until(lambda: "broker is out of reach" in get(relay, "/ready")[1])
+        relay.until(lambda: "broker is unreachable" in get(relay, "/ready")[1])
         assert get(relay, "/ready")[0] == 503
         assert get(relay, "/health")[0] == 200
         assert metric(relay, "pillarbox_relay_broker_reachable") == 0

@@ -17,8 +17,7 @@ from pillarbox.brokers.publishing import Outcome, Rejected, Withheld
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
-from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay import crash_recovery as crash_loop
+from pillarbox.relay import Relay, RelaySettings, crash_recovery
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retry import RetryPolicy
@@ -45,7 +44,7 @@ class Poisoned(EmbeddedPublisher):
 
 def relay(database: str, broker: str, lease: float, name: str, *, harmless: bool = False) -> Relay:
     """One that waits for no lease longer than it must."""
-    crash_loop.SOON = 1.0  # type: ignore[misc]  # a sixteenth of so short a lease may pass before the poison is sent
+    crash_recovery.BLAME_WINDOW_FRACTION = 1.0  # type: ignore[misc]  # a sixteenth of so short a lease may pass before the poison is sent
     publisher = make_publisher(broker, deadline=lease / 3)
     assert isinstance(publisher, EmbeddedPublisher)
     poisoned = Poisoned(publisher._log)

@@ -66,7 +66,7 @@ def test_an_event_that_kills_its_relay_ends_dead_and_every_neighbour_is_delivere
         lab.add(*KEYS)
         wait_until(lambda: lab.one("SELECT COUNT(*) FROM outbox_ready") == 0, 10, "what comes later")
         died = deaths.read_text().count("died")
-    print(f"{died} relays died")
+    print(f"{died} relays crashed")
     assert 3 <= died <= 10
     parked_events = "FROM outbox_parked p JOIN outbox_event e ON e.id = p.id"
     dead = lab.rows(f"SELECT e.payload, p.error {parked_events} WHERE p.state = 'DEAD'")

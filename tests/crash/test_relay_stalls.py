@@ -85,7 +85,7 @@ def test_a_frozen_relay_that_wakes_up_settles_nothing_reads_nothing_and_joins_ag
         (taken_over,) = lab.rows("SELECT MAX(id), MAX(sent_at) FROM outbox_receipt")
         wait_until(lambda: lab.sent() > taken_over[0] / 2, 10)
         a.process.send_signal(signal.SIGCONT)
-        a.wait_for("was lost: it was ours under token", 15)
+        a.wait_for("was lost: this relay had token", 15)
         wait_until(lambda: watch.shares("a", "b", "c"), 15, "joining again")
         load.stop()
         wait_until(lambda: lab.waiting() == 0, 30, "the end")
@@ -103,7 +103,7 @@ def test_a_frozen_relay_that_wakes_up_settles_nothing_reads_nothing_and_joins_ag
 
 def _told(log: str) -> dict[int, tuple[int, int]]:
     """Own token and the new owner's, by partition, as the log has them."""
-    pattern = r"partition (\d+) was lost: it was ours under token (\d+) and is [bc]'s under token (\d+)"
+    pattern = r"partition (\d+) was lost: this relay had token (\d+), and [bc] now has token (\d+)"
     return {int(number): (int(own), int(other)) for number, own, other in re.findall(pattern, log)}
 
 

@@ -12,7 +12,7 @@ from pillarbox import faultpoints
 from pillarbox.cdc import reader
 from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.db.engines import relay_engine
-from pillarbox.relay import housekeeping, rebalancing, watermark
+from pillarbox.relay import housekeeping, leases, watermark
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.retry import RetryPolicy
@@ -22,9 +22,9 @@ from tests.property.fate import Fate
 from tests.property.files import FileBroker
 
 PACE = {
-    "LOOK_SECONDS": rebalancing,
-    "MARK_SECONDS": housekeeping,
-    "SETTLE_SECONDS": watermark,
+    "REBALANCE_INTERVAL": leases,
+    "WATERMARK_INTERVAL": housekeeping,
+    "TRANSACTION_LIST_DELAY": watermark,
     "HEARTBEAT_SECONDS": reader,
     "CHECKPOINT_SECONDS": reader,
 }

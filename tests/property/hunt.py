@@ -12,7 +12,7 @@ from queue import SimpleQueue
 from tempfile import TemporaryDirectory
 from typing import cast
 
-from pillarbox.relay import housekeeping, rebalancing, watermark
+from pillarbox.relay import housekeeping, leases, watermark
 from tests.property.broker import Broker
 from tests.property.files import FileBroker
 from tests.property.processes import Child, launcher_for
@@ -48,8 +48,8 @@ def play(worlds: Sequence[World], seeds: Sequence[int], folder: Path | None = No
 
 def quick_duties() -> None:
     """In a round of a second, low marks and shares have to move, too."""
-    rebalancing.LOOK_SECONDS, housekeeping.MARK_SECONDS = 0.1, 0.02  # type: ignore[misc]
-    watermark.SETTLE_SECONDS = 0.11  # type: ignore[misc]
+    leases.REBALANCE_INTERVAL, housekeeping.WATERMARK_INTERVAL = 0.1, 0.02  # type: ignore[misc]
+    watermark.TRANSACTION_LIST_DELAY = 0.11  # type: ignore[misc]
 
 
 def main(place: str, first: str, count: str, processes: str = "") -> int:

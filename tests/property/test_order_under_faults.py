@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.relay import housekeeping, rebalancing, watermark
+from pillarbox.relay import housekeeping, leases, watermark
 from tests.matrix import in_rounds
 from tests.property.hunt import play
 from tests.property.rounds import Outcome
@@ -28,9 +28,9 @@ SERVERS = ("mysql", "postgres")
 @pytest.fixture(autouse=True)
 def quick_duties(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """In a round of a second, low marks and shares have to move, too. Logs of 100 rounds help nobody."""
-    monkeypatch.setattr(rebalancing, "LOOK_SECONDS", 0.1)
-    monkeypatch.setattr(housekeeping, "MARK_SECONDS", 0.02)
-    monkeypatch.setattr(watermark, "SETTLE_SECONDS", 0.11)
+    monkeypatch.setattr(leases, "REBALANCE_INTERVAL", 0.1)
+    monkeypatch.setattr(housekeeping, "WATERMARK_INTERVAL", 0.02)
+    monkeypatch.setattr(watermark, "TRANSACTION_LIST_DELAY", 0.11)
     logging.disable(logging.CRITICAL)
     yield
     logging.disable(logging.NOTSET)

@@ -1,6 +1,6 @@
 """The relay's store for the transaction log, and the store that chooses between it and polling.
 
-:class:`LogStore` and :class:`~pillarbox.relay.polling.store.PollingStore` are the two implementations of
+:class:`ModeSwitchingStore` and :class:`~pillarbox.relay.polling.store.PollingStore` are the two implementations of
 :class:`~pillarbox.relay.store.Store`, which documents the methods. A relay uses a :class:`ModeSwitchingStore`, which
 forwards each call to the implementation for the outbox's current mode.
 """
@@ -107,7 +107,7 @@ class ModeSwitchingStore(_SharedOperations):
         self.journal = self._tables.journal
         self.broker_registry = self._tables.broker_registry
         self._source = source
-        self._log_store = LogStore(engine, self._tables, keep_sent=keep_sent)
+        self._log_store = ModeSwitchingStore(engine, self._tables, keep_sent=keep_sent)
         self._current: Store = self._tables
         self._is_standby = False
 
@@ -208,7 +208,7 @@ class ModeSwitchingStore(_SharedOperations):
         return True
 
 
-class LogStore(_SharedOperations):
+class ModeSwitchingStore(_SharedOperations):
     """A store that takes its events from the transaction log.
 
     One relay owns all partitions and reads the log, and the others stand by. Besides the errors of the polling store,
@@ -385,7 +385,7 @@ class LogStore(_SharedOperations):
             self._must_catch_up = False
         reader.advance()
         if reader.newest_event is not None:
-            self._tables.newest_events.note_buffered(reader.newest_event.id, reader.newest_event.message.event_id)
+            self._tables.rewind_detector.note_buffered(reader.newest_event.id, reader.newest_event.message.event_id)
             reader.newest_event = None
         return reader
 
@@ -448,7 +448,7 @@ class LogStore(_SharedOperations):
             result = self._tables.settle(replace(settlement, sent=polled))
         newest_keys = [DeliveryKey(partition_no, max(ids), 0) for partition_no, ids in buffered_ids.items() if ids]
         for event in buffer.get(newest_keys):
-            self._tables.newest_events.note_published(event.id, event.message.event_id)
+            self._tables.rewind_detector.note_published(event.id, event.message.event_id)
         buffer.confirm(buffered_ids)
         return result._replace(sent=result.sent + sum(map(len, buffered_ids.values())))
 

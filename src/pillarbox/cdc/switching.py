@@ -38,7 +38,7 @@ from pillarbox.errors import (
     SourceMismatchError,
 )
 from pillarbox.logs import get_logger
-from pillarbox.relay.polling.connection import KeptConnection
+from pillarbox.relay.polling.connection import PersistentConnection
 
 log = get_logger("pillarbox.cdc")
 T = TypeVar("T")
@@ -143,7 +143,7 @@ class BackgroundRecovery:
 @contextmanager
 def _open_switch(engine: Engine, timeout: float, fence: Fence | None = None) -> Iterator[_Switch]:
     try:
-        with closing(KeptConnection(engine, Transactions(engine, tries=2))) as database:
+        with closing(PersistentConnection(engine, Transactions(engine, tries=2))) as database:
             yield _Switch(engine, database, timeout, fence)
     finally:
         engine.dispose()  # The connection's session settings may have been changed.
@@ -156,7 +156,7 @@ class _Switch:
     it checks that ``outbox_log.epoch`` still has the random number that this switch wrote when it started.
     """
 
-    def __init__(self, engine: Engine, database: KeptConnection, timeout: float, fence: Fence | None) -> None:
+    def __init__(self, engine: Engine, database: PersistentConnection, timeout: float, fence: Fence | None) -> None:
         self._source = get_log_source(engine)
         Transactions(engine).read(check_server)
         self._database = database

@@ -13,7 +13,7 @@ from pillarbox.config import Config
 from pillarbox.config.import_path import import_object
 from pillarbox.errors import ObjectImportError, PillarboxError, PruneLockedError
 from pillarbox.logs import get_logger
-from pillarbox.relay_factory import open_pruning_engine, prune_rules
+from pillarbox.relay_factory import open_pruning_engine, prune_settings
 
 if TYPE_CHECKING:
     from pillarbox.retention.inbox_pruner import InboxPruner
@@ -84,7 +84,7 @@ class BackgroundPruner:
         if not self._config.retention.by_relay:
             yield
             return
-        rules = prune_rules(self._config, load_archive_function(self._config.retention.archive))
+        rules = prune_settings(self._config, load_archive_function(self._config.retention.archive))
         stopping = threading.Event()
         thread = threading.Thread(target=self._run, args=(rules, stopping), name="pillarbox-pruner", daemon=True)
         thread.start()

@@ -23,12 +23,12 @@ from pillarbox.relay.health import Health
 from pillarbox.relay_factory import (
     broker_url,
     build_relay,
-    database_of,
     database_url,
     dialect_name,
-    look_at,
     new_relay_id,
     open_tables,
+    read_backlog,
+    resolve_database,
 )
 from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.telemetry.metrics import NON_COUNTER_STATS, RelaySnapshot
@@ -81,7 +81,7 @@ def _validate(outbox: str, config: Config) -> Config:
 
     `relay.listen` applies to all of `[outboxes]`, so it is turned off for those that are not on PostgreSQL.
     """
-    dialect = dialect_name(database_of(config))
+    dialect = dialect_name(resolve_database(config))
     broker_url(config)
     check_prefix(config.table_prefix)
     if not config.relay.listen or dialect == "postgresql":
@@ -128,7 +128,7 @@ class RelayRunner:
 
     def __init__(self, plan: PlannedRelay, *, restart_on_error: bool) -> None:
         self.plan = plan
-        self.backlog = BacklogCache(lambda: look_at(plan.config))
+        self.backlog = BacklogCache(lambda: read_backlog(plan.config))
         self._restart_on_error = restart_on_error
         self._backoff = RestartBackoff()
         self._pruner = BackgroundPruner(plan.config)
@@ -197,7 +197,7 @@ class RelayRunner:
             limit_malloc_caching()
             stack.enter_context(reduced_garbage_collection())
             if config.relay.listen:
-                stack.enter_context(listening(database_of(config), relay.wake, table_prefix=config.table_prefix))
+                stack.enter_context(listening(resolve_database(config), relay.wake, table_prefix=config.table_prefix))
             if not until_empty:
                 stack.enter_context(self._pruner.running())
             relay.run(until_empty=until_empty, broker_timeout=broker_timeout)

@@ -26,7 +26,7 @@ from pillarbox.ops.reconcile.discrepancies import Discrepancy, DiscrepancyKind
 from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 from pillarbox.ops.status import acknowledge
 from pillarbox.ops.systems import InboxAccess
-from pillarbox.relay_factory import broker_to_read, broker_url
+from pillarbox.relay_factory import broker_url, resolve_consumer_broker
 
 CANARY_TIMEOUT: Final = 6.0
 """The number of seconds to wait for the outcome when a single event is replayed."""
@@ -219,7 +219,7 @@ def _redeliver(sources: Sources, submission: Submission) -> Outcome:
     criteria = consumer_dead_letters.DeadLetterFilter(
         frozenset(event_ids), limit=1 if submission.form["first"] else limit
     )
-    with open_dead_letters(broker_to_read(broker_url(sources.config)), consumer, source) as queue:
+    with open_dead_letters(resolve_consumer_broker(broker_url(sources.config)), consumer, source) as queue:
         request = consumer_dead_letters.ReplayRequest(submission.by, submission.reason, datetime.now(UTC))
         consumer_dead_letters.replay(queue, criteria, request, on_message=replayed.append)
     if len(replayed) != 1:

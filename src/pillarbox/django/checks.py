@@ -25,7 +25,7 @@ from pillarbox.errors import (
     SchemaMismatchError,
     TablesMissingError,
 )
-from pillarbox.relay_factory import broker_of, publisher_for, relay_settings
+from pillarbox.relay_factory import publisher_for, relay_settings, resolve_broker
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:
@@ -34,7 +34,7 @@ def check_settings(**_: Any) -> list[checks.CheckMessage]:
 
     try:
         config = load({}, os.environ, application=engines.command_settings()).config
-        publisher_for(broker_of(config), relay_settings(config.relay))
+        publisher_for(resolve_broker(config), relay_settings(config.relay))
         return [
             *_check_consumers(),
             *(message for alias in _find_aliases_in_use() for message in _check_database_settings(alias)),

@@ -38,7 +38,7 @@ from pillarbox.errors import (
     PillarboxError,
 )
 from pillarbox.logs import get_logger
-from pillarbox.relay_factory import broker_to_read
+from pillarbox.relay_factory import resolve_consumer_broker
 
 log = get_logger("pillarbox.consumer")
 
@@ -222,7 +222,7 @@ class Consumer(consume.Consumer):
         super().__init__(
             name,
             database=lambda: atomic_engine(conf.resolve_alias(using)),
-            broker=broker or broker_to_read(conf.current().broker),
+            broker=broker or resolve_consumer_broker(conf.current().broker),
             sources=sources,
             settings=settings,
             failures=failures,

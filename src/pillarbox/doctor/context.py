@@ -35,7 +35,7 @@ from pillarbox.errors import (
     TablesMissingError,
 )
 from pillarbox.events.destination import Destination, Topic
-from pillarbox.relay_factory import broker_to_read, refuse_missing_file
+from pillarbox.relay_factory import require_sqlite_file, resolve_consumer_broker
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -227,7 +227,7 @@ class Database:
 
     def _connect(self) -> Connection:
         try:
-            refuse_missing_file(self.url)
+            require_sqlite_file(self.url)
             return self._engine.connect()
         except self._errors as error:
             raise self._failures.record_unavailable(self.url, translate_error(error, self.url)) from error
@@ -244,7 +244,7 @@ class CheckContext:
         self.outbox = outbox
         self.inbox = inbox
         self.failures = failures
-        self._broker_url = broker_to_read(config.broker) if config.broker else None
+        self._broker_url = resolve_consumer_broker(config.broker) if config.broker else None
         self._scheme = scheme_of(self._broker_url) if isinstance(self._broker_url, str) else ""
         if self._scheme:  # Fail early if the scheme is unknown or the broker's client is not installed.
             load_component(str(self._broker_url), "publisher")

@@ -1,4 +1,9 @@
-"""A batch: what is read, sent and settled together. At most one of each partition is under way."""
+"""A batch: the deliveries that are read, published and settled together.
+
+The column-based sequences at the end of this module are an optimization for the transaction log. If a batch is read
+from memory and confirmed completely, no object has to be created for each event. Those objects used to account for a
+fifth of the relay's CPU time.
+"""
 
 from __future__ import annotations
 
@@ -12,168 +17,97 @@ from typing import Any, TypeVar
 from pillarbox.brokers.publishing import Outcome
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import is_ordered
-from pillarbox.relay.partitions import OrderingKeys, OwnedPartition
-from pillarbox.relay.store import Delivery, DeliveryKey, Hold, OrderingKey, OrphanDelivery, Parked, ReadResult, Sent
+from pillarbox.relay.partitions import OwnedPartition
+from pillarbox.relay.store import Delivery, DeliveryKey, Hold, OrderingKey, Parked, Sent
+
+T = TypeVar("T")
+
+_new_tuple: Any = tuple.__new__  # Faster than the constructor of a named tuple.
 
 
 @dataclass(slots=True)
 class Batch:
-    """``send`` in the order of reading; ``parked`` is what leaves the queue without being sent.
+    """Rows from ``outbox_ready``, or (in a drain) rows from ``outbox_parked`` whose holds are due.
 
-    A fresh batch comes from the ready table: ``read_to`` says up to which id each of its partitions was read, with
-    nothing left out (the partition's ``passed`` mark at that time where everything was read). A drain comes from the
-    parked table: ``draining`` has its holds, and whether more is parked under each than was read.
+    Attributes:
+        partitions: The partitions that the rows belong to, by number.
+        deliveries: The deliveries to publish, in the order in which they were read.
+        parked: The rows to park without publishing them.
+        read_up_to: For each partition, the row ID up to which the read missed nothing. This is never above the
+            ``next_watermark`` that the partition had at the time of the read.
+        draining: None unless the batch is a drain. Maps each hold to whether it has more rows than were read.
+        bytes: The total size of the payloads.
+        holds: New holds behind the events that :meth:`dead_letter` removed.
     """
 
-    owned: Mapping[int, OwnedPartition]
-    send: Sequence[Delivery]
+    partitions: Mapping[int, OwnedPartition]
+    deliveries: Sequence[Delivery]
     parked: list[Parked] = field(default_factory=list)
-    read_to: Mapping[int, int] = field(default_factory=dict)
+    read_up_to: Mapping[int, int] = field(default_factory=dict)
     draining: Mapping[OrderingKey, bool] | None = None
     bytes: int = 0
     holds: list[Hold] = field(default_factory=list)
 
-    def give_up(self, delivery: Delivery, ordering_key: OrderingKey, reason: str, *, hold: bool) -> None:
-        """Do not send it after all: it is dead, and with ``hold`` what follows it in its key waits."""
-        self.send = [one for one in self.send if one.key != delivery.key]
+    @property
+    def is_drain(self) -> bool:
+        """True if the rows come from ``outbox_parked``."""
+        return self.draining is not None
+
+    @property
+    def dead_lettered_keys(self) -> set[OrderingKey]:
+        """The ordering keys that :meth:`dead_letter` put on hold. They must not be released or drained."""
+        return {hold.ordering_key for hold in self.holds}
+
+    def max_ids(self) -> dict[int, int]:
+        """Return the highest row ID to publish in each partition."""
+        return {number: max(row_ids) for number, row_ids in ids_of(self.deliveries).items()}
+
+    def set_busy(self, busy: bool) -> None:
+        """Mark the batch's partitions as having, or no longer having, a batch in flight."""
+        for partition in self.partitions.values():
+            partition.busy = busy
+
+    def dead_letter(self, delivery: Delivery, ordering_key: OrderingKey, reason: str, *, hold: bool) -> None:
+        """Park a delivery as a dead letter instead of publishing it. With ``hold``, later events of its key wait."""
+        self.deliveries = [other for other in self.deliveries if other.key != delivery.key]
         self.parked.append(Parked(delivery.key, ordering_key, "DEAD", None, delivery.attempts, reason))
         if hold and is_ordered(delivery.message.key, delivery.key_hash):
             destination = delivery.message.destination
             self.holds.append(Hold(ordering_key, "dead", delivery.key.id, None, destination, reason))
 
-    def add(self, other: Batch) -> None:
-        """Take over all that is in ``other``, a fresh batch of other partitions."""
-        self.owned = {**self.owned, **other.owned}
-        self.send = [*self.send, *other.send] if self.send else other.send
+    def extend(self, other: Batch) -> None:
+        """Add the contents of a batch of ready rows from other partitions."""
+        self.partitions = {**self.partitions, **other.partitions}
+        self.deliveries = [*self.deliveries, *other.deliveries] if self.deliveries else other.deliveries
         self.parked += other.parked
-        self.read_to = {**self.read_to, **other.read_to}
+        self.read_up_to = {**self.read_up_to, **other.read_up_to}
         self.bytes += other.bytes
 
-    def drop(self, number: int) -> None:
-        """Forget all that concerns this partition: it is another relay's."""
-        self.owned = {n: one for n, one in self.owned.items() if n != number}
-        self.send = [one for one in self.send if one.key.partition_no != number]
-        self.parked = [one for one in self.parked if one.key.partition_no != number]
-        self.holds = [one for one in self.holds if one.ordering_key.partition_no != number]
+    def remove_partition(self, partition_no: int) -> None:
+        """Remove everything that belongs to a partition whose lease is lost."""
+        self.partitions = {number: owned for number, owned in self.partitions.items() if number != partition_no}
+        self.deliveries = [delivery for delivery in self.deliveries if delivery.key.partition_no != partition_no]
+        self.parked = [row for row in self.parked if row.key.partition_no != partition_no]
+        self.holds = [hold for hold in self.holds if hold.ordering_key.partition_no != partition_no]
         if self.draining is not None:
-            self.draining = {
-                ordering_key: more
-                for ordering_key, more in self.draining.items()
-                if ordering_key.partition_no != number
-            }
-
-    @property
-    def given_up(self) -> set[OrderingKey]:
-        """Keys whose head it gave up: they are held anew, and neither free nor to be drained."""
-        return {hold.ordering_key for hold in self.holds}
-
-    @property
-    def is_drain(self) -> bool:
-        """True when its events are parked ones."""
-        return self.draining is not None
-
-    def highest(self) -> dict[int, int]:
-        """The highest id that it sends, by partition."""
-        return {number: max(rows) for number, rows in ids_of(self.send).items()}
+            self.draining = {key: more for key, more in self.draining.items() if key.partition_no != partition_no}
 
 
-class NeedsPayload(Exception):
-    """The key is held, but not for this delivery's destination: it was read without payload, and has to be sent."""
+def park_behind(hold: Hold, delivery: Delivery, ordering_key: OrderingKey) -> Parked:
+    """Return the parked row for a delivery that ``hold`` blocks."""
+    reason = f"held: behind event row {hold.head_id} of its key"
+    return Parked(delivery.key, ordering_key, "HELD", None, delivery.attempts, reason)
 
 
-def fresh(
-    reading: ReadResult, read: Mapping[int, OwnedPartition], ordering_keys: OrderingKeys, held_hashes: frozenset[int]
-) -> Batch:
-    """Sort what was read of the partitions ``read``, in order: what may go now, and what waits behind a hold.
+class _LazyRows(Sequence[T]):
+    """A sequence that builds its items on first access."""
 
-    ``held_hashes`` were read without payload. Raises NeedsPayload.
-    """
-    ids = ids_in(reading)
-    owned = {number: read[number] for number in ids}
-    parked = [orphan(one) for one in reading.orphans]
-    send: Sequence[Delivery]
-    if any(one.holds for one in owned.values()):
-        send, held = _without_held(reading.deliveries, owned, ordering_keys, held_hashes)
-        parked += held
-    else:
-        send = reading.deliveries
-    size = sum([len(message.payload) for message in messages_of(send)])
-    return Batch(owned, send, parked, _read_to(ids, read, more=reading.more), None, size)
-
-
-def ids_in(reading: ReadResult) -> Mapping[int, Sequence[int]]:
-    """Of its deliveries and orphans, by partition."""
-    return ids_of([*reading.deliveries, *reading.orphans] if reading.orphans else reading.deliveries)
-
-
-ORPHAN = "orphan: the event row is missing (deleted by hand?); there is nothing to send"
-
-
-def orphan(work: OrphanDelivery, destination_hash: int = 0) -> Parked:
-    """Work without its event is dead. Nothing waits for it: there is nothing that could come before the others."""
-    return Parked(
-        work.key,
-        OrderingKey(work.key.partition_no, work.key_hash, destination_hash),
-        "DEAD",
-        None,
-        work.attempts,
-        ORPHAN,
-    )
-
-
-def _without_held(
-    deliveries: Sequence[Delivery],
-    owned: Mapping[int, OwnedPartition],
-    ordering_keys: OrderingKeys,
-    held_hashes: frozenset[int],
-) -> tuple[list[Delivery], list[Parked]]:
-    send: list[Delivery] = []
-    held: list[Parked] = []
-    for delivery in deliveries:
-        holds = owned[delivery.key.partition_no].holds
-        ordering_key = ordering_keys.of(delivery)
-        hold = holds.over(ordering_key) if holds else None
-        if hold is not None:
-            held.append(Parked(delivery.key, ordering_key, "HELD", None, delivery.attempts, behind(hold.head_id)))
-        elif delivery.key_hash in held_hashes:
-            raise NeedsPayload
-        else:
-            send.append(delivery)
-    return send, held
-
-
-def behind(head_id: int) -> str:
-    """The reason of an event that waits for an earlier one."""
-    return f"held: behind event row {head_id} of its key"
-
-
-def _read_to(ids: Mapping[int, Sequence[int]], read: Mapping[int, OwnedPartition], *, more: bool) -> dict[int, int]:
-    """A reading goes by partition number, so those before the last row's were read to their end."""
-    if not more:
-        return {number: one.passed for number, one in read.items()}
-    last = max(ids)
-    found = {number: one.passed for number, one in read.items() if number < last}
-    # The other destinations of the last event may have been cut off.
-    found[last] = min(read[last].passed, max(ids[last]) - 1)
-    return found
-
-
-# JOINED Deliveries and their confirmations, column by column.
-# JOINED
-# JOINED A batch that is read from memory and confirmed whole needs no object for each of its events: making them, walking over
-# JOINED them and freeing them was a fifth of a relay's work. Whoever asks for rows all the same gets them, made once.
-T = TypeVar("T")
-
-_new: Any = tuple.__new__  # quicker than the constructors of named tuples
-
-
-class _Rows(Sequence[T]):
     @abstractmethod
-    def _make(self) -> list[T]: ...
+    def _build(self) -> list[T]: ...
 
     @cached_property
     def _rows(self) -> list[T]:
-        return self._make()
+        return self._build()
 
     def __getitem__(self, index: Any) -> Any:
         return self._rows[index]
@@ -186,25 +120,25 @@ class _Rows(Sequence[T]):
 
 
 @dataclass(frozen=True, eq=False)
-class Columns(_Rows[Delivery]):
-    """``ids`` by partition, none empty. As rows: first attempts, at the first destination of each event."""
+class Columns(_LazyRows[Delivery]):
+    """Deliveries stored column by column. Each one is the first attempt for the first destination of its event."""
 
-    ids: Mapping[int, Sequence[int]]
+    ids: Mapping[int, Sequence[int]]  # Row IDs by partition. No partition has an empty list.
     key_hashes: Sequence[int]
     messages: Sequence[Message]
 
     def __len__(self) -> int:
         return len(self.messages)
 
-    def _make(self) -> list[Delivery]:
-        keys = [_new(DeliveryKey, (number, row, 0)) for number, rows in self.ids.items() for row in rows]
-        each = zip(keys, self.key_hashes, self.messages, strict=True)
-        return [_new(Delivery, (key, key_hash, 0, 0, message)) for key, key_hash, message in each]
+    def _build(self) -> list[Delivery]:
+        keys = [_new_tuple(DeliveryKey, (number, row_id, 0)) for number, ids in self.ids.items() for row_id in ids]
+        rows = zip(keys, self.key_hashes, self.messages, strict=True)
+        return [_new_tuple(Delivery, (key, key_hash, 0, 0, message)) for key, key_hash, message in rows]
 
 
 @dataclass(frozen=True, eq=False)
-class AllSent(_Rows[Sent]):
-    """Each of the ``outcomes`` is a Confirmed."""
+class AllSent(_LazyRows[Sent]):
+    """The ``Sent`` rows of a batch in which every outcome is ``Confirmed``."""
 
     deliveries: Sequence[Delivery]
     outcomes: Sequence[Outcome]
@@ -216,27 +150,28 @@ class AllSent(_Rows[Sent]):
     def __len__(self) -> int:
         return len(self.outcomes)
 
-    def _make(self) -> list[Sent]:
-        return [_new(Sent, one[:1] + outcome) for one, outcome in zip(self.deliveries, self.outcomes, strict=True)]
+    def _build(self) -> list[Sent]:
+        results = zip(self.deliveries, self.outcomes, strict=True)
+        return [_new_tuple(Sent, delivery[:1] + outcome) for delivery, outcome in results]
 
 
 def messages_of(deliveries: Sequence[Delivery]) -> Sequence[Message]:
-    """In their order."""
-    return deliveries.messages if isinstance(deliveries, Columns) else [one.message for one in deliveries]
+    """Return the message of each delivery, without building lazy rows."""
+    return deliveries.messages if isinstance(deliveries, Columns) else [delivery.message for delivery in deliveries]
 
 
 def key_hashes_of(deliveries: Sequence[Delivery]) -> Sequence[int]:
-    """In their order."""
-    return deliveries.key_hashes if isinstance(deliveries, Columns) else [one.key_hash for one in deliveries]
+    """Return the key hash of each delivery, without building lazy rows."""
+    return deliveries.key_hashes if isinstance(deliveries, Columns) else [delivery.key_hash for delivery in deliveries]
 
 
 def ids_of(rows: Sequence[Any]) -> Mapping[int, Sequence[int]]:
-    """The row ids of whatever has a DeliveryKey as its ``key``, by partition."""
+    """Group the row IDs by partition, without building lazy rows. Each row needs a ``DeliveryKey`` named ``key``."""
     if isinstance(rows, AllSent):
         rows = rows.deliveries
     if isinstance(rows, Columns):
         return rows.ids
-    found: dict[int, list[int]] = defaultdict(list)
-    for one in rows:
-        found[one.key.partition_no].append(one.key.id)
-    return dict(found)
+    ids: dict[int, list[int]] = defaultdict(list)
+    for row in rows:
+        ids[row.key.partition_no].append(row.key.id)
+    return dict(ids)

@@ -63,7 +63,7 @@ class BrokerGuard:
         return self.refusal
 
     def require_checked_broker(self) -> None:
-        """Raise BrokerUnavailableError unless the broker has passed the check. Called on the sender thread for each batch.
+        """Raise BrokerUnavailableError unless the broker has passed the check. The sender calls this for each batch.
 
         If the broker was unreachable at start-up, this connects to it. The batch stays in the outbox, and the main
         thread checks the broker before the next attempt.

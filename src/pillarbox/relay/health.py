@@ -1,105 +1,33 @@
-"""What a relay notes about itself while it works, so that ``health()`` can tell."""
+"""The relay's liveness and readiness checks, and its counters."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import asdict, dataclass
 from typing import Final, NamedTuple
 
 from pillarbox.clock import Clock
 
+NOT_READY_AFTER: Final = 5.0
+"""Seconds without a loop iteration after which the relay is not ready. It is then waiting for a server."""
 
-class LivenessTracker:
-    """Noted by the relay's own threads, read by any: each note is one assignment.
+NOT_LIVE_AFTER: Final = 60.0
+"""The minimum number of seconds without a loop iteration after which the relay is not live.
 
-    ``quiet``: seconds after which a loop that does not move counts as dead.
-
-    >>> from pillarbox.clock import FakeClock
-    >>> pulse = Pulse(60, FakeClock())
-    >>> with pulse.running():
-    ...     pulse.moved()
-    ...     pulse.health(broker_reachable=True).ready
-    True
-    >>> pulse.health(broker_reachable=True).live
-    False
-    """
-
-    def __init__(self, quiet: float, clock: Clock) -> None:
-        self._quiet = quiet
-        self._clock = clock
-        self._running = False
-        self._moved_at: float | None = None
-        self._database = True
-
-    @contextmanager
-    def running(self) -> Iterator[None]:
-        """For the length of ``run()``, however it ends."""
-        self._running = True
-        try:
-            yield
-        finally:
-            self._running = False
-
-    def is_silent(self, seconds: float) -> bool:
-        """It has waited for an answer for so long, or has not begun."""
-        return self._moved_at is None or self._clock.monotonic() - self._moved_at > seconds
-
-    def moved(self, *, database: bool = True) -> None:
-        """The loop went round; ``database`` False when the database did not answer this time."""
-        self._database = database
-        self._moved_at = self._clock.monotonic()
-
-    def rest(self, seconds: float) -> None:
-        """The loop will not move for so long, and that is no silence."""
-        if self._moved_at is not None:
-            self._moved_at = self._clock.monotonic() + seconds
-
-    def health(
-        self,
-        *,
-        broker_reachable: bool,
-        owned: int | None = None,
-        entitled: int | None = None,
-        details: Mapping[str, object] | None = None,
-    ) -> Health:
-        """The verdict now. ``owned`` and ``entitled`` are numbers of partitions."""
-        moved_ago = None if self._moved_at is None else max(0.0, self._clock.monotonic() - self._moved_at)
-        vitals = HealthInputs(self._running, moved_ago, self._database, broker_reachable, owned, entitled)
-        shown = {
-            "database_reachable": self._database,
-            "broker_reachable": broker_reachable,
-            "moved_seconds_ago": None if moved_ago is None else round(moved_ago, 3),
-        }
-        if owned is not None:
-            shown |= {"partitions_owned": owned, "partitions_entitled": entitled}
-        return judge(vitals, self._quiet, shown | dict(details or {}))
-
-
-# JOINED When a relay counts as alive, and when as ready: one rule, for probes and for people.
-SLOW: Final = 5.0
-"""Seconds without a move after which a loop delivers nothing now: it waits for an answer."""
-
-DEAD: Final = 60.0
-"""Seconds without a move after which a loop counts as dead, at least. Each wait for a server has a shorter deadline."""
-
-
-class HealthInputs(NamedTuple):
-    """What a relay knows of itself at one moment.
-
-    ``moved_ago``: seconds since its loop last went round, None before the first time. ``owned`` and ``entitled``:
-    partitions it has, and its fair share of them; None before it knows.
-    """
-
-    running: bool
-    moved_ago: float | None
-    database_reachable: bool
-    broker_reachable: bool
-    owned: int | None = None
-    entitled: int | None = None
+Every call to a server has a shorter timeout.
+"""
 
 
 class Health(NamedTuple):
-    """``live``: worth keeping; when False, only a restart helps. ``ready``: it delivers now. ``problems``: why not."""
+    """The result of a health check of a relay or consumer.
+
+    Attributes:
+        live: False if the process needs a restart.
+        ready: True if the process can deliver events right now.
+        problems: The reasons why it is not ready.
+        details: Additional values for operators.
+    """
 
     live: bool
     ready: bool
@@ -107,26 +35,151 @@ class Health(NamedTuple):
     details: Mapping[str, object] = {}
 
 
-def judge(vitals: HealthInputs, quiet: float, details: Mapping[str, object] | None = None) -> Health:
-    """Alive is a loop that moved within ``quiet`` seconds. Ready is one that moved just now, and has database, broker
-    and a share of the work.
+class HealthInputs(NamedTuple):
+    """The state of a relay from which its health is derived."""
 
-    A broker or database that is away makes nobody dead: a restart would not bring it back. A relay in excess, entitled
-    to nothing, is ready: it stands by, and a rolling update must not wait for it.
+    running: bool
+    last_iteration_age: float | None  # In seconds. None before the first iteration of the loop.
+    database_reachable: bool
+    broker_reachable: bool
+    owned: int | None = None  # The number of partitions that the relay owns, if known.
+    fair_share: int | None = None  # The number of partitions that it should own, if known.
 
-    >>> judge(Vitals(True, 0.1, True, False), quiet=60).problems
-    ('the broker is out of reach',)
+
+def evaluate_health(inputs: HealthInputs, timeout: float, details: Mapping[str, object] | None = None) -> Health:
+    """Decide whether a relay is live and ready.
+
+    A relay is live if its loop has iterated within ``timeout`` seconds. An unavailable broker or database does not
+    affect liveness, because a restart would not help.
+
+    A relay is ready if its loop has iterated recently, it reaches both servers, and it owns partitions. A standby
+    relay, whose fair share is zero, is also ready, so that a rolling update does not wait for it.
+
+    >>> evaluate_health(HealthInputs(True, 0.1, True, False), timeout=60).problems
+    ('the broker is unreachable',)
     """
-    moved_ago = vitals.moved_ago or 0.0
-    stalled = moved_ago > quiet
-    without_share = vitals.owned == 0 and vitals.entitled != 0
-    found = {
-        "the relay does not run": not vitals.running,
-        f"the loop has not moved for {moved_ago:.0f} s": vitals.running and moved_ago > SLOW,
-        "the relay has only begun": vitals.running and vitals.moved_ago is None,
-        "the database is out of reach": not vitals.database_reachable,
-        "the broker is out of reach": not vitals.broker_reachable,
-        "it owns no partition yet": without_share,
+    age = inputs.last_iteration_age or 0.0
+    checks = {
+        "the relay is not running": not inputs.running,
+        f"the loop has made no progress for {age:.0f} s": inputs.running and age > NOT_READY_AFTER,
+        "the relay is starting": inputs.running and inputs.last_iteration_age is None,
+        "the database is unreachable": not inputs.database_reachable,
+        "the broker is unreachable": not inputs.broker_reachable,
+        "the relay owns no partition yet": inputs.owned == 0 and inputs.fair_share != 0,
     }
-    problems = tuple(problem for problem, is_so in found.items() if is_so)
-    return Health(vitals.running and not stalled, not problems, problems, details or {})
+    problems = tuple(problem for problem, applies in checks.items() if applies)
+    return Health(inputs.running and age <= timeout, not problems, problems, details or {})
+
+
+class LivenessTracker:
+    """Records when the relay's loop last iterated. The relay is not live after ``timeout`` seconds without progress.
+
+    Any thread may read the tracker without a lock, because every update is a single assignment.
+    """
+
+    def __init__(self, timeout: float, clock: Clock) -> None:
+        self._timeout = timeout
+        self._clock = clock
+        self._running = False
+        self._iterated_at: float | None = None
+        self._database_reachable = True
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Mark the relay as running until the block ends."""
+        self._running = True
+        try:
+            yield
+        finally:
+            self._running = False
+
+    def is_stalled(self, seconds: float) -> bool:
+        """Return True if the loop has not iterated in the last ``seconds``, or has not started."""
+        return self._iterated_at is None or self._clock.monotonic() - self._iterated_at > seconds
+
+    def record_iteration(self, *, database_reachable: bool = True) -> None:
+        """Record that the loop has completed an iteration."""
+        self._database_reachable = database_reachable
+        self._iterated_at = self._clock.monotonic()
+
+    def expect_sleep(self, seconds: float) -> None:
+        """Record that the loop is about to sleep, so that the pause does not count as a stall."""
+        if self._iterated_at is not None:
+            self._iterated_at = self._clock.monotonic() + seconds
+
+    def health(
+        self,
+        *,
+        broker_reachable: bool,
+        owned: int | None = None,
+        fair_share: int | None = None,
+        details: Mapping[str, object] | None = None,
+    ) -> Health:
+        """Return the current health. ``owned`` and ``fair_share`` are numbers of partitions."""
+        age = None if self._iterated_at is None else max(0.0, self._clock.monotonic() - self._iterated_at)
+        inputs = HealthInputs(self._running, age, self._database_reachable, broker_reachable, owned, fair_share)
+        common_details = {
+            "database_reachable": self._database_reachable,
+            "broker_reachable": broker_reachable,
+            "moved_seconds_ago": None if age is None else round(age, 3),
+        }
+        if owned is not None:
+            common_details |= {"partitions_owned": owned, "partitions_entitled": fair_share}
+        return evaluate_health(inputs, self._timeout, common_details | dict(details or {}))
+
+
+@dataclass(slots=True)
+class RelayStats:
+    """Counts what a relay has done since it started. The counters are safe to read from any thread.
+
+    A delivery is one event for one destination.
+
+    Attributes:
+        claimed: Deliveries passed to the publisher.
+        sent: Deliveries that the broker confirmed and the relay recorded as sent.
+        retried: Deliveries scheduled for a retry.
+        dead: Deliveries that became dead letters.
+        unknown: Deliveries that were published but that the broker did not answer.
+        lost: Outcomes that were not recorded because another relay had taken over the partition.
+        unrecorded: Outcomes that could not be recorded before the lease ended. These events are published again.
+        came_due: Times that a partition had scheduled events or retries that became ready.
+        outages: Outages of the broker or of a destination.
+        database_errors: Database calls that failed.
+        restarts: Restarts of the loop after an unexpected error.
+        renewed: Lease renewals.
+        held: Deliveries parked behind a failed event of their key, or because their destination was unavailable.
+        skipped: Failed deliveries that did not block later events because ``on_failure`` is ``"skip"``.
+        vanished: Rows that no longer existed when the relay settled them, although it owned their partition.
+        stragglers: Times that a ready row was found below the low watermark.
+        partitions: The number of partitions that the relay owns now.
+        acquired: Partitions acquired.
+        released: Partitions released.
+        partitions_lost: Partitions lost to another relay.
+        crashes_seen: Partitions taken over from a relay that crashed with events in flight.
+    """
+
+    claimed: int = 0
+    sent: int = 0
+    retried: int = 0
+    dead: int = 0
+    unknown: int = 0
+    lost: int = 0
+    unrecorded: int = 0
+    came_due: int = 0
+    outages: int = 0
+    database_errors: int = 0
+    restarts: int = 0
+    renewed: int = 0
+    held: int = 0
+    skipped: int = 0
+    vanished: int = 0
+    stragglers: int = 0
+    partitions: int = 0
+    acquired: int = 0
+    released: int = 0
+    partitions_lost: int = 0
+    crashes_seen: int = 0
+
+    def as_dict(self) -> dict[str, int]:
+        """Return a copy of the counters, keyed by name."""
+        return asdict(self)

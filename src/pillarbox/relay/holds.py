@@ -1,4 +1,8 @@
-"""The holds of a partition: keys and destinations whose later events wait."""
+"""The in-memory index of a partition's holds.
+
+A hold blocks the later events of one key, or of a whole destination, after an event has failed. The blocked events wait
+in ``outbox_parked``. See ``store.Hold`` for the modes of a hold.
+"""
 
 from __future__ import annotations
 
@@ -7,119 +11,124 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import NamedTuple
 
-from pillarbox.relay.outages import LONGEST
+from pillarbox.relay.outages import MAX_PROBE_DELAY
 from pillarbox.relay.store import EVERY_KEY, Hold, OrderingKey
 
 
-class Waiting(NamedTuple):
-    """A hold, and when something is to be done about it, in seconds of the relay's monotonic clock (None: never)."""
+class HoldEntry(NamedTuple):
+    """A hold and the monotonic time at which it is due. ``due_at`` is None if only an operator can release it."""
 
     hold: Hold
-    due: float | None
+    due_at: float | None
 
 
 class Holds:
-    """The holds of one partition, and which of them is due next.
+    """The holds of one partition, with a schedule of when they are due.
 
-    There may be a million dead keys: of their holds only the head's id is kept, about 100 bytes each. Destination and
-    reason are in the table, and no decision needs them.
+    There may be a million holds behind dead letters, so only the row ID of the dead letter is kept for those (about 100
+    bytes each). The destination and the reason of a hold are never kept, because no decision depends on them.
     """
 
     def __init__(self, holds: Iterable[Hold], now: float) -> None:
-        self._by_key: dict[OrderingKey, Waiting] = {}  # all but the dead ones
-        self._dead: dict[tuple[int, int], dict[int, int]] = {}  # partition, destination: key: row id of the head
-        self._agenda: list[tuple[float, OrderingKey]] = []
+        self._entries: dict[OrderingKey, HoldEntry] = {}  # All holds except those in mode "dead".
+        self._dead: dict[tuple[int, int], dict[int, int]] = {}  # (partition, destination hash) -> key hash -> row ID
+        self._schedule: list[tuple[float, OrderingKey]] = []  # A heap. It may contain outdated items.
         for hold in holds:
             self.put(hold, now)
-        self.hurry(LONGEST, now)  # their times may be of a clock that was ahead, which was the very trouble
+        # A clock that ran ahead can both cause an outage and store due times that are far in the future.
+        self.reschedule_outage_holds(MAX_PROBE_DELAY, now)
 
     def __len__(self) -> int:
-        return len(self._by_key) + sum(map(len, list(self._dead.values())))
+        return len(self._entries) + sum(map(len, list(self._dead.values())))
 
     def __bool__(self) -> bool:
-        return bool(self._by_key) or any(self._dead.values())
+        return bool(self._entries) or any(self._dead.values())
 
-    def __iter__(self) -> Iterator[Waiting]:
-        yield from self._by_key.values()
-        for (number, destination_hash), heads in self._dead.items():
-            for key_hash, head_id in heads.items():
-                yield _dead(OrderingKey(number, key_hash, destination_hash), head_id)
+    def __iter__(self) -> Iterator[HoldEntry]:
+        yield from self._entries.values()
+        for (partition_no, destination_hash), head_ids in self._dead.items():
+            for key_hash, head_id in head_ids.items():
+                yield _dead_entry(OrderingKey(partition_no, key_hash, destination_hash), head_id)
 
     @property
-    def coming(self) -> Iterator[Waiting]:
-        """Those that come due by themselves, or drain."""
-        return (one for one in self._by_key.values() if one.due is not None)
+    def scheduled(self) -> Iterator[HoldEntry]:
+        """The holds that have a due time, including those that are draining."""
+        return (entry for entry in self._entries.values() if entry.due_at is not None)
 
-    def get(self, key: OrderingKey) -> Waiting | None:
-        """The hold on exactly this key."""
-        found = self._by_key.get(key)
-        if found is not None or not self._dead:
-            return found
-        number, key_hash, destination_hash = key
-        head_id = self._dead.get((number, destination_hash), {}).get(key_hash)
-        return None if head_id is None else _dead(key, head_id)
+    def get(self, key: OrderingKey) -> HoldEntry | None:
+        """Return the hold on exactly this ordering key."""
+        entry = self._entries.get(key)
+        if entry is not None or not self._dead:
+            return entry
+        partition_no, key_hash, destination_hash = key
+        head_id = self._dead.get((partition_no, destination_hash), {}).get(key_hash)
+        return None if head_id is None else _dead_entry(key, head_id)
 
-    def over(self, key: OrderingKey) -> Hold | None:
-        """The hold that makes an event of this key wait: on its destination, or on itself."""
-        waiting = self.get(key) or self.get(key._replace(key_hash=EVERY_KEY))
-        return None if waiting is None else waiting.hold
+    def blocking(self, key: OrderingKey) -> Hold | None:
+        """Return the hold that blocks events of this ordering key: its own hold, or that of its destination."""
+        entry = self.get(key) or self.get(key._replace(key_hash=EVERY_KEY))
+        return None if entry is None else entry.hold
 
     def key_hashes(self, limit: int) -> list[int]:
-        """Up to ``limit`` hashes of keys with a hold of their own."""
-        key_hashes = chain((key.key_hash for key in self._by_key), *self._dead.values())
+        """Return up to ``limit`` hashes of keys that have their own hold."""
+        key_hashes = chain((key.key_hash for key in self._entries), *self._dead.values())
         return list(islice((key_hash for key_hash in key_hashes if key_hash != EVERY_KEY), limit))
 
     def put(self, hold: Hold, now: float) -> None:
-        """Add or replace."""
-        self.drop(hold.ordering_key)
+        """Add a hold, or replace the hold on the same ordering key."""
+        self.remove(hold.ordering_key)
         if hold.mode == "dead":
-            number, key_hash, destination_hash = hold.ordering_key
-            self._dead.setdefault((number, destination_hash), {})[key_hash] = hold.head_id
+            partition_no, key_hash, destination_hash = hold.ordering_key
+            self._dead.setdefault((partition_no, destination_hash), {})[key_hash] = hold.head_id
             return
-        due = 0.0 if hold.mode == "drain" else None if hold.due_in is None else now + hold.due_in
-        self._by_key[hold.ordering_key] = Waiting(hold._replace(destination="", reason=""), due)
-        if due is not None:
-            heapq.heappush(self._agenda, (due, hold.ordering_key))
-            if len(self._agenda) > 2 * len(self._by_key) + 64:
-                self._agenda = [(w.due, k) for k, w in self._by_key.items() if w.due is not None]
-                heapq.heapify(self._agenda)
+        due_at = 0.0 if hold.mode == "drain" else None if hold.due_in is None else now + hold.due_in
+        self._entries[hold.ordering_key] = HoldEntry(hold._replace(destination="", reason=""), due_at)
+        if due_at is not None:
+            heapq.heappush(self._schedule, (due_at, hold.ordering_key))
+            if len(self._schedule) > 2 * len(self._entries) + 64:  # Rebuild the heap without its outdated items.
+                self._schedule = [
+                    (entry.due_at, key) for key, entry in self._entries.items() if entry.due_at is not None
+                ]
+                heapq.heapify(self._schedule)
 
-    def hurry(self, latest: float, now: float) -> None:
-        """What waits for a destination in trouble is due within ``latest`` seconds: one of them is well again."""
-        late = [one for one in self._by_key.values() if one.hold.mode == "outage" and (one.due or 0) > now + latest]
-        for place, waiting in enumerate(late, start=1):
-            self.put(waiting.hold._replace(due_in=latest * place / len(late)), now)
+    def reschedule_outage_holds(self, max_delay: float, now: float) -> None:
+        """Spread the outage holds that are due later than ``max_delay`` seconds from now evenly over that period."""
+        late_holds = [
+            hold for hold, due_at in self._entries.values() if hold.mode == "outage" and (due_at or 0) > now + max_delay
+        ]
+        for position, hold in enumerate(late_holds, start=1):
+            self.put(hold._replace(due_in=max_delay * position / len(late_holds)), now)
 
-    def drop(self, key: OrderingKey) -> None:
-        """It is free."""
-        number, key_hash, destination_hash = key
-        self._by_key.pop(key, None)
+    def remove(self, key: OrderingKey) -> None:
+        """Remove the hold on this ordering key, if there is one."""
+        partition_no, key_hash, destination_hash = key
+        self._entries.pop(key, None)
         if self._dead:
-            self._dead.get((number, destination_hash), {}).pop(key_hash, None)
+            self._dead.get((partition_no, destination_hash), {}).pop(key_hash, None)
 
     def due(self, now: float, limit: int) -> list[Hold]:
-        """Up to ``limit`` holds to work on now; a key whose destination waits is none of them."""
-        found: list[Hold] = []
-        later: list[tuple[float, OrderingKey]] = []
-        seen: set[OrderingKey] = set()  # a hold that was put again with the same due is on the agenda twice
-        while self._agenda and self._agenda[0][0] <= now and len(found) < limit:
-            due, key = heapq.heappop(self._agenda)
-            waiting = self._by_key.get(key)
-            if waiting is None or waiting.due != due or key in seen:
+        """Return up to ``limit`` holds that are due. A key's hold is postponed while its whole destination is held."""
+        due_holds: list[Hold] = []
+        requeue: list[tuple[float, OrderingKey]] = []
+        seen: set[OrderingKey] = set()  # A hold that was put twice with the same due time is in the heap twice.
+        while self._schedule and self._schedule[0][0] <= now and len(due_holds) < limit:
+            due_at, key = heapq.heappop(self._schedule)
+            entry = self._entries.get(key)
+            if entry is None or entry.due_at != due_at or key in seen:
                 continue
             seen.add(key)
-            above = self.get(key._replace(key_hash=EVERY_KEY)) if key.key_hash != EVERY_KEY else None
-            if above is not None and above.hold.mode != "drain":
-                again = max(above.due or 0.0, now + 1.0)
-                self._by_key[key] = waiting._replace(due=again)
-                later.append((again, key))
+            destination_entry = self.get(key._replace(key_hash=EVERY_KEY)) if key.key_hash != EVERY_KEY else None
+            if destination_entry is not None and destination_entry.hold.mode != "drain":
+                postponed_to = max(destination_entry.due_at or 0.0, now + 1.0)
+                self._entries[key] = entry._replace(due_at=postponed_to)
+                requeue.append((postponed_to, key))
                 continue
-            later.append((due, key))  # it stays on the agenda until it is put anew or dropped
-            found.append(waiting.hold)
-        for entry in later:
-            heapq.heappush(self._agenda, entry)
-        return found
+            requeue.append((due_at, key))  # The hold stays due until it is replaced or removed.
+            due_holds.append(entry.hold)
+        for item in requeue:
+            heapq.heappush(self._schedule, item)
+        return due_holds
 
 
-def _dead(key: OrderingKey, head_id: int) -> Waiting:
-    return Waiting(Hold(key, "dead", head_id, None, "", ""), None)
+def _dead_entry(key: OrderingKey, head_id: int) -> HoldEntry:
+    return HoldEntry(Hold(key, "dead", head_id, None, "", ""), None)

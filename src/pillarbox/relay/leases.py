@@ -1,123 +1,376 @@
-"""Keeps the relay registered and its leases alive, on a thread and connection of its own.
+"""Partition leases: renewing them, and dividing the partitions evenly among the running relays.
 
-Safety does not rest on it: a lease that could not be renewed is taken over, and the fenced settlement is then refused.
-It only tells the relay when to hand out nothing more.
+Correctness does not depend on timely renewals. If a lease expires, another relay takes over the partition, and the
+fencing token makes the store reject the previous owner's settlements.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Final, Literal, NamedTuple
 
 from pillarbox.db.outages import OutageTracker
-from pillarbox.errors import DatabaseUnavailableError
-from pillarbox.relay.stats import RelayStats
-from pillarbox.relay.store import Lease, Ownership
+from pillarbox.errors import DatabaseUnavailableError, DuplicateRelayIdError
+from pillarbox.logs import get_logger
+from pillarbox.relay import crash_recovery
+from pillarbox.relay.health import RelayStats
+from pillarbox.relay.partitions import OwnedPartitions
+from pillarbox.relay.settings import RelaySettings
+from pillarbox.relay.store import Lease, Members, Store
+
+log = get_logger("pillarbox.relay")
+
+REBALANCE_INTERVAL: Final = 1.0
+IDLE_REBALANCE_INTERVAL: Final = 60.0
+"""Seconds between rebalances while the relay is idle and owns its fair share."""
 
 
 class Heartbeat:
-    """Renews every ``lease / 3`` seconds, and at once when asked to. ``waiting`` hears when it cannot.
+    """A thread that renews the relay's registration and leases every ``lease / 3`` seconds, on its own connection.
 
-    ``report`` is called every second while the database answers, and with True at the end.
+    Args:
+        store: The store that holds the leases.
+        lease: The duration of a lease in seconds.
+        monotonic: The relay's clock.
+        stats: The relay's counters.
+        database_outage: Logs failed renewals.
+        on_tick: Called every second while the database is reachable. Its argument is True for the final call.
+
+    Attributes:
+        failing: True if the latest renewal failed.
     """
 
     def __init__(
         self,
-        store: Ownership,
+        store: Store,
         lease: float,
         monotonic: Callable[[], float],
         stats: RelayStats,
-        waiting: OutageTracker,
-        report: Callable[[bool], None] = lambda last: None,
+        database_outage: OutageTracker,
+        on_tick: Callable[[bool], None],
     ) -> None:
-        self._report = report
+        self.failing = False
         self._store = store
         self._lease = lease
         self._monotonic = monotonic
         self._stats = stats
-        self._waiting = waiting
+        self._database_outage = database_outage
+        self._on_tick = on_tick
         self._lock = threading.Lock()
-        self._held: tuple[Lease, ...] = ()
+        self._leases: tuple[Lease, ...] = ()
         self._lost: list[Lease] = []
         self._error: BaseException | None = None
         self._renewed_at = monotonic()
-        self.failing = False
-        """The last renewal did not succeed."""
-        self._wake = threading.Event()
+        self._wakeup = threading.Event()
         self._stopping = False
-        self._thread = threading.Thread(target=self._run, name="pillarbox-keeper", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="pillarbox-heartbeat", daemon=True)
 
     def start(self) -> None:
-        """Begin; the relay has just registered."""
+        """Start the thread. Call this right after the relay has registered."""
         self._renewed_at = self._monotonic()
         self._thread.start()
 
-    def hold(self, leases: Sequence[Lease]) -> None:
-        """These are owned now, and no others."""
+    def set_leases(self, leases: Sequence[Lease]) -> None:
+        """Replace the set of leases to renew."""
         with self._lock:
-            self._held = tuple(leases)
+            self._leases = tuple(leases)
 
     def take_lost(self) -> list[Lease]:
-        """Those that were found lost since the last call. Raises what ended the thread, which renews no more."""
+        """Return the leases that were lost since the last call. If the thread has failed, raise its error."""
         with self._lock:
             if self._error is not None:
                 raise self._error
             lost, self._lost = self._lost, []
         return lost
 
-    def is_sure_since(self, moment: float) -> bool:
-        """True when a renewal that began after ``moment`` succeeded."""
+    def has_renewed_since(self, moment: float) -> bool:
+        """Return True if a renewal that started after ``moment`` has succeeded."""
         return self._renewed_at > moment
 
     @property
-    def may_hand_out(self) -> bool:
-        """False when no renewal has succeeded for two thirds of the lease: others may own the partitions soon."""
+    def leases_are_fresh(self) -> bool:
+        """False if two thirds of the lease have passed without a renewal. The relay must not start a batch then."""
         return self._monotonic() - self._renewed_at < self._lease * 2 / 3
 
     def renew_now(self) -> None:
-        """Do not wait for the next third of the lease."""
-        self._wake.set()
+        """Request a renewal ahead of schedule."""
+        self._wakeup.set()
 
     def stop(self) -> None:
-        """End the thread; waits for a renewal that is under way."""
+        """Stop the thread, and wait for a renewal that is in progress."""
         self._stopping = True
-        self._wake.set()
+        self._wakeup.set()
         if self._thread.is_alive():
             self._thread.join(timeout=self._lease)
 
     def _run(self) -> None:
-        due = time.monotonic() + self._lease / 3
+        renew_at = time.monotonic() + self._lease / 3
         while True:
-            asked = self._wake.wait(min(1.0, due - time.monotonic()))
-            if asked:
-                self._wake.clear()
+            requested = self._wakeup.wait(min(1.0, renew_at - time.monotonic()))
+            if requested:
+                self._wakeup.clear()
             stopping = self._stopping
             try:
-                if not stopping and (asked or time.monotonic() >= due):
-                    pause = self._lease / 3 if self._renew() else min(1.0, self._lease / 10)
-                    due = time.monotonic() + pause
+                if not stopping and (requested or time.monotonic() >= renew_at):
+                    delay = self._lease / 3 if self._renew() else min(1.0, self._lease / 10)
+                    renew_at = time.monotonic() + delay
                 if not self.failing:
-                    self._report(stopping)
+                    self._on_tick(stopping)
                 if stopping:
                     return
-            except BaseException as error:  # noqa: BLE001 - raised again in the relay's own thread, by take_lost()
+            except BaseException as error:  # noqa: BLE001 - take_lost() raises it again on the main thread.
                 with self._lock:
                     self._error = error
                 return
 
     def _renew(self) -> bool:
-        began, held = self._monotonic(), self._held
+        started_at, leases = self._monotonic(), self._leases
         try:
-            lost = self._store.renew(self._lease, held)
+            lost = self._store.renew(self._lease, leases)
         except DatabaseUnavailableError as error:
             self._stats.database_errors += 1
             self.failing = True
-            self._waiting.record_failure(error, 0.0)
+            self._database_outage.record_failure(error, 0.0)
             return False
         self.failing = False
         with self._lock:
             self._lost.extend(lost)
-            self._renewed_at = began
-        self._stats.renewed += len(held) - len(lost)
+            self._renewed_at = started_at
+        self._stats.renewed += len(leases) - len(lost)
         return True
+
+
+class Rebalancer:
+    """Acquires and releases partitions until the relay owns its fair share.
+
+    Methods that use the store may raise DatabaseUnavailableError. The rebalance is then repeated on a later call.
+
+    Attributes:
+        fair_share: The number of partitions that the relay should own.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        partitions: OwnedPartitions,
+        heartbeat: Heartbeat,
+        settings: RelaySettings,
+        stats: RelayStats,
+    ) -> None:
+        self.fair_share = 0
+        self._store = store
+        self._partitions = partitions
+        self._heartbeat = heartbeat
+        self._lease = settings.lease
+        self._stats = stats
+        self._started_at = 0.0
+        self._due_at = self._idle_due_at = 0.0
+        self._relay_count = 1
+        self._duplicate_detector = DuplicateIdDetector(store.relay_id, settings.lease)
+        self._warned_of_duplicate = False
+
+    def rebalance_if_due(self, now: float) -> None:
+        """Rebalance if the interval has passed."""
+        if now >= self._due_at:
+            self._rebalance(now)
+
+    def rebalance_while_idle(self, now: float, relay_count: int) -> None:
+        """Rebalance if the number of running relays has changed or the idle interval has passed."""
+        if relay_count != self._relay_count or now >= self._idle_due_at:
+            self._rebalance(now)
+
+    def _rebalance(self, now: float) -> None:
+        self._started_at = self._started_at or now
+        members = self._store.members()
+        relay_id = self._store.relay_id
+        self._relay_count = max(1, len(members.relays))
+        self.fair_share = fair_share(members.relays, relay_id, len(members.partitions))
+        self._check_duplicate_id(members, now)
+        owned_numbers = self._partitions.by_number.keys()
+        if any(state.owner != relay_id and state.partition_no in owned_numbers for state in members.partitions):
+            self._heartbeat.renew_now()  # The renewal determines which leases are lost.
+
+        kept = [partition for partition in self._partitions if not partition.releasing]
+        kept_numbers = {partition.number for partition in kept}
+        assignment = assign(members, relay_id, kept_numbers)
+        expected_numbers = kept_numbers.union(assignment.to_acquire)
+        self._due_at = now + next_rebalance_delay(members, expected_numbers, REBALANCE_INTERVAL)
+        # An idle relay notices new relays through its poll, so it can wait much longer once its share is complete.
+        is_complete = len(expected_numbers) == self.fair_share and not assignment.to_acquire
+        idle_interval = IDLE_REBALANCE_INTERVAL if is_complete else REBALANCE_INTERVAL
+        self._idle_due_at = now + next_rebalance_delay(members, expected_numbers, idle_interval)
+
+        kept.sort(key=lambda partition: (partition.busy, -partition.number))
+        for partition in kept[: assignment.surplus]:
+            partition.releasing = True
+        self.release_surplus()
+        if assignment.to_acquire:
+            self._acquire(assignment.to_acquire, now)
+
+    def _check_duplicate_id(self, members: Members, now: float) -> None:
+        status = self._duplicate_detector.check(members, self._partitions.by_number.keys(), now)
+        numbers = _format_numbers(self._duplicate_detector.partitions)
+        if status == "duplicate":
+            raise DuplicateRelayIdError(
+                f"Another relay with the ID {self._store.relay_id!r} is running and owns partitions {numbers}."
+            )
+        if status == "waiting" and not self._warned_of_duplicate:
+            log.warning(
+                "partitions %s are already leased under this relay's ID %r. If the previous process crashed, this relay"
+                " takes over when the leases expire. If it is still running, give each relay its own relay.id",
+                numbers,
+                self._store.relay_id,
+            )
+        self._warned_of_duplicate = status == "waiting"
+
+    def _acquire(self, numbers: list[int], now: float) -> None:
+        acquired = [self._partitions.add(partition, now) for partition in self._store.acquire(numbers)]
+        if acquired:
+            log.info("acquired partitions %s", _format_numbers(partition.number for partition in acquired))
+        self._stats.acquired += len(acquired)
+        crashes: dict[int, int] = {}
+        for partition in acquired:
+            partition.warmup_until = self._started_at + crash_recovery.warmup_seconds(partition.crashes, self._lease)
+            if partition.in_recovery:
+                crashes[partition.number] = partition.crashes
+                log.debug("partition %d: recovering rows up to ID %d", partition.number, partition.recovery_max_id)
+        if crashes:
+            self._stats.crashes_seen += len(crashes)
+            log.warning(
+                "partitions %s: the previous owner crashed and may have had events in flight (consecutive crashes: %d)",
+                _format_numbers(crashes),
+                max(crashes.values()),
+            )
+        self._on_partitions_changed()
+
+    def release_surplus(self) -> None:
+        """Release the partitions that are marked for release and have no batch in flight."""
+        surplus = [partition for partition in self._partitions if partition.releasing and not partition.busy]
+        if surplus:
+            self._store.release([partition.progress(in_flight_max_id=0) for partition in surplus])
+            log.info("released partitions %s", _format_numbers(partition.number for partition in surplus))
+            for partition in surplus:
+                self._partitions.remove(partition.lease)
+            self._stats.released += len(surplus)
+            self._on_partitions_changed()
+
+    def give_up_share(self) -> None:
+        """Release every partition. A partition with a batch in flight is released when that batch has finished."""
+        for partition in self._partitions:
+            partition.releasing = True
+        self.fair_share = 0
+        self._due_at = self._idle_due_at = 0.0
+        self.release_surplus()
+
+    def release_all(self) -> None:
+        """Release every partition immediately, at shutdown. Events that are still in flight may be published twice."""
+        progress = [
+            partition.progress(in_flight_max_id=None if partition.busy else 0) for partition in self._partitions
+        ]
+        self._store.release(progress)
+        self._stats.released += len(progress)
+
+    def drop_lost_leases(self) -> None:
+        """Drop the partitions whose leases the heartbeat could not renew."""
+        self.drop_lost(self._heartbeat.take_lost())
+
+    def drop_lost(self, leases: Iterable[Lease]) -> None:
+        """Drop partitions that another relay has taken over."""
+        self._drop(leases, "belong to another relay now")
+
+    def abandon(self, leases: Iterable[Lease]) -> None:
+        """Drop partitions whose stored state is unknown. Acquiring them again reloads the state and the holds."""
+        self._drop(leases, "are in an unknown state and will be acquired again when their leases expire")
+
+    def _drop(self, leases: Iterable[Lease], explanation: str) -> None:
+        if dropped := [lease.partition_no for lease in leases if self._partitions.remove(lease) is not None]:
+            self._stats.partitions_lost += len(dropped)
+            log.warning("partitions %s %s", _format_numbers(sorted(dropped)), explanation)
+            self._on_partitions_changed()
+            self._due_at = self._idle_due_at = 0.0
+
+    def _on_partitions_changed(self) -> None:
+        self._stats.partitions = len(self._partitions)
+        self._heartbeat.set_leases(self._partitions.leases())
+
+
+class Assignment(NamedTuple):
+    """The partitions that a relay should acquire, or the number of partitions that it should release."""
+
+    to_acquire: list[int]
+    surplus: int
+
+
+def fair_share(relay_ids: Collection[str], relay_id: str, partition_count: int) -> int:
+    """Return how many partitions a relay should own. The remainder goes to the relays whose IDs sort first."""
+    sorted_ids = sorted({*relay_ids, relay_id})
+    share, remainder = divmod(partition_count, len(sorted_ids))
+    return share + (sorted_ids.index(relay_id) < remainder)
+
+
+def assign(members: Members, relay_id: str, owned: Collection[int]) -> Assignment:
+    """Compare the partitions that a relay owns with its fair share.
+
+    Relays need no coordination, because all relays that see the same members compute the same shares. Each one starts
+    at a different partition, so that they rarely compete for the same one.
+    """
+    partition_count = len(members.partitions)
+    missing = fair_share(members.relays, relay_id, partition_count) - len(owned)
+    if missing <= 0:
+        return Assignment([], -missing)
+    free = [state.partition_no for state in members.partitions if state.free and state.partition_no not in owned]
+    sorted_ids = sorted({*members.relays, relay_id})
+    start = sorted_ids.index(relay_id) * partition_count // len(sorted_ids)
+    return Assignment(sorted(free, key=lambda number: number < start)[:missing], 0)
+
+
+def next_rebalance_delay(members: Members, owned: Collection[int], max_delay: float) -> float:
+    """Return the seconds until the first lease of another relay would expire, but at most ``max_delay``.
+
+    The leases of a crashed relay expire at different times, because each settlement renews its partitions. A free
+    partition is checked again after a second, in case the relay that should acquire it never does.
+    """
+    others = [state for state in members.partitions if state.partition_no not in owned]
+    return min([max_delay, *(1.0 if state.free else max(state.free_in, 0.0) + 0.05 for state in others)])
+
+
+class DuplicateIdDetector:
+    """Detects another running relay that uses the same relay ID.
+
+    Partitions that are leased under this ID but not owned by this process usually belong to a previous process that
+    crashed, and their leases soon expire. If they stay leased, another process is renewing them. The detector waits an
+    extra half lease, because one of this relay's own renewals may have been in progress when it dropped a partition.
+
+    Attributes:
+        partitions: The partitions that another process has leased under this ID.
+    """
+
+    def __init__(self, relay_id: str, lease: float) -> None:
+        self.partitions: list[int] = []
+        self._relay_id = relay_id
+        self._lease = lease
+        self._deadlines: dict[int, float] = {}
+
+    def check(self, members: Members, owned: Collection[int], now: float) -> Literal["none", "waiting", "duplicate"]:
+        """Return ``"duplicate"`` if this relay has to stop, or ``"waiting"`` if the other leases may still end.
+
+        Of two running relays, the one with fewer partitions stops. In a tie, the one with the lowest partition number
+        continues.
+        """
+        self._deadlines = {
+            number: self._deadlines.get(number, now + max(free_in, self._lease) + self._lease / 2)
+            for number, owner, free, free_in in members.partitions
+            if owner == self._relay_id and not free and number not in owned
+        }
+        self.partitions = sorted(self._deadlines)
+        if not self.partitions:
+            return "none"
+        renewed = [number for number, deadline in self._deadlines.items() if now > deadline]
+        has_lower_priority = (len(owned), -min(owned, default=0)) < (len(renewed), -min(renewed, default=0))
+        return "duplicate" if renewed and (not owned or has_lower_priority) else "waiting"
+
+
+def _format_numbers(numbers: Iterable[int]) -> str:
+    return ", ".join(map(str, numbers))

@@ -1,15 +1,17 @@
-"""The relay: read, publish, settle, batch after batch.
+"""The relay loop: claim partitions, read a batch, publish it, and settle it (record the outcomes).
 
-One thread reads and settles, a second one speaks to the broker, a third renews the leases. A partition has at most one
-batch under way, so that a read, which starts at the partition's watermark, finds exactly what is not sent yet, in one
-snapshot: an event that committed late is seen together with, or before, every later one of its key.
+The main thread claims, reads and settles. The sender thread publishes, and the heartbeat thread renews the leases.
+
+Each partition has at most one batch in flight. A read starts at the partition's low watermark and uses one snapshot, so
+it returns exactly the events that have not been sent. This preserves order: an event that committed late is read before
+or together with every later event of its key.
 """
 
 from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from pillarbox import faultpoints
@@ -17,47 +19,52 @@ from pillarbox.brokers.publishing import BrokerRegistry, Confirmed, Outcome, Pub
 from pillarbox.clock import Clock
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, DatabaseUnavailableError
 from pillarbox.logs import get_logger
-from pillarbox.relay import crash_recovery as crash_loop
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.broker_guard import BrokerGuard
-from pillarbox.relay.health import SLOW, Health
+from pillarbox.relay.crash_recovery import CrashRecovery
+from pillarbox.relay.health import NOT_READY_AFTER, Health
 from pillarbox.relay.housekeeping import Housekeeping
-from pillarbox.relay.journal import Journal, RelayState
-from pillarbox.relay.leases import Heartbeat
-from pillarbox.relay.outages import LONGEST, Outages
-from pillarbox.relay.partitions import OrderingKeys, OwnedPartition, OwnedPartitions
-from pillarbox.relay.reader import Reader
-from pillarbox.relay.rebalancing import Rebalancing
-from pillarbox.relay.relay import HURRY, Relay
-from pillarbox.relay.reporter import Reporter
-from pillarbox.relay.retries import Decided, Rules, decide
-from pillarbox.relay.sender import Finished, Sender
+from pillarbox.relay.journal import Journal, JournalBuffer, RelayState
+from pillarbox.relay.leases import Heartbeat, Rebalancer
+from pillarbox.relay.outages import MAX_PROBE_DELAY, DestinationOutages
+from pillarbox.relay.partitions import OrderingKeys, OwnedPartitions
+from pillarbox.relay.reader import BatchReader
+from pillarbox.relay.relay import FAST_STOP_TIMEOUT, Relay
+from pillarbox.relay.retries import Decision, FailureRules, decide
+from pillarbox.relay.sender import PublishedBatch, Sender
 from pillarbox.relay.settings import RelaySettings
-from pillarbox.relay.settling import HANDED_AHEAD, Patience, Settler
-from pillarbox.relay.store import Settlement, Store, TransactionLog
+from pillarbox.relay.settling import Settler
+from pillarbox.relay.store import Store, TransactionLog
 
 log = get_logger("pillarbox.relay")
 
-_BUSY_POLL: Final = 0.05  # seconds between looks for more while a batch is under way
-_RAMP: Final = 8  # after an outage the batches grow by this factor: 1, 8, 64, …
-_DELAYED: Final = 1.0  # seconds without an answer from the broker
-_ONE_AT_A_TIME: Final = 0.25
-"""Seconds that a trickle from the log waits for the batch before it. The log wakes the relay for single events; small
-batches would queue at the broker, each keeping its partitions from the next, and all would take twice as long."""
+_MAX_BUSY_POLL_INTERVAL: Final = 0.05
+"""The longest pause, in seconds, between polls while a batch is in flight."""
+
+_RAMP_UP_FACTOR: Final = 8
+"""After an outage, the batch size grows by this factor with each batch: 1, 8, 64 and so on."""
+
+_SLOW_BROKER_SECONDS: Final = 1.0
+
+_COALESCE_SECONDS: Final = 0.25
+"""How long new events from the transaction log wait for the batch in flight, unless there is a backlog.
+
+The log wakes the relay for single events. Without this wait, many small batches would queue up at the broker, each one
+blocking its partitions, and latency would double.
+"""
 
 
 class RelayLoop(Relay):
-    """Brings committed events to the broker at least once, in order for each destination and key.
+    """The implementation of ``Relay`` for any store and publisher.
 
-    Several relays on the same tables share the partitions.
-
-    >>> from pillarbox.brokers.memory.publisher import MemoryPublisher
-    >>> from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
-    >>> store = MemoryStore(MemoryOutbox(), relay_id="relay-1", lease=60.0)
-    >>> relay = Relay(store, MemoryPublisher())
-    >>> relay.run(until_empty=True)
-    >>> relay.stats.sent
-    0
+    Args:
+        store: The outbox to read and settle.
+        publisher: The broker to publish to.
+        settings: Defaults to ``RelaySettings()``.
+        transaction_log: Set if the store can read events from the database's transaction log.
+        clock: Defaults to the system clock.
+        journal: Receives the relay's state and statistics for operators.
+        broker_registry: Checks that the publisher's broker is the one recorded for the outbox.
     """
 
     def __init__(
@@ -68,370 +75,357 @@ class RelayLoop(Relay):
         *,
         transaction_log: TransactionLog | None = None,
         clock: Clock | None = None,
-        chance: Callable[[], float] = random.random,
         journal: Journal | None = None,
         broker_registry: BrokerRegistry | None = None,
     ) -> None:
-        super().__init__(publisher, settings or RelaySettings(), clock)
-        self._log = transaction_log
+        super().__init__(settings or RelaySettings(), clock)
         self._store = store
+        self._publisher = publisher
+        self._transaction_log = transaction_log
         self._broker_registry = broker_registry
-        self._chance = chance
-        self._reporter = Reporter(journal, self._state, lambda: 0 in self._owned.by_number)
-        self._holds_on_failure = self.settings.on_failure == "hold"
-        self._rules = Rules(
-            self.settings.retry, self.settings.on_failure, chance, self._pause, lambda name: self._outages.refused[name]
+        # The owner of partition 0 runs the periodic tasks that only one relay should run.
+        self._journal = JournalBuffer(journal, self._state, is_leader=lambda: 0 in self._partitions.by_number)
+        self._failure_rules = FailureRules(
+            self.settings.retry,
+            self.settings.on_failure,
+            rng=random.random,
+            probe_delay=lambda scope: self._outages.probe_delay(scope, self._clock.monotonic(), random.random()),
+            rejections=lambda destination: self._outages.rejections[destination],
         )
-        self._assemble()
+        self._create_components()
         if transaction_log is not None:
-            transaction_log.set_wake_callback(self._hear)
+            transaction_log.set_wake_callback(self._on_log_events)
 
-    def _hear(self) -> None:
-        self._wake.set()
-        self._sender.wake()
-
-    def _has_begun_something(self) -> bool:
-        return any(one.busy for one in list(self._owned))
-
-    def _assemble(self) -> None:
-        store, publisher = self._store, self._publisher
-        self._outages = Outages()
+    def _create_components(self) -> None:
+        store, publisher, settings, stats = self._store, self._publisher, self.settings, self.stats
+        monotonic = self._clock.monotonic
+        self._outages = DestinationOutages()
         self._ordering_keys = OrderingKeys()
-        self._owned = OwnedPartitions()
-        self._guard = BrokerGuard(self._broker_registry, publisher, self.settings.probe_interval)
+        self._partitions = partitions = OwnedPartitions()
+        self._guard = BrokerGuard(self._broker_registry, publisher, settings.probe_interval)
         self._sender = Sender(publisher, self._guard.require_checked_broker)
-        self._heartbeat = Heartbeat(
-            store, self.settings.lease, self._clock.monotonic, self.stats, self._for_database, self._reporter.write
-        )
-        self._rebalancing = Rebalancing(store, self._owned, self._heartbeat, self.settings, self.stats)
-        self._housekeeping = Housekeeping(store, self._owned, self.settings, self.stats, self._log)
-        self._reader = Reader(
+        self._heartbeat = Heartbeat(store, settings.lease, monotonic, stats, self._database_outage, self._journal.flush)
+        self._rebalancer = Rebalancer(store, partitions, self._heartbeat, settings, stats)
+        self._recovery = CrashRecovery(store, partitions, self._ordering_keys, settings, monotonic)
+        self._housekeeping = Housekeeping(store, partitions, settings, stats, self._transaction_log)
+        self._reader = BatchReader(
             store,
-            self._owned,
+            partitions,
             self._ordering_keys,
-            self._housekeeping.begin_anew,
+            self._housekeeping.reset_watermarks,
             one_in_flight_per_key=publisher.capabilities.one_in_flight_per_key,
         )
-        patience = Patience(self.settings.lease, self._clock.monotonic, self._await_database, lambda: self._stopping)
-        self._settling = Settler(store, self.stats, patience, self._rebalancing)
-        self._allowed = self.settings.batch_size("log")  # grows again after an outage
-        self._unsure_since: float | None = None  # the database was lost: the leases have to be confirmed
-        self._active_until = 0.0
-        self._looping: set[int] = set()  # partitions of which the database says that they crash relays
-
-    def health(self) -> Health:
-        """Whether it lives, and whether it delivers now. Costs nothing and asks nobody; safe from other threads."""
-        self._check_process()
-        reasons = [one.reason for one in (self._anew, self._for_database, self._for_broker) if one.reason]
-        if refusal := self._guard.refusal:
-            reasons.append(str(refusal))
-        state = self._state()
-        return self._pulse.health(
-            broker_reachable=self.broker_reachable and state.name not in ("broker-outage", "wrong-broker"),
-            owned=len(self._owned),
-            entitled=self._rebalancing.entitled,
-            details={
-                "held_keys": sum(len(one.holds) for one in list(self._owned)),
-                "waits_for": reasons,
-                "state": state.name,
-            },
+        self._settler = Settler(
+            store,
+            stats,
+            self._rebalancer,
+            timeout=settings.lease,
+            monotonic=monotonic,
+            wait_after_error=self._wait_before_settling_again,
+            is_stopping=lambda: self._stopping,
         )
+        self._batch_limit = settings.batch_size("log")  # Drops to 1 in an outage and then ramps up.
+        self._leases_in_doubt_since: float | None = None
+        self._linger_until = 0.0
 
-    def _state(self) -> RelayState:
-        if reason := self._for_database.reason:
-            return RelayState("refused" if AccessDeniedError.code in reason else "database-outage", reason)
-        if refusal := self._guard.refusal:
-            return RelayState("wrong-broker", refusal.message)
-        if reason := self._for_broker.reason:
-            return RelayState("broker-outage", reason)
-        if self._sender.unanswered_for > SLOW:
-            return RelayState("broker-outage", f"the broker has not confirmed a batch for more than {SLOW:.0f} s")
-        if self._pulse.is_silent(SLOW):
-            return RelayState("stalled", f"it has waited for the database for more than {SLOW:.0f} s")
-        return RelayState("working")
+    # The loop
 
-    # The loop -----------------------------------------------------------------------------------------------------
-
-    def _run(self, until_empty: bool) -> None:
+    def _run_loop(self) -> None:
+        self._open_publisher()
         try:
-            self._guard.connected |= self._publisher_opened
-            if self._patiently(lambda: self._store.register(self.settings.lease)):
+            if self._register():
                 self._heartbeat.start()
                 self._sender.start()
-                self._work(until_empty)
+                self._loop_until_stopped()
         finally:
-            self._leave()
+            self._shut_down()
 
-    def _work(self, until_empty: bool) -> None:
-        pause = self.settings.poll_min
+    def _loop_until_stopped(self) -> None:
+        poll_interval = self.settings.poll_min
         while not self._stopping:
             try:
-                if self.step():
-                    pause = self.settings.poll_min
-                    self._active_until = self._clock.monotonic() + self.settings.linger
-                elif self._sender.under_way:
-                    # Nothing else to begin: look for more ever less often. The broker's answer ends each wait.
-                    self._settle(self._sender.take(pause if self._sender.has_room else 1.0))
-                    pause = min(pause * 2, _BUSY_POLL)
-                elif until_empty and self._is_done():
+                if self._step():
+                    poll_interval = self.settings.poll_min
+                    self._linger_until = self._clock.monotonic() + self.settings.linger
+                elif self._sender.in_flight:
+                    # The broker's answer ends this wait early.
+                    self._settle(self._sender.take_published(poll_interval if self._sender.has_room else 1.0))
+                    poll_interval = min(poll_interval * 2, _MAX_BUSY_POLL_INTERVAL)
+                elif self._until_empty and self._is_outbox_empty():
                     return
                 else:
-                    self._check_patience()
-                    self._rest(max(pause, self._breaker.wait_for(self._clock.monotonic())))
-                    if self._clock.monotonic() > self._active_until:
-                        pause = min(pause * 2, self.settings.poll_max)
+                    self._check_broker_timeout()
+                    self._sleep(max(poll_interval, self._breaker.seconds_until_probe(self._clock.monotonic())))
+                    if self._clock.monotonic() > self._linger_until:
+                        poll_interval = min(poll_interval * 2, self.settings.poll_max)
             except DatabaseUnavailableError as error:
-                self._database_lost(error)
+                self._wait_after_database_error(error)
             else:
-                # While it is not sure of its leases, it waits for the heartbeat to reach the database.
-                is_there = self._unsure_since is None and not self._heartbeat.failing
-                self._pulse.moved(database=is_there)
-                if is_there:
-                    self._for_database.record_success()
+                # A step makes no query while the leases are in doubt, so only the heartbeat can end the outage.
+                reachable = self._leases_in_doubt_since is None and not self._heartbeat.failing
+                self._liveness.record_iteration(database_reachable=reachable)
+                if reachable:
+                    self._database_outage.record_success()
 
-    def _database_lost(self, error: DatabaseUnavailableError) -> None:
-        pause = self._note_outage(error)
-        self._unsure_since = self._clock.monotonic()
-        self._heartbeat.renew_now()
-        self._rest(pause)
-
-    def _await_database(self, error: DatabaseUnavailableError, seconds: float) -> None:
-        """While there is something to record, at a pace of its own."""
-        self._note_outage(error)
-        self._rest(seconds)
-
-    def step(self) -> bool:
-        """Settle what has finished, then begin one more batch. Returns False when there was nothing to begin."""
-        self._check_process()
-        settled = self._settle(self._sender.take(0))
-        self._rebalancing.drop_revoked()
-        if not self._sure():
+    def _step(self) -> bool:
+        """Settle the batches that the broker has answered, then start one more. Return False if neither happened."""
+        self._check_not_forked()
+        settled = self._settle(self._sender.take_published(0))
+        self._rebalancer.drop_lost_leases()
+        if not self._leases_are_valid():
             return settled
         now = self._clock.monotonic()
-        if self._refuses_broker(now):
+        if self._release_if_wrong_broker(now):
             return settled
-        self._clear_suspects(now)
-        idle = not settled and not self._sender.under_way and now > self._active_until
-        if idle and self._owned and not self._breaker.is_open:
-            found = self._housekeeping.look_for_work(now)
-            self._rebalancing.when_idle(now, found.relays)
-            after_loop = self._looping or any(one.crashes > 1 for one in self._owned)
-            if not self._housekeeping.follow(found, now) and not after_loop:
-                return False
-        else:
-            self._rebalancing.at_work(now)
-            self._housekeeping.at_work(now)
-        if self._refuses_broker(now):  # again, because it may have just acquired partitions
-            return settled
-        self._end_crash_loops()
-        begun = self._begin_batch()
-        if idle and not begun:  # there is work, and none was read: the partitions may be ours no more
-            self._rebalancing.at_work(now)
-        return begun or settled
+        self._recovery.clear_suspects(now)
 
-    def _refuses_broker(self, now: float) -> bool:
-        """Return True, and release all partitions, if the relay's broker is not the outbox's broker."""
-        refusal = self._guard.check(self.stats.acquired, now)
-        if refusal is None:
-            return False
-        if self._is_drain:
-            raise refusal
-        self._rebalancing.give_up_share()
+        idle = not settled and not self._sender.in_flight and now > self._linger_until
+        if not self._claim(now, idle=idle) or self._release_if_wrong_broker(now):
+            return settled
+        self._recovery.record_ended_crash_loops()
+
+        batch = self._read()
+        if batch is None:
+            if idle:  # The poll found work but the read did not, so another relay may have taken the partitions.
+                self._rebalancer.rebalance_if_due(now)
+            return settled
+        self._publish(batch)
         return True
 
-    def _sure(self) -> bool:
-        """May anything be handed out: are the leases ours beyond doubt?"""
-        if self._unsure_since is not None:
-            if not self._heartbeat.is_sure_since(self._unsure_since):
+    def _is_outbox_empty(self) -> bool:
+        return not self._breaker.is_open and self._housekeeping.is_outbox_empty(self._clock.monotonic())
+
+    # Step 1: claim
+
+    def _claim(self, now: float, *, idle: bool) -> bool:
+        """Adjust the relay's share of the partitions and do the housekeeping. Return False if a read would be empty."""
+        if idle and self._partitions and not self._breaker.is_open:
+            pending = self._housekeeping.poll(now)
+            self._rebalancer.rebalance_while_idle(now, pending.relays)
+            return self._housekeeping.prepare_pending_work(pending, now) or self._recovery.has_crash_loop()
+        self._rebalancer.rebalance_if_due(now)
+        self._housekeeping.run_due_tasks(now)
+        return True
+
+    def _leases_are_valid(self) -> bool:
+        """Return True if the leases were renewed recently, and after the last database error."""
+        if self._leases_in_doubt_since is not None:
+            if not self._heartbeat.has_renewed_since(self._leases_in_doubt_since):
                 return False
-            self._unsure_since = None
-        if self._heartbeat.may_hand_out:
+            self._leases_in_doubt_since = None
+        if self._heartbeat.leases_are_fresh:
             return True
         self._heartbeat.renew_now()
         return False
 
-    def _is_done(self) -> bool:
-        return not self._breaker.is_open and self._housekeeping.is_done(self._clock.monotonic())
+    def _release_if_wrong_broker(self, now: float) -> bool:
+        """Release all partitions and return True if the relay's broker is not the outbox's broker."""
+        refusal = self._guard.check(self.stats.acquired, now)
+        if refusal is None:
+            return False
+        if self._until_empty:
+            raise refusal
+        self._rebalancer.give_up_share()
+        return True
 
-    # Beginning a batch --------------------------------------------------------------------------------------------
+    # Step 2: read
 
-    def _begin_batch(self) -> bool:
+    def _read(self) -> Batch | None:
+        """Read the next batch. Return None if there are no events, or if no batch may start now."""
         now = self._clock.monotonic()
         permit = self._breaker.permit(now)
         if permit == "wait" or self._stopping or not self._sender.has_room:
-            return False
-        if permit == "probe" and self._sender.under_way:
-            return False
-        by_log = self._log is not None and self._log.is_active()
-        if by_log and not self._reader.backlog and 0 < self._sender.unanswered_for < _ONE_AT_A_TIME:
-            return False
-        large = by_log and self._sender.is_quick  # else it would look like an outage, and hold up a stop
-        limit = 1 if permit == "probe" else min(self._allowed, self.settings.batch_size("log" if large else "polling"))
-        budget = self.settings.max_bytes - self._sender.bytes_under_way
-        batch = self._reader.next_batch(limit, budget, now, large=large) if budget > 0 else None
-        return batch is not None and self._hand_over(batch)
+            return None
+        if permit == "probe" and self._sender.in_flight:
+            return None
+        from_log = self._transaction_log is not None and self._transaction_log.is_active()
+        if from_log and not self._reader.has_backlog and 0 < self._sender.unanswered_for < _COALESCE_SECONDS:
+            return None
+        # With a slow broker, a large batch would look like an outage and would delay a shutdown.
+        large = from_log and self._sender.broker_is_fast
+        batch_size = self.settings.batch_size("log" if large else "polling")
+        limit = 1 if permit == "probe" else min(self._batch_limit, batch_size)
+        max_bytes = self.settings.max_bytes - self._sender.bytes_in_flight
+        return self._reader.next_batch(limit, max_bytes, now, large=large) if max_bytes > 0 else None
 
-    def _hand_over(self, batch: Batch) -> bool:
-        """From here on its events may be on their way."""
-        for owned in batch.owned.values():
-            owned.busy = True
+    # Step 3: publish
+
+    def _publish(self, batch: Batch) -> None:
+        """Record the batch as in flight and pass it to the sender thread."""
+        batch.set_busy(True)
         try:
-            self._make_known(batch)
+            lost_leases = self._recovery.record_in_flight(batch)
         except DatabaseUnavailableError:
-            for owned in batch.owned.values():
-                owned.busy = False
+            batch.set_busy(False)
             raise
-        if batch.send:
+        self._rebalancer.drop_lost(lost_leases)
+        if batch.deliveries:
             faultpoints.reach("relay.after-claim")
-            self.stats.claimed += len(batch.send)
+            self.stats.claimed += len(batch.deliveries)
             self._sender.submit(batch)
-        else:
-            self._finish(batch, decide(batch, (), self._ordering_keys, self._rules))
-        return True
+        else:  # Every row of the batch is parked without being published.
+            self._write_settlement(batch, decide(batch, (), self._ordering_keys, self._failure_rules))
 
-    def _make_known(self, batch: Batch) -> None:
-        """Before ids are handed out, the database has to know it; nearly always the settlement before said so."""
-        before = {number: one.in_flight_max_id for number, one in batch.owned.items()}
-        try:
-            self._tell_bounds(batch)
-        except DatabaseUnavailableError:
-            for number, in_flight_max_id in before.items():
-                batch.owned[number].in_flight_max_id = in_flight_max_id
-            raise
+    # Step 4: settle
 
-    def _tell_bounds(self, batch: Batch) -> None:
-        progress = []
-        for number, highest in batch.highest().items():
-            owned = batch.owned[number]
-            if owned.after_crash:
-                if crash_loop.is_alone(owned.crashes):
-                    before = all(one.key in owned.charged for one in batch.send if one.key.partition_no == number)
-                    self._charge(owned, batch)
-                    if before:  # it was sent, and we live: it is not to blame any more
-                        continue
-                    owned.sent_alone_at = self._clock.monotonic()
-                owned.in_flight_max_id = max(highest, owned.low_watermark, 1)
-                progress.append(owned.progress())
-            elif max(highest, 1) > owned.in_flight_max_id:
-                owned.in_flight_max_id = highest + HANDED_AHEAD
-                progress.append(owned.progress())
-        if progress:
-            lost = self._store.settle(Settlement(progress)).lost
-            for lease in lost:
-                batch.drop(lease.partition_no)
-            self._rebalancing.lose(lost)
-
-    def _charge(self, owned: OwnedPartition, batch: Batch) -> None:
-        for delivery in batch.send:
-            claims = owned.charged.get(delivery.key)
-            if claims is None:
-                claims = owned.charged[delivery.key] = self._store.increment_claims(
-                    owned.lease, delivery.key, batch.is_drain
-                )
-            if crash_loop.is_given_up(claims, owned.crashes):
-                batch.give_up(
-                    delivery, self._ordering_keys.of(delivery), crash_loop.reason(), hold=self._holds_on_failure
-                )
-
-    def _clear_suspects(self, now: float) -> None:
-        """The database is to know when an event that is under way would not be to blame for our death any more."""
-        for one in self._owned:
-            if one.sent_alone_at is None or not crash_loop.is_cleared(now - one.sent_alone_at, self.settings.lease):
-                continue
-            one.sent_alone_at = None
-            if one.busy and one.in_flight_max_id:
-                one.in_flight_max_id = 0
-                self._store.settle(Settlement([one.progress()]))
-
-    def _end_crash_loops(self) -> None:
-        """Operators are to see that one is over, also when no later settlement of its partition says so."""
-        for one in self._owned:
-            if one.crashes > 1:
-                self._looping.add(one.number)
-            elif one.number in self._looping and not one.busy:
-                self._store.settle(Settlement([one.progress()]))
-                self._looping.remove(one.number)
-
-    # Ending a batch -----------------------------------------------------------------------------------------------
-
-    def _settle(self, finished: Sequence[Finished]) -> bool:
-        self._note_delay()
-        for at, (batch, outcomes) in enumerate(finished):
+    def _settle(self, published: Sequence[PublishedBatch]) -> bool:
+        """Record the outcomes of these batches. Return True if there were any."""
+        self._report_delay_to_log()
+        for index, (batch, outcomes) in enumerate(published):
             faultpoints.reach("relay.after-confirm")
-            decided = decide(batch, outcomes, self._ordering_keys, self._rules)
-            self._heed(decided, batch, outcomes)
-            self._note_delay()
-            self._reporter.note(batch, decided)
+            decision = decide(batch, outcomes, self._ordering_keys, self._failure_rules)
+            self.stats.unknown += decision.unknown
+            self.stats.skipped += decision.skipped
+            self._update_breaker(decision)
+            self._update_destination_outages(decision, batch, outcomes)
+            self._report_delay_to_log()
+            self._journal.add(batch, decision)
             try:
-                self._finish(batch, decided)
+                self._write_settlement(batch, decision)
             except DatabaseUnavailableError:
-                for later in finished[at + 1 :]:
-                    self._settling.abandon(later.batch, len(later.batch.send))
+                for later in published[index + 1 :]:
+                    self._settler.abandon(later.batch, len(later.batch.deliveries))
                 raise
             faultpoints.reach("relay.after-settle")
-        return bool(finished)
+        return bool(published)
 
-    def _note_delay(self) -> None:
-        """Events from the log wait in memory, and an operator may delete their rows in the meantime."""
-        if self._log is not None and (self._breaker.is_open or self._sender.unanswered_for > _DELAYED):
-            self._log.note_delay()
+    def _write_settlement(self, batch: Batch, decision: Decision) -> None:
+        self._settler.settle(batch, decision)
+        self._rebalancer.release_surplus()
 
-    def _finish(self, batch: Batch, decided: Decided) -> None:
-        self._settling.settle(batch, decided)
-        self._rebalancing.release_leaving()
+    def _update_breaker(self, decision: Decision) -> None:
+        if decision.broker_outage is not None:
+            self._batch_limit = 1
+            if self._breaker.record_failure(self._clock.monotonic()):
+                self.stats.outages += 1
+            self._broker_outage.record_failure(decision.broker_outage, 0.0)
+        elif decision.broker_answered or decision.destination_outages:
+            self._batch_limit = min(self.settings.batch_size("log"), self._batch_limit * _RAMP_UP_FACTOR)
+            self._breaker.record_success()
+            self._broker_outage.record_success()
 
-    def _heed(self, decided: Decided, batch: Batch, outcomes: Sequence[Outcome]) -> None:
-        """Open or close the breaker by what the broker said; remember which destinations are in trouble."""
+    def _update_destination_outages(self, decision: Decision, batch: Batch, outcomes: Sequence[Outcome]) -> None:
         now = self._clock.monotonic()
-        if decided.outage is not None:
-            self._allowed = 1
-            if self._breaker.trouble(now):
-                self.stats.outages += 1
-            self._for_broker.record_failure(decided.outage, 0.0)
-        elif decided.answered or decided.outages:
-            self._allowed = min(self.settings.batch_size("log"), self._allowed * _RAMP)
-            self._breaker.success()
-            self._for_broker.record_success()
-        self.stats.unknown += decided.unknown
-        self.stats.skipped += decided.skipped
-        self._outages.refused.update(decided.refused)
+        self._outages.rejections.update(decision.rejections)
         if self._outages:
-            sent = (d.message for d, outcome in zip(batch.send, outcomes, strict=True) if type(outcome) is Confirmed)
-            for place in self._outages.took(sent, now):
-                log.info("destination %r is back", place)
-                for owned in self._owned:
-                    owned.holds.hurry(LONGEST, now)
-        for place, reason in decided.outages.items():
-            if self._outages.trouble(place, now):
+            results = zip(batch.deliveries, outcomes, strict=True)
+            confirmed = (delivery.message for delivery, outcome in results if type(outcome) is Confirmed)
+            for scope in self._outages.record_confirmed(confirmed, now):
+                log.info("destination %r is available again", scope)
+                for partition in self._partitions:
+                    partition.holds.reschedule_outage_holds(MAX_PROBE_DELAY, now)
+        for scope, reason in decision.destination_outages.items():
+            if self._outages.record_failure(scope, now):
                 self.stats.outages += 1
-                log.warning("destination %r is in trouble, its events wait: %s", place, reason)
-        if decided.outages:
-            self._outages.keys = sum(len(one.holds) for one in self._owned)
+                log.warning("destination %r is unavailable, so its events wait in the outbox: %s", scope, reason)
+        if decision.destination_outages:
+            self._outages.held_keys = self._partitions.count_holds()
 
-    def _pause(self, destination: str) -> float:
-        return self._outages.pause(destination, self._clock.monotonic(), self._chance())
+    # Starting, stopping and database outages
 
-    # Leaving ------------------------------------------------------------------------------------------------------
-
-    def _leave(self) -> None:
-        """Finish what is under way, then let others have the partitions at once."""
-        began, most = time.monotonic(), self.settings.broker_deadline + 1.0
+    def _open_publisher(self) -> None:
         try:
-            # A broker that is known to be away gives no answer worth waiting for.
-            while self._sender.under_way and time.monotonic() < began + (most if self.broker_reachable else HURRY / 2):
-                self._settle(self._sender.take(min(HURRY / 2, self.settings.broker_deadline)))
-                self._pulse.moved(database=not self._for_database.reason)
-            self._sender.begin_no_more()
-            self._heartbeat.stop()  # a renewal after the end would register this relay again: a ghost that has a share
-            self._rebalancing.release_all()
+            self._publisher.open()
+        except BrokerUnavailableError as error:
+            if self._until_empty and isinstance(error, AccessDeniedError):
+                raise
+            # Start anyway and let the circuit breaker probe the broker. Otherwise an outage would cause a crash loop.
+            self._breaker.record_failure(self._clock.monotonic())
+            self.stats.outages += 1
+            self._broker_outage.record_failure(str(error), 0.0)
+        else:
+            self._guard.connected = True
+
+    def _register(self) -> bool:
+        """Register the relay, retrying while the database is unavailable. Return False if it was stopped first."""
+        while not self._stopping:
+            try:
+                self._store.register(self.settings.lease)
+            except DatabaseUnavailableError as error:
+                self._sleep(self._record_database_error(error))
+            else:
+                self._liveness.record_iteration()
+                return True
+        return False
+
+    def _shut_down(self) -> None:
+        """Settle the batches in flight, then release the partitions so that other relays can take over immediately."""
+        started_at = time.monotonic()
+        try:
+            while self._sender.in_flight:
+                timeout = self.settings.broker_deadline + 1.0 if self.broker_reachable else FAST_STOP_TIMEOUT / 2
+                if time.monotonic() >= started_at + timeout:
+                    break
+                self._settle(self._sender.take_published(min(FAST_STOP_TIMEOUT / 2, self.settings.broker_deadline)))
+                self._liveness.record_iteration(database_reachable=not self._database_outage.reason)
+            self._sender.cancel_queued()
+            self._heartbeat.stop()  # A later renewal would register the relay again and reserve partitions for it.
+            self._rebalancer.release_all()
             self._store.deregister()
         except DatabaseUnavailableError as error:
-            if self._owned:
-                log.warning("the partitions could not be released, others wait for their leases: %s", error)
+            if self._partitions:
+                log.warning("could not release the partitions; other relays wait for the leases to expire: %s", error)
         except BrokerUnavailableError as error:
-            log.warning("the last events under way are not known to have arrived: %s", error)
+            log.warning("the broker did not confirm the last events in flight: %s", error)
         finally:
             self._heartbeat.stop()
             self._sender.stop(2.0)
             self._publisher.close()
             self._store.close()
+
+    def _wait_after_database_error(self, error: DatabaseUnavailableError) -> None:
+        delay = self._record_database_error(error)
+        self._leases_in_doubt_since = self._clock.monotonic()
+        self._heartbeat.renew_now()
+        self._sleep(delay)
+
+    def _wait_before_settling_again(self, error: DatabaseUnavailableError, delay: float) -> None:
+        self._record_database_error(error)
+        self._sleep(delay)
+
+    # The transaction log
+
+    def _on_log_events(self) -> None:
+        self._wakeup.set()
+        self._sender.wake()
+
+    def _report_delay_to_log(self) -> None:
+        """Report a slow broker, because an operator may delete the rows of events while they wait in memory."""
+        if self._transaction_log is None:
+            return
+        if self._breaker.is_open or self._sender.unanswered_for > _SLOW_BROKER_SECONDS:
+            self._transaction_log.note_delay()
+
+    # Health
+
+    def health(self) -> Health:
+        """Report the relay's liveness and readiness. See :meth:`Relay.health`."""
+        self._check_not_forked()
+        trackers = (self._restart_backoff, self._database_outage, self._broker_outage)
+        reasons = [tracker.reason for tracker in trackers if tracker.reason]
+        if refusal := self._guard.refusal:
+            reasons.append(str(refusal))
+        state = self._state()
+        return self._liveness.health(
+            broker_reachable=self.broker_reachable and state.name not in ("broker-outage", "wrong-broker"),
+            owned=len(self._partitions),
+            fair_share=self._rebalancer.fair_share,
+            details={"held_keys": self._partitions.count_holds(), "waits_for": reasons, "state": state.name},
+        )
+
+    def _state(self) -> RelayState:
+        if reason := self._database_outage.reason:
+            return RelayState("refused" if AccessDeniedError.code in reason else "database-outage", reason)
+        if refusal := self._guard.refusal:
+            return RelayState("wrong-broker", refusal.message)
+        if reason := self._broker_outage.reason:
+            return RelayState("broker-outage", reason)
+        if self._sender.unanswered_for > NOT_READY_AFTER:
+            reason = f"the broker has not confirmed a batch for more than {NOT_READY_AFTER:.0f} s"
+            return RelayState("broker-outage", reason)
+        if self._liveness.is_stalled(NOT_READY_AFTER):
+            return RelayState("stalled", f"it has waited for the database for more than {NOT_READY_AFTER:.0f} s")
+        return RelayState("working")
+
+    def _has_unsettled_batches(self) -> bool:
+        return any(partition.busy for partition in list(self._partitions))

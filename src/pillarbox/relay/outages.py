@@ -1,79 +1,132 @@
-"""Destinations in trouble while their broker answers: a topic without leader, without the right to write, or missing.
+"""Tracking outages of the broker (with a circuit breaker) and of single destinations.
 
-Their events would stand in front of all others at every claim. They are parked, uncharged, for about as long as the
-trouble has lasted, so that the longer it goes on, the more of them are out of the way, and the rarer each is tried.
+An outage never counts as an attempt. All times are passed in, as seconds of a monotonic clock.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from typing import Final
+from dataclasses import dataclass
+from typing import Final, Literal
 
 from pillarbox.events.message import Message
 
-SHORTEST: Final = 1.0
-LONGEST: Final = 15.0
-"""Seconds of a pause; the longest is also how late the last event goes out once the destination is well again."""
+MIN_PROBE_DELAY: Final = 1.0
+MAX_PROBE_DELAY: Final = 15.0
+"""The longest delay, in seconds, before an unavailable destination is tried again."""
 
-_PROBES: Final = 200
-"""Keys that are tried in a second, at most: a hundred thousand that wait for a queue must not hold up the others."""
+MAX_CONSECUTIVE_REJECTIONS: Final = 20
+"""If a destination rejects more events than this and accepts none, it is treated as unavailable."""
 
-MOST_DEAD: Final = 20
-"""Events of a destination that are given up in a row. Where it took none in between, it is not they that are wrong."""
+_MAX_PROBES_PER_SECOND: Final = 200
+"""This limit keeps the probes for a very large number of held keys from delaying other destinations."""
 
-_MOST_KNOWN: Final = 10_000
+_MAX_TRACKED_SCOPES: Final = 10_000
 
 
-def route_of(message: Message) -> str:
-    """The destination together with what brokers route by."""
+@dataclass(slots=True)
+class CircuitBreaker:
+    """A circuit breaker for the broker. While it is open, one event is tried as a probe every ``interval`` seconds."""
+
+    interval: float = 1.0
+    _last_failure_at: float | None = None
+    _outage_started_at: float | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """True from the first failure of an outage until a probe succeeds."""
+        return self._last_failure_at is not None
+
+    def permit(self, now: float) -> Literal["full", "probe", "wait"]:
+        """Return whether the relay may publish a full batch, a single probe, or nothing."""
+        if self._last_failure_at is None:
+            return "full"
+        return "probe" if now - self._last_failure_at >= self.interval else "wait"
+
+    def seconds_until_probe(self, now: float) -> float:
+        """Return the time until the next probe, or 0 if the relay may publish now."""
+        return 0.0 if self._last_failure_at is None else max(0.0, self._last_failure_at + self.interval - now)
+
+    def outage_duration(self, now: float) -> float:
+        """Return how long the current outage has lasted, or 0 if there is none."""
+        return 0.0 if self._outage_started_at is None else now - self._outage_started_at
+
+    def record_failure(self, now: float) -> bool:
+        """Record that the broker is unreachable. Return True if this opened the breaker."""
+        was_closed = self._last_failure_at is None
+        self._last_failure_at = now
+        if was_closed:
+            self._outage_started_at = now
+        return was_closed
+
+    def record_success(self) -> bool:
+        """Record that the broker has answered. Return True if this closed the breaker."""
+        was_open = self._last_failure_at is not None
+        self._last_failure_at = self._outage_started_at = None
+        return was_open
+
+
+def route_scope(message: Message) -> str:
+    """Return the scope of an outage that affects one routing key of a destination."""
     return f"{message.destination} ({message.routing_key or message.event_type})"
 
 
-def part_of(destination: str) -> str:
-    """Some keys of it: another partition of the topic goes on."""
+def partial_scope(destination: str) -> str:
+    """Return the scope of an outage that affects only some keys, such as one partition of a Kafka topic."""
     return f"{destination} (some keys)"
 
 
-class Outages:
-    """Which destinations, or parts of them, are in trouble, and since when, in seconds of one monotonic clock that is
-    passed in.
+class DestinationOutages:
+    """Tracks destinations that are unavailable although the broker answers.
 
-    ``refused`` counts events that were refused for good since the destination last took one. ``keys``: how many wait.
+    Examples are a topic that is missing, has no leader, or may not be written. Its events would be at the front of
+    every batch, so they are parked for about as long as the outage has already lasted. The longer an outage lasts, the
+    less often each event is tried.
+
+    The scope of an outage is the name of a destination, a :func:`route_scope` or a :func:`partial_scope`.
+
+    Attributes:
+        rejections: For each destination, the number of permanent rejections since it last accepted an event.
+        held_keys: The number of holds in the relay's partitions.
     """
 
     def __init__(self) -> None:
-        self.keys = 0
-        self._since: dict[str, float] = {}
-        self._last: dict[str, float] = {}
-        self.refused: Counter[str] = Counter()
+        self.held_keys = 0
+        self.rejections: Counter[str] = Counter()
+        self._started_at: dict[str, float] = {}
+        self._last_failure_at: dict[str, float] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._since or self.refused)
+        return bool(self._started_at or self.rejections)
 
-    def pause(self, place: str, now: float, chance: float) -> float:
-        """Seconds for which an event waits; ``chance`` in [0, 1) spreads them over the upper half."""
-        lasted = now - self._since.get(place, now)
-        return min(max(lasted, SHORTEST), max(LONGEST, self.keys / _PROBES)) * (0.5 + chance / 2)
+    def probe_delay(self, scope: str, now: float, random_fraction: float) -> float:
+        """Return the seconds until an event is tried again. ``random_fraction`` shortens that by up to a half."""
+        duration = now - self._started_at.get(scope, now)
+        max_delay = max(MAX_PROBE_DELAY, self.held_keys / _MAX_PROBES_PER_SECOND)
+        return min(max(duration, MIN_PROBE_DELAY), max_delay) * (0.5 + random_fraction / 2)
 
-    def trouble(self, place: str, now: float) -> bool:
-        """Note trouble. Returns True when it is new."""
-        new = place not in self._since
-        if len(self._since) >= _MOST_KNOWN:  # routes made up per event would fill the memory
-            self._since.clear()
-            self._last.clear()
-        self._since.setdefault(place, now)
-        self._last[place] = now
-        return new
+    def record_failure(self, scope: str, now: float) -> bool:
+        """Record a failure. Return True if it starts a new outage."""
+        is_new = scope not in self._started_at
+        if len(self._started_at) >= _MAX_TRACKED_SCOPES:  # An application may use a new routing key for every event.
+            self._started_at.clear()
+            self._last_failure_at.clear()
+        self._started_at.setdefault(scope, now)
+        self._last_failure_at[scope] = now
+        return is_new
 
-    def took(self, messages: Iterable[Message], now: float) -> set[str]:
-        """These got through. Returns the places whose trouble has ended, with that or because nothing fails there."""
-        places = {place for one in messages for place in (one.destination, route_of(one))}
-        for place in places & self.refused.keys():
-            del self.refused[place]
-        ended = places & self._since.keys()
-        ended |= {place for place in self._since if now - self._last.get(place, now) > 2 * LONGEST}
-        for place in ended:
-            del self._since[place]
-            self._last.pop(place, None)
+    def record_confirmed(self, messages: Iterable[Message], now: float) -> set[str]:
+        """Record that the broker confirmed these messages, and return the scopes whose outage has ended.
+
+        An outage also ends if its scope has had no failure for twice the longest probe delay.
+        """
+        scopes = {scope for message in messages for scope in (message.destination, route_scope(message))}
+        for scope in scopes & self.rejections.keys():
+            del self.rejections[scope]
+        ended = scopes & self._started_at.keys()
+        ended |= {scope for scope, failed_at in self._last_failure_at.items() if now - failed_at > 2 * MAX_PROBE_DELAY}
+        for scope in ended:
+            del self._started_at[scope]
+            del self._last_failure_at[scope]
         return ended

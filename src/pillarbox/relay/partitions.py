@@ -1,4 +1,4 @@
-"""What a relay owns: its partitions, and what it knows of each."""
+"""The in-memory state of the partitions that a relay owns."""
 
 from __future__ import annotations
 
@@ -10,35 +10,37 @@ from pillarbox.events.partitions import hash_of
 from pillarbox.relay.holds import Holds
 from pillarbox.relay.store import Delivery, DeliveryKey, Lease, OrderingKey, Partition, Progress, Span
 
-FIRST_IDS: Final = 1_000
-"""A mark below is not worth having, and a look at so few ids costs nothing."""
+ALWAYS_READ_IDS: Final = 1_000
+"""Row IDs up to this value are always read, whatever the watermark. That is cheap, and it detects a reset sequence."""
+
+_MAX_CACHED_HASHES: Final = 10_000
 
 
 class OrderingKeys:
-    """The ordering key of a delivery. Destinations are few, so their hashes are kept."""
+    """Computes the ordering keys of deliveries, with a cache for the hashes of their destinations."""
 
     def __init__(self) -> None:
         self._hashes: dict[str, int] = {}
 
     def of(self, delivery: Delivery) -> OrderingKey:
-        """What it must stay in order with."""
+        """Return the delivery's ordering key."""
         return OrderingKey(
             delivery.key.partition_no, delivery.key_hash, self.destination_hash(delivery.message.destination)
         )
 
     def destination_hash(self, destination: str) -> int:
-        """The destination's hash."""
-        found = self._hashes.get(destination)
-        if found is None:
-            if len(self._hashes) > 10_000:  # destinations made up per event would fill the memory
+        """Return the hash of a destination."""
+        value = self._hashes.get(destination)
+        if value is None:
+            if len(self._hashes) > _MAX_CACHED_HASHES:  # An application may use a new destination for every event.
                 self._hashes.clear()
-            found = self._hashes[destination] = hash_of(destination)
-        return found
+            value = self._hashes[destination] = hash_of(destination)
+        return value
 
 
 @dataclass(slots=True)
 class OwnedPartition:
-    """One partition of ours. At most one batch of it is under way (``busy``)."""
+    """A partition that this relay owns. See ``store.Partition`` for the fields that come from the database."""
 
     lease: Lease
     low_watermark: int
@@ -46,53 +48,58 @@ class OwnedPartition:
     crashes: int
     holds: Holds
     in_flight_max_id: int = 0
-    settled_to: int = 0  # everything that was ever read up to here has left the queue
-    passed: int = 0  # no transaction can commit anything at or below it any more; not yet read again
-    busy: bool = False
-    drains: int = 0  # batches of parked events since fresh ones were looked for
-    leaving: bool = False
-    charged: dict[DeliveryKey, int] = field(default_factory=dict)  # claims of events that this relay sends alone
-    resting: bool = False  # all that is left from before the crash waits for its hold to come due
-    quiet_until: float = 0.0  # before that, the relay has not lived for long enough to tell what kills it
-    seen_after_crash: bool = False  # something of what was on its way at the crash is left
-    sent_alone_at: float | None = None  # a suspect that would be blamed if the relay died now
-    outdated: bool = False  # ids began again since the batch that is under way was read
+    busy: bool = False  # A batch of this partition is in flight. There is never more than one.
+    releasing: bool = False  # The partition will be released as soon as it is not busy.
+    consecutive_drains: int = 0  # Batches of parked events since the ready events were last read.
+
+    # The low watermark (see watermark.py)
+    settled_max_id: int = 0  # Every row up to this ID that the relay has read has left outbox_ready.
+    next_watermark: int = 0  # No transaction can still commit a row up to this ID. One more read has to confirm it.
+    reset_while_busy: bool = False  # The watermarks were reset after the batch in flight was read.
+
+    # Crash recovery (see crash_recovery.py)
+    isolated_claims: dict[DeliveryKey, int] = field(default_factory=dict)  # Claims of the suspects published so far.
+    isolated_at: float | None = None  # When the current suspect was published.
+    recovery_paused: bool = False  # All events that are left to recover wait for a hold to become due.
+    warmup_until: float = 0.0  # No suspect is published before this time.
+    was_checked: bool = False  # The relay has checked whether anything is left to recover.
 
     @property
     def number(self) -> int:
-        """Its partition number."""
+        """The partition number."""
         return self.lease.partition_no
 
     @property
-    def after_crash(self) -> bool:
-        """True after a crash, until all that was on its way then is through, or waits."""
-        return self.crashes > 0 and not self.resting
+    def in_recovery(self) -> bool:
+        """True after a crash, until the events that were in flight are settled or wait behind a hold."""
+        return self.crashes > 0 and not self.recovery_paused
 
     @property
-    def is_free(self) -> bool:
-        """True when a batch may be taken from it."""
-        return not (self.busy or self.leaving)
+    def is_available(self) -> bool:
+        """True if a batch may be read from this partition."""
+        return not (self.busy or self.releasing)
 
     def spans(self) -> list[Span]:
-        """Where it is read: from its watermark on. And among the first ids: there they are when they began again."""
-        if self.low_watermark <= FIRST_IDS:
+        """Return the ID ranges to read: everything above the low watermark, and the lowest IDs."""
+        if self.low_watermark <= ALWAYS_READ_IDS:
             return [Span(self.number, 0)]
-        return [Span(self.number, 0, FIRST_IDS), Span(self.number, self.low_watermark)]
+        return [Span(self.number, 0, ALWAYS_READ_IDS), Span(self.number, self.low_watermark)]
 
-    def begin_anew(self) -> None:
-        """Its marks are of ids that are drawn a second time now."""
-        self.low_watermark = self.settled_to = self.passed = 0
-        self.outdated = self.busy
+    def reset_watermark(self) -> None:
+        """Read the partition from the start again, because the database may be reusing row IDs."""
+        self.low_watermark = self.settled_max_id = self.next_watermark = 0
+        self.reset_while_busy = self.busy
 
     def progress(self, *, in_flight_max_id: int | None = None) -> Progress:
-        """Its state as the database is to have it."""
-        to = self.in_flight_max_id if in_flight_max_id is None else in_flight_max_id
-        return Progress(self.lease, self.low_watermark, to, self.recovery_max_id, self.crashes)
+        """Return the state to store in the database, optionally with a different ``in_flight_max_id``."""
+        if in_flight_max_id is None:
+            in_flight_max_id = self.in_flight_max_id
+        return Progress(self.lease, self.low_watermark, in_flight_max_id, self.recovery_max_id, self.crashes)
 
 
 @dataclass(slots=True)
 class OwnedPartitions:
-    """All partitions of ours, by number."""
+    """All partitions that this relay owns."""
 
     by_number: dict[int, OwnedPartition] = field(default_factory=dict)
 
@@ -103,30 +110,35 @@ class OwnedPartitions:
         return iter(self.by_number.values())
 
     def leases(self) -> list[Lease]:
-        """What the heartbeat has to renew."""
-        return [one.lease for one in self]
+        """Return the lease of each partition."""
+        return [partition.lease for partition in self]
 
-    def add(self, partition: Partition, now: float) -> OwnedPartition:
-        """A partition that was just acquired."""
-        owned = OwnedPartition(
-            partition.lease,
-            partition.low_watermark,
-            partition.recovery_max_id if partition.crashes else 0,
-            partition.crashes if partition.recovery_max_id else 0,
-            Holds(partition.holds, now),
-            settled_to=partition.low_watermark,
-            passed=partition.low_watermark,
+    def count_holds(self) -> int:
+        """Return the total number of holds. Safe to call from any thread."""
+        return sum(len(partition.holds) for partition in list(self))
+
+    def add(self, acquired: Partition, now: float) -> OwnedPartition:
+        """Add a partition that the relay has just acquired."""
+        partition = OwnedPartition(
+            acquired.lease,
+            acquired.low_watermark,
+            acquired.recovery_max_id if acquired.crashes else 0,
+            acquired.crashes if acquired.recovery_max_id else 0,
+            Holds(acquired.holds, now),
+            settled_max_id=acquired.low_watermark,
+            next_watermark=acquired.low_watermark,
         )
-        self.by_number[owned.number] = owned
-        return owned
+        self.by_number[partition.number] = partition
+        return partition
 
-    def lose(self, lease: Lease) -> OwnedPartition | None:
-        """Forget a partition, if it is still owned under this lease."""
-        owned = self.by_number.get(lease.partition_no)
-        if owned is None or owned.lease != lease:
+    def remove(self, lease: Lease) -> OwnedPartition | None:
+        """Remove and return a partition, unless the relay has since acquired it under another lease."""
+        partition = self.by_number.get(lease.partition_no)
+        if partition is None or partition.lease != lease:
             return None
         return self.by_number.pop(lease.partition_no)
 
-    def free(self, wanted: Callable[[OwnedPartition], bool]) -> list[OwnedPartition]:
-        """Partitions from which a batch may be taken, by number."""
-        return sorted((one for one in self if one.is_free and wanted(one)), key=lambda one: one.number)
+    def available(self, predicate: Callable[[OwnedPartition], bool]) -> list[OwnedPartition]:
+        """Return the matching partitions from which a batch may be read, sorted by number."""
+        matches = (partition for partition in self if partition.is_available and predicate(partition))
+        return sorted(matches, key=lambda partition: partition.number)

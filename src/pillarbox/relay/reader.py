@@ -1,188 +1,272 @@
-"""Which batch comes next, and reading it: fresh events and parked ones in turn, and partitions in turn, too."""
+"""Choosing and reading the next batch. The reader alternates between ready and parked events, and among partitions."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from math import ceil
 from typing import Final, NamedTuple
 
-from pillarbox.relay import crash_recovery as crash_loop
-from pillarbox.relay.batch import Batch, NeedsPayload, fresh, ids_in, orphan
+from pillarbox.relay import crash_recovery
+from pillarbox.relay.batch import Batch, ids_of, messages_of, park_behind
 from pillarbox.relay.partitions import OrderingKeys, OwnedPartition, OwnedPartitions
-from pillarbox.relay.store import Deliveries, Delivery, Hold, OrderingKey, Parked, ReadResult
+from pillarbox.relay.store import Delivery, Hold, OrderingKey, OrphanDelivery, Parked, ReadResult, Store
 
-_HEADS_PER_BATCH: Final = 200
-_HASHES_PER_READ: Final = 1_000  # held keys whose payloads are left out
-_DRAINS_IN_A_ROW: Final = 4
-"""So often a partition's parked events go before its fresh ones are looked at again."""
-_SPANS_OF_A_BACKLOG: Final = 2
-"""MySQL reads several ranges exactly only while they are few; with nearly all it walks over the others' rows."""
+ORPHAN_REASON: Final = "orphan: the event row is missing (deleted by hand?), so there is nothing to publish"
+
+_MAX_HOLDS_PER_BATCH: Final = 200
+
+_MAX_HELD_HASHES: Final = 1_000
+"""The maximum number of held keys per partition whose payloads a read leaves out."""
+
+_MAX_CONSECUTIVE_DRAINS: Final = 4
+"""After this many batches of parked events, a partition's ready events are read first."""
+
+_PARTITIONS_PER_BACKLOG_READ: Final = 2
+"""MySQL uses exact index ranges only for a few partitions. With more, it also scans the rows of other partitions."""
 
 
-class Read(NamedTuple):
-    """One statement: up to ``limit`` events of these partitions."""
+class PlannedRead(NamedTuple):
+    """One query for up to ``limit`` events from these partitions."""
 
     partitions: Sequence[OwnedPartition]
     limit: int
 
 
-def next_reads(
-    free: Sequence[OwnedPartition],
+def plan_reads(
+    available: Sequence[OwnedPartition],
     start: int,
     limit: int,
     *,
-    backlog: bool,
+    has_backlog: bool,
     spread_over: int = 1,
-    spans: int = _SPANS_OF_A_BACKLOG,
-) -> list[Read]:
-    """Which partitions are read next, from number ``start`` on: all of them, so that idling costs one statement.
+    partitions_per_read: int = _PARTITIONS_PER_BACKLOG_READ,
+) -> list[PlannedRead]:
+    """Choose the partitions to read next. Without a backlog, a single query reads all of them.
 
-    With a ``backlog`` a few partitions, ``spans``, probably fill a batch. ``spread_over``: how
-    many are to share a batch, by a statement for each. A publisher that waits for the confirmation of a key's event
-    before it sends the next one wants many keys at once: two partitions of sixteen hold an eighth of them, so that with
-    1,000 keys 2,000 events would be waited for 16 times, and 4 times with eight partitions.
+    Args:
+        available: The partitions that may be read, sorted by number.
+        start: The partition number at which to continue the rotation.
+        limit: The batch size.
+        has_backlog: Whether the previous read left events behind.
+        spread_over: With a backlog, divide the batch among this many partitions, with one query each. This helps a
+            publisher that sends only one event per key at a time, because more partitions contain more keys. With 1,000
+            keys in 16 partitions, 2,000 events need 16 round trips from two partitions, but only 4 from eight.
+        partitions_per_read: With a backlog, and unless the batch is spread, read only this many partitions.
     """
-    turn = [one for one in free if one.number >= start] or list(free)
-    if backlog and spread_over > 1 and limit > 1:
-        some = turn[: min(spread_over, limit)]
-        return [Read([one], limit // len(some)) for one in some]
-    return [Read(turn[:spans] if backlog else turn, limit)] if turn else []
+    candidates = [partition for partition in available if partition.number >= start] or list(available)
+    if has_backlog and spread_over > 1 and limit > 1:
+        chosen = candidates[: min(spread_over, limit)]
+        return [PlannedRead([partition], limit // len(chosen)) for partition in chosen]
+    return [PlannedRead(candidates[:partitions_per_read] if has_backlog else candidates, limit)] if candidates else []
 
 
-class Reader:
-    """Reads for one relay. ``one_in_flight_per_key``: its publisher sends a key's next event only behind a confirmation.
+class BatchReader:
+    """Reads batches for one relay.
 
-    ``begin_anew`` is told of a partition with an event below its watermark, and drops all marks.
+    Args:
+        store: The store to read from.
+        partitions: The partitions that the relay owns.
+        ordering_keys: Computes the ordering keys of deliveries.
+        reset_watermarks: Called with the partition number if an event is found below the low watermark.
+        one_in_flight_per_key: Whether the publisher waits for a confirmation before it sends the next event of a key.
+
+    Attributes:
+        has_backlog: True if the previous read left events behind.
     """
 
     def __init__(
         self,
-        store: Deliveries,
-        owned: OwnedPartitions,
-        keys: OrderingKeys,
-        begin_anew: Callable[[int], None],
+        store: Store,
+        partitions: OwnedPartitions,
+        ordering_keys: OrderingKeys,
+        reset_watermarks: Callable[[int], None],
         *,
         one_in_flight_per_key: bool = False,
     ) -> None:
+        self.has_backlog = False
         self._store = store
-        self._owned = owned
-        self._keys = keys
-        self._begin_anew = begin_anew
-        self._one_in_flight = one_in_flight_per_key
-        self._start = 0
-        self.backlog = False  # the last reading left something behind
-        self._drain_from = 0
+        self._partitions = partitions
+        self._ordering_keys = ordering_keys
+        self._reset_watermarks = reset_watermarks
+        self._one_in_flight_per_key = one_in_flight_per_key
+        self._next_ready_partition = 0
+        self._next_drain_partition = 0
         self._drained_last = False
 
-    def next_batch(self, limit: int, budget: int, now: float, *, large: bool = False) -> Batch | None:
-        """At most ``limit`` events and ``budget`` bytes of payload (but at least one event); None: nothing to do."""
-        crash_loop.wake(self._owned, now)
+    def next_batch(self, limit: int, max_bytes: int, now: float, *, large: bool = False) -> Batch | None:
+        """Read up to ``limit`` events and ``max_bytes`` of payload, or return None if there are no events.
+
+        The first event may exceed ``max_bytes``. ``large`` is set for the larger batches from the transaction log.
+        """
+        crash_recovery.resume_paused(self._partitions, now)
         drain_first, self._drained_last = not self._drained_last, False
-        if drain_first and (batch := self._drain(limit, budget, now)) is not None:
+        if drain_first and (batch := self._next_drain(limit, max_bytes, now)) is not None:
             self._drained_last = True
             return batch
-        # Partitions that had drained for long are looked at by the first, and may drain again.
+        # Draining is tried again at the end, because reading ready events resets ``consecutive_drains``.
         return (
-            self._after_crash(limit, budget, now)
-            or self._fresh(limit, budget, large)
-            or self._drain(limit, budget, now)
+            self._next_recovery_batch(limit, max_bytes, now)
+            or self._next_ready_batch(limit, max_bytes, large)
+            or self._next_drain(limit, max_bytes, now)
         )
 
-    # Fresh events -------------------------------------------------------------------------------------------------
+    # Ready events
 
-    def _fresh(self, limit: int, budget: int, large: bool) -> Batch | None:
-        free = self._owned.free(lambda one: not one.after_crash)
-        half = -(-len(self._owned) // 2)
-        if large:  # from the log: memory has about two such batches, spread over all partitions
-            reads = next_reads(free, self._start, limit, backlog=self.backlog, spans=half)
+    def _next_ready_batch(self, limit: int, max_bytes: int, large: bool) -> Batch | None:
+        available = self._partitions.available(lambda partition: not partition.in_recovery)
+        half = ceil(len(self._partitions) / 2)
+        start = self._next_ready_partition
+        if large:  # The log's buffer holds about two large batches, spread over all partitions.
+            reads = plan_reads(available, start, limit, has_backlog=self.has_backlog, partitions_per_read=half)
         else:
-            spread_over = half if self._one_in_flight else 1
-            reads = next_reads(free, self._start, limit, backlog=self.backlog, spread_over=spread_over)
-        batch = self._read_all(reads, budget)
-        if not batch.owned and sum(len(one.partitions) for one in reads) < len(free):
-            batch = self._read_all([Read(free, limit)], budget)
-        return batch if batch.owned else None
+            spread_over = half if self._one_in_flight_per_key else 1
+            reads = plan_reads(available, start, limit, has_backlog=self.has_backlog, spread_over=spread_over)
+        batch = self._run_reads(reads, max_bytes)
+        if not batch.partitions and sum(len(read.partitions) for read in reads) < len(available):
+            batch = self._run_reads([PlannedRead(available, limit)], max_bytes)
+        return batch if batch.partitions else None
 
-    def _read_all(self, reads: Sequence[Read], budget: int) -> Batch:
-        """The next turn begins behind the last partition that gave something, if that was not all there is."""
-        batch, self.backlog = Batch({}, []), False
+    def _run_reads(self, reads: Sequence[PlannedRead], max_bytes: int) -> Batch:
+        batch, self.has_backlog = Batch({}, []), False
         for partitions, limit in reads:
-            if batch.bytes >= budget:
-                self.backlog = True
+            if batch.bytes >= max_bytes:
+                self.has_backlog = True
                 break
-            reading, part = self._read(partitions, limit, budget - batch.bytes)
-            batch.add(part)
-            self.backlog = self.backlog or reading.more
-        self._start = max(batch.owned) + 1 if self.backlog and batch.owned else 0
+            result, part = self._read_ready(partitions, limit, max_bytes - batch.bytes)
+            batch.extend(part)
+            self.has_backlog = self.has_backlog or result.more
+        self._next_ready_partition = max(batch.partitions) + 1 if self.has_backlog and batch.partitions else 0
         return batch
 
-    def _after_crash(self, limit: int, budget: int, now: float) -> Batch | None:
-        """A partition with a crash behind it goes alone: what the next crash takes along is then known."""
-        while (suspect := crash_loop.suspect(self._owned, now)) is not None and suspect.is_free:
-            # It may have been memory that ended: fewer bytes, too, and one event always goes.
-            size, most = crash_loop.group_size(suspect.crashes, limit), max(1, budget >> suspect.crashes)
-            reading, batch = self._read([suspect], size, most)
-            ids = [one.key.id for one in reading.deliveries[:1]] + [one.key.id for one in reading.orphans[:1]]
-            crash_loop.end_if_through(suspect, min(ids, default=None), now)
-            suspect.seen_after_crash = True
-            if suspect.after_crash and suspect.quiet_until > now:
+    def _next_recovery_batch(self, limit: int, max_bytes: int, now: float) -> Batch | None:
+        """Read a single recovering partition, so that another crash can be attributed to it."""
+        while (partition := crash_recovery.next_to_recover(self._partitions, now)) and partition.is_available:
+            # Each crash also halves the byte limit, in case the relay ran out of memory.
+            group_size = crash_recovery.group_size(partition.crashes, limit)
+            result, batch = self._read_ready([partition], group_size, max(1, max_bytes >> partition.crashes))
+            first_ids = [row.key.id for row in result.deliveries[:1]] + [row.key.id for row in result.orphans[:1]]
+            crash_recovery.end_if_recovered(partition, min(first_ids, default=None), now)
+            partition.was_checked = True
+            if partition.in_recovery and partition.warmup_until > now:
                 continue
-            if batch.owned or suspect.after_crash:
-                return batch if batch.owned else None
+            if batch.partitions or partition.in_recovery:
+                return batch if batch.partitions else None
         return None
 
-    def _read(
-        self, partitions: Sequence[OwnedPartition], limit: int, budget: int, *, whole: bool = False
+    def _read_ready(
+        self, partitions: Sequence[OwnedPartition], limit: int, max_bytes: int, *, all_payloads: bool = False
     ) -> tuple[ReadResult, Batch]:
-        """``whole``: also the payloads of keys that are held."""
-        spans = [span for one in partitions for span in one.spans()]
-        holding = () if whole else [one.holds for one in partitions if one.holds]
-        held = frozenset(key_hash for holds in holding for key_hash in holds.key_hashes(_HASHES_PER_READ))
-        read = {one.number: one for one in partitions}
-        reading = self._store.read(spans, limit, budget, held)
-        stray = next((n for n, rows in ids_in(reading).items() if min(rows) <= read[n].low_watermark), None)
-        if stray is not None:
-            self._begin_anew(stray)
-            return self._read(partitions, limit, budget, whole=whole)
+        """Run one query. The payloads of held keys are left out unless ``all_payloads`` is set."""
+        spans = [span for partition in partitions for span in partition.spans()]
+        all_holds = () if all_payloads else [partition.holds for partition in partitions if partition.holds]
+        held_hashes = frozenset(key_hash for holds in all_holds for key_hash in holds.key_hashes(_MAX_HELD_HASHES))
+        by_number = {partition.number: partition for partition in partitions}
+        result = self._store.read(spans, limit, max_bytes, held_hashes)
+        for number, row_ids in _row_ids(result).items():
+            if min(row_ids) <= by_number[number].low_watermark:
+                self._reset_watermarks(number)
+                return self._read_ready(partitions, limit, max_bytes, all_payloads=all_payloads)
         try:
-            batch = fresh(reading, read, self._keys, held)
-        except NeedsPayload:
-            return self._read(partitions, limit, budget, whole=True)
-        for number, to in batch.read_to.items():
-            read[number].drains = 0
-            if number not in batch.owned:  # nothing is left there up to the mark
-                read[number].low_watermark = max(read[number].low_watermark, to)
-        return reading, batch
+            batch = build_ready_batch(result, by_number, self._ordering_keys, held_hashes)
+        except PayloadNeededError:
+            return self._read_ready(partitions, limit, max_bytes, all_payloads=True)
+        for number, read_up_to in batch.read_up_to.items():
+            by_number[number].consecutive_drains = 0
+            if number not in batch.partitions:  # The partition has no rows up to that ID.
+                by_number[number].low_watermark = max(by_number[number].low_watermark, read_up_to)
+        return result, batch
 
-    # Parked events ------------------------------------------------------------------------------------------------
+    # Parked events
 
-    def _drain(self, limit: int, budget: int, now: float) -> Batch | None:
-        """Parked events whose hold is due: the heads of many keys together, or one key's long tail."""
-        suspect = crash_loop.suspect(self._owned, now)
-        may = [one for one in self._owned.free(lambda one: bool(one.holds)) if one.drains < _DRAINS_IN_A_ROW]
-        ones = [one for one in may if not one.after_crash or (one is suspect and one.quiet_until <= now)]
-        for owned in sorted(ones, key=lambda one: one.number < self._drain_from):
-            size = crash_loop.group_size(owned.crashes, limit)
-            due = owned.holds.due(now, min(size, _HEADS_PER_BATCH))
-            if due:
-                owned.drains += 1
-                self._drain_from = owned.number + 1
-                return self._read_parked(owned, due, size, budget)
+    def _next_drain(self, limit: int, max_bytes: int, now: float) -> Batch | None:
+        """Read parked events from the next partition that has due holds."""
+        recovering = crash_recovery.next_to_recover(self._partitions, now)
+        candidates = [
+            partition
+            for partition in self._partitions.available(lambda partition: bool(partition.holds))
+            if partition.consecutive_drains < _MAX_CONSECUTIVE_DRAINS
+            and (not partition.in_recovery or (partition is recovering and partition.warmup_until <= now))
+        ]
+        for partition in sorted(candidates, key=lambda partition: partition.number < self._next_drain_partition):
+            group_size = crash_recovery.group_size(partition.crashes, limit)
+            due_holds = partition.holds.due(now, min(group_size, _MAX_HOLDS_PER_BATCH))
+            if due_holds:
+                partition.consecutive_drains += 1
+                self._next_drain_partition = partition.number + 1
+                return self._read_parked(partition, due_holds, group_size, max_bytes)
         return None
 
-    def _read_parked(self, owned: OwnedPartition, due: Sequence[Hold], limit: int, budget: int) -> Batch:
-        send: list[Delivery] = []
+    def _read_parked(self, partition: OwnedPartition, holds: Sequence[Hold], limit: int, max_bytes: int) -> Batch:
+        """Read the failed event of each hold that is due for a retry, then share the rest among the draining holds."""
+        deliveries: list[Delivery] = []
         parked: list[Parked] = []
         draining: dict[OrderingKey, bool] = {}
         size = 0
-        due = sorted(due, key=lambda hold: hold.mode == "drain")  # a long tail keeps no head from being tried
-        for place, hold in enumerate(due):
-            if len(send) >= limit or (send and size >= budget):
+        for index, hold in enumerate(sorted(holds, key=lambda hold: hold.mode == "drain")):
+            if len(deliveries) >= limit or (deliveries and size >= max_bytes):
                 break
-            share = -(-(limit - len(send)) // (len(due) - place))  # nor another tail from being sent
-            at_most = share if hold.mode == "drain" else 1  # a head that failed is tried alone
-            reading = self._store.read_parked(hold.ordering_key, at_most, budget - size)
-            draining[hold.ordering_key] = reading.more
-            send += reading.deliveries
-            parked += [orphan(one, hold.ordering_key.destination_hash) for one in reading.orphans]
-            size += sum(len(delivery.message.payload) for delivery in reading.deliveries)
-        return Batch({owned.number: owned}, send, parked, {}, draining, size)
+            share = ceil((limit - len(deliveries)) / (len(holds) - index)) if hold.mode == "drain" else 1
+            result = self._store.read_parked(hold.ordering_key, share, max_bytes - size)
+            draining[hold.ordering_key] = result.more
+            deliveries += result.deliveries
+            parked += [_park_orphan(orphan, hold.ordering_key.destination_hash) for orphan in result.orphans]
+            size += sum(len(delivery.message.payload) for delivery in result.deliveries)
+        return Batch({partition.number: partition}, deliveries, parked, {}, draining, size)
+
+
+class PayloadNeededError(Exception):
+    """A delivery was read without its payload because its key is held, but the hold is for another destination."""
+
+
+def build_ready_batch(
+    result: ReadResult,
+    read_partitions: Mapping[int, OwnedPartition],
+    ordering_keys: OrderingKeys,
+    held_hashes: frozenset[int],
+) -> Batch:
+    """Split the rows of a read into deliveries to publish and rows to park, keeping their order.
+
+    Raises:
+        PayloadNeededError: A delivery has to be published, but its payload was left out because of ``held_hashes``.
+    """
+    row_ids = _row_ids(result)
+    partitions = {number: read_partitions[number] for number in row_ids}
+    parked = [_park_orphan(orphan) for orphan in result.orphans]
+    deliveries = result.deliveries
+    if any(partition.holds for partition in partitions.values()):
+        deliveries = []
+        for delivery in result.deliveries:
+            holds = partitions[delivery.key.partition_no].holds
+            ordering_key = ordering_keys.of(delivery)
+            hold = holds.blocking(ordering_key) if holds else None
+            if hold is not None:
+                parked.append(park_behind(hold, delivery, ordering_key))
+            elif delivery.key_hash in held_hashes:
+                raise PayloadNeededError
+            else:
+                deliveries.append(delivery)
+    size = sum([len(message.payload) for message in messages_of(deliveries)])
+    return Batch(partitions, deliveries, parked, _read_up_to(row_ids, read_partitions, more=result.more), None, size)
+
+
+def _row_ids(result: ReadResult) -> Mapping[int, Sequence[int]]:
+    return ids_of([*result.deliveries, *result.orphans] if result.orphans else result.deliveries)
+
+
+def _park_orphan(orphan: OrphanDelivery, destination_hash: int = 0) -> Parked:
+    """Turn an orphan into a dead letter. It needs no hold, because it can never be published out of order."""
+    ordering_key = OrderingKey(orphan.key.partition_no, orphan.key_hash, destination_hash)
+    return Parked(orphan.key, ordering_key, "DEAD", None, orphan.attempts, ORPHAN_REASON)
+
+
+def _read_up_to(
+    row_ids: Mapping[int, Sequence[int]], partitions: Mapping[int, OwnedPartition], *, more: bool
+) -> dict[int, int]:
+    """Compute ``Batch.read_up_to``. Rows are sorted by partition, so all partitions before the last are complete."""
+    if not more:
+        return {number: partition.next_watermark for number, partition in partitions.items()}
+    last = max(row_ids)
+    bounds = {number: partition.next_watermark for number, partition in partitions.items() if number < last}
+    # The limit may have cut off other destinations of the last event.
+    bounds[last] = min(partitions[last].next_watermark, max(row_ids[last]) - 1)
+    return bounds

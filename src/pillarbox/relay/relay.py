@@ -1,15 +1,15 @@
-"""Running, stopping, being woken, and waiting for whatever a relay cannot do without."""
+"""The public ``Relay`` class, which runs, stops and restarts the relay loop. The loop itself is in ``loop.py``."""
 
 from __future__ import annotations
 
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, Self
 
-from pillarbox.brokers.publishing import Publisher
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.errors import (
@@ -25,214 +25,271 @@ from pillarbox.errors import (
     UsedAfterForkError,
 )
 from pillarbox.logs import get_logger
-from pillarbox.relay.breaker import Breaker
-from pillarbox.relay.health import DEAD, SLOW, LivenessTracker
+from pillarbox.relay.health import NOT_LIVE_AFTER, NOT_READY_AFTER, Health, LivenessTracker, RelayStats
+from pillarbox.relay.outages import CircuitBreaker
 from pillarbox.relay.settings import RelaySettings
-from pillarbox.relay.stats import RelayStats
 
 log = get_logger("pillarbox.relay")
 
-HURRY: Final = 0.4
-"""Seconds that the host of a relay waits for its end while something is away."""
+FAST_STOP_TIMEOUT: Final = 0.4
+"""Seconds that the application waits for the relay to stop while the broker or the database is unavailable."""
 
-_SETTLED: Final = 60.0  # seconds after which a new start counts as a success
+_STABLE_AFTER: Final = 60.0
+"""A run that lasted this many seconds resets the backoff between restarts."""
 
-
-class _WakeUp:
-    """Ends one wait. Not a threading.Event: setting that in a signal handler can deadlock with the wait."""
-
-    def __init__(self) -> None:
-        self._asleep = threading.Lock()
-        self._asleep.acquire()
-
-    def set(self) -> None:
-        with suppress(RuntimeError):  # it is set already
-            self._asleep.release()
-
-    def wait(self, seconds: float) -> None:
-        self._asleep.acquire(timeout=max(0.0, seconds))
+_ERRORS_NEEDING_AN_OPERATOR: Final = (
+    AccessDeniedError,
+    TablesMissingError,
+    SchemaMismatchError,
+    LogMisconfiguredError,
+    LogPositionLostError,
+    SourceMismatchError,
+    UnorderedIdsError,
+)
 
 
-class Relay:
-    """Base of the relay. ``run()`` blocks until ``stop()``; ``started()`` runs it on a thread of its own."""
+class Relay(ABC):
+    """Publishes committed events to the broker, at least once and in order for each destination and key.
 
-    def __init__(self, publisher: Publisher, settings: RelaySettings, clock: Clock | None) -> None:
+    Create a relay with :func:`pillarbox.relay_for`. Several relays can run on the same outbox, in which case they
+    divide its partitions among themselves.
+
+    Attributes:
+        settings: The relay's settings.
+        stats: Counters of what the relay has done since it started.
+
+    Example:
+        Run a relay on a background thread of your application::
+
+            relay = relay_for(engine, "kafka://localhost:9092")
+            with relay.started():
+                serve_requests()
+    """
+
+    def __init__(self, settings: RelaySettings, clock: Clock | None = None) -> None:
         self.settings = settings
         self.stats = RelayStats()
-        self._publisher = publisher
-        self._publisher_opened = False
         self._clock = clock or SystemClock()
-        self._breaker = Breaker(settings.probe_interval)
-        self._wake = _WakeUp()
+        self._breaker = CircuitBreaker(settings.probe_interval)
+        self._wakeup = _Wakeup()
         self._stopping = False
-        self._patience: float | None = None
-        self._is_drain = False
-        self._pulse = LivenessTracker(max(settings.lease, DEAD), self._clock)
-        self._for_database = OutageTracker(log, "the relay", "the database", self._clock.monotonic)
-        self._for_broker = OutageTracker(log, "the relay", "the broker, events are not charged", self._clock.monotonic)
-        self._anew = self._new_start()
+        self._until_empty = False
+        self._broker_timeout: float | None = None
+        self._liveness = LivenessTracker(max(settings.lease, NOT_LIVE_AFTER), self._clock)
+        self._database_outage = self._new_tracker("the database")
+        self._broker_outage = self._new_tracker("the broker (the outage does not count as an attempt)")
+        self._restart_backoff = self._new_restart_backoff()
         self._pid = os.getpid()
 
     def run(self, *, until_empty: bool = False, broker_timeout: float | None = None) -> None:
-        """Work until ``stop()`` is called; with ``until_empty``, until nothing is ready.
+        """Publish events on the calling thread until :meth:`stop` is called.
 
-        A broker or database that is away is waited for, and so are logins and tables that are not there yet: the log
-        says what is missing, and ``health()`` that the relay is not ready. An error that nobody expected is logged, and
-        the relay begins anew. It raises only what no waiting can cure, such as InvalidUrlError, MissingDependencyError or DuplicateRelayIdError.
+        The relay waits for an unavailable broker or database, and also for credentials and tables that do not exist
+        yet. Meanwhile it logs what is missing, and :meth:`health` reports that it is not ready. After an unexpected
+        error, the relay logs the error and restarts its loop.
 
-        A relay whose broker is not the one recorded for the outbox publishes nothing and waits for
-        ``pillarbox switch-broker``. With ``until_empty`` it raises BrokerMismatchError (PB-155) instead.
+        If the broker is not the one recorded for the outbox, the relay publishes nothing and waits for
+        ``pillarbox switch-broker``.
 
-        With ``until_empty`` it raises everything but outages: AccessDeniedError, TablesMissingError, SchemaMismatchError, too. A
-        broker is then waited for ``patience`` seconds at most, if given; after that it is BrokerUnavailableError (PB-005).
+        Args:
+            until_empty: Return as soon as no event is ready. The relay then waits only for outages, and raises all
+                other errors, such as AccessDeniedError, TablesMissingError and SchemaMismatchError. Defaults to False.
+            broker_timeout: The maximum number of seconds to wait for an unavailable broker. If it is set, the relay
+                also raises unexpected errors instead of restarting. Defaults to waiting indefinitely.
+
+        Raises:
+            BrokerUnavailableError: The broker was unavailable for ``broker_timeout`` seconds (PB-005).
+            BrokerMismatchError: ``until_empty`` is set and the outbox is recorded as using another broker (PB-155).
+            PillarboxError: An error that waiting cannot resolve, such as InvalidUrlError, MissingDependencyError or
+                DuplicateRelayIdError.
+
+        Example:
+            Publish the backlog from a scheduled job::
+
+                relay_for(engine, "kafka://localhost:9092").run(until_empty=True, broker_timeout=30)
         """
-        self._check_process()
-        self._patience = broker_timeout
-        self._is_drain = until_empty
-        with self._pulse.running():
+        self._check_not_forked()
+        self._broker_timeout = broker_timeout
+        self._until_empty = until_empty
+        with self._liveness.running():
             while True:
-                began = self._clock.monotonic()
+                started_at = self._clock.monotonic()
                 try:
-                    self._open_publisher()
-                    self._run(until_empty)
+                    self._run_loop()
                     return
                 except Exception as error:
                     if until_empty or broker_timeout is not None or not is_transient(error):
                         raise
-                    self._begin_anew(error, self._clock.monotonic() - began)
+                    self._prepare_restart(error, self._clock.monotonic() - started_at)
                     if self._stopping:
                         return
 
-    def stop(self) -> None:
-        """Ask for the end: what is in flight is finished (at most the broker deadline), nothing new is begun.
-
-        Safe from signal handlers and other threads.
-        """
-        self._stopping = True
-        self._wake.set()
-
-    def wake(self) -> None:
-        """There is something new: look now instead of at the end of the pause. Safe from any thread."""
-        self._check_process()
-        self._wake.set()
-
-    @property
-    def broker_reachable(self) -> bool:
-        """False while the breaker is open."""
-        return not self._breaker.is_open
-
     @contextmanager
     def started(self) -> Iterator[Self]:
-        """Run on a thread for the length of a ``with`` block; leaving it stops and joins."""
-        self._check_process()
+        """Run the relay on a background thread for the duration of a ``with`` block.
+
+        Leaving the block stops the relay and waits for the batches in flight, unless a server is unavailable.
+
+        Yields:
+            The relay itself.
+
+        Raises:
+            UsedAfterForkError: The relay was created in another process.
+
+        Example:
+            ::
+
+                with relay_for(engine, "amqp://localhost/").started() as relay:
+                    serve_requests()
+        """
+        self._check_not_forked()
         thread = threading.Thread(target=self.run, name="pillarbox-relay", daemon=True)
         thread.start()
         try:
             yield self
         finally:
             self.stop()
-            self._await_end(thread)
+            self._join(thread)
 
-    # For the relay -----------------------------------------------------------------------------------------------
+    def stop(self) -> None:
+        """Ask the relay to stop, and return immediately.
 
-    def _run(self, until_empty: bool) -> None:
-        raise NotImplementedError
+        The relay starts no new batch and waits up to ``broker_deadline`` seconds for the batches in flight. This method
+        is safe to call from signal handlers and other threads.
 
-    def _has_begun_something(self) -> bool:
-        """Events are on their way, or not settled."""
-        raise NotImplementedError
+        Example:
+            ::
 
-    def _assemble(self) -> None:
-        """Make the parts that one run uses up."""
-        raise NotImplementedError
+                signal.signal(signal.SIGTERM, lambda *_: relay.stop())
+                relay.run()
+        """
+        self._stopping = True
+        self._wakeup.set()
 
-    def _begin_anew(self, error: Exception, lived: float) -> None:
-        """What the last run knew is not trusted any more; its partitions were given up, or are with their leases."""
-        if lived > _SETTLED:
-            self._anew = self._new_start()
+    def wake(self) -> None:
+        """Make the relay check for new events now instead of at its next poll. Safe to call from any thread.
+
+        Raises:
+            UsedAfterForkError: The relay was created in another process.
+
+        Example:
+            ::
+
+                session.commit()
+                relay.wake()
+        """
+        self._check_not_forked()
+        self._wakeup.set()
+
+    @abstractmethod
+    def health(self) -> Health:
+        """Report the relay's liveness and readiness. This contacts no server and is safe to call from any thread.
+
+        Returns:
+            A named tuple with the fields ``live``, ``ready``, ``problems`` and ``details``.
+
+        Raises:
+            UsedAfterForkError: The relay was created in another process.
+
+        Example:
+            ::
+
+                status_code = 200 if relay.health().ready else 503
+        """
+
+    @property
+    def broker_reachable(self) -> bool:
+        """False from the start of a broker outage until the broker answers again."""
+        return not self._breaker.is_open
+
+    @abstractmethod
+    def _run_loop(self) -> None:
+        """Connect, publish until the relay stops or fails, and release everything."""
+
+    @abstractmethod
+    def _create_components(self) -> None:
+        """Create the objects that last for one run of the loop."""
+
+    @abstractmethod
+    def _has_unsettled_batches(self) -> bool:
+        """Return True if a batch is in flight or has not been settled."""
+
+    def _prepare_restart(self, error: Exception, uptime: float) -> None:
+        """Wait, then discard the state of the failed run. Its partitions were released, or their leases will expire."""
+        if uptime > _STABLE_AFTER:
+            self._restart_backoff = self._new_restart_backoff()
         self.stats.restarts += 1
-        self._pulse.moved(database=False)
-        self._rest(self._anew.record_failure(error, self.settings.probe_interval))
-        self._anew.reason = ""
-        self._assemble()
+        self._liveness.record_iteration(database_reachable=False)
+        self._sleep(self._restart_backoff.record_failure(error, self.settings.probe_interval))
+        self._restart_backoff.reason = ""
+        self._create_components()
 
-    def _new_start(self) -> OutageTracker:
-        return OutageTracker(log, "the relay", "a new start after an error that nobody expected", self._clock.monotonic)
+    def _new_tracker(self, subject: str) -> OutageTracker:
+        return OutageTracker(log, "the relay", subject, self._clock.monotonic)
 
-    def _await_end(self, thread: threading.Thread) -> None:
-        """What is in flight is waited for; what is away is not, or it would keep the host from ending. The thread goes
-        on by itself then, and lets go as soon as it can."""
-        asked = time.monotonic()
+    def _new_restart_backoff(self) -> OutageTracker:
+        return self._new_tracker("a restart after an unexpected error")
+
+    def _join(self, thread: threading.Thread) -> None:
+        """Wait for the relay's thread, but do not let an unavailable server delay the application's shutdown.
+
+        After a timeout the thread continues in the background and releases its partitions as soon as it can.
+        """
+        started_at = time.monotonic()
         while thread.is_alive():
-            waited = time.monotonic() - asked
-            if waited > (HURRY if self._is_cut_off else self.settings.broker_deadline + 10):
-                log.warning("the relay is not waited for, something that it uses does not answer")
+            timeout = FAST_STOP_TIMEOUT if self._is_disconnected() else self.settings.broker_deadline + 10
+            if time.monotonic() - started_at > timeout:
+                log.warning("not waiting for the relay to stop, because the broker or the database is not responding")
                 return
             thread.join(0.05)
 
-    @property
-    def _is_cut_off(self) -> bool:
-        silence = SLOW if self._has_begun_something() else HURRY
-        return not self.broker_reachable or bool(self._for_database.reason) or self._pulse.is_silent(silence)
+    def _is_disconnected(self) -> bool:
+        stall_timeout = NOT_READY_AFTER if self._has_unsettled_batches() else FAST_STOP_TIMEOUT
+        return (
+            not self.broker_reachable or bool(self._database_outage.reason) or self._liveness.is_stalled(stall_timeout)
+        )
 
-    def _open_publisher(self) -> None:
-        self._publisher_opened = False
-        try:
-            self._publisher.open()
-            self._publisher_opened = True
-        except BrokerUnavailableError as error:
-            if self._is_drain and isinstance(error, AccessDeniedError):
-                raise
-            # An outage must not make relays crash in a loop: start, and let the breaker probe.
-            self._breaker.trouble(self._clock.monotonic())
-            self.stats.outages += 1
-            self._for_broker.record_failure(str(error), 0.0)
-
-    def _check_patience(self) -> None:
-        outage = self._breaker.away_for(self._clock.monotonic())
-        if self._patience is not None and outage >= self._patience:
+    def _check_broker_timeout(self) -> None:
+        duration = self._breaker.outage_duration(self._clock.monotonic())
+        if self._broker_timeout is not None and duration >= self._broker_timeout:
             raise BrokerUnavailableError(
-                f"The broker has been out of reach for {outage:.0f} s; what is left waits in the outbox, uncharged.",
-                fix="Check that it runs and that its URL is right, then run the command again.",
+                f"The broker has been unreachable for {duration:.0f} s. The remaining events stay in the outbox, and"
+                " the outage does not count towards their retry limit.",
+                fix="Check that the broker is running and that its URL is correct, then run the command again.",
             )
 
-    def _patiently(self, work: Callable[[], None]) -> bool:
-        """Repeat while the database is out of reach. Returns False when the relay was stopped before it worked."""
-        while not self._stopping:
-            try:
-                work()
-            except DatabaseUnavailableError as error:
-                self._rest(self._note_outage(error))
-            else:
-                self._pulse.moved()
-                return True
-        return False
-
-    def _note_outage(self, error: DatabaseUnavailableError) -> float:
-        """Seconds until the next attempt. A relay that is to end does not wait for tables or a login."""
-        if self._is_drain and isinstance(
-            error,
-            AccessDeniedError
-            | TablesMissingError
-            | SchemaMismatchError
-            | LogMisconfiguredError
-            | LogPositionLostError
-            | SourceMismatchError
-            | UnorderedIdsError,
-        ):
+    def _record_database_error(self, error: DatabaseUnavailableError) -> float:
+        """Log and count the error, and return the number of seconds to wait before the next attempt."""
+        if self._until_empty and isinstance(error, _ERRORS_NEEDING_AN_OPERATOR):
             raise error
         self.stats.database_errors += 1
-        self._pulse.moved(database=False)
-        return self._for_database.record_failure(error, self.settings.probe_interval)
+        self._liveness.record_iteration(database_reachable=False)
+        return self._database_outage.record_failure(error, self.settings.probe_interval)
 
-    def _rest(self, seconds: float) -> None:
-        self._pulse.rest(seconds)
+    def _sleep(self, seconds: float) -> None:
+        """Sleep until the time has passed, or until :meth:`wake` or :meth:`stop` is called."""
+        self._liveness.expect_sleep(seconds)
         if not self._stopping:
-            self._wake.wait(seconds)
+            self._wakeup.wait(seconds)
 
-    def _check_process(self) -> None:
+    def _check_not_forked(self) -> None:
         if os.getpid() != self._pid:
             raise UsedAfterForkError(
-                f"This relay was made in process {self._pid}, this is process {os.getpid()}.",
-                fix="Make and start the relay in the worker, after the fork: each worker then runs one relay more.",
+                f"This relay was created in process {self._pid}, but is being used in process {os.getpid()}.",
+                fix="Create and start the relay in the worker, after the fork. Each worker then runs its own relay.",
             )
+
+
+class _Wakeup:
+    """Interrupts one wait. ``threading.Event`` is unsuitable, because setting it in a signal handler can deadlock."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._lock.acquire()
+
+    def set(self) -> None:
+        with suppress(RuntimeError):  # Already set.
+            self._lock.release()
+
+    def wait(self, seconds: float) -> None:
+        self._lock.acquire(timeout=max(0.0, seconds))

@@ -1,249 +1,32 @@
-"""From outcomes to a settlement: pure, so that every mixture of outcomes can be tested without broker or database.
+"""Deciding what happens to each delivery after a publish: it is sent, retried, held or dead-lettered.
 
-Order rests on this: of each key, what was not confirmed stays, and so does everything behind it.
+One rule preserves order: if an event is not confirmed, it stays in the outbox together with all later events of its
+key. This module does no I/O, so every combination of outcomes can be tested without a broker or a database.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, assert_never
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.events.partitions import is_ordered
-from pillarbox.relay.batch import AllSent, Batch, behind
-from pillarbox.relay.failures import Kind, judge
-from pillarbox.relay.journal import Attempt
-from pillarbox.relay.outages import MOST_DEAD, part_of, route_of
+from pillarbox.relay.batch import AllSent, Batch, park_behind
+from pillarbox.relay.outages import MAX_CONSECUTIVE_REJECTIONS, partial_scope, route_scope
 from pillarbox.relay.partitions import OrderingKeys
-from pillarbox.relay.store import EVERY_KEY, Delivery, Hold, OrderingKey, Parked, Sent, SentParked
+from pillarbox.relay.store import EVERY_KEY, Attempt, Delivery, Hold, OrderingKey, Parked, Sent, SentParked
 from pillarbox.retry import RetryPolicy
 
-OnFailure = Literal["hold", "skip"]
-Pause = Callable[[str], float]
+OutcomeKind = Literal[
+    "confirmed", "permanent", "retryable", "unavailable", "unknown", "unknown-in-outage", "destination-outage"
+]
+_Failure = Rejected | Unavailable | Unknown
 
 
-class Rules(NamedTuple):
-    """What decides: retries, whether later events of a key wait for a failed one, chance, and pauses.
-
-    ``refused``: how many events a destination has refused for good since it last took one.
-    """
-
-    retry: RetryPolicy
-    on_failure: OnFailure
-    chance: Callable[[], float]
-    pause: Pause
-    refused: Callable[[str], int] = lambda destination: 0
-
-
-@dataclass(slots=True)
-class Decided:
-    """What to write, and what it means.
-
-    ``staying`` is the lowest id that stays in the queue, by partition. ``outage``: why the broker is out of reach.
-    ``outages``: destinations, or routes, in trouble while the broker answers. ``refused``: events that were refused for
-    good, by destination.
-    """
-
-    sent: Sequence[Sent] = field(default_factory=list)
-    sent_parked: list[SentParked] = field(default_factory=list)
-    parked: list[Parked] = field(default_factory=list)
-    holds: dict[OrderingKey, Hold] = field(default_factory=dict)
-    freed: list[OrderingKey] = field(default_factory=list)
-    staying: dict[int, int] = field(default_factory=dict)
-    outage: str | None = None
-    answered: bool = False
-    unknown: int = 0
-    skipped: int = 0
-    outages: dict[str, str] = field(default_factory=dict)
-    refused: Counter[str] = field(default_factory=Counter)
-    attempts: list[Attempt] = field(default_factory=list)
-
-
-def decide(batch: Batch, outcomes: Sequence[Outcome], ordering_keys: OrderingKeys, rules: Rules) -> Decided:
-    """One outcome for each event that the batch sent, in the same order."""
-    found = Decided()
-    if {*map(type, outcomes)} <= {Confirmed}:  # nearly always
-        _all_confirmed(found, batch, outcomes)
-    else:
-        _Judge(found, batch, outcomes, ordering_keys, rules).go()
-    found.answered = found.answered or bool(found.sent or found.sent_parked)
-    return found
-
-
-def _all_confirmed(found: Decided, batch: Batch, outcomes: Sequence[Outcome]) -> None:
-    if batch.draining is None:
-        found.sent = AllSent(batch.send, outcomes)
-        return
-    found.sent_parked = [
-        SentParked(d.key, d.key_hash, o[0], o[1])  # type: ignore[misc,arg-type]
-        for d, o in zip(batch.send, outcomes, strict=True)
-    ]
-    found.freed = [
-        ordering_key for ordering_key, more in batch.draining.items() if not more and ordering_key not in batch.given_up
-    ]
-
-
-class _Judge:
-    """The long way, event by event."""
-
-    def __init__(
-        self, found: Decided, batch: Batch, outcomes: Sequence[Outcome], ordering_keys: OrderingKeys, rules: Rules
-    ) -> None:
-        self._found = found
-        self._sent: list[Sent] = []
-        found.sent = self._sent
-        self._round = batch
-        self._pairs = list(zip(batch.send, outcomes, strict=True))
-        self._ordering_keys = ordering_keys
-        self._rules = rules
-        self._taken = {d.message.destination for d, outcome in self._pairs if isinstance(outcome, Confirmed)}
-        self._withheld: list[tuple[Delivery, OrderingKey]] = []
-        self._stopped: set[OrderingKey] = set()  # one of it was not confirmed: whatever comes behind, waits
-        self._unfinished: set[OrderingKey] = set()  # holds under which something stays parked
-
-    def go(self) -> None:
-        for delivery, outcome in self._pairs:
-            if isinstance(outcome, Confirmed):
-                self._confirmed(delivery, outcome)
-                continue
-            ordering_key = self._ordering_keys.of(delivery)
-            if isinstance(outcome, Unknown):
-                self._found.attempts.append(Attempt(delivery.key, "unknown", outcome.reason))
-            if isinstance(outcome, Withheld):
-                self._withheld.append((delivery, ordering_key))
-            elif (
-                ordering_key in self._stopped or self._hold_over(ordering_key) is not None
-            ):  # its turn comes after the other's
-                self._found.unknown += isinstance(outcome, Unknown)
-                self._withheld.append((delivery, ordering_key))
-            else:
-                self._failed(delivery, ordering_key, outcome)
-            self._stopped.add(ordering_key)
-        for delivery, ordering_key in self._withheld:
-            self._behind(delivery, ordering_key)
-        draining: Mapping[OrderingKey, bool] = self._round.draining or {}
-        self._found.freed = [
-            ordering_key
-            for ordering_key, more in draining.items()
-            if not (
-                more
-                or ordering_key in self._unfinished
-                or ordering_key in self._found.holds
-                or ordering_key in self._round.given_up
-            )
-        ]
-
-    def _confirmed(self, delivery: Delivery, outcome: Confirmed) -> None:
-        if self._round.is_drain:
-            self._found.sent_parked.append(
-                SentParked(delivery.key, delivery.key_hash, outcome.partition, outcome.offset)
-            )
-        else:
-            self._sent.append(Sent(delivery.key, outcome.partition, outcome.offset))
-
-    def _failed(self, delivery: Delivery, ordering_key: OrderingKey, outcome: Rejected | Unavailable | Unknown) -> None:
-        kind = classify(outcome)
-        destination = delivery.message.destination
-        found, rules = self._found, self._rules
-        found.answered = found.answered or kind in ("permanent", "retryable")
-        found.unknown += isinstance(outcome, Unknown)
-        if kind == "permanent":
-            found.refused[destination] += 1
-        if kind == "destination-outage" or self._refuses_all(destination, kind):
-            self._wait_for_destination(delivery, ordering_key, outcome, suspect=kind == "permanent")
-            return
-        verdict = judge(kind, delivery.attempts, rules.retry, rules.chance())
-        if verdict.state == "BACK":
-            found.outage = found.outage or outcome.reason
-            self._withheld.append((delivery, ordering_key))
-            return
-        assert verdict.state in ("RETRY", "DEAD")
-        reason = f"{kind}: {outcome.reason}"
-        if isinstance(outcome, Rejected):
-            found.attempts.append(Attempt(delivery.key, "rejected", outcome.reason))
-        if self._round.is_drain and verdict.state == "RETRY":
-            # Whatever is parked under a hold that drains is tried at once: only a hold of its own makes it wait.
-            self._hold(delivery, ordering_key, "backoff", verdict.due_in, reason)
-        elif not is_ordered(delivery.message.key, delivery.key_hash):
-            pass  # no other event waits for it, and a hold for each such event would fill table and memory
-        elif rules.on_failure == "hold":
-            self._hold(
-                delivery, ordering_key, "backoff" if verdict.state == "RETRY" else "dead", verdict.due_in, reason
-            )
-        else:
-            found.skipped += 1
-        state: Literal["RETRY", "DEAD"] = "RETRY" if verdict.state == "RETRY" else "DEAD"
-        found.parked.append(Parked(delivery.key, ordering_key, state, verdict.due_in, verdict.attempts, reason))
-
-    def _refuses_all(self, destination: str, kind: Kind) -> bool:
-        """Is it not this event that is wrong, but the destination, which has taken none for long?"""
-        refused = self._rules.refused(destination) + self._found.refused[destination]
-        return kind == "permanent" and destination not in self._taken and refused > MOST_DEAD
-
-    def _wait_for_destination(
-        self, delivery: Delivery, ordering_key: OrderingKey, outcome: Rejected | Unavailable | Unknown, *, suspect: bool
-    ) -> None:
-        """Uncharged, until somebody has mended what the broker complains of.
-
-        All of the destination waits, unless others of it got through or may do so: then it is this key's share of it
-        that is in trouble, or the event's route. A ``suspect`` waits by itself as well, so that the next probe is
-        another event: if that gets through, the suspect was to blame after all.
-        """
-        destination = delivery.message.destination
-        route_wide = isinstance(outcome, Rejected) and not outcome.destination_wide and outcome.route_wide
-        whole = not route_wide and destination not in self._taken
-        place = destination if whole else route_of(delivery.message) if route_wide else part_of(destination)
-        reason = f"{'every event is refused' if suspect else 'destination-outage'}: {outcome.reason}"
-        due_in = self._rules.pause(place)
-        self._found.outages.setdefault(place, outcome.reason)
-        followed = self._rules.on_failure == "hold" and is_ordered(delivery.message.key, delivery.key_hash)
-        if suspect or (not whole and (followed or self._round.is_drain)):
-            self._hold(delivery, ordering_key, "outage", due_in, reason)
-        if whole:
-            self._hold(delivery, ordering_key, "outage", due_in, reason, whole=True)
-        self._found.parked.append(Parked(delivery.key, ordering_key, "RETRY", due_in, delivery.attempts, reason))
-
-    def _behind(self, delivery: Delivery, ordering_key: OrderingKey) -> None:
-        """It waits: parked behind its hold, or where it is when its key has none."""
-        hold = self._hold_over(ordering_key)
-        if hold is None or self._round.is_drain:
-            self._stay(delivery, ordering_key)
-        else:
-            self._found.parked.append(
-                Parked(delivery.key, ordering_key, "HELD", None, delivery.attempts, behind(hold.head_id))
-            )
-
-    def _stay(self, delivery: Delivery, ordering_key: OrderingKey) -> None:
-        if self._round.draining is not None:
-            own = ordering_key in self._round.draining
-            self._unfinished.add(ordering_key if own else ordering_key._replace(key_hash=EVERY_KEY))
-            return
-        number, row, _ = delivery.key
-        self._found.staying[number] = min(row, self._found.staying.get(number, row))
-
-    def _hold_over(self, ordering_key: OrderingKey) -> Hold | None:
-        """A hold that this batch has brought."""
-        holds = self._found.holds
-        return holds.get(ordering_key) or holds.get(ordering_key._replace(key_hash=EVERY_KEY))
-
-    def _hold(
-        self,
-        delivery: Delivery,
-        ordering_key: OrderingKey,
-        mode: Literal["backoff", "dead", "outage"],
-        due_in: float | None,
-        reason: str,
-        *,
-        whole: bool = False,
-    ) -> None:
-        on = ordering_key._replace(key_hash=EVERY_KEY) if whole else ordering_key
-        self._found.holds[on] = Hold(on, mode, delivery.key.id, due_in, delivery.message.destination, reason)
-
-
-def classify(outcome: Outcome) -> Kind:
-    """The failure class of an outcome."""
+def classify(outcome: Outcome) -> OutcomeKind:
+    """Return the kind of a publisher's outcome, which determines whether it counts as an attempt."""
     match outcome:
         case Confirmed():
             return "confirmed"
@@ -261,3 +44,217 @@ def classify(outcome: Outcome) -> Kind:
             return "unknown-in-outage"
         case _:
             assert_never(outcome)
+
+
+class NextState(NamedTuple):
+    """The state of a delivery after a publish. ``UNCHANGED`` means that an outage prevented the attempt."""
+
+    state: Literal["SENT", "RETRY", "DEAD", "UNCHANGED"]
+    attempts: int  # The number of failed attempts to store.
+    due_in: float | None = None  # Seconds until the retry.
+    outage: bool = False
+
+
+def next_state(kind: OutcomeKind, attempts: int, policy: RetryPolicy, random_fraction: float) -> NextState:
+    """Apply the retry policy to a delivery that had ``attempts`` failed attempts before this outcome."""
+    match kind:
+        case "confirmed":
+            return NextState("SENT", attempts)
+        case "permanent":
+            return NextState("DEAD", attempts + 1)
+        case "retryable" | "unknown":
+            attempts += 1
+            if policy.exhausted(attempts, unknown=kind == "unknown"):
+                return NextState("DEAD", attempts)
+            return NextState("RETRY", attempts, policy.delay(attempts, random_fraction))
+        case "unavailable" | "unknown-in-outage" | "destination-outage":
+            return NextState("UNCHANGED", attempts, outage=True)
+        case _:
+            assert_never(kind)
+
+
+class FailureRules(NamedTuple):
+    """The settings and state that :func:`decide` needs for failed deliveries.
+
+    Attributes:
+        retry: The retry policy.
+        on_failure: Whether a failed event blocks the later events of its key.
+        rng: Returns a random number in [0, 1).
+        probe_delay: Returns the seconds until the given scope of a destination outage is tried again.
+        rejections: Returns the number of permanent rejections since the given destination last accepted an event.
+    """
+
+    retry: RetryPolicy
+    on_failure: Literal["hold", "skip"]
+    rng: Callable[[], float]
+    probe_delay: Callable[[str], float]
+    rejections: Callable[[str], int] = lambda destination: 0
+
+
+@dataclass(slots=True)
+class Decision:
+    """The rows to write for a batch, and what its outcomes show about the broker."""
+
+    sent: Sequence[Sent] = field(default_factory=list)
+    sent_parked: list[SentParked] = field(default_factory=list)
+    parked: list[Parked] = field(default_factory=list)
+    holds: dict[OrderingKey, Hold] = field(default_factory=dict)
+    freed: list[OrderingKey] = field(default_factory=list)  # Holds that have no more parked rows.
+    first_remaining_ids: dict[int, int] = field(default_factory=dict)  # The lowest ID that stays ready, by partition.
+    broker_outage: str | None = None  # The error message, if the broker is unreachable.
+    broker_answered: bool = False
+    unknown: int = 0
+    skipped: int = 0
+    destination_outages: dict[str, str] = field(default_factory=dict)  # The error message for each scope.
+    rejections: Counter[str] = field(default_factory=Counter)  # Permanent rejections by destination.
+    attempts: list[Attempt] = field(default_factory=list)
+
+
+def decide(batch: Batch, outcomes: Sequence[Outcome], ordering_keys: OrderingKeys, rules: FailureRules) -> Decision:
+    """Decide how to settle a batch. ``outcomes`` has one item for each of its deliveries, in the same order."""
+    if not batch.is_drain and {*map(type, outcomes)} <= {Confirmed}:  # The fast path, taken by nearly every batch.
+        decision = Decision(sent=AllSent(batch.deliveries, outcomes))
+    else:
+        decision = _DecisionBuilder(batch, outcomes, ordering_keys, rules).build()
+    decision.broker_answered = decision.broker_answered or bool(decision.sent or decision.sent_parked)
+    return decision
+
+
+class _DecisionBuilder:
+    """Builds the decision for a batch one delivery at a time."""
+
+    def __init__(
+        self, batch: Batch, outcomes: Sequence[Outcome], ordering_keys: OrderingKeys, rules: FailureRules
+    ) -> None:
+        self._sent: list[Sent] = []
+        self._decision = Decision(sent=self._sent)
+        self._batch = batch
+        self._results = list(zip(batch.deliveries, outcomes, strict=True))
+        self._ordering_keys = ordering_keys
+        self._rules = rules
+        self._working_destinations = {
+            delivery.message.destination for delivery, outcome in self._results if isinstance(outcome, Confirmed)
+        }
+        self._deferred: list[tuple[Delivery, OrderingKey]] = []  # Not confirmed, but not counted as an attempt.
+        self._blocked_keys: set[OrderingKey] = set()  # Keys with an unconfirmed event in this batch.
+        self._unfinished_holds: set[OrderingKey] = set()  # Holds that still have parked rows after this drain.
+
+    def build(self) -> Decision:
+        decision = self._decision
+        for delivery, outcome in self._results:
+            if isinstance(outcome, Confirmed):
+                self._add_confirmed(delivery, outcome)
+                continue
+            ordering_key = self._ordering_keys.of(delivery)
+            if isinstance(outcome, Unknown):
+                decision.unknown += 1
+                decision.attempts.append(Attempt(delivery.key, "unknown", outcome.reason))
+            is_blocked = ordering_key in self._blocked_keys or self._new_hold_on(ordering_key) is not None
+            if isinstance(outcome, Withheld) or is_blocked:
+                self._deferred.append((delivery, ordering_key))
+            else:
+                self._add_failure(delivery, ordering_key, outcome)
+            self._blocked_keys.add(ordering_key)
+        for delivery, ordering_key in self._deferred:
+            self._add_deferred(delivery, ordering_key)
+        still_held = self._unfinished_holds | decision.holds.keys() | self._batch.dead_lettered_keys
+        draining = self._batch.draining or {}
+        decision.freed = [key for key, has_more in draining.items() if not has_more and key not in still_held]
+        return decision
+
+    def _add_confirmed(self, delivery: Delivery, outcome: Confirmed) -> None:
+        if self._batch.is_drain:
+            sent = SentParked(delivery.key, delivery.key_hash, outcome.partition, outcome.offset)
+            self._decision.sent_parked.append(sent)
+        else:
+            self._sent.append(Sent(delivery.key, outcome.partition, outcome.offset))
+
+    def _add_failure(self, delivery: Delivery, ordering_key: OrderingKey, outcome: _Failure) -> None:
+        kind = classify(outcome)
+        destination = delivery.message.destination
+        decision, rules = self._decision, self._rules
+        decision.broker_answered = decision.broker_answered or kind in ("permanent", "retryable")
+        if kind == "permanent":
+            decision.rejections[destination] += 1
+        if kind == "destination-outage" or (kind == "permanent" and self._rejects_everything(destination)):
+            self._add_destination_outage(delivery, ordering_key, outcome, was_rejected=kind == "permanent")
+            return
+        state, attempts, due_in, _ = next_state(kind, delivery.attempts, rules.retry, rules.rng())
+        if state == "UNCHANGED":
+            decision.broker_outage = decision.broker_outage or outcome.reason
+            self._deferred.append((delivery, ordering_key))
+            return
+        assert state != "SENT"
+        reason = f"{kind}: {outcome.reason}"
+        if isinstance(outcome, Rejected):
+            decision.attempts.append(Attempt(delivery.key, "rejected", outcome.reason))
+        if self._batch.is_drain and state == "RETRY":
+            # Rows under a draining hold are published immediately, so the backoff needs a hold of its own.
+            self._add_hold(delivery, ordering_key, "backoff", due_in, reason)
+        elif not is_ordered(delivery.message.key, delivery.key_hash):
+            pass  # No event has to wait for an unordered one, and a hold for each would fill the table and the memory.
+        elif rules.on_failure == "hold":
+            self._add_hold(delivery, ordering_key, "backoff" if state == "RETRY" else "dead", due_in, reason)
+        else:
+            decision.skipped += 1
+        decision.parked.append(Parked(delivery.key, ordering_key, state, due_in, attempts, reason))
+
+    def _rejects_everything(self, destination: str) -> bool:
+        """Return True if so many events were rejected in a row that the destination is the likely cause."""
+        rejections = self._rules.rejections(destination) + self._decision.rejections[destination]
+        return destination not in self._working_destinations and rejections > MAX_CONSECUTIVE_REJECTIONS
+
+    def _add_destination_outage(
+        self, delivery: Delivery, ordering_key: OrderingKey, outcome: _Failure, *, was_rejected: bool
+    ) -> None:
+        """Park a delivery until its destination is available again, without counting an attempt.
+
+        The whole destination is held, unless it accepted other events or the error concerns only one routing key. A
+        permanently rejected event also gets its own hold, so that the next probe uses a different event. If that probe
+        succeeds, the destination works and the rejected event can become a dead letter.
+        """
+        destination = delivery.message.destination
+        if isinstance(outcome, Rejected) and not outcome.destination_wide and outcome.route_wide:
+            scope = route_scope(delivery.message)
+        elif destination in self._working_destinations:
+            scope = partial_scope(destination)
+        else:
+            scope = destination
+        whole_destination = scope == destination
+        reason = f"{'every event is refused' if was_rejected else 'destination-outage'}: {outcome.reason}"
+        due_in = self._rules.probe_delay(scope)
+        self._decision.destination_outages.setdefault(scope, outcome.reason)
+        blocks_key = self._rules.on_failure == "hold" and is_ordered(delivery.message.key, delivery.key_hash)
+        if was_rejected or (not whole_destination and (blocks_key or self._batch.is_drain)):
+            self._add_hold(delivery, ordering_key, "outage", due_in, reason)
+        if whole_destination:
+            self._add_hold(delivery, ordering_key._replace(key_hash=EVERY_KEY), "outage", due_in, reason)
+        self._decision.parked.append(Parked(delivery.key, ordering_key, "RETRY", due_in, delivery.attempts, reason))
+
+    def _add_deferred(self, delivery: Delivery, ordering_key: OrderingKey) -> None:
+        """Park a ready delivery if a new hold blocks it. Otherwise leave the row where it is."""
+        if self._batch.draining is not None:
+            has_own_hold = ordering_key in self._batch.draining
+            self._unfinished_holds.add(ordering_key if has_own_hold else ordering_key._replace(key_hash=EVERY_KEY))
+        elif (hold := self._new_hold_on(ordering_key)) is not None:
+            self._decision.parked.append(park_behind(hold, delivery, ordering_key))
+        else:
+            partition_no, row_id, _ = delivery.key
+            first_ids = self._decision.first_remaining_ids
+            first_ids[partition_no] = min(row_id, first_ids.get(partition_no, row_id))
+
+    def _new_hold_on(self, ordering_key: OrderingKey) -> Hold | None:
+        """Return the hold that this batch has put on the key or on its destination."""
+        holds = self._decision.holds
+        return holds.get(ordering_key) or holds.get(ordering_key._replace(key_hash=EVERY_KEY))
+
+    def _add_hold(
+        self,
+        head: Delivery,
+        ordering_key: OrderingKey,
+        mode: Literal["backoff", "dead", "outage"],
+        due_in: float | None,
+        reason: str,
+    ) -> None:
+        hold = Hold(ordering_key, mode, head.key.id, due_in, head.message.destination, reason)
+        self._decision.holds[ordering_key] = hold

@@ -1,4 +1,4 @@
-"""The thread that speaks to the broker, while the relay's own reads the next batch and settles the last one."""
+"""The thread that publishes batches, so that the main thread can read the next batch and settle the previous one."""
 
 from __future__ import annotations
 
@@ -19,153 +19,166 @@ from pillarbox.relay.batch import Batch, key_hashes_of, messages_of
 if TYPE_CHECKING:
     from pillarbox.tracing.spans import SendSpans
 
-DEPTH: Final = 2
-"""Batches handed over at once: one on its way, one that follows without a pause."""
+MAX_IN_FLIGHT: Final = 2
+"""One batch is being published while a second one is ready to follow without a gap."""
 
-_LOOK_EVERY: Final = 0.002
-"""Seconds between looks for the next batch, which may be handed over while the one before waits for its answers."""
+_QUEUE_CHECK_INTERVAL: Final = 0.002
+"""Seconds between checks for a new batch while the sender waits for confirmations and could start another one."""
 
-_LONG: Final = 1.0
+_WAIT_INTERVAL: Final = 1.0
 
-_QUICK: Final = 4_000
-"""Events a second. A batch of less than a quarter of that tells nothing, unless it takes long."""
+_FAST_BROKER_RATE: Final = 4_000
+"""The number of events per second from which a broker counts as fast."""
 
 
-class Finished(NamedTuple):
-    """A batch with one outcome for each event that it sends."""
+class PublishedBatch(NamedTuple):
+    """A batch with one outcome for each of its deliveries."""
 
     batch: Batch
     outcomes: Sequence[Outcome]
 
 
 class Sender:
-    """Publishes batches one after the other, in the order in which they were handed over.
+    """Publishes batches in the order in which they were submitted.
 
-    A publisher that can begin a batch before the last one has ended gets it then: no two under way share an ordering
-    key, since no two share a partition.
+    If the publisher supports pipelining, a batch starts before the previous one has finished. This cannot reorder the
+    events of a key, because two batches in flight never share a partition.
+
+    Args:
+        publisher: The broker's publisher.
+        before_publish: Called before each batch. It raises BrokerUnavailableError to keep the batch in the outbox.
+
+    Attributes:
+        in_flight: The number of batches that were submitted and not yet returned by :meth:`take_published`.
+        bytes_in_flight: The total payload size of those batches.
+        broker_is_fast: True if the broker has shown that it confirms a large batch within about two seconds.
     """
 
     def __init__(self, publisher: Publisher, before_publish: Callable[[], None] = lambda: None) -> None:
-        self._before_publish = before_publish  # raises BrokerUnavailableError to keep a batch in the outbox
+        self.in_flight = 0
+        self.bytes_in_flight = 0
+        self.broker_is_fast = False
         self._publisher = publisher
-        self._todo: queue.SimpleQueue[Batch | None] = queue.SimpleQueue()
-        self._finished: deque[Finished] = deque()
-        self._news = threading.Condition()
+        self._before_publish = before_publish
+        self._pipelining_publisher = publisher if isinstance(publisher, PipelinedPublisher) else None
+        self._max_started = 1 if self._pipelining_publisher is None else MAX_IN_FLIGHT
+        self._queued: queue.SimpleQueue[Batch | None] = queue.SimpleQueue()
+        self._started: deque[tuple[Batch, int, InFlightBatch]] = deque()
+        self._published: deque[PublishedBatch] = deque()
+        self._changed = threading.Condition()
         self._error: BaseException | None = None
-        self._begun: deque[tuple[Batch, int, InFlightBatch]] = deque()
-        self._ahead = publisher if isinstance(publisher, PipelinedPublisher) else None
-        self._at_once = 1 if self._ahead is None else DEPTH
-        self._ending = False
+        self._stopping = False
+        self._waiting_since = 0.0
         self._thread = threading.Thread(target=self._run, name="pillarbox-sender", daemon=True)
-        self._heard_at = 0.0
-        self.under_way = 0
-        self.bytes_under_way = 0
-        self.is_quick = False  # the broker has shown that a large batch would take it two seconds at most
 
     def start(self) -> None:
-        """Begin."""
+        """Start the thread."""
         self._thread.start()
 
     @property
     def has_room(self) -> bool:
-        """True when another batch may be handed over."""
-        return self.under_way < DEPTH
+        """True if another batch may be submitted."""
+        return self.in_flight < MAX_IN_FLIGHT
 
     @property
     def unanswered_for(self) -> float:
-        """Seconds for which it has been waiting for the broker."""
-        return time.monotonic() - self._heard_at if self.under_way > len(self._finished) else 0.0
+        """The number of seconds for which the sender has been waiting for the broker."""
+        return time.monotonic() - self._waiting_since if self.in_flight > len(self._published) else 0.0
 
     def submit(self, batch: Batch) -> None:
-        """Hand a batch over; it comes back through :meth:`take`."""
-        if self.under_way <= len(self._finished):
-            self._heard_at = time.monotonic()
-        self.under_way += 1
-        self.bytes_under_way += batch.bytes
-        self._todo.put(batch)
+        """Queue a batch. :meth:`take_published` later returns it with its outcomes."""
+        if self.in_flight <= len(self._published):
+            self._waiting_since = time.monotonic()
+        self.in_flight += 1
+        self.bytes_in_flight += batch.bytes
+        self._queued.put(batch)
 
-    def take(self, timeout: float) -> list[Finished]:
-        """What has finished; waits up to ``timeout`` seconds for the first. Then raises what broke the thread."""
-        with self._news:
-            if not self._finished and self._error is None and timeout > 0:
-                self._news.wait(timeout)
-            if self._error is not None and not self._finished:
+    def take_published(self, timeout: float) -> list[PublishedBatch]:
+        """Return the finished batches, waiting up to ``timeout`` seconds for the first one.
+
+        If the thread has failed and no finished batch is left, raise the thread's error.
+        """
+        with self._changed:
+            if not self._published and self._error is None and timeout > 0:
+                self._changed.wait(timeout)
+            if self._error is not None and not self._published:
                 raise self._error
-            done = list(self._finished)
-            self._finished.clear()
-        for one in done:
-            self.under_way -= 1
-            self.bytes_under_way -= one.batch.bytes
-        return done
+            published = list(self._published)
+            self._published.clear()
+        for batch, _ in published:
+            self.in_flight -= 1
+            self.bytes_in_flight -= batch.bytes
+        return published
 
     def wake(self) -> None:
-        """End a :meth:`take` that waits."""
-        with self._news:
-            self._news.notify_all()
+        """Interrupt a waiting call of :meth:`take_published`."""
+        with self._changed:
+            self._changed.notify_all()
 
-    def begin_no_more(self) -> None:
-        """What was handed over and is not on its way yet stays here: the partitions are about to be given up."""
-        self._ending = True
+    def cancel_queued(self) -> None:
+        """Do not start any more batches, because the relay is about to release its partitions."""
+        self._stopping = True
 
-    def stop(self, seconds: float) -> None:
-        """End the thread; what it is publishing is waited for at most so long."""
-        self.begin_no_more()
-        self._todo.put(None)
+    def stop(self, timeout: float) -> None:
+        """Stop the thread, waiting up to ``timeout`` seconds for the batches that it has started."""
+        self.cancel_queued()
+        self._queued.put(None)
         if self._thread.is_alive():
-            self._thread.join(seconds)
+            self._thread.join(timeout)
 
     def _run(self) -> None:
         try:
-            while self._begin_what_is_there():
-                self._await_first()
-        except BaseException as error:  # noqa: BLE001 - raised again in the relay's own thread, by take()
-            with self._news:
+            while self._start_queued():
+                self._wait_for_oldest()
+        except BaseException as error:  # noqa: BLE001 - take_published() raises it again on the main thread.
+            with self._changed:
                 self._error = error
-                self._news.notify_all()
+                self._changed.notify_all()
 
-    def _begin_what_is_there(self) -> bool:
-        """Hand over all that may go now; waits for a batch where none is begun. False: that was all, for ever."""
-        while not self._ending and len(self._begun) < self._at_once:
+    def _start_queued(self) -> bool:
+        """Start as many batches as allowed, blocking while none is running. Return False when the thread should end."""
+        while not self._stopping and len(self._started) < self._max_started:
             try:
-                batch = self._todo.get(block=not self._begun)
+                batch = self._queued.get(block=not self._started)
             except queue.Empty:
                 break
-            if not self._ending and batch is not None:
-                self._begun.append((batch, time.time_ns(), self._begin(batch)))
-        return bool(self._begun)
+            if not self._stopping and batch is not None:
+                self._started.append((batch, time.time_ns(), self._start_batch(batch)))
+        return bool(self._started)
 
-    def _begin(self, batch: Batch) -> InFlightBatch:
+    def _start_batch(self, batch: Batch) -> InFlightBatch:
         try:
             self._before_publish()
         except BrokerUnavailableError as error:
-            outcomes: list[Outcome] = [Unavailable(error.message)] * len(batch.send)
-            return lambda seconds: outcomes
-        messages = messages_of(batch.send)
-        unordered = [place for place, key_hash in enumerate(key_hashes_of(batch.send)) if key_hash >= UNORDERED]
-        if self._ahead is not None:
-            return self._ahead.begin(messages, unordered)
-        return lambda seconds: self._publisher.publish(messages, unordered)
+            outcomes: list[Outcome] = [Unavailable(error.message)] * len(batch.deliveries)
+            return lambda timeout: outcomes
+        messages = messages_of(batch.deliveries)
+        unordered = [index for index, key_hash in enumerate(key_hashes_of(batch.deliveries)) if key_hash >= UNORDERED]
+        if self._pipelining_publisher is not None:
+            return self._pipelining_publisher.begin(messages, unordered)
+        return lambda timeout: self._publisher.publish(messages, unordered)
 
-    def _await_first(self) -> None:
-        batch, began, wait = self._begun[0]
-        may_begin_another = len(self._begun) < self._at_once and not self._ending
+    def _wait_for_oldest(self) -> None:
+        batch, started_ns, wait_for_outcomes = self._started[0]
+        may_start_another = len(self._started) < self._max_started and not self._stopping
         try:
-            outcomes = wait(_LOOK_EVERY if may_begin_another else _LONG)
+            outcomes = wait_for_outcomes(_QUEUE_CHECK_INTERVAL if may_start_another else _WAIT_INTERVAL)
         except BrokerUnavailableError as error:
-            outcomes = [Unavailable(error.message)] * len(batch.send)
+            outcomes = [Unavailable(error.message)] * len(batch.deliveries)
         if outcomes is not None:
-            self._begun.popleft()
-            self._note_pace(len(outcomes), (time.time_ns() - began) / 1e9)
+            self._started.popleft()
+            self._update_broker_speed(len(outcomes), (time.time_ns() - started_ns) / 1e9)
             if tracing.is_enabled():
-                self._spans.record(messages_of(batch.send), outcomes, began)
-            self._heard_at = time.monotonic()
-            with self._news:
-                self._finished.append(Finished(batch, outcomes))
-                self._news.notify_all()
+                self._spans.record(messages_of(batch.deliveries), outcomes, started_ns)
+            self._waiting_since = time.monotonic()
+            with self._changed:
+                self._published.append(PublishedBatch(batch, outcomes))
+                self._changed.notify_all()
 
-    def _note_pace(self, events: int, seconds: float) -> None:
-        if events >= _QUICK / 4 or seconds > _LONG:
-            self.is_quick = events >= _QUICK * seconds
+    def _update_broker_speed(self, events: int, seconds: float) -> None:
+        # A small batch does not measure throughput, unless it takes long.
+        if events >= _FAST_BROKER_RATE / 4 or seconds > 1.0:
+            self.broker_is_fast = events >= _FAST_BROKER_RATE * seconds
 
     @cached_property
     def _spans(self) -> SendSpans:

@@ -1,4 +1,4 @@
-"""The relay's settings, with the rules between them."""
+"""The relay's settings and their validation."""
 
 from __future__ import annotations
 
@@ -11,21 +11,39 @@ from pillarbox.retry import RetryPolicy
 
 @dataclass(frozen=True, slots=True)
 class RelaySettings:
-    """All times in seconds.
+    """Settings for a relay. All durations are in seconds.
 
-    ``lease``: how long a claim holds without renewal, and so how long a dead relay's events wait at most.
-    ``broker_deadline``: how long a publish may wait for its acknowledgements; must be below half the lease, so that a
-    slow send cannot outlive its claim. ``batch``: see :meth:`batch_size`. ``poll_min``/``poll_max``: pause after an empty
-    claim, growing from one to the other. ``due_interval``: how often parked events are looked at.
-    ``probe_interval``: how often one event is tried while the broker is out of reach. ``linger``: how long after the
-    last event the pause stays at ``poll_min``.
+    Args:
+        lease: How long the relay owns a partition without renewing its lease. If the relay crashes, its events wait
+            for at most this long before another relay takes over. Defaults to 60.
+        broker_deadline: How long to wait for the broker to confirm a batch. It must be less than half of ``lease``, so
+            that a slow publish ends before the lease does. Defaults to 20.
+        batch: The maximum number of events in a batch, from 1 to 10,000. Defaults to 2,000 with polling and to 8,000
+            with the transaction log.
+        retry: The backoff and attempt limit for events that the broker rejects. Defaults to ``RetryPolicy()``.
+        poll_min: The shortest pause after a poll that found no events. Defaults to 0.005.
+        poll_max: The longest pause between polls. The pause doubles while the relay is idle. Defaults to 0.56.
+        due_interval: How often to check for scheduled events and retries that are due. Defaults to 0.5.
+        probe_interval: How often to try a single event while the broker is unavailable. Defaults to 1.
+        linger: How long after the last event the relay keeps polling every ``poll_min`` seconds. Defaults to 1.
+        on_failure: With ``"hold"`` (the default), a failed event blocks the later events of its key. With ``"skip"``,
+            the later events are published without waiting for it.
+        max_bytes: The maximum total size of the payloads in flight, in bytes. Defaults to 32 MiB.
+        late_commit: How long a transaction is assumed to stay open after it adds an event. This applies only if the
+            relay lacks the privileges to list open transactions. An event that commits later is still published, but
+            possibly after later events of its key. Defaults to 900.
+        source: With ``"auto"`` (the default), the relay uses the source chosen with ``pillarbox init --source``. With
+            ``"polling"`` or ``"log"``, it refuses to run on an outbox that uses the other source.
 
-    ``on_failure`` hold lets later events of a key wait for a failed one, skip goes on without
-    it. ``max_bytes``: payload bytes that may be under way. ``late_commit``: see :mod:`.watermark`.
-    ``source`` auto follows the outbox (``init --source``); polling and log refuse to work with the other one.
+    Raises:
+        DeadlineTooLongError: ``broker_deadline`` is not between 0 and half of ``lease``.
+        ConfigError: Another value is out of range (PB-001).
 
-    >>> RelaySettings(lease=30, broker_deadline=10).batch_size("polling")
-    2000
+    Example:
+        >>> from pillarbox import RelaySettings, RetryPolicy
+        >>> settings = RelaySettings(lease=30, broker_deadline=10, retry=RetryPolicy(max_attempts=5))
+        >>> settings.on_failure
+        'hold'
     """
 
     lease: float = 60.0
@@ -49,13 +67,32 @@ class RelaySettings:
             )
         if self.batch is not None and not 1 <= self.batch <= 10_000:
             raise ConfigError(f"The batch must be between 1 and 10,000 events, got {self.batch}.")
-        if not 0 < self.poll_min <= self.poll_max or self.due_interval <= 0 or self.probe_interval <= 0:
-            raise ConfigError(f"Poll, due and probe intervals must be positive and poll_min <= poll_max: {self}.")
-        if self.on_failure not in ("hold", "skip") or self.max_bytes < 1 or self.linger < 0 or self.late_commit <= 0:
-            raise ConfigError(f"on_failure is hold or skip, and the limits are positive: {self}.")
+        for name in ("poll_min", "due_interval", "probe_interval", "max_bytes", "late_commit"):
+            if not getattr(self, name) > 0:
+                raise ConfigError(f"{name} must be positive, got {getattr(self, name)}.")
+        if not self.poll_min <= self.poll_max:
+            raise ConfigError(f"poll_min ({self.poll_min:g}) must not be greater than poll_max ({self.poll_max:g}).")
+        if self.linger < 0:
+            raise ConfigError(f"linger must not be negative, got {self.linger}.")
+        if self.on_failure not in ("hold", "skip"):
+            raise ConfigError(f"on_failure must be 'hold' or 'skip', got {self.on_failure!r}.")
         if self.source not in ("auto", "polling", "log"):
-            raise ConfigError(f"The source is auto, polling or log, got {self.source!r}.")
+            raise ConfigError(f"source must be 'auto', 'polling' or 'log', got {self.source!r}.")
 
     def batch_size(self, source: Literal["polling", "log"]) -> int:
-        """Events read at once. From the log they are in memory already, and no transaction grows with their number."""
+        """Return the maximum number of events in a batch.
+
+        The default is larger for the transaction log, because its events are already in memory and a larger batch does
+        not lead to a larger transaction.
+
+        Args:
+            source: Where the relay currently reads events from.
+
+        Returns:
+            ``batch`` if it is set, and otherwise the default for the source.
+
+        Example:
+            >>> RelaySettings().batch_size("polling")
+            2000
+        """
         return self.batch or (8_000 if source == "log" else 2_000)

@@ -1,171 +1,209 @@
-"""The end of a batch: one settlement, written as soon as the database lets us, and what follows for its partitions."""
+"""Settling a batch: writing its outcomes to the store, then updating the partitions, counters and log."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Hashable, Sequence
+from typing import Final
 
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
 from pillarbox.relay.batch import Batch, ids_of
-from pillarbox.relay.log_limit import LogLimit
-from pillarbox.relay.rebalancing import Rebalancing
-from pillarbox.relay.retries import Decided
-from pillarbox.relay.stats import RelayStats
-from pillarbox.relay.store import Lease, Parked, Progress, Sent, SentParked, Settlement, SettleResult, Store
+from pillarbox.relay.crash_recovery import IN_FLIGHT_MARGIN
+from pillarbox.relay.health import RelayStats
+from pillarbox.relay.leases import Rebalancer
+from pillarbox.relay.retries import Decision
+from pillarbox.relay.store import Hold, Parked, Progress, Sent, SentParked, Settlement, SettleResult, Store
 
 log = get_logger("pillarbox.relay")
 
-HANDED_AHEAD = 50_000
-"""Row ids by which ``in_flight_max_id`` runs ahead, so that it can ride on the settlement before."""
+LOG_REPEAT_INTERVAL: Final = 60.0
+MAX_LOG_SUBJECTS: Final = 1_000
+"""The number of subjects that the rate limiter remembers. With more, some are logged more than once per interval."""
 
-_LEVELS: Final = {"HELD": logging.DEBUG, "RETRY": logging.INFO, "DEAD": logging.ERROR}
-_PAUSE = 0.2  # seconds between attempts to record outcomes while the database is away
-
-
-class Patience(NamedTuple):
-    """How long a settlement is tried: seconds of the lease, the clock, how to wait out an error, and whether the end is
-    near."""
-
-    lease: float
-    monotonic: Callable[[], float]
-    rest: Callable[[DatabaseUnavailableError, float], None]
-    stopping: Callable[[], bool]
+_LOG_LEVELS: Final = {"HELD": logging.DEBUG, "RETRY": logging.INFO, "DEAD": logging.ERROR}
+_RETRY_DELAY: Final = 0.2  # Seconds between attempts to settle while the database is unavailable.
 
 
 class Settler:
-    """Writes outcomes; ``rebalancing`` hears of partitions that another relay has, or that must be forgotten."""
+    """Settles the batches of one relay.
 
-    def __init__(self, store: Store, stats: RelayStats, patience: Patience, rebalancing: Rebalancing) -> None:
+    Args:
+        store: The store to write to.
+        stats: The relay's counters.
+        rebalancer: Drops the partitions that are lost or whose stored state is unknown.
+        timeout: How many seconds to keep retrying while the database is unavailable.
+        monotonic: The relay's clock.
+        wait_after_error: Reports a database error and sleeps for the given number of seconds.
+        is_stopping: Returns True if the relay is shutting down, which ends the retries.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        stats: RelayStats,
+        rebalancer: Rebalancer,
+        *,
+        timeout: float,
+        monotonic: Callable[[], float],
+        wait_after_error: Callable[[DatabaseUnavailableError, float], None],
+        is_stopping: Callable[[], bool],
+    ) -> None:
         self._store = store
         self._stats = stats
-        self._patience = patience
-        self._rebalancing = rebalancing
-        self._repeats = LogLimit()
+        self._rebalancer = rebalancer
+        self._timeout = timeout
+        self._monotonic = monotonic
+        self._wait_after_error = wait_after_error
+        self._is_stopping = is_stopping
+        self._log_limiter = LogRateLimiter()
 
-    def settle(self, batch: Batch, decided: Decided) -> None:
-        """Record the batch. DatabaseUnavailableError when it could not be: its events will go out again."""
-        parked = [*batch.parked, *decided.parked]
-        holds = {**{hold.ordering_key: hold for hold in batch.holds}, **decided.holds}
+    def settle(self, batch: Batch, decision: Decision) -> None:
+        """Record the outcomes of a batch.
+
+        Raises:
+            DatabaseUnavailableError: The outcomes could not be recorded, so the events will be published again.
+        """
+        parked = [*batch.parked, *decision.parked]
+        holds = {**{hold.ordering_key: hold for hold in batch.holds}, **decision.holds}
         settlement = Settlement(
-            self._progress(batch, decided),
-            sent=decided.sent,
+            self._advance_partitions(batch, decision, parked),
+            sent=decision.sent,
             parked=() if batch.is_drain else parked,
-            sent_parked=decided.sent_parked,
+            sent_parked=decision.sent_parked,
             parked_again=parked if batch.is_drain else (),
             holds=list(holds.values()),
-            freed=decided.freed,
+            freed=decision.freed,
         )
         try:
-            settled = self._record(settlement)
+            result = self._write_with_retries(settlement)
         except DatabaseUnavailableError:
-            self.abandon(batch, len(decided.sent) + len(decided.sent_parked) + len(parked))
+            self.abandon(batch, len(decision.sent) + len(decision.sent_parked) + len(parked))
             raise
-        self._apply(batch, decided, settlement, settled)
+        self._rebalancer.drop_lost(result.lost)
+        batch.set_busy(False)
+        self._update_holds(batch, decision, settlement.holds, result)
+        self._update_stats(batch, settlement, result)
 
-    def abandon(self, batch: Batch, outcomes: int) -> None:
-        """Its outcomes may be recorded or not: holds that we do not know of may be. So its partitions have to be
-        acquired anew, once their leases end."""
-        self._stats.unrecorded += outcomes
-        for one in batch.owned.values():
-            one.busy = False
-        self._rebalancing.forget([one.lease for one in batch.owned.values()])
+    def abandon(self, batch: Batch, outcome_count: int) -> None:
+        """Give up on settling a batch.
 
-    def _record(self, settlement: Settlement) -> SettleResult:
-        lease, monotonic, rest, stopping = self._patience
-        until = monotonic() + lease
+        The write may have committed after all, including holds that this relay does not have in memory. The partitions
+        are therefore dropped, and acquired again when their leases expire.
+        """
+        self._stats.unrecorded += outcome_count
+        batch.set_busy(False)
+        self._rebalancer.abandon([partition.lease for partition in batch.partitions.values()])
+
+    def _write_with_retries(self, settlement: Settlement) -> SettleResult:
+        deadline = self._monotonic() + self._timeout
         while True:
             try:
                 return self._store.settle(settlement)
             except DatabaseUnavailableError as error:
-                if monotonic() >= until or stopping():
+                if self._monotonic() >= deadline or self._is_stopping():
                     self._stats.database_errors += 1
-                    log.error("outcomes are not recorded, their events will be sent again: %s", error)
+                    log.error("could not record the outcomes of a batch, so it will be published again: %s", error)
                     raise
-                rest(error, _PAUSE)
+                self._wait_after_error(error, _RETRY_DELAY)
 
-    def _progress(self, batch: Batch, decided: Decided) -> list[Progress]:
-        """The new state of each partition: where to read from, and up to where ids may be handed out next."""
-        parked = [*batch.parked, *decided.parked]
-        leaving = ids_of([*decided.sent, *parked] if parked else decided.sent)
-        gone = {number: max(rows) for number, rows in leaving.items()}
-        for number, owned in batch.owned.items():
-            if owned.outdated:
-                owned.outdated = False
+    def _advance_partitions(self, batch: Batch, decision: Decision, parked: Sequence[Parked]) -> list[Progress]:
+        """Advance the low watermark and the in-flight bound of each partition, and return the state to store."""
+        settled_ids = ids_of([*decision.sent, *parked] if parked else decision.sent)
+        max_settled_ids = {number: max(row_ids) for number, row_ids in settled_ids.items()}
+        for number, partition in batch.partitions.items():
+            if partition.reset_while_busy:
+                partition.reset_while_busy = False
                 continue
-            staying, to = decided.staying.get(number), batch.read_to.get(number)
-            if to is not None:
-                owned.low_watermark = max(owned.low_watermark, to if staying is None else min(to, staying - 1))
-            if number in gone and not batch.is_drain:
-                highest = gone[number] if staying is None else min(gone[number], staying - 1)
-                owned.settled_to = max(owned.settled_to, highest)
-            if owned.after_crash:
-                owned.in_flight_max_id = 0
-            elif owned.in_flight_max_id and number in gone:
-                owned.in_flight_max_id = max(owned.in_flight_max_id, gone[number] + HANDED_AHEAD)
-        return [owned.progress() for owned in batch.owned.values()]
+            remaining_id = decision.first_remaining_ids.get(number)
+            read_up_to, max_id = batch.read_up_to.get(number), max_settled_ids.get(number)
+            if read_up_to is not None:
+                partition.low_watermark = max(partition.low_watermark, _keep_below(read_up_to, remaining_id))
+            if max_id is not None and not batch.is_drain:
+                partition.settled_max_id = max(partition.settled_max_id, _keep_below(max_id, remaining_id))
+            if partition.in_recovery:
+                partition.in_flight_max_id = 0
+            elif partition.in_flight_max_id and max_id is not None:
+                partition.in_flight_max_id = max(partition.in_flight_max_id, max_id + IN_FLIGHT_MARGIN)
+        return [partition.progress() for partition in batch.partitions.values()]
 
-    def _apply(self, batch: Batch, decided: Decided, settlement: Settlement, settled: SettleResult) -> None:
-        now = self._patience.monotonic()
-        for lease in settled.lost:
-            self._count_lost(lease, settlement)
-        self._rebalancing.lose(settled.lost)
-        lost = {lease.partition_no for lease in settled.lost}
-        for one in batch.owned.values():
-            one.busy = False
-        for hold in settlement.holds:
-            if (owned := batch.owned.get(hold.ordering_key.partition_no)) is not None:
-                owned.holds.put(hold, now)
-        self._apply_drain(batch, decided, settled, now)
-        parked = [one for one in (*settlement.parked, *settlement.parked_again) if one.key.partition_no not in lost]
-        self._count(settled, parked, batch)
-
-    def _apply_drain(self, batch: Batch, decided: Decided, settled: SettleResult, now: float) -> None:
-        freed = set(decided.freed) - set(settled.kept)
+    def _update_holds(self, batch: Batch, decision: Decision, new_holds: Sequence[Hold], result: SettleResult) -> None:
+        now = self._monotonic()
+        for hold in new_holds:
+            if (partition := batch.partitions.get(hold.ordering_key.partition_no)) is not None:
+                partition.holds.put(hold, now)
+        freed = set(decision.freed) - set(result.kept)
         for ordering_key in batch.draining or {}:
-            owned = batch.owned[ordering_key.partition_no]
-            waiting = owned.holds.get(ordering_key)
+            holds = batch.partitions[ordering_key.partition_no].holds
+            entry = holds.get(ordering_key)
             if ordering_key in freed:
-                owned.holds.drop(ordering_key)
-            elif ordering_key in decided.holds or ordering_key in batch.given_up:
+                holds.remove(ordering_key)
+            elif ordering_key in decision.holds or ordering_key in batch.dead_lettered_keys:
                 continue
-            elif waiting is not None and decided.outage is None:
-                # Its head is through: the rest follows in batches.
-                owned.holds.put(waiting.hold._replace(mode="drain", due_in=0.0), now)
+            elif entry is not None and decision.broker_outage is None:
+                # The event that had failed is now sent, so the events behind it can follow in batches.
+                holds.put(entry.hold._replace(mode="drain", due_in=0.0), now)
 
-    def _count(self, settled: SettleResult, parked: Sequence[Parked], batch: Batch) -> None:
+    def _update_stats(self, batch: Batch, settlement: Settlement, result: SettleResult) -> None:
         stats = self._stats
-        stats.sent += settled.sent
-        stats.vanished += len(settled.vanished)
+        stats.sent += result.sent
+        stats.vanished += len(result.vanished)
+        parked = [*settlement.parked, *settlement.parked_again]
+        if lost := {lease.partition_no for lease in result.lost}:
+            rows: list[Sent | SentParked | Parked] = [*settlement.sent, *settlement.sent_parked, *parked]
+            stats.lost += sum(row.key.partition_no in lost for row in rows)
+            parked = [row for row in parked if row.key.partition_no not in lost]
         if not parked:
             return
-        messages = {delivery.key: delivery.message for delivery in batch.send}
-        for one in parked:
-            stats.held += one.state == "HELD"
-            stats.dead += one.state == "DEAD"
-            stats.retried += one.state == "RETRY"
-            self._tell(one, messages.get(one.key))
+        messages = {delivery.key: delivery.message for delivery in batch.deliveries}
+        for row in parked:
+            stats.held += row.state == "HELD"
+            stats.dead += row.state == "DEAD"
+            stats.retried += row.state == "RETRY"
+            self._log_parked(row, messages.get(row.key))
 
-    def _tell(self, one: Parked, message: Message | None) -> None:
-        """An exchange that is missing refuses every event for it, at every attempt: that is one thing to be said."""
-        level, more = _LEVELS[one.state], ""
-        if one.state == "RETRY":
-            destination = one.key.destination_no if message is None else message.destination
-            before = self._repeats.due((destination, one.error), self._patience.monotonic())
-            level = logging.DEBUG if before is None else level
-            more = f" ({before} more in the minute before)" if before else ""
-        log.log(level, "%s: %s, %s%s", _named(one, message), one.state, one.error, more)
+    def _log_parked(self, row: Parked, message: Message | None) -> None:
+        """Log a parked row. ``message`` is None if the row was parked without being published."""
+        level, suffix = _LOG_LEVELS[row.state], ""
+        if row.state == "RETRY":  # A missing exchange, for example, fails every attempt of every event in the same way.
+            destination = row.key.destination_no if message is None else message.destination
+            suppressed = self._log_limiter.allow((destination, row.error), self._monotonic())
+            level = logging.DEBUG if suppressed is None else level
+            suffix = f" ({suppressed} more in the previous minute)" if suppressed else ""
+        if message is None:
+            event = f"event row {row.key.id}, destination {row.key.destination_no}"
+        else:
+            event = f"event {message.event_id} (row {row.key.id}, key {message.key!r}) for {message.destination!r}"
+        log.log(level, "%s: %s, %s%s", event, row.state, row.error, suffix)
 
-    def _count_lost(self, lease: Lease, settlement: Settlement) -> None:
-        rows: list[Sent | SentParked | Parked] = [*settlement.sent, *settlement.parked]
-        rows += [*settlement.sent_parked, *settlement.parked_again]
-        self._stats.lost += sum(row.key.partition_no == lease.partition_no for row in rows)
+
+def _keep_below(row_id: int, remaining_id: int | None) -> int:
+    return row_id if remaining_id is None else min(row_id, remaining_id - 1)
 
 
-def _named(one: Parked, message: Message | None) -> str:
-    """What people look for: what was parked as it was read, or has no event, is known by its row alone."""
-    if message is None:
-        return f"event row {one.key.id}, destination {one.key.destination_no}"
-    return f"event {message.event_id} (row {one.key.id}, key {message.key!r}) for {message.destination!r}"
+class LogRateLimiter:
+    """Allows one log line per minute for each subject. Not thread-safe.
+
+    >>> limiter = LogRateLimiter()
+    >>> [limiter.allow("no exchange", now) for now in (0.0, 1.0, 2.0, 61.0)]
+    [0, None, None, 2]
+    """
+
+    def __init__(self) -> None:
+        self._subjects: dict[Hashable, tuple[float, int]] = {}  # The time of the last line, and the lines suppressed.
+
+    def allow(self, subject: Hashable, now: float) -> int | None:
+        """Return None to suppress the line. Otherwise return how many lines were suppressed since the last one."""
+        logged_at, suppressed = self._subjects.get(subject, (None, 0))
+        if logged_at is not None and now - logged_at < LOG_REPEAT_INTERVAL:
+            self._subjects[subject] = (logged_at, suppressed + 1)
+            return None
+        if logged_at is None and len(self._subjects) >= MAX_LOG_SUBJECTS:
+            self._subjects = {
+                key: entry for key, entry in self._subjects.items() if now - entry[0] < LOG_REPEAT_INTERVAL
+            }
+            if len(self._subjects) >= MAX_LOG_SUBJECTS:
+                self._subjects.clear()
+        self._subjects[subject] = (now, 0)
+        return suppressed

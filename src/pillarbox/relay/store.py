@@ -1,4 +1,10 @@
-"""What a relay needs of a store: ownership of partitions, reading and settling in order."""
+"""The ``Store`` protocol, through which a relay leases partitions, reads deliveries and settles them.
+
+``polling/`` implements it by querying the outbox tables, and ``pillarbox.cdc`` by reading the transaction log.
+
+A delivery is one event for one destination. It is ready (in ``outbox_ready``), parked (in ``outbox_parked``, because it
+is scheduled, failed or blocked by a hold) or sent (with a receipt in ``outbox_receipt``).
+"""
 
 from __future__ import annotations
 
@@ -11,13 +17,18 @@ from pillarbox.events.message import Message
 EVERY_KEY: Final = -1
 """The key hash of a hold on a whole destination."""
 
-
 ISOLATION_THRESHOLD: Final = 5
-"""Crashes in a row after which events are sent alone, and after which a relay that dies idle clears its partitions."""
+"""The number of consecutive crashes after which a partition's events are published one at a time.
+
+From this count on, a crash with nothing in flight resets the count.
+"""
+
+
+# Reading
 
 
 class DeliveryKey(NamedTuple):
-    """A work row: one event (``id``) for one of its destinations (``destination_no`` counts from 0)."""
+    """Identifies a delivery by the row ID of its event and the index of its destination, which starts at 0."""
 
     partition_no: int
     id: int
@@ -25,20 +36,17 @@ class DeliveryKey(NamedTuple):
 
 
 class Delivery(NamedTuple):
-    """One event for one destination, read for publishing.
-
-    ``attempts`` counts failures that were charged, ``claims`` how often it was sent alone after crashes.
-    """
+    """One event for one destination, as read for publishing."""
 
     key: DeliveryKey
     key_hash: int
-    attempts: int
-    claims: int
+    attempts: int  # Failed attempts so far.
+    claims: int  # How many relays have published it in isolation during crash recovery.
     message: Message
 
 
 class OrphanDelivery(NamedTuple):
-    """A work row without its event: never skipped, always parked as dead with that reason."""
+    """A delivery whose event row is missing. It is never skipped silently, but parked as a dead letter."""
 
     key: DeliveryKey
     key_hash: int
@@ -46,16 +54,8 @@ class OrphanDelivery(NamedTuple):
     claims: int
 
 
-class Sent(NamedTuple):
-    """To settle: the broker confirmed it. Partition and offset where the broker has them."""
-
-    key: DeliveryKey
-    partition: int | None
-    offset: int | None
-
-
 class OrderingKey(NamedTuple):
-    """What stays in order: the events of one key for one destination. Both are hashed."""
+    """Identifies the deliveries that stay in order: those with the same event key and destination."""
 
     partition_no: int
     key_hash: int
@@ -63,10 +63,14 @@ class OrderingKey(NamedTuple):
 
 
 class Hold(NamedTuple):
-    """A key, or with EVERY_KEY a whole destination, whose later events wait in the parked table.
+    """Blocks the later events of an ordering key, or of a whole destination if the key hash is ``EVERY_KEY``.
 
-    ``backoff``: its head failed and is tried again in ``due_in`` seconds. ``dead``: its head was given up, and a person
-    decides. ``outage``: the destination is in trouble, and is tried in ``due_in`` seconds. ``drain``: send what waits.
+    The head is the failed event that caused the hold. The modes are:
+
+    * ``backoff``: the head is retried in ``due_in`` seconds.
+    * ``dead``: the head is a dead letter, and an operator has to replay or discard it.
+    * ``outage``: the destination is unavailable and is tried again in ``due_in`` seconds.
+    * ``drain``: the hold has been released, and its parked events are being published.
     """
 
     ordering_key: OrderingKey
@@ -77,46 +81,8 @@ class Hold(NamedTuple):
     reason: str
 
 
-class Lease(NamedTuple):
-    """The right to one partition: every settlement carries it, and the store refuses a stale one."""
-
-    partition_no: int
-    token: int
-    nonce: int
-
-
-class Partition(NamedTuple):
-    """A partition as its new owner finds it.
-
-    Nothing at or below ``low_watermark`` can become ready any more. Ids up to ``recovery_max_id`` were on their way when an owner
-    crashed, ``crashes`` times in a row; 0 for both when the last one left in order.
-    """
-
-    lease: Lease
-    low_watermark: int
-    recovery_max_id: int
-    crashes: int
-    holds: Sequence[Hold]
-
-
-class PartitionState(NamedTuple):
-    """A partition as anybody sees it. ``free``: it may be acquired; else at the earliest in ``free_in`` seconds."""
-
-    partition_no: int
-    owner: str
-    free: bool
-    free_in: float
-
-
-class Members(NamedTuple):
-    """The relays that live, sorted, and all partitions."""
-
-    relays: Sequence[str]
-    partitions: Sequence[PartitionState]
-
-
 class Span(NamedTuple):
-    """Where to read a partition: rows with an id above ``after``, and up to ``to``."""
+    """A range of one partition: the rows with ``after < id <= to``."""
 
     partition_no: int
     after: int
@@ -124,11 +90,7 @@ class Span(NamedTuple):
 
 
 class ReadResult(NamedTuple):
-    """Rows in order of partition, id, destination number.
-
-    ``more`` is False when the spans hold nothing behind the last row. Where ``held`` keys were named, their deliveries
-    come with an empty payload.
-    """
+    """The rows of one read, sorted by ``DeliveryKey``. ``more`` is False if no rows follow the last one."""
 
     deliveries: Sequence[Delivery]
     orphans: Sequence[OrphanDelivery]
@@ -136,27 +98,83 @@ class ReadResult(NamedTuple):
 
 
 class PendingWork(NamedTuple):
-    """What one cheap look found: rows in the spans, parked rows that are due, holds set to drain, living relays."""
+    """The result of an idle relay's poll."""
 
-    ready: bool
-    due: bool
-    drain: bool
-    relays: int
+    ready: bool  # There are ready rows.
+    due: bool  # There are parked rows that are due.
+    drain: bool  # There are holds in mode "drain".
+    relays: int  # The number of running relays.
+
+
+# Leases
+
+
+class Lease(NamedTuple):
+    """The ownership of one partition. Every write includes it, and the store rejects a write with a stale lease."""
+
+    partition_no: int
+    token: int  # The fencing token, which increases with each acquisition.
+    nonce: int  # A random number that distinguishes equal tokens after the database was rewound.
+
+
+class Partition(NamedTuple):
+    """The stored state of a partition that a relay has just acquired."""
+
+    lease: Lease
+    low_watermark: int  # No row at or below this ID can become ready any more.
+    recovery_max_id: int  # Rows up to this ID may have been in flight when an owner crashed. 0 without a crash.
+    crashes: int  # The number of consecutive crashes.
+    holds: Sequence[Hold]
+
+
+class PartitionState(NamedTuple):
+    """The lease of a partition as any relay sees it."""
+
+    partition_no: int
+    owner: str
+    free: bool  # The partition can be acquired now.
+    free_in: float  # Seconds until the lease expires unless it is renewed.
+
+
+class Members(NamedTuple):
+    """The sorted IDs of the running relays, and the state of every partition."""
+
+    relays: Sequence[str]
+    partitions: Sequence[PartitionState]
 
 
 class Progress(NamedTuple):
-    """The new state of one owned partition, written with each settlement. Marks go up, except ``low_watermark`` after a
-    straggler. ``in_flight_max_id`` 0: nothing is on its way."""
+    """The state of an owned partition that each settlement stores. See ``Partition`` for the other fields."""
 
     lease: Lease
     low_watermark: int
-    in_flight_max_id: int
+    in_flight_max_id: int  # An upper bound on the row IDs in flight. 0 if nothing is in flight.
     recovery_max_id: int
     crashes: int
 
 
+# Settling
+
+
+class Sent(NamedTuple):
+    """A ready delivery that the broker confirmed, with the broker's partition and offset if it has them."""
+
+    key: DeliveryKey
+    partition: int | None
+    offset: int | None
+
+
+class SentParked(NamedTuple):
+    """A parked delivery that the broker confirmed."""
+
+    key: DeliveryKey
+    key_hash: int
+    partition: int | None
+    offset: int | None
+
+
 class Parked(NamedTuple):
-    """To settle: it leaves the queue, or changes its place among the parked. ``due_in`` seconds for RETRY."""
+    """A row to write to ``outbox_parked``. ``due_in`` is the number of seconds until a RETRY row is due."""
 
     key: DeliveryKey
     ordering_key: OrderingKey
@@ -166,22 +184,26 @@ class Parked(NamedTuple):
     error: str
 
 
-class SentParked(NamedTuple):
-    """To settle: a parked one (of a key that drains) that the broker confirmed."""
+class Attempt(NamedTuple):
+    """A publish that the broker rejected or did not answer."""
 
     key: DeliveryKey
-    key_hash: int
-    partition: int | None
-    offset: int | None
+    outcome: Literal["rejected", "unknown"]
+    error: str
 
 
 @dataclass(frozen=True, slots=True)
 class Settlement:
-    """Outcomes of one batch, written in one transaction. A row is named at most once.
+    """The outcomes of one batch, which are written in one transaction. Each delivery appears at most once.
 
-    ``progress`` names every partition of every row. ``sent`` and ``parked`` are ready rows, ``sent_parked`` and
-    ``parked_again`` parked ones. ``holds`` are written or replaced; ``freed`` are removed unless something is still
-    parked under them as HELD or RETRY.
+    Attributes:
+        progress: The new state of every partition that the other fields refer to.
+        sent: Ready rows to replace with receipts.
+        parked: Ready rows to park.
+        sent_parked: Parked rows to replace with receipts.
+        parked_again: Parked rows to update.
+        holds: Holds to add or replace.
+        freed: Holds to remove, unless they still have HELD or RETRY rows.
     """
 
     progress: Sequence[Progress]
@@ -194,10 +216,14 @@ class Settlement:
 
 
 class SettleResult(NamedTuple):
-    """What really happened. Of a ``lost`` partition nothing was written.
+    """The changes that a settlement actually made.
 
-    ``vanished`` rows were gone though the partition was ours: the receipts of sent ones are written all the same.
-    ``kept`` keys of ``freed`` are not free: something is parked under them.
+    Attributes:
+        sent: The number of deliveries recorded as sent.
+        parked: The number of deliveries parked.
+        lost: Stale leases. Nothing was written for their partitions.
+        vanished: Rows that no longer existed although the lease was valid. Those that were sent still get a receipt.
+        kept: The holds in ``Settlement.freed`` that were not removed because they still have parked rows.
     """
 
     sent: int
@@ -207,104 +233,102 @@ class SettleResult(NamedTuple):
     kept: Sequence[OrderingKey] = ()
 
 
-class Ownership(Protocol):
-    """Who owns which partition. All may raise DatabaseUnavailableError (PB-004), and may then be repeated."""
+class Store(Protocol):
+    """The outbox as one relay sees it.
 
-    def register(self, seconds: float) -> None:
-        """Register as a living relay for ``seconds``."""
-        ...
+    Only :meth:`renew` may be called from a second thread. Every method may raise DatabaseUnavailableError (PB-004), and
+    can then be called again with the same arguments.
 
-    def renew(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
-        """Register again and renew the leases; returns those that are lost. The one call for another thread."""
-        ...
-
-    def deregister(self) -> None:
-        """Take the registration back."""
-        ...
-
-    def members(self) -> Members:
-        """Look at relays and partitions."""
-        ...
-
-    def acquire(self, partition_nos: Sequence[int]) -> Sequence[Partition]:
-        """Take those of the partitions that are free at this moment, each by compare-and-set."""
-        ...
-
-    def release(self, progress: Sequence[Progress]) -> None:
-        """Give partitions up in order, for others to take at once. Stale leases change nothing."""
-        ...
-
-
-class Deliveries(Protocol):
-    """Reading the owned partitions and settling. One thread.
-
-    ``read`` and ``read_parked`` leave out, in the same snapshot, partitions whose owner is another relay by now: who
-    was stalled before the read knows old holds, and would send what has to wait. A batch that was read as the owner is
-    a prefix of the events of each key for ever.
+    Both read methods check ownership in the same snapshot as the rows, and leave out partitions that another relay has
+    taken over. Otherwise a stalled relay with outdated holds could publish events that have to wait. A batch that was
+    read by the owner remains safe to publish later, because it is a prefix of each key's events.
     """
-
-    def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> ReadResult:
-        """Up to ``limit`` ready rows and ``max_bytes`` of payloads (but at least one), in one snapshot."""
-        ...
-
-    def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> ReadResult:
-        """Parked HELD and RETRY rows, by id; with EVERY_KEY those of all keys that have no hold of their own."""
-        ...
-
-    def holds(self, partition_nos: Sequence[int], *, drain_only: bool) -> Sequence[Hold]:
-        """The holds of owned partitions; an operator may have changed their mode."""
-        ...
-
-    def has_work(self, spans: Sequence[Span]) -> PendingWork:
-        """One cheap look for an idle relay: one statement."""
-        ...
-
-    def find_stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
-        """Partitions with a ready row at or below ``after``, where none should be."""
-        ...
-
-    def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
-        """Move due RETRY and SCHEDULED rows without a hold to ready; the lowest id moved, by partition."""
-        ...
-
-    def open_transactions(self) -> frozenset[str] | None:
-        """Transactions that are open now and may have drawn ids for events; None where that cannot be known."""
-        ...
-
-    def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
-        """Add one to the row's ``claims`` and return it, committed, before a suspect is sent alone."""
-        ...
-
-    def settle(self, settlement: Settlement) -> SettleResult:
-        """Write all of it in one transaction, fenced by each partition's lease."""
-        ...
-
-
-class Store(Ownership, Deliveries, Protocol):
-    """What a relay needs of a store."""
 
     relay_id: str
 
+    def register(self, seconds: float) -> None:
+        """Register the relay as running for the next ``seconds``."""
+        ...
+
+    def renew(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
+        """Renew the registration and the leases, and return the leases that are lost."""
+        ...
+
+    def deregister(self) -> None:
+        """Remove the registration."""
+        ...
+
+    def members(self) -> Members:
+        """Return the running relays and the owners of the partitions."""
+        ...
+
+    def acquire(self, partition_nos: Sequence[int]) -> Sequence[Partition]:
+        """Acquire those of the partitions that are free, each with an atomic compare-and-set."""
+        ...
+
+    def release(self, progress: Sequence[Progress]) -> None:
+        """Store the progress and release the partitions for other relays. Stale leases are ignored."""
+        ...
+
+    def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> ReadResult:
+        """Read up to ``limit`` ready rows and ``max_bytes`` of payload in one snapshot.
+
+        The first row may exceed ``max_bytes``. Deliveries whose key hash is in ``held`` have an empty payload.
+        """
+        ...
+
+    def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> ReadResult:
+        """Read the HELD and RETRY rows of a hold in ID order. For a destination, skip keys that have their own hold."""
+        ...
+
+    def holds(self, partition_nos: Sequence[int], *, drain_only: bool) -> Sequence[Hold]:
+        """Return the stored holds of owned partitions, which operators may have changed."""
+        ...
+
+    def has_work(self, spans: Sequence[Span]) -> PendingWork:
+        """Check for work with a single cheap query."""
+        ...
+
+    def find_stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
+        """Return the partitions that have a ready row at or below their span's ``after``."""
+        ...
+
+    def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
+        """Make due RETRY and SCHEDULED rows ready unless they are held. Return each partition's lowest moved ID."""
+        ...
+
+    def open_transactions(self) -> frozenset[str] | None:
+        """Return the names of the open transactions that may have added events, or None if they cannot be listed."""
+        ...
+
+    def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
+        """Increment and commit a row's ``claims``. Return the new value, or 0 if the lease or the row is gone."""
+        ...
+
+    def settle(self, settlement: Settlement) -> SettleResult:
+        """Write a settlement in one transaction, skipping partitions whose lease is stale."""
+        ...
+
     def close(self) -> None:
-        """Return connections."""
+        """Close the store's connections."""
         ...
 
 
 class TransactionLog(Protocol):
-    """What a store adds that may take its events from the database's log."""
+    """The additional methods of a store that can read events from the database's transaction log."""
 
     def is_active(self) -> bool:
-        """Whether it does now. Events then come in the order of their commits, and there are no watermarks."""
+        """Return True while events come from the log. They then arrive in commit order, and need no watermarks."""
         ...
 
     def set_wake_callback(self, wake: Callable[[], None]) -> None:
-        """Call ``wake``, on any thread, when events have come."""
+        """Set the function that is called, on any thread, when new events arrive."""
         ...
 
     def note_delay(self) -> None:
-        """The broker is unavailable or slow: check that the events now in memory still exist before they are read."""
+        """Note that the broker is slow or unavailable, so buffered events are checked for deletion before a read."""
         ...
 
     def is_drained(self) -> bool:
-        """Whether nothing that is committed now still waits in the log. May take some seconds."""
+        """Return True if no committed event is still waiting in the log. This may take several seconds."""
         ...

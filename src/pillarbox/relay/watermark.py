@@ -1,12 +1,14 @@
-"""From where a partition has to be read: below its watermark, nothing can become ready any more.
+"""Advancing the low watermark: the row ID at or below which no event of a partition can become ready any more.
 
-Without it every read would walk over the index entries of all that was sent since the last vacuum or purge, which a
-transaction that stays open for long keeps from happening. It may rise to a mark only when every transaction that could
-still commit a row at or below the mark has ended, *and* a read that began after that has left nothing there:
+Reads start at the low watermark. Without it, every read would scan the index entries of all rows deleted since the last
+vacuum or purge, which a long-running transaction can postpone indefinitely.
 
-1. *mark*: how far each partition was settled;
-2. *watch*, a moment later (MySQL's list of transactions is up to 0.1 s old): who is writing events now;
-3. *passed*, once all of those have ended: the next read still starts at the old watermark, and takes it to the new one.
+Transactions can commit in a different order than that of their row IDs. The watermark therefore advances in steps:
+
+1. Propose the highest settled ID of each partition as a candidate.
+2. A moment later, list the open transactions that may have added events.
+3. When all of them have ended, the candidate is safe.
+4. The next read still starts at the old watermark, and raises it if no rows remain up to the candidate.
 """
 
 from __future__ import annotations
@@ -18,62 +20,66 @@ from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.relay")
 
-SETTLE_SECONDS: Final = 0.25
-LATE_COMMIT_SECONDS: Final = 900.0
-"""Only where the database does not tell who is writing: a transaction that stays open for longer after its ``add`` is
-found by the sweep, and may then come after later events of its key. A writer that is known is waited for."""
-
-Writers = Callable[[], frozenset[str] | None]
+TRANSACTION_LIST_DELAY: Final = 0.25
+"""Seconds between steps 1 and 2. MySQL's list of open transactions can be 0.1 seconds old."""
 
 
-class Watermarks:
-    """One mark at a time, for all partitions of a relay. Times are seconds of one monotonic clock, passed in."""
+class WatermarkTracker:
+    """Performs steps 1 to 3 for one set of candidates at a time. Times are passed in, as monotonic seconds.
 
-    def __init__(self, writers: Writers, late_commit_seconds: float = LATE_COMMIT_SECONDS) -> None:
-        self._writers = writers
-        self._late = late_commit_seconds
-        self._marks: Mapping[int, int] = {}
-        self._marked_at = 0.0
-        self._known_at = 0.0
-        self._told_at = 0.0
-        self._watched: frozenset[str] | None = None
+    Args:
+        list_transactions: Returns the names of the open transactions, or None if they cannot be listed.
+        late_commit: If transactions cannot be listed, candidates count as safe after this many seconds. An event that
+            commits even later is found by the periodic sweep, and may be published after later events of its key.
+            Transactions that can be listed are waited for without a limit.
+    """
+
+    def __init__(self, list_transactions: Callable[[], frozenset[str] | None], late_commit: float = 900.0) -> None:
+        self._list_transactions = list_transactions
+        self._late_commit = late_commit
+        self._candidates: Mapping[int, int] = {}
+        self._proposed_at = 0.0
+        self._listed_at = 0.0
+        self._warned_at = 0.0
+        self._blocking_transactions: frozenset[str] | None = None
 
     @property
-    def waiting(self) -> bool:
-        """True while a mark is on its way up."""
-        return bool(self._marks)
+    def has_candidates(self) -> bool:
+        """True while candidates are waiting to become safe."""
+        return bool(self._candidates)
 
-    def mark(self, settled_to: Mapping[int, int], now: float) -> None:
-        """Begin with these marks, by partition; ignored while others are on their way."""
-        if not self._marks and settled_to:
-            self._marks, self._watched = dict(settled_to), None
-            self._marked_at = self._known_at = self._told_at = now
+    def propose(self, candidates: Mapping[int, int], now: float) -> None:
+        """Start tracking these row IDs, keyed by partition. Do nothing if earlier candidates are still waiting."""
+        if not self._candidates and candidates:
+            self._candidates, self._blocking_transactions = dict(candidates), None
+            self._proposed_at = self._listed_at = self._warned_at = now
 
-    def forget(self) -> None:
-        """What was noted is of no use: ids began again."""
-        self._marks = {}
+    def reset(self) -> None:
+        """Discard the candidates."""
+        self._candidates = {}
 
-    def passed(self, now: float) -> Mapping[int, int]:
-        """The marks, once: when nothing can be committed at or below them any more. Asks the database at most once."""
-        if not self._marks or now - self._marked_at < SETTLE_SECONDS:
+    def take_safe(self, now: float) -> Mapping[int, int]:
+        """Remove and return the candidates if they have become safe. This lists the transactions at most once."""
+        if not self._candidates or now - self._proposed_at < TRANSACTION_LIST_DELAY:
             return {}
-        if not self._have_ended(now):
+        if not self._transactions_have_ended(now):
             return {}
-        marks, self._marks = self._marks, {}
-        return marks
+        candidates, self._candidates = self._candidates, {}
+        return candidates
 
-    def _have_ended(self, now: float) -> bool:
-        writing = self._writers()
-        if writing is None:  # not to be known, or not just now: asked again, and at last it goes by age
-            return now - self._known_at >= self._late
-        self._known_at = now
-        self._watched = writing if self._watched is None else self._watched & writing
-        if self._watched and now - self._told_at >= self._late:
-            self._told_at = now
-            names, minutes = ", ".join(sorted(self._watched)[:5]), (now - self._marked_at) / 60
+    def _transactions_have_ended(self, now: float) -> bool:
+        transactions = self._list_transactions()
+        if transactions is None:
+            return now - self._listed_at >= self._late_commit
+        self._listed_at = now
+        if self._blocking_transactions is not None:
+            transactions &= self._blocking_transactions
+        self._blocking_transactions = transactions
+        if transactions and now - self._warned_at >= self._late_commit:
+            self._warned_at = now
             log.warning(
-                "reads grow slower: a transaction that may have added events has been open for %.0f min (%s)",
-                minutes,
-                names,
+                "reads are getting slower: a transaction that may have added events has been open for %.0f min (%s)",
+                (now - self._proposed_at) / 60,
+                ", ".join(sorted(transactions)[:5]),
             )
-        return not self._watched
+        return not transactions

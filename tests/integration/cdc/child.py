@@ -16,7 +16,7 @@ from pillarbox import RelaySettings, faultpoints, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Confirmed, Outcome
 from pillarbox.events.message import Message
-from pillarbox.relay import crash_recovery as crash_loop
+from pillarbox.relay import crash_recovery
 
 
 class ToFile(MemoryPublisher):
@@ -36,7 +36,7 @@ def main(database: str, _file: str, point: str = "", name: str = "") -> None:
             os.kill(os.getpid(), signal.Signals[name])
 
     faultpoints.attach(strike)
-    crash_loop.SOON = 1.0  # type: ignore[misc]  # a sixteenth of so short a lease may pass before the poison is sent
+    crash_recovery.BLAME_WINDOW_FRACTION = 1.0  # type: ignore[misc]  # a sixteenth of so short a lease may pass before the poison is sent
     settings = RelaySettings(lease=2, broker_deadline=0.9, batch=3 if point else 2_000, poll_max=0.1)
     relay_for(database, ToFile(), settings).run(until_empty=True)
     print(*re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text()))

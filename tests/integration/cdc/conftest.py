@@ -7,7 +7,7 @@ import pytest
 from pillarbox.cdc import reader, switching
 from pillarbox.db import modes
 from pillarbox.outbox.sql import writer
-from pillarbox.relay import rebalancing
+from pillarbox.relay import leases
 from tests.integration.cdc.world import World, world_at
 from tests.own_mysql import OwnMySQL, own_mysql
 from tests.own_postgres import OwnPostgres, own_postgres
@@ -20,7 +20,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 0.3)
     monkeypatch.setattr(reader, "CHECKPOINT_SECONDS", 0.05)
     monkeypatch.setattr(switching, "MIN_RECOVERY_INTERVAL", 0.1)
-    monkeypatch.setattr(rebalancing, "LOOK_SECONDS", 0.1)
+    monkeypatch.setattr(leases, "REBALANCE_INTERVAL", 0.1)
     monkeypatch.setattr(modes, "CACHE_SECONDS", 0.3)
     monkeypatch.setattr(writer, "MODE_REFRESH_INTERVAL", 0.1)
 

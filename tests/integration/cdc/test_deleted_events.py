@@ -47,19 +47,19 @@ def test_an_event_deleted_while_the_broker_hangs_is_not_published(world: World) 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
 @pytest.mark.parametrize(("first_deleted", "went_back"), [(3, False), (1, True)])
-def test_deleting_the_newest_events_counts_as_a_restore_only_if_one_was_published(
+def test_deleting_the_rewind_detector_counts_as_a_restore_only_if_one_was_published(
     world: World, monkeypatch: pytest.MonkeyPatch, first_deleted: int, went_back: bool
 ) -> None:
-    monkeypatch.setattr(connection, "FRESH", 0.2)  # each new connection is checked for lost commits
+    monkeypatch.setattr(connection, "MAX_CONNECTION_AGE", 0.2)  # each new connection is checked for lost commits
     world.add()
     with world.relay().started() as relay:
         wait_until(lambda: world.count("outbox_range"))
         world.broker.down = True
         world.add(2)
-        newest = relay._store._tables.newest_events
-        wait_until(lambda: newest.newest.row == 3)
+        newest = relay._store._tables.rewind_detector
+        wait_until(lambda: newest.newest.row_id == 3)
         world.sql(f"DELETE FROM outbox_event WHERE id >= {first_deleted}")
-        wait_until(lambda: newest.newest.row != 3)
+        wait_until(lambda: newest.newest.row_id != 3)
 
         assert (newest.lost is not None) == went_back
         world.broker.down = False

@@ -38,7 +38,7 @@ def test_in_little_memory_less_of_the_log_is_read_ahead(world: World, monkeypatc
 def test_only_a_broker_that_has_been_quick_gets_large_batches(
     world: World, monkeypatch: pytest.MonkeyPatch, quick: int, is_large: bool
 ) -> None:
-    monkeypatch.setattr(sender, "_QUICK", quick, raising=False)
+    monkeypatch.setattr(sender, "_FAST_BROKER_RATE", quick)
     for _ in range(7):
         world.add(1_000)
     world.broker.down = True

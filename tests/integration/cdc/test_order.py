@@ -9,7 +9,7 @@ import pytest
 
 from pillarbox import faultpoints
 from pillarbox.cdc import reader
-from pillarbox.relay import rebalancing
+from pillarbox.relay import leases
 from tests.property.hunt import play
 from tests.property.log_world import LogWorld, kill_init
 from tests.property.test_order_under_faults import report, seeds
@@ -22,7 +22,7 @@ on_each_server = pytest.mark.parametrize("database_name", DATABASES, indirect=Tr
 @pytest.fixture
 def worlds(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Worlds]:
     monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 2.0)
-    monkeypatch.setattr(rebalancing, "LOOK_SECONDS", 0.5)
+    monkeypatch.setattr(leases, "REBALANCE_INTERVAL", 0.5)
     with ExitStack() as stack:
 
         def make(count: int, moves: int) -> list[LogWorld]:

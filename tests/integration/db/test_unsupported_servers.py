@@ -113,7 +113,7 @@ def test_a_cached_sequence_is_refused_by_init_writers_and_relays(postgres_url: s
 
 
 def test_a_running_relay_stops_while_the_sequence_is_cached(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(relay_connection, "FRESH", 0.2)
+    monkeypatch.setattr(relay_connection, "MAX_CONNECTION_AGE", 0.2)
     with world_at(postgres_url, log=False) as world, world.relay().started() as relay:
         world.add()
         wait_until(lambda: world.arrived == [1])

@@ -18,9 +18,9 @@ from pillarbox.errors import ConfigError, DatabaseUnavailableError
 from pillarbox.ops.facts import Finding
 from pillarbox.ops.sql import locks
 from pillarbox.ops.status import MONITOR_TIMEOUTS, Monitor, acknowledge
-from pillarbox.relay.journal import Attempt, RelayState
+from pillarbox.relay.journal import RelayState
 from pillarbox.relay.polling import journal
-from pillarbox.relay.store import DeliveryKey
+from pillarbox.relay.store import Attempt, DeliveryKey
 from pillarbox_lab.conformance.store_world import event, park
 from tests.sql_outbox import SqlOutbox
 from tests.waiting import wait_until
@@ -47,13 +47,13 @@ def test_a_relay_says_why_it_waits_and_since_when(outbox: SqlOutbox, monitor: Mo
     outbox.add([event(key="a"), event(key="b")])
     assert (found(monitor)["no-relay"].events, found(monitor)["no-relay"].keys) == (2, 2)
     writes = outbox.relay().store.journal
-    writes.state(RelayState("broker-outage", "no route"))
+    writes.record_state(RelayState("broker-outage", "no route"))
     first = found(monitor)["broker-unavailable"]
-    writes.state(RelayState("broker-outage", "100% \0 down: 拒绝"))
+    writes.record_state(RelayState("broker-outage", "100% \0 down: 拒绝"))
     Transactions(outbox.engine).write(lambda c: acknowledge(c, "broker-unavailable", by="ada", reason="restarting it"))
     second = found(monitor)["broker-unavailable"]
     assert (second.since, second.evidence[0][-2:], second.ack.reported_by) == (first.since, "拒绝", "ada")
-    writes.state(WORKING)
+    writes.record_state(WORKING)
     assert "broker-unavailable" not in found(monitor)
     with pytest.raises(ConfigError, match="by itself"):
         Transactions(outbox.engine).write(lambda c: acknowledge(c, "orphans", by="ada", reason="", resolved=True))
@@ -94,11 +94,11 @@ def test_a_long_backlog_is_estimated_and_its_destinations_are_capped(
 def test_minutes_add_up_and_go_when_they_are_old(outbox: SqlOutbox, monitor: Monitor) -> None:
     outbox.add([event()])
     writes, tables = outbox.relay().store.journal, Transactions(outbox.engine)
-    assert writes.counts({"things": 3}, {})
+    assert writes.record_counts({"things": 3}, {})
     tables.write(backlog.record_backlog)
-    assert writes.counts({"things": 4}, {"things": 1})
+    assert writes.record_counts({"things": 4}, {"things": 1})
     outbox.run("INSERT INTO outbox_stats VALUES ('2020-01-01 00:00:00', 'old', 0, 0, 0, 0)")
-    tables.write(journal._remove_old)
+    tables.write(journal.prune_journal)
     minutes = monitor.status().facts.stats
     assert [sum(getattr(one, name) for one in minutes) for name in ("waiting", "sent", "dead")] == [1, 7, 1]
     assert set(column(outbox, "SELECT destination FROM outbox_stats")) == {"things"}
@@ -109,10 +109,12 @@ def test_attempts_go_with_their_event(outbox: SqlOutbox) -> None:
     relay, tables = outbox.relay(), Transactions(outbox.engine)
     goes, stays = (one.key for one in relay.read())
     keys = [goes, goes, stays, DeliveryKey(0, stays.id + 1, 0)]
-    assert relay.store.journal.attempts([(Attempt(key, "unknown", "no answer"), n) for n, key in enumerate(keys)])
+    assert relay.store.journal.record_attempts(
+        [(Attempt(key, "unknown", "no answer"), n) for n, key in enumerate(keys)]
+    )
     tables.write(lambda connection: delete_events(connection, [goes.id]))
     assert column(outbox, "SELECT id FROM outbox_attempt ORDER BY id") == [stays.id, stays.id + 1]
-    tables.write(journal._remove_old)
+    tables.write(journal.prune_journal)
     assert column(outbox, "SELECT id FROM outbox_attempt") == [stays.id]
 
 
@@ -142,7 +144,7 @@ def test_lost_commits_are_a_finding_until_they_are_settled(outbox: SqlOutbox, mo
         outbox.run(f"DELETE FROM {table} WHERE id > {sent[1].key.id}")
     with pytest.raises(DatabaseUnavailableError, match="lost commits"):
         relay.store.has_work([])
-    relay.store.journal.state(WORKING)
+    relay.store.journal.record_state(WORKING)
     assert f"rows {sent[2].key.id:,} to {sent[4].key.id:,}" in found(monitor)["database-rewound"].title
     Transactions(outbox.engine).write(
         lambda c: acknowledge(c, "database-rewound", by="ada", reason="redone", resolved=True)
@@ -167,7 +169,7 @@ def test_after_a_reconnect_a_loss_is_told_from_pruning(outbox: SqlOutbox, monito
         )
     relay.store._engine.dispose()
     relay.store.members()
-    relay.store.journal.state(WORKING)
+    relay.store.journal.record_state(WORKING)
     finding = found(monitor).get("database-rewound")
     assert (finding and finding.severity) == {"pruned": None, "event": "critical", "receipt": "warning"}[what]
 
@@ -178,12 +180,12 @@ def test_without_its_table_the_journal_warns_and_status_says_what_it_misses(
     relay = outbox.relay()
     outbox.run("ALTER TABLE outbox_stats RENAME TO elsewhere")
     try:
-        assert not relay.store.journal.counts({"things": 1}, {})
+        assert not relay.store.journal.record_counts({"things": 1}, {})
         assert relay.store.renew(60.0, relay.leases) == []
         assert found(monitor)["partial-view"].commands == ["pillarbox init"]
     finally:
         outbox.run("ALTER TABLE elsewhere RENAME TO outbox_stats")
-    assert "events are sent without it" in caplog.text
+    assert "events are published without it" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -3,10 +3,10 @@
 import pytest
 from sqlalchemy import Connection
 
-from pillarbox.relay.polling.parked import PAGE, Unheld, release
+from pillarbox.relay.polling.parked import SCAN_PAGE_SIZE, LostHoldScanner, release_unheld_rows
 from tests.sql_outbox import SqlOutbox
 
-LONG, GONE, LAST = 5, PAGE + 30, 2 * PAGE + 50
+LONG, GONE, LAST = 5, SCAN_PAGE_SIZE + 30, 2 * SCAN_PAGE_SIZE + 50
 
 
 @pytest.fixture(autouse=True)
@@ -14,7 +14,7 @@ def held(outbox: SqlOutbox) -> None:
     """Two partitions with a held row of each of many keys, and 3 pages of them in one; one hold is gone."""
     moment = "'2020-01-01'" if outbox.dialect != "postgresql" else "timestamptz '2020-01-01'"
     rows = [(number, key_hash, key_hash) for number in (0, 1) for key_hash in range(1, LAST + 1)]
-    rows += [(0, LONG, 1_000 + extra) for extra in range(3 * PAGE)]
+    rows += [(0, LONG, 1_000 + extra) for extra in range(3 * SCAN_PAGE_SIZE)]
     holds = [
         (number, key_hash) for number, key_hash, event in rows if event == key_hash and (number, key_hash) != (1, GONE)
     ]
@@ -34,29 +34,29 @@ def held(outbox: SqlOutbox) -> None:
 
 
 def test_the_walk_comes_by_everywhere_and_begins_again(outbox: SqlOutbox) -> None:
-    walk = Unheld()
+    walk = LostHoldScanner()
     with outbox.engine.begin() as connection:
-        looks = [walk.look(connection, [0, 1]) for _ in range(6)]
+        looks = [walk.scan(connection, [0, 1]) for _ in range(6)]
     assert looks[0] == []
     assert [look for look in looks if look] == [[(1, GONE)]] * 2
-    assert walk.look(connection, []) == []
+    assert walk.scan(connection, []) == []
 
 
 def test_what_has_lost_its_hold_comes_due_and_nothing_else_does(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
-        assert release(connection, [(1, GONE), (1, GONE + 1), (0, LONG)]) == 1
+        assert release_unheld_rows(connection, [(1, GONE), (1, GONE + 1), (0, LONG)]) == 1
     with outbox.engine.begin() as connection:
         assert in_retry(connection) == [(1, GONE)]
         connection.exec_driver_sql("DELETE FROM outbox_hold WHERE key_hash = 5")
-        assert release(connection, [(0, LONG)]) == 3 * PAGE + 1
+        assert release_unheld_rows(connection, [(0, LONG)]) == 3 * SCAN_PAGE_SIZE + 1
 
 
 def test_a_hold_on_the_whole_destination_holds_them_all(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
         connection.exec_driver_sql("UPDATE outbox_hold SET key_hash = -1 WHERE partition_no = 1 AND key_hash = 1")
-        walk = Unheld()
-        assert [walk.look(connection, [0, 1]) for _ in range(4)] == [[]] * 4
-        assert release(connection, [(1, GONE), (1, 1)]) == 0
+        walk = LostHoldScanner()
+        assert [walk.scan(connection, [0, 1]) for _ in range(4)] == [[]] * 4
+        assert release_unheld_rows(connection, [(1, GONE), (1, 1)]) == 0
 
 
 def in_retry(connection: Connection) -> list[tuple[int, int]]:

@@ -131,7 +131,7 @@ def test_after_an_outage_the_backlog_goes_out_in_full_batches_and_no_attempt_is_
     submit = Sender.submit
 
     def record_size(sender: Sender, batch: Batch) -> None:
-        batch_sizes.append(len(batch.send))
+        batch_sizes.append(len(batch.deliveries))
         submit(sender, batch)
 
     monkeypatch.setattr(Sender, "submit", record_size)

@@ -41,4 +41,4 @@ def test_each_failed_send_has_a_row_and_one_that_went_well_is_only_counted(lab: 
 def test_a_relay_delivers_without_its_journal(lab: Lab, caplog: pytest.LogCaptureFixture) -> None:
     lab.execute("DROP TABLE outbox_attempt, outbox_stats, outbox_incident")
     work(lab)
-    assert caplog.text.count("events are sent without it") == 1
+    assert caplog.text.count("events are published without it") == 1

@@ -83,7 +83,7 @@ def test_ids_that_sessions_draw_fifty_at_once_lose_nothing(
     lab: Lab, broker: MemoryPublisher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C014: until a running relay notices the altered sequence and stops, order may be lost, but no event is."""
-    monkeypatch.setattr(housekeeping, "SWEEP_SECONDS", 2.0)  # which finds what was committed below the mark
+    monkeypatch.setattr(housekeeping, "SWEEP_INTERVAL", 2.0)  # which finds what was committed below the mark
     monkeypatch.setattr("pillarbox.relay.polling.connection.FRESH", 3600.0)  # the relay does not check again
     with relay(lab.url, broker) as one:
         wait_until(lambda: one.stats.acquired)

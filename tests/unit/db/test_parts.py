@@ -45,7 +45,7 @@ def test_a_server_that_is_too_old_is_refused(server: str, text: str) -> None:
 
 @pytest.mark.parametrize("relay_id", ["", "x" * 65, "ünï", "a\nb"])
 def test_a_relay_id_that_cannot_be_stored_is_refused(relay_id: str) -> None:
-    with pytest.raises(ConfigError, match="relay id"):
+    with pytest.raises(ConfigError, match="relay ID"):
         PollingStore(sqlite_engine("sqlite://"), relay_id=relay_id, lease=60.0)
 
 

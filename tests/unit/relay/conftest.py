@@ -2,7 +2,7 @@
 
 import pytest
 
-from pillarbox.relay import crash_recovery as crash_loop
+from pillarbox.relay import crash_recovery
 
 
 @pytest.fixture(autouse=True)
@@ -11,5 +11,5 @@ def quick_to_judge(monkeypatch: pytest.MonkeyPatch) -> None:
 
     A busy machine has a whole lease to die of it.
     """
-    monkeypatch.setattr(crash_loop, "QUIET", 0.01)
-    monkeypatch.setattr(crash_loop, "SOON", 1.0)
+    monkeypatch.setattr(crash_recovery, "WARMUP_FRACTION", 0.01)
+    monkeypatch.setattr(crash_recovery, "BLAME_WINDOW_FRACTION", 1.0)

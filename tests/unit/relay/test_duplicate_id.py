@@ -8,7 +8,7 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.errors import DuplicateRelayIdError
-from pillarbox.relay.duplicate_id import DuplicateId
+from pillarbox.relay.leases import DuplicateIdDetector
 from pillarbox.relay.store import Members, PartitionState
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from tests.unit.relay.test_relay import relay
@@ -24,30 +24,30 @@ def members(**free_in: float | None) -> Members:
 
 
 def test_a_predecessor_that_died_is_waited_for_until_its_leases_end() -> None:
-    namesake = DuplicateId("a", LEASE)
+    namesake = DuplicateIdDetector("a", LEASE)
     for now in range(60):
-        assert namesake.look(members(p0=60.0 - now, p1=60.0 - now), set(), now) == "waiting"
+        assert namesake.check(members(p0=60.0 - now, p1=60.0 - now), set(), now) == "waiting"
     assert namesake.partitions == [0, 1]
-    assert namesake.look(members(p0=None, p1=None), set(), 60.0) == "none"
+    assert namesake.check(members(p0=None, p1=None), set(), 60.0) == "none"
 
 
 def test_a_predecessor_with_a_longer_lease_is_waited_for_as_long() -> None:
-    namesake = DuplicateId("a", LEASE)
-    assert [namesake.look(members(p0=600.0 - now), set(), now) for now in (0.0, 300.0, 599.0)] == ["waiting"] * 3
+    namesake = DuplicateIdDetector("a", LEASE)
+    assert [namesake.check(members(p0=600.0 - now), set(), now) for now in (0.0, 300.0, 599.0)] == ["waiting"] * 3
 
 
 def test_one_that_renews_for_longer_than_that_lives() -> None:
-    namesake = DuplicateId("a", LEASE)
-    found = [namesake.look(members(p0=55.0), set(), float(now)) for now in range(0, 100, 10)]
+    namesake = DuplicateIdDetector("a", LEASE)
+    found = [namesake.check(members(p0=55.0), set(), float(now)) for now in range(0, 100, 10)]
     assert found == ["waiting"] * 10
-    assert namesake.look(members(p0=55.0), set(), 91.0) == "lives"
+    assert namesake.check(members(p0=55.0), set(), 91.0) == "duplicate"
 
 
-@pytest.mark.parametrize(("mine", "finding"), [({2}, "lives"), ({2, 3}, "lives"), ({2, 3, 4}, "waiting")])
+@pytest.mark.parametrize(("mine", "finding"), [({2}, "duplicate"), ({2, 3}, "duplicate"), ({2, 3, 4}, "waiting")])
 def test_of_two_that_live_the_one_with_fewer_partitions_ends(mine: set[int], finding: str) -> None:
-    namesake = DuplicateId("a", LEASE)
-    namesake.look(members(p0=55.0, p1=55.0), mine, 0.0)
-    assert namesake.look(members(p0=55.0, p1=55.0), mine, 91.0) == finding
+    namesake = DuplicateIdDetector("a", LEASE)
+    namesake.check(members(p0=55.0, p1=55.0), mine, 0.0)
+    assert namesake.check(members(p0=55.0, p1=55.0), mine, 91.0) == finding
 
 
 def test_the_second_of_two_relays_with_one_name_ends_and_the_first_goes_on() -> None:

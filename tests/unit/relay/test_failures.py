@@ -17,8 +17,7 @@ from pillarbox.brokers.publishing import Outcome, Rejected, Unavailable
 from pillarbox.errors import DatabaseUnavailableError, InvalidUrlError, SchemaMismatchError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay import crash_recovery as crash_loop
+from pillarbox.relay import Relay, RelaySettings, crash_recovery
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.sender import Sender
@@ -107,7 +106,8 @@ def test_what_came_due_without_the_relay_hearing_of_it_is_read_below_the_waterma
         numbers = itertools.count(4)
         wait_until(  # the watermark moves as events come
             lambda: (
-                any(one.low_watermark >= 3 for one in list(relay._owned)) or not outbox.add([message(next(numbers))])
+                any(one.low_watermark >= 3 for one in list(relay._partitions))
+                or not outbox.add([message(next(numbers))])
             )
         )
         lost.on = True
@@ -123,11 +123,11 @@ def test_an_outage_while_events_are_sent_alone_after_crashes_gives_nobody_up() -
     for row in outbox.tables.partitions.values():  # as so many relays left it that died with the event on its way
         row.owner, row.in_flight_max_id = "dead", 1
         row.leased_until, row.lease = datetime.now(UTC) - timedelta(seconds=1), 0.5
-        row.crashes, row.recovery_max_id = len(crash_loop.GROUPS), 1
+        row.crashes, row.recovery_max_id = len(crash_recovery.GROUP_SIZES), 1
     publisher.down = True
     relay = RelayLoop(MemoryStore(outbox, relay_id="a", lease=0.5), publisher, SETTINGS)
     with relay.started():
-        wait_until(lambda: publisher.calls > 3 * crash_loop.MAX_ALONE)
+        wait_until(lambda: publisher.calls > 3 * crash_recovery.MAX_ISOLATED_CRASHES)
         assert outbox.states() == {(1, 0): "PENDING"}
         publisher.down = False
         wait_until(lambda: outbox.states() == {(1, 0): "SENT"})
@@ -286,7 +286,7 @@ def test_a_relay_that_has_left_sends_nothing_of_what_waited_behind_a_broker_that
     store = MemoryStore(outbox, relay_id="a", lease=SETTINGS.lease)
     relay = RelayLoop(store, MemoryPublisher(answer), replace(SETTINGS, batch=1))
     with relay.started():
-        wait_until(lambda: relay._sender.under_way == 2)
+        wait_until(lambda: relay._sender.in_flight == 2)
     assert not any(row.owner for row in outbox.tables.partitions.values()), "it has given them up"
     answers.set()
     relay._sender._thread.join(5)
@@ -306,9 +306,9 @@ def test_what_was_confirmed_before_a_publisher_broke_is_recorded_before_the_rela
     sender.submit(Batch({}, []))
     sender.start()
     sender._thread.join(5)
-    assert [one.batch for one in sender.take(1)] == [first]
+    assert [one.batch for one in sender.take_published(1)] == [first]
     with pytest.raises(RuntimeError, match="a defect"):
-        sender.take(1)
+        sender.take_published(1)
 
 
 def test_one_look_ends_the_care_for_all_partitions_with_nothing_left_of_a_crash(
@@ -324,8 +324,8 @@ def test_one_look_ends_the_care_for_all_partitions_with_nothing_left_of_a_crash(
         wait_until(lambda: relay.stats.crashes_seen == len(outbox.tables.partitions))
         outbox.add([message(1_000, "k0")])
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
-        assert not any(one.after_crash for one in relay._owned)
-    assert caplog.text.count("an owner died") == 1
+        assert not any(one.in_recovery for one in relay._partitions)
+    assert caplog.text.count("the previous owner crashed") == 1
 
 
 def test_dead_events_without_a_key_hold_nothing_and_go_again_when_they_are_replayed() -> None:
@@ -370,7 +370,7 @@ def test_a_transaction_that_stays_open_costs_an_idle_relay_hardly_anything() -> 
     late.add([message(0)])
     with relay_on(outbox, MemoryPublisher(), calls).started() as relay:
         numbers = itertools.count(1)
-        wait_until(lambda: relay._housekeeping._marks.waiting or not outbox.add([message(next(numbers))]))
+        wait_until(lambda: relay._housekeeping._watermarks.has_candidates or not outbox.add([message(next(numbers))]))
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
         time.sleep(0.1)
         before, looks = calls.count["open_transactions"], calls.count["has_work"]

@@ -34,10 +34,10 @@ def test_a_dead_key_takes_little_memory() -> None:
 
 def test_a_dead_hold_is_found_with_its_head_and_never_due() -> None:
     holds = Holds([dead(1, head=11), dead(2, head=12)], 0.0)
-    found = holds.over(OrderingKey(3, 1, TARGET))
+    found = holds.blocking(OrderingKey(3, 1, TARGET))
     assert found is not None
     assert (found.mode, found.head_id) == ("dead", 11)
-    assert holds.over(OrderingKey(3, 1, TARGET + 1)) is None
+    assert holds.blocking(OrderingKey(3, 1, TARGET + 1)) is None
     assert holds.get(OrderingKey(4, 1, TARGET)) is None
     assert holds.due(1e9, 10) == []
     assert sorted(holds.key_hashes(10)) == [1, 2]
@@ -53,12 +53,12 @@ def test_a_hold_changes_between_dead_and_going_without_being_there_twice() -> No
     holds.put(dead(1), 6.0)
     assert holds.due(9.0, 10) == []
     assert len(holds) == 1
-    holds.drop(ordering_key)
+    holds.remove(ordering_key)
     assert (len(holds), bool(holds), holds.get(ordering_key)) == (0, False, None)
 
 
 def test_a_dead_hold_on_a_whole_destination_makes_every_key_of_it_wait() -> None:
     holds = Holds([dead(EVERY_KEY), dead(5)._replace(mode="backoff", due_in=1.0)], 0.0)
-    assert holds.over(OrderingKey(3, 99, TARGET)) is not None
+    assert holds.blocking(OrderingKey(3, 99, TARGET)) is not None
     assert holds.due(2.0, 10) == []
     assert holds.key_hashes(10) == [5]

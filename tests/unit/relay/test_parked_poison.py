@@ -16,7 +16,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome, Rejected
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
-from pillarbox.relay import crash_recovery as crash_loop
+from pillarbox.relay import crash_recovery
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
@@ -111,8 +111,8 @@ def test_relays_that_die_for_reasons_of_their_own_blame_no_event(
     age: float | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The broker never answers, so that something is on its way all the time."""
-    monkeypatch.setattr(crash_loop, "QUIET", 0.02)  # 120, 240, 480 ms
-    monkeypatch.setattr(crash_loop, "SOON", 0.005)
+    monkeypatch.setattr(crash_recovery, "WARMUP_FRACTION", 0.02)  # 120, 240, 480 ms
+    monkeypatch.setattr(crash_recovery, "BLAME_WINDOW_FRACTION", 0.005)
     outbox, dice = MemoryOutbox(), random.Random(7)
     outbox.add(of_key(5))
     for _ in range(20):

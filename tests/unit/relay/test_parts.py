@@ -9,11 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.relay import crash_recovery as crash_loop
-from pillarbox.relay.assignment import assign, next_look, quota
-from pillarbox.relay.batch import Batch, NeedsPayload, fresh
+from pillarbox.relay import crash_recovery
+from pillarbox.relay.batch import Batch
+from pillarbox.relay.leases import assign, fair_share, next_rebalance_delay
 from pillarbox.relay.partitions import Holds, OrderingKeys, OwnedPartition, OwnedPartitions
-from pillarbox.relay.retries import Decided, Rules, decide
+from pillarbox.relay.reader import PayloadNeededError, build_ready_batch
+from pillarbox.relay.retries import Decision, FailureRules, decide
 from pillarbox.relay.store import (
     EVERY_KEY,
     Delivery,
@@ -26,7 +27,7 @@ from pillarbox.relay.store import (
     PartitionState,
     ReadResult,
 )
-from pillarbox.relay.watermark import Watermarks
+from pillarbox.relay.watermark import WatermarkTracker
 from pillarbox.retry import RetryPolicy
 from tests.unit.relay.deliveries import MESSAGE
 
@@ -35,7 +36,7 @@ from tests.unit.relay.deliveries import MESSAGE
 
 @given(st.sets(st.text(min_size=1, max_size=5), min_size=1, max_size=20), st.integers(1, 64))
 def test_quotas_of_all_relays_add_up_and_differ_by_one_at_most(relays: set[str], partitions: int) -> None:
-    quotas = [quota(relays, one, partitions) for one in relays]
+    quotas = [fair_share(relays, one, partitions) for one in relays]
     assert sum(quotas) == partitions
     assert max(quotas) - min(quotas) <= 1
 
@@ -45,14 +46,14 @@ def members(relays: list[str], owners: list[str], free: set[int]) -> Members:
 
 
 def test_a_relay_takes_what_is_free_up_to_its_quota_and_gives_up_the_rest() -> None:
-    assert assign(members(["a", "b"], [""] * 4, {0, 1, 2, 3}), "b", []).take == [2, 3]
+    assert assign(members(["a", "b"], [""] * 4, {0, 1, 2, 3}), "b", []).to_acquire == [2, 3]
     assert assign(members(["a", "b"], ["a"] * 4, set()), "a", [0, 1, 2, 3]) == ([], 2)
-    assert assign(members(["a"], ["a", "a", "x", ""], {3}), "a", [0, 1]).take == [3]
+    assert assign(members(["a"], ["a", "a", "x", ""], {3}), "a", [0, 1]).to_acquire == [3]
 
 
 def test_the_next_look_is_when_the_first_foreign_lease_ends() -> None:
-    assert next_look(members(["a"], ["a", "b"], set()), [0], 60.0) == pytest.approx(30.05)
-    assert next_look(members(["a"], ["a", "b"], set()), [0], 1.0) == 1.0
+    assert next_rebalance_delay(members(["a"], ["a", "b"], set()), [0], 60.0) == pytest.approx(30.05)
+    assert next_rebalance_delay(members(["a"], ["a", "b"], set()), [0], 1.0) == 1.0
 
 
 # Watermarks --------------------------------------------------------------------------------------------------------
@@ -60,37 +61,37 @@ def test_the_next_look_is_when_the_first_foreign_lease_ends() -> None:
 
 def test_a_mark_passes_only_when_all_who_wrote_at_its_time_have_ended() -> None:
     writing = frozenset({"1", "2"})
-    marks = Watermarks(lambda: writing)
-    marks.mark({0: 100}, 0.0)
-    assert not marks.passed(0.1)  # MySQL's list may be a tenth of a second old
-    assert not marks.passed(0.3)
+    marks = WatermarkTracker(lambda: writing)
+    marks.propose({0: 100}, 0.0)
+    assert not marks.take_safe(0.1)  # MySQL's list may be a tenth of a second old
+    assert not marks.take_safe(0.3)
     writing = frozenset({"2", "3"})
-    assert not marks.passed(1.0)
+    assert not marks.take_safe(1.0)
     writing = frozenset({"3", "4"})
-    assert marks.passed(2.0) == {0: 100}
-    assert not marks.waiting
+    assert marks.take_safe(2.0) == {0: 100}
+    assert not marks.has_candidates
 
 
 def test_a_writer_that_is_known_is_waited_for_however_long_it_takes_and_named(caplog: pytest.LogCaptureFixture) -> None:
     writing: frozenset[str] | None = frozenset({"17/4"})
-    marks = Watermarks(lambda: writing, 900.0)
-    marks.mark({0: 7}, 0.0)
-    assert not marks.passed(850.0)
+    marks = WatermarkTracker(lambda: writing, 900.0)
+    marks.propose({0: 7}, 0.0)
+    assert not marks.take_safe(850.0)
     writing = None
-    assert not marks.passed(1_749.0)  # not seen just now
+    assert not marks.take_safe(1_749.0)  # not seen just now
     writing = frozenset({"17/4"})
-    assert not marks.passed(90_000.0)
+    assert not marks.take_safe(90_000.0)
     assert "open for 1500 min (17/4)" in caplog.text
     writing = frozenset()
-    assert marks.passed(90_001.0) == {0: 7}
+    assert marks.take_safe(90_001.0) == {0: 7}
 
 
 def test_where_writers_cannot_be_seen_a_mark_passes_by_age() -> None:
-    marks = Watermarks(lambda: None, 900.0)
-    marks.mark({0: 7}, 0.0)
-    assert not marks.passed(1.0)
-    assert not marks.passed(899.0)
-    assert marks.passed(900.0) == {0: 7}
+    marks = WatermarkTracker(lambda: None, 900.0)
+    marks.propose({0: 7}, 0.0)
+    assert not marks.take_safe(1.0)
+    assert not marks.take_safe(899.0)
+    assert marks.take_safe(900.0) == {0: 7}
 
 
 # Reading ----------------------------------------------------------------------------------------------------------
@@ -105,7 +106,7 @@ def delivery(
 
 def owned(number: int = 0, holds: tuple[Hold, ...] = (), passed: int = 0) -> OwnedPartition:
     one = OwnedPartitions().add(Partition(Lease(number, 1, 1), 0, 0, 0, holds), 0.0)
-    one.passed = passed
+    one.next_watermark = passed
     return one
 
 
@@ -119,23 +120,27 @@ def hold_on(key_hash: int, destination: str = "orders", mode: str = "dead") -> H
 def test_what_waits_behind_a_hold_is_parked_and_the_rest_goes() -> None:
     one = owned(holds=(hold_on(1), hold_on(EVERY_KEY, "sick")))
     rows = [delivery(1), delivery(2, 2), delivery(3, 2, destination="sick"), delivery(4, 3)]
-    found = fresh(ReadResult(rows, [], False), {0: one}, STREAMS, frozenset())
-    assert [d.key.id for d in found.send] == [2, 4]
+    found = build_ready_batch(ReadResult(rows, [], False), {0: one}, STREAMS, frozenset())
+    assert [d.key.id for d in found.deliveries] == [2, 4]
     assert [(a.key.id, a.state) for a in found.parked] == [(1, "HELD"), (3, "HELD")]
 
 
 def test_a_held_key_that_is_free_for_another_destination_is_read_again_with_its_payload() -> None:
     one = owned(holds=(hold_on(1),))
     reading = ReadResult([delivery(1, destination="other")], [], False)
-    with pytest.raises(NeedsPayload):
-        fresh(reading, {0: one}, STREAMS, frozenset({1}))
+    with pytest.raises(PayloadNeededError):
+        build_ready_batch(reading, {0: one}, STREAMS, frozenset({1}))
 
 
 def test_a_reading_that_was_cut_off_says_how_far_each_partition_was_read() -> None:
     read = {0: owned(0, passed=90), 1: owned(1, passed=90), 2: owned(2, passed=90)}
     rows = [delivery(5), delivery(30, partition=1)]
-    assert fresh(ReadResult(rows, [], True), read, STREAMS, frozenset()).read_to == {0: 90, 1: 29}
-    assert fresh(ReadResult(rows, [], False), read, STREAMS, frozenset()).read_to == {0: 90, 1: 90, 2: 90}
+    assert build_ready_batch(ReadResult(rows, [], True), read, STREAMS, frozenset()).read_up_to == {0: 90, 1: 29}
+    assert build_ready_batch(ReadResult(rows, [], False), read, STREAMS, frozenset()).read_up_to == {
+        0: 90,
+        1: 90,
+        2: 90,
+    }
 
 
 # Holds ------------------------------------------------------------------------------------------------------------
@@ -153,16 +158,16 @@ def test_holds_come_due_in_order_and_wait_for_their_destination() -> None:
     assert [hold.ordering_key.key_hash for hold in holds.due(2.5, 1)] == [1]
     holds.put(Hold(every, "outage", 1, 60.0, "orders", ""), 2.5)
     assert holds.due(5.0, 10) == []
-    holds.drop(every)
+    holds.remove(every)
     assert {hold.ordering_key.key_hash for hold in holds.due(100.0, 10)} == {1, 2, 3}
 
 
 # Outcomes ---------------------------------------------------------------------------------------------------------
 
-RULES = Rules(RetryPolicy(max_attempts=3, jitter=False), "hold", lambda: 0.5, lambda _: 2.0)
+RULES = FailureRules(RetryPolicy(max_attempts=3, jitter=False), "hold", lambda: 0.5, lambda _: 2.0)
 
 
-def decided(rows: list[Delivery], outcomes: list[Outcome], rules: Rules = RULES) -> Decided:
+def decided(rows: list[Delivery], outcomes: list[Outcome], rules: FailureRules = RULES) -> Decision:
     return decide(Batch({0: owned()}, rows), outcomes, STREAMS, rules)
 
 
@@ -172,14 +177,14 @@ def test_behind_a_failed_event_its_key_is_parked_and_others_are_sent() -> None:
     assert [(a.key.id, a.state, a.attempts) for a in found.parked] == [(1, "RETRY", 1), (2, "HELD", 0)]
     assert [hold.mode for hold in found.holds.values()] == ["backoff"]
     assert [s.key.id for s in found.sent] == [3]
-    assert not found.staying
+    assert not found.first_remaining_ids
 
 
 def test_in_an_outage_nothing_is_written_and_the_lowest_stays_known() -> None:
     rows = [delivery(4), delivery(5), delivery(6, 2)]
     outage = Unavailable("down")
     found = decided(rows, [Confirmed(), outage, outage])
-    assert (found.staying, found.outage, found.parked, len(found.sent)) == ({0: 5}, "down", [], 1)
+    assert (found.first_remaining_ids, found.broker_outage, found.parked, len(found.sent)) == ({0: 5}, "down", [], 1)
 
 
 def test_a_destination_in_trouble_is_held_whole_unless_others_of_it_got_through() -> None:
@@ -208,14 +213,14 @@ def test_what_is_refused_for_its_routing_key_keeps_only_its_own_key_waiting() ->
 @pytest.mark.parametrize("second", [Rejected("no", True), Rejected("busy", False), Unknown("late", True)])
 def test_an_earlier_event_that_is_not_confirmed_makes_a_failed_one_wait(first: Outcome, second: Outcome) -> None:
     found = decided([delivery(1), delivery(2)], [first, second])
-    assert (found.parked, found.holds, found.staying) == ([], {}, {0: 1})
+    assert (found.parked, found.holds, found.first_remaining_ids) == ([], {}, {0: 1})
 
 
 def test_a_destination_in_trouble_parks_what_an_outage_stopped_together_with_what_follows_it() -> None:
     sick = Unavailable("no leader", broker_reachable=True)
     found = decided([delivery(1), delivery(2, 2), delivery(3)], [Unavailable("down"), sick, Withheld("behind 1")])
     assert [(a.key.id, a.state) for a in found.parked] == [(2, "RETRY"), (1, "HELD"), (3, "HELD")]
-    assert not found.staying
+    assert not found.first_remaining_ids
 
 
 def test_attempts_run_out_and_the_key_waits_for_a_person_or_goes_on_by_choice() -> None:
@@ -223,7 +228,7 @@ def test_attempts_run_out_and_the_key_waits_for_a_person_or_goes_on_by_choice() 
     outcomes: list[Outcome] = [Unknown("late", True), Withheld("")]
     assert [(a.state, a.attempts) for a in decided(last, outcomes).parked] == [("DEAD", 3), ("HELD", 0)]
     found = decided(last, outcomes, RULES._replace(on_failure="skip"))
-    assert ([a.state for a in found.parked], found.skipped, found.staying) == (["DEAD"], 1, {0: 2})
+    assert ([a.state for a in found.parked], found.skipped, found.first_remaining_ids) == (["DEAD"], 1, {0: 2})
     assert not found.holds
 
 
@@ -234,7 +239,7 @@ def test_an_event_without_a_key_fails_without_a_hold_since_nothing_can_follow_it
     assert [(a.key.id, a.state) for a in found.parked] == [(1, "RETRY"), (2, "DEAD")]
     assert (found.holds, found.skipped) == ({}, 0)
     batch = Batch({0: owned()}, rows[1:])
-    batch.give_up(rows[1], STREAMS.of(rows[1]), "stops the relay", hold=True)
+    batch.dead_letter(rows[1], STREAMS.of(rows[1]), "stops the relay", hold=True)
     assert (batch.holds, [one.state for one in batch.parked]) == ([], ["DEAD"])
 
 
@@ -256,7 +261,7 @@ def test_a_drain_frees_its_key_only_when_nothing_is_left() -> None:
     ordering_key = OrderingKey(0, 1, STREAMS.destination_hash("orders"))
     rows = [delivery(1), delivery(2)]
 
-    def drain(more: bool, outcomes: list[Outcome]) -> Decided:
+    def drain(more: bool, outcomes: list[Outcome]) -> Decision:
         return decide(Batch({0: owned()}, rows, [], {}, {ordering_key: more}), outcomes, STREAMS, RULES)
 
     assert drain(False, [Confirmed(), Confirmed()]).freed == [ordering_key]
@@ -287,12 +292,12 @@ def test_every_event_is_settled_or_stays_and_nothing_confirmed_is_lost(plan: lis
         one.key.id for one in found.sent
     }
     left = {row.key.id for row in rows} - settled
-    assert min(left, default=None) == found.staying.get(0)
+    assert min(left, default=None) == found.first_remaining_ids.get(0)
     for row in rows:  # what waits has a reason to: a hold over it, or an outage
         if any(one.key == row.key and one.state == "HELD" for one in found.parked):
             assert any(s.key_hash in (row.key_hash, EVERY_KEY) for s in found.holds)
 
 
 def test_groups_shrink_with_each_crash() -> None:
-    assert [crash_loop.group_size(n, 2000) for n in range(7)] == [2000, 256, 64, 16, 4, 1, 1]
-    assert [crash_loop.group_size(n, 10) for n in (0, 1, 4)] == [10, 10, 4]
+    assert [crash_recovery.group_size(n, 2000) for n in range(7)] == [2000, 256, 64, 16, 4, 1, 1]
+    assert [crash_recovery.group_size(n, 10) for n in (0, 1, 4)] == [10, 10, 4]

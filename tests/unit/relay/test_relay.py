@@ -19,7 +19,7 @@ from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.loop import RelayLoop
-from pillarbox.relay.outages import MOST_DEAD
+from pillarbox.relay.outages import MAX_CONSECUTIVE_REJECTIONS
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
@@ -237,9 +237,9 @@ def test_a_destination_that_finds_every_event_invalid_makes_no_heap_of_dead_lett
     one = relay(outbox, publisher)
     with running(one):
         wait_until(lambda: one.stats.outages == 1 and one.stats.retried >= 20)
-        assert one.stats.dead == MOST_DEAD
+        assert one.stats.dead == MAX_CONSECUTIVE_REJECTIONS
         strict = False
-        wait_until(lambda: list(outbox.states().values()).count("SENT") == 60 - MOST_DEAD, 20)
+        wait_until(lambda: list(outbox.states().values()).count("SENT") == 60 - MAX_CONSECUTIVE_REJECTIONS, 20)
 
 
 def test_an_invalid_event_keeps_no_other_waiting_though_none_was_taken_for_long() -> None:

@@ -11,8 +11,8 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.relay import Relay
-from pillarbox.relay.log_limit import MOST, SECONDS, LogLimit
 from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay.settling import LOG_REPEAT_INTERVAL, MAX_LOG_SUBJECTS, LogRateLimiter
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.unit.relay.test_relay import message, messages, running, settings
@@ -30,7 +30,7 @@ def test_a_drain_without_its_broker_ends_with_an_error_when_its_patience_is_over
     publisher = MemoryPublisher()
     publisher.down = True
     relay = draining(publisher)
-    with pytest.raises(BrokerUnavailableError, match="out of reach for 0 s; what is left waits in the outbox"):
+    with pytest.raises(BrokerUnavailableError, match="unreachable for 0 s. The remaining events stay in the outbox"):
         relay.run(until_empty=True, broker_timeout=0.3)
     assert relay.stats.outages == 1
     assert relay.stats.dead == 0
@@ -48,18 +48,18 @@ def test_a_broker_that_comes_back_in_time_is_all_that_is_needed() -> None:
 
 
 def test_what_repeats_is_said_once_a_minute_with_the_number_of_what_was_not_said() -> None:
-    repeats = LogLimit()
-    assert [repeats.due("x", float(now)) for now in (0, 1, 2, 3)] == [0, None, None, None]
-    assert repeats.due("y", 3.0) == 0, "another thing is said at once"
-    assert repeats.due("x", SECONDS) == 3
-    assert repeats.due("x", 2 * SECONDS) == 0
+    repeats = LogRateLimiter()
+    assert [repeats.allow("x", float(now)) for now in (0, 1, 2, 3)] == [0, None, None, None]
+    assert repeats.allow("y", 3.0) == 0, "another thing is said at once"
+    assert repeats.allow("x", LOG_REPEAT_INTERVAL) == 3
+    assert repeats.allow("x", 2 * LOG_REPEAT_INTERVAL) == 0
 
 
 def test_as_many_different_things_as_there_may_be_cost_no_more_memory() -> None:
-    repeats = LogLimit()
-    for number in range(3 * MOST):
-        assert repeats.due(number, 1.0) == 0
-    assert len(repeats._said) <= MOST
+    repeats = LogRateLimiter()
+    for number in range(3 * MAX_LOG_SUBJECTS):
+        assert repeats.allow(number, 1.0) == 0
+    assert len(repeats._subjects) <= MAX_LOG_SUBJECTS
 
 
 def test_a_missing_exchange_is_one_line_and_not_one_for_each_event(caplog: pytest.LogCaptureFixture) -> None:

@@ -24,7 +24,7 @@ def test_stop_does_not_wait_for_the_pause_that_it_interrupts(line: int) -> None:
 
     def pause() -> None:
         sys.settrace(interrupt)
-        relay._rest(0.01)
+        relay._sleep(0.01)
         sys.settrace(None)
 
     thread = threading.Thread(target=pause, daemon=True)

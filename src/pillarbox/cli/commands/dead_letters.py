@@ -408,9 +408,11 @@ def _open_queue(context: CommandContext, consumer: str, source: str | None) -> A
     if source is None:
         raise typer.BadParameter("requires --source, the topic or queue that it reads", param_hint="--consumer")
     from pillarbox.brokers.registry import open_dead_letters
-    from pillarbox.relay_factory import broker_to_read, broker_url
+    from pillarbox.relay_factory import broker_url, resolve_consumer_broker
 
-    return open_dead_letters(broker_to_read(broker_url(context.settings(require_outbox=False))), consumer, source)
+    return open_dead_letters(
+        resolve_consumer_broker(broker_url(context.settings(require_outbox=False))), consumer, source
+    )
 
 
 def _list_for_consumer(context: CommandContext, consumer: str, source: str | None, filters: DeadLetterFilter) -> Result:

@@ -78,10 +78,10 @@ def prune(
 
 def _prune_outbox(config: Config, *, once: bool) -> Result:
     from pillarbox.cli.pruning import load_archive_function, run_pruner
-    from pillarbox.relay_factory import open_pruning_engine, prune_rules
+    from pillarbox.relay_factory import open_pruning_engine, prune_settings
     from pillarbox.retention.pruner import Pruner
 
-    rules = prune_rules(config, load_archive_function(config.retention.archive))
+    rules = prune_settings(config, load_archive_function(config.retention.archive))
     started_at = time.monotonic()
     with open_pruning_engine(config) as engine:
         pruner = Pruner(engine, rules)
@@ -97,9 +97,9 @@ def _prune_outbox(config: Config, *, once: bool) -> Result:
 def _preview(config: Config) -> Result:
     from pillarbox.db.transactions import Transactions
     from pillarbox.ops.prune_preview import preview
-    from pillarbox.relay_factory import open_pruning_engine, prune_rules
+    from pillarbox.relay_factory import open_pruning_engine, prune_settings
 
-    rules = prune_rules(config)
+    rules = prune_settings(config)
     with open_pruning_engine(config) as engine:
         plan = preview(Transactions(engine), rules.keep, batch=rules.batch)
     states = {state: counts._asdict() for state, counts in plan.states.items()}
@@ -121,11 +121,11 @@ def _render_preview(plan: Preview) -> Group:
 
 
 def _drop_partitions(config: Config, *, dry_run: bool) -> Result:
-    from pillarbox.relay_factory import open_pruning_engine, prune_rules
+    from pillarbox.relay_factory import open_pruning_engine, prune_settings
     from pillarbox.retention.partitions import drop_partitions
 
     with open_pruning_engine(config) as engine:
-        dropped = drop_partitions(engine, prune_rules(config).keep, dry_run=dry_run)
+        dropped = drop_partitions(engine, prune_settings(config).keep, dry_run=dry_run)
         names = [f"{partition.table}: {partition.name}" for partition in dropped]
     verb = "would drop" if dry_run else "dropped"
     lines = [f"{verb} {name}" for name in names] or ["No partition is old enough and fully published."]

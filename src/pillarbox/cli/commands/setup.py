@@ -63,7 +63,7 @@ def init(
     from pillarbox.db.engines import Timeouts
     from pillarbox.db.migrations.install import MIGRATION_TIMEOUTS, PARTS, ddl, install
     from pillarbox.masking import mask_whole_url
-    from pillarbox.relay_factory import database_of, database_url, dialect_name, open_engine
+    from pillarbox.relay_factory import database_url, dialect_name, open_engine, resolve_database
 
     if not sql:
         reject_options({"--since": since, "--dialect": dialect}, "requires --sql")
@@ -72,7 +72,7 @@ def init(
     parts = tuple(name for name in PARTS if part is Part.ALL or name == part.value)
     config = context.settings()
     if sql:
-        name = dialect.value if dialect else dialect_name(database_of(config))
+        name = dialect.value if dialect else dialect_name(resolve_database(config))
         # The outbox and the inbox have separate revisions. --since refers to the outbox, except with --part inbox.
         text = ddl(name, parts if since is None else parts[:1], since=since, table_prefix=config.table_prefix)
         return Result({"dialect": name, "sql": text}, lambda: text.split("\n"))
@@ -112,11 +112,11 @@ def switch_broker(context: CommandContext, reason: Reason, by: By = "") -> Resul
     """
     from pillarbox.relay.broker_guard import identify_broker
     from pillarbox.relay.polling import broker_registry
-    from pillarbox.relay_factory import broker_of, open_tables, publisher_for, relay_settings
+    from pillarbox.relay_factory import open_tables, publisher_for, relay_settings, resolve_broker
 
     config = context.settings()
     with open_tables(config) as tables:
-        with closing(publisher_for(broker_of(config), relay_settings(config.relay))) as publisher:
+        with closing(publisher_for(resolve_broker(config), relay_settings(config.relay))) as publisher:
             publisher.open()
             broker = identify_broker(publisher)
         previous = tables.write(

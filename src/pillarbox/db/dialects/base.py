@@ -80,6 +80,7 @@ class Dialect(ABC):
     Attributes:
         name: ``postgresql``, ``mysql`` (also for MariaDB) or ``sqlite``.
         now: The current time in UTC. It advances during a transaction.
+        begin: Starts a READ COMMITTED transaction on an autocommit connection of a relay engine.
         placeholder: The parameter marker of the synchronous drivers.
         straight_join: The SELECT modifier that joins tables in the order in which they are listed.
         has_row_locks: False if a writer locks the whole database, so that there is only one writer at a time.
@@ -95,6 +96,7 @@ class Dialect(ABC):
     name: str
     now: str
     placeholder = "%s"
+    begin = "BEGIN"
     straight_join = ""
     has_row_locks = True
     has_transactional_ddl = True
@@ -106,6 +108,10 @@ class Dialect(ABC):
     has_utf8mb3 = False
 
     # Time
+
+    def now_as_index_bound(self) -> str:
+        """Return the current time in a form that can bound an index scan."""
+        return self.now
 
     @abstractmethod
     def now_plus(self, seconds: str) -> str:

@@ -23,6 +23,10 @@ class PostgresDialect(Dialect):
     now = "clock_timestamp()"  # now() would be the start of the transaction.
     has_notify = True
     error_aborts_transaction = True
+    begin = "BEGIN ISOLATION LEVEL READ COMMITTED"
+
+    def now_as_index_bound(self) -> str:
+        return f"(SELECT {self.now})"  # The function is volatile. The subquery turns it into a constant.
 
     def now_plus(self, seconds: str) -> str:
         return f"{self.now} + ({seconds}) * interval '1 second'"

@@ -98,16 +98,16 @@ def explain_relay_query(connection: Connection) -> QueryPlan:
     """Run EXPLAIN on the statement with which a relay reads a partition."""
     arguments = [Span(0, 0, 2**62)], 2_000, ""
     if connection.dialect.name == "postgresql":
-        source, values = PostgresStatements().source(*arguments)
+        source, values = PostgresStatements().ready_from_clause(*arguments)
         lines = connection.exec_driver_sql(f"EXPLAIN (COSTS OFF) SELECT * FROM {source}", values).scalars().all()
         step = next(line.strip(" ->") for line in lines if "outbox_ready" in line)
         return QueryPlan(step, step.startswith("Index") and not any("Sort" in line for line in lines))
     if connection.dialect.name == "sqlite":
-        source, values = SqliteStatements().source(*arguments)
+        source, values = SqliteStatements().ready_from_clause(*arguments)
         steps = connection.exec_driver_sql(f"EXPLAIN QUERY PLAN SELECT * FROM {source}", values)
         step = next(row.detail for row in steps if "r" in row.detail.split())  # `r` is the alias of outbox_ready.
         return QueryPlan(step, "PRIMARY KEY" in step)
-    source, values = MysqlStatements().source([Span(0, 0, 2**62), Span(1, 0, 2**62)], 2_000, "")
+    source, values = MysqlStatements().ready_from_clause([Span(0, 0, 2**62), Span(1, 0, 2**62)], 2_000, "")
     row = connection.exec_driver_sql(f"EXPLAIN FORMAT=TRADITIONAL SELECT * FROM {source}", values).all()[0]
     return QueryPlan(f"type {row.type}, key {row.key}", row.key == "PRIMARY" and "filesort" not in (row.Extra or ""))
 

@@ -1,30 +1,101 @@
-"""Stores which broker an outbox publishes to, as one row of ``outbox_incident``."""
+"""Records which broker an outbox publishes to, and decides whether a relay's broker is the same one.
+
+The record is one row of ``outbox_incident``.
+"""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, select, text
 
 from pillarbox.brokers.publishing import BrokerIdentity
-from pillarbox.db import clock
-from pillarbox.db import incidents as notes
-from pillarbox.db.schema import NEVER, outbox_incident, outbox_partition
+from pillarbox.db import clock, incidents
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.schema import outbox_incident, outbox_partition
 from pillarbox.errors import BrokerMismatchError
 from pillarbox.logs import get_logger
-from pillarbox.relay.polling.broker_record import BrokerRecord, check_broker
 from pillarbox.relay.polling.connection import Database
-from pillarbox.relay.polling.leases import Registration
+from pillarbox.relay.polling.leases import NO_OWNER, Registration
 
 log = get_logger("pillarbox.db")
 
-_BODY: Final = select(outbox_incident.c.body).where(outbox_incident.c.incident_id == notes.BROKER)
+_SELECT_RECORD: Final = select(outbox_incident.c.body).where(outbox_incident.c.incident_id == incidents.BROKER)
+_MAX_LIST_LENGTH: Final = 32  # The number of addresses and of previous cluster IDs that the record keeps.
+_LOOPBACK: Final = ("localhost:", "127.", "[::1]:")
+
+
+class BrokerRecord(NamedTuple):
+    """The broker that an outbox publishes to.
+
+    ``previous_ids`` are the cluster IDs that its addresses reported earlier. The nodes of a RabbitMQ cluster without a
+    configured name each report their own name, and reconnecting to a known node must not count as a change.
+    """
+
+    broker: BrokerIdentity
+    previous_ids: tuple[str, ...] = ()
+
+
+def check_broker(record: BrokerRecord | None, broker: BrokerIdentity, *, connected: bool) -> BrokerRecord | None:
+    """Compare a relay's broker with the record, and return the record as it should be stored.
+
+    Args:
+        record: The stored record, or None if no relay has connected to a broker yet.
+        broker: The relay's broker.
+        connected: Whether the relay has reached its broker. If not, only the type and the namespace are compared and
+            the record does not change, so a mistyped address is never recorded.
+
+    Raises:
+        BrokerMismatchError: The relay must not publish (PB-155).
+    """
+    if record is None:
+        return BrokerRecord(broker) if connected else None
+    recorded = record.broker
+    if recorded.type != broker.type:
+        raise _mismatch(recorded, broker, "The broker types differ.")
+    if recorded.namespace and broker.namespace and recorded.namespace != broker.namespace:
+        raise _mismatch(recorded, broker, "Consumers of one cannot receive messages published to the other.")
+    if not connected or not broker.addresses:
+        return record
+    if not recorded.addresses:
+        return BrokerRecord(broker)
+    if set(recorded.addresses).isdisjoint(broker.addresses):
+        if not (recorded.cluster_id and broker.cluster_id):
+            raise _mismatch(
+                recorded, broker, "The addresses differ, and no cluster ID shows that it is the same broker."
+            )
+        if (recorded.cluster_id, recorded.version) != (broker.cluster_id, broker.version):
+            raise _mismatch(recorded, broker, "Both the address and the cluster identity differ.")
+    return _updated_record(record, broker)
+
+
+def _updated_record(record: BrokerRecord, broker: BrokerIdentity) -> BrokerRecord:
+    recorded = record.broker
+    if not broker.cluster_id or broker.cluster_id in record.previous_ids:
+        return record
+    if recorded.cluster_id not in ("", broker.cluster_id):
+        previous_ids = _deduplicate((recorded.cluster_id, *record.previous_ids))
+        return BrokerRecord(recorded._replace(cluster_id=broker.cluster_id, version=broker.version), previous_ids)
+    # A loopback address is often a tunnel. Later it may lead to a developer's own broker, so it is not added.
+    added = (address for address in broker.addresses if not address.startswith(_LOOPBACK))
+    return record._replace(broker=broker._replace(addresses=_deduplicate((*recorded.addresses, *added))))
+
+
+def _deduplicate(values: Iterable[str]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(values))[:_MAX_LIST_LENGTH]
+
+
+def _mismatch(recorded: BrokerIdentity, broker: BrokerIdentity, reason: str) -> BrokerMismatchError:
+    return BrokerMismatchError(
+        f"This outbox publishes to {recorded}, but this relay is configured for {broker}. {reason}"
+    )
 
 
 class DatabaseBrokerRegistry:
-    """Implements ports.BrokerRegistry for one relay."""
+    """Implements the ``BrokerRegistry`` protocol for one relay."""
 
     def __init__(self, database: Database, registration: Registration) -> None:
         self._database = database
@@ -32,17 +103,17 @@ class DatabaseBrokerRegistry:
         self._refused = False
 
     def check(self, broker: BrokerIdentity, *, connected: bool) -> None:
-        """See ports.BrokerRegistry.check."""
+        """Raise BrokerMismatchError if the broker is not the recorded one. The relay is then put on standby."""
         try:
-            record = self._database.read(lambda connection: _decode(connection.scalar(_BODY)))
+            record = self._database.read(lambda connection: _decode(connection.scalar(_SELECT_RECORD)))
             if check_broker(record, broker, connected=connected) != record:
                 self._database.write(partial(self._update, broker=broker))
         except BrokerMismatchError:
             self._refused = True
-            self._database.write(partial(self._registration.want_share, wanted=False))
+            self._database.write(partial(self._registration.set_standby, standby=True))
             raise
         if self._refused:
-            self._database.write(partial(self._registration.want_share, wanted=True))
+            self._database.write(partial(self._registration.set_standby, standby=False))
             self._refused = False
 
     def _update(self, connection: Connection, broker: BrokerIdentity) -> None:
@@ -54,7 +125,7 @@ class DatabaseBrokerRegistry:
         _write_record(connection, new, relay_id)
         if old is not None and new.previous_ids != old.previous_ids:
             change = f"expected {old.broker}, found {broker}"
-            notes.write(connection, notes.BROKER_CHANGED, by=relay_id, body=change)
+            incidents.write(connection, incidents.BROKER_CHANGED, by=relay_id, body=change)
             log.warning("the broker's identity has changed (%s); see `pillarbox runbook broker-changed`", change)
 
 
@@ -66,11 +137,11 @@ def switch_broker(connection: Connection, broker: BrokerIdentity, *, by: str, re
     """
     partitions = outbox_partition.c.partition_no
     connection.execute(select(partitions).order_by(partitions).with_for_update()).all()
-    connection.execute(text(f"UPDATE outbox_partition SET owner = '', leased_until = '{NEVER}', in_flight_max_id = 0"))
+    connection.execute(text(f"UPDATE outbox_partition SET {NO_OWNER}, in_flight_max_id = 0"))
     old = _lock_record(connection, by)
     _write_record(connection, BrokerRecord(broker), by)
     entry = {"action": "switch-broker", "reason": reason, "count": 1, "detail": f"was {old.broker}" if old else ""}
-    notes.write(connection, notes.ACTION, by=by, subject=str(broker), body=json.dumps(entry))
+    incidents.write(connection, incidents.ACTION, by=by, subject=str(broker), body=json.dumps(entry))
     return old.broker if old else None
 
 
@@ -80,15 +151,16 @@ def _lock_record(connection: Connection, by: str) -> BrokerRecord | None:
         "INSERT INTO outbox_incident (incident_id, kind, reported_at, reported_by, subject, body, first_id, last_id)"
         f" VALUES (:name, :name, {clock.now(connection)}, :by, '', '', 0, 0)"
     )
-    is_mysql = connection.dialect.name in ("mysql", "mariadb")
-    if_exists = "ON DUPLICATE KEY UPDATE first_id = 0" if is_mysql else "ON CONFLICT DO NOTHING"
-    connection.execute(text(f"{insert} {if_exists}"), {"name": notes.BROKER, "by": by[:255]})
-    return _decode(connection.scalar(_BODY.with_for_update()))
+    on_conflict = dialect_of(connection).on_conflict_ignore("first_id")
+    connection.execute(text(f"{insert}{on_conflict}"), {"name": incidents.BROKER, "by": by[:255]})
+    return _decode(connection.scalar(_SELECT_RECORD.with_for_update()))
 
 
 def _write_record(connection: Connection, record: BrokerRecord, by: str) -> None:
     body = json.dumps({**record.broker._asdict(), "previous_ids": record.previous_ids})
-    notes.write(connection, notes.BROKER, by=by, subject=str(record.broker), body=body, incident_id=notes.BROKER)
+    incidents.write(
+        connection, incidents.BROKER, by=by, subject=str(record.broker), body=body, incident_id=incidents.BROKER
+    )
 
 
 def _decode(body: str | None) -> BrokerRecord | None:

@@ -1,4 +1,4 @@
-"""One connection that is kept: a read then costs exactly one statement, without BEGIN, ROLLBACK or a pool's reset."""
+"""A persistent connection, on which a read costs exactly one statement: no BEGIN, no ROLLBACK and no pool reset."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from sqlalchemy import Connection, Engine, Pool, exc
 
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error, translate_error
 from pillarbox.db.pooler import transaction_setup_sql
 from pillarbox.db.transactions import Transactions
@@ -17,69 +18,70 @@ from pillarbox.logs import get_logger
 log = get_logger("pillarbox.db")
 T = TypeVar("T")
 
-FRESH: Final = 60.0
-"""Seconds that a connection is kept."""
+MAX_CONNECTION_AGE: Final = 60.0
+"""Seconds after which the connection is replaced."""
 
-Run = Callable[[Callable[[Connection], Any]], Any]
-"""Runs a function of one statement on a connection, committed."""
-
-Check = Callable[[Run, bool], object]
-"""Looks at a new connection before it is used; the flag tells whether an error ended the one before."""
-
-LastWords = Callable[[Connection, str], None]
-"""Gets the old connection, and the server's reason, when a new one is refused."""
+RunStatement = Callable[[Callable[[Connection], Any]], Any]
+"""Calls a function that executes one statement, and commits that statement."""
 
 
 class Database(Protocol):
-    """How a store reaches its database; :class:`..transactions.Transactions` is one, too."""
+    """Runs functions on a database connection. ``Transactions`` and ``PersistentConnection`` implement it."""
 
     def write(self, work: Callable[[Connection], T]) -> T:
-        """Run ``work`` in a transaction and commit. It may run again, even after a commit whose answer was lost."""
+        """Run ``work`` in a transaction and commit. It may be repeated, even after a commit whose reply was lost."""
         ...
 
     def read(self, work: Callable[[Connection], T]) -> T:
-        """Run ``work``, which changes nothing, or whose one statement commits by itself."""
+        """Run ``work``, which must either change nothing or consist of one statement that commits by itself."""
         ...
 
     def close(self) -> None:
-        """Let go of what is kept."""
+        """Release any open connection."""
         ...
 
 
-class KeptConnection:
-    """A Database for a server: autocommit, transactions begun and ended explicitly. For one thread.
+class PersistentConnection:
+    """An autocommit connection with explicit READ COMMITTED transactions. Not thread-safe.
 
-    The rules for errors are those of :class:`..transactions.Transactions`. Isolation is READ COMMITTED.
+    After a failover, the old primary may keep answering without receiving new writes. The connection is therefore
+    replaced after ``MAX_CONNECTION_AGE``, and whenever an error on another connection has replaced the engine's pool.
 
-    After a failover an old writer may go on answering, and no longer get what is written. So the connection is given up
-    when another one of its engine met an error, which has given the engine a new pool, and after ``FRESH`` seconds.
+    Args:
+        engine: The engine to take the connection from.
+        transactions: Retries failed work and translates errors.
+        on_connect: Checks each new connection before it is used. The second argument is True if an error ended the
+            previous connection.
+        on_access_denied: Called with the old connection and the error message if the server denies a new connection.
     """
 
     def __init__(
-        self, engine: Engine, rules: Transactions, check: Check | None = None, last_words: LastWords | None = None
+        self,
+        engine: Engine,
+        transactions: Transactions,
+        on_connect: Callable[[RunStatement, bool], object] | None = None,
+        on_access_denied: Callable[[Connection, str], None] | None = None,
     ) -> None:
-        self._last_words = last_words
-        self._check = check
         self._engine = engine
-        self._rules = rules
+        self._transactions = transactions
+        self._on_connect = on_connect
+        self._on_access_denied = on_access_denied
+        self._begin_sql = dialect_of(engine).begin
         self._connection: Connection | None = None
-        self._settings = ""
+        self._setup_sql = ""  # Behind a connection pooler, each transaction has to repeat the session settings.
         self._pool: Pool | None = None
         self._opened_at = 0.0
-        # Said each time: the server's default may be another one, and the engine's level is for implicit transactions.
-        postgres = engine.dialect.name == "postgresql"
-        self._begin = "BEGIN ISOLATION LEVEL READ COMMITTED" if postgres else "BEGIN"
 
     def read(self, work: Callable[[Connection], T]) -> T:
-        """See Database.read."""
-        return self._rules.repeat(lambda: self._attempt(self._alone(work)))
+        """See :meth:`Database.read`."""
+        return self._transactions.repeat(lambda: self._attempt(self._run_statement, work))
 
     def write(self, work: Callable[[Connection], T]) -> T:
-        """See Database.write."""
-        return self._rules.repeat(lambda: self._attempt(self._in_transaction(work)))
+        """See :meth:`Database.write`."""
+        return self._transactions.repeat(lambda: self._attempt(self._run_in_transaction, work))
 
     def close(self) -> None:
-        """Return the connection to its pool, which finds out if it is dead."""
+        """Return the connection to the pool."""
         connection, self._connection = self._connection, None
         if connection is None:
             return
@@ -88,71 +90,67 @@ class KeptConnection:
         except (exc.SQLAlchemyError, OSError) as error:
             log.debug("the connection was lost before it was closed: %s", error)
 
-    def _attempt(self, work: Callable[[Connection], T]) -> T:
+    def _attempt(self, run: Callable[[Connection, Callable[[Connection], T]], T], work: Callable[[Connection], T]) -> T:
         try:
-            return work(self._open())
+            return run(self._connect(), work)
         except BaseException as error:
-            if not _still_fit(error):
-                self._drop()
+            if not _is_reusable_after(error):
+                self._discard()
             raise
 
-    def _alone(self, work: Callable[[Connection], T]) -> Callable[[Connection], T]:
-        """Without a transaction, unless only that can have our settings."""
-        return lambda connection: (self._in_transaction(work) if self._settings else work)(connection)
+    def _run_statement(self, connection: Connection, work: Callable[[Connection], T]) -> T:
+        return self._run_in_transaction(connection, work) if self._setup_sql else work(connection)
 
-    def _in_transaction(self, work: Callable[[Connection], T]) -> Callable[[Connection], T]:
-        def run(connection: Connection) -> T:
-            connection.exec_driver_sql(f"{self._begin}; {self._settings}" if self._settings else self._begin)
-            try:
-                result = work(connection)
-                connection.exec_driver_sql("COMMIT")
-            except BaseException:
-                self._undo(connection)
-                raise
-            return result
+    def _run_in_transaction(self, connection: Connection, work: Callable[[Connection], T]) -> T:
+        connection.exec_driver_sql(f"{self._begin_sql}; {self._setup_sql}" if self._setup_sql else self._begin_sql)
+        try:
+            result = work(connection)
+            connection.exec_driver_sql("COMMIT")
+        except BaseException:
+            self._roll_back(connection)
+            raise
+        return result
 
-        return run
-
-    def _undo(self, connection: Connection) -> None:
+    def _roll_back(self, connection: Connection) -> None:
         try:
             connection.exec_driver_sql("ROLLBACK")
         except (exc.SQLAlchemyError, OSError) as error:
-            log.debug("connection dropped, it could not be rolled back: %s", error)
-            self._drop()
+            log.debug("discarding the connection because the rollback failed: %s", error)
+            self._discard()
 
-    def _open(self) -> Connection:
+    def _connect(self) -> Connection:
         if self._pool is not self._engine.pool:
-            self._drop()
-        elif time.monotonic() - self._opened_at > FRESH:
-            self._prepare_next()
-            self._drop()
+            self._discard()
+        elif time.monotonic() - self._opened_at > MAX_CONNECTION_AGE:
+            self._open_replacement()
+            self._discard()
         if self._connection is None:
             pool, now = self._engine.pool, time.monotonic()
-            new = self._connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
-            self._settings = transaction_setup_sql(new)
-            if self._check is not None:
+            connection = self._connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
+            self._setup_sql = transaction_setup_sql(connection)
+            if self._on_connect is not None:
                 try:
-                    self._check(lambda work: self._alone(work)(new), pool is not self._pool)
+                    self._on_connect(lambda work: self._run_statement(connection, work), pool is not self._pool)
                 except BaseException:
-                    self._drop()  # whatever the error: it is not used unchecked
+                    self._discard()  # Never use a connection that has not passed the check.
                     raise
             self._pool, self._opened_at = pool, now
         return self._connection
 
-    def _prepare_next(self) -> None:
-        """Log in while the old connection stands: after a change of the password it is the last that can tell."""
-        old, last_words = self._connection, self._last_words
-        if old is None or last_words is None:
+    def _open_replacement(self) -> None:
+        """Connect while the old connection is open. If the password has changed, only the old one can record that."""
+        old_connection, on_access_denied = self._connection, self._on_access_denied
+        if old_connection is None or on_access_denied is None:
             return
         try:
-            self._engine.connect().close()  # it waits in the pool
-        except (exc.SQLAlchemyError, OSError) as error:  # no room for one more, say: the next attempt tells
+            self._engine.connect().close()  # The new connection stays in the pool.
+        except (exc.SQLAlchemyError, OSError) as error:  # If the error persists, the next attempt raises it.
             if classify_error(error) is ErrorKind.ACCESS_DENIED:
                 reason = str(translate_error(error, self._engine.url))
-                with suppress(exc.SQLAlchemyError, OSError):  # it is the refusal that counts
-                    self._alone(lambda connection: last_words(connection, reason))(old)
+                with suppress(exc.SQLAlchemyError, OSError):  # Do not hide the denial behind a second error.
+                    self._run_statement(old_connection, lambda connection: on_access_denied(connection, reason))
 
-    def _drop(self) -> None:
+    def _discard(self) -> None:
         connection, self._connection = self._connection, None
         if connection is None:
             return
@@ -163,11 +161,7 @@ class KeptConnection:
             log.debug("a lost connection could not be closed: %s", error)
 
 
-def _still_fit(error: BaseException) -> bool:
-    """Whether the connection may be used after this error: not when it is lost, leads to a replica, or is in a state
-    that nobody knows."""
-    return isinstance(error, Exception) and classify_error(error) not in (
-        ErrorKind.UNAVAILABLE,
-        ErrorKind.READ_ONLY,
-        ErrorKind.UNKNOWN,
-    )
+def _is_reusable_after(error: BaseException) -> bool:
+    """Return False if the connection is lost, leads to a replica, or is in an unknown state."""
+    fatal_kinds = (ErrorKind.UNAVAILABLE, ErrorKind.READ_ONLY, ErrorKind.UNKNOWN)
+    return isinstance(error, Exception) and classify_error(error) not in fatal_kinds

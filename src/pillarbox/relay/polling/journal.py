@@ -1,4 +1,7 @@
-"""A relay's journal in the database. Each write is tried once: the thread has leases to renew."""
+"""Stores a relay's journal in ``outbox_relay``, ``outbox_attempt`` and ``outbox_stats``.
+
+Each write is tried only once, because it runs on the thread that has to renew the leases.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from typing import Final
 
-from sqlalchemy import Connection, exc, insert, text
+from sqlalchemy import Connection, delete, exc, insert, text
 
 from pillarbox.db import backlog, clock, orphans
 from pillarbox.db.errors import translate_error
@@ -15,129 +18,133 @@ from pillarbox.db.outages import OutageTracker
 from pillarbox.db.schema import outbox_attempt, sanitize_error
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.logs import get_logger
-from pillarbox.relay.journal import Attempt, RelayState
-from pillarbox.relay.polling import lost_commits
-from pillarbox.relay.polling.connection import Database
-from pillarbox.relay.polling.lost_commits import Landmark, NewestRead
+from pillarbox.relay.journal import RelayState
+from pillarbox.relay.polling.lost_commits import RewindDetector, SeenEvent, report_rewind
+from pillarbox.relay.store import Attempt
 
 log = get_logger("pillarbox.db")
 
-_RESTORE: Final = 900.0
-"""Seconds for which a loss is reported again and again: a restore that is still running replaces the notes, too."""
 
-_AFTER_FAILURE: Final = 5.0
-_REASON: Final = 1_000
+_REWIND_REPORT_PERIOD: Final = 900.0
+"""Seconds for which a rewind is reported repeatedly. A restore that is still running also overwrites the incidents."""
+
+_MIN_DELAY_AFTER_FAILURE: Final = 5.0
+_MAX_ERROR_LENGTH: Final = 1_000
 
 
 class DatabaseJournal:
-    """A ports.journal.Journal. ``database`` is that of the renewals."""
+    """Implements the ``Journal`` protocol for one relay.
 
-    def __init__(self, database: Database, relay_id: str, newest: NewestRead, *, sqlite: bool) -> None:
-        # On a server each statement commits by itself, so that no lock outlasts it.
-        self._run = database.write if sqlite else database.read
+    Args:
+        run: Runs a function on the heartbeat's connection and commits.
+        relay_id: The relay's ID.
+        rewind_detector: The source of the rewinds to report.
+    """
+
+    def __init__(
+        self,
+        run: Callable[[Callable[[Connection], Exception | None]], Exception | None],
+        relay_id: str,
+        rewind_detector: RewindDetector,
+    ) -> None:
+        self._run = run
         self._relay_id = relay_id
-        self._newest = newest
-        self._written: RelayState | None = None
-        self._lost: tuple[Landmark | None, float] = (None, 0.0)
-        self._swept = Landmark()
+        self._rewind_detector = rewind_detector
+        self._stored_state: RelayState | None = None
+        self._reported_rewind: SeenEvent | None = None
+        self._report_rewind_until = 0.0
+        self._scanned_up_to: SeenEvent | None = SeenEvent()  # The newest event when the last orphan scan finished.
         now = time.monotonic()
-        self._due = {
-            "waiting": now + 10,
-            "orphans": now + 10,
-            "old": now + 60,
-            "orphans in a quiet partition": now + 900,
-        }
-        self._failed: dict[str, float] = {}
-        self._waiting = OutageTracker(
-            log, "the relay's journal (events are sent without it)", "the database", time.monotonic
+        self._due_at = {"backlog": now + 10, "orphans": now + 10, "prune": now + 60, "idle_orphans": now + 900}
+        self._retry_at: dict[str, float] = {}
+        self._outage = OutageTracker(
+            log, "the relay's journal (events are published without it)", "the database", time.monotonic
         )
 
-    def state(self, state: RelayState) -> bool:
-        """See Journal.state."""
-        self._report_loss()
-        if state == self._written:
-            return True
-        return self._try("state", lambda connection: self.write_state(connection, state))
+    def record_state(self, state: RelayState) -> bool:
+        """Store the relay's state if it has changed, and report a rewind if one was detected."""
+        self._report_rewind()
+        return state == self._stored_state or self._try("state", lambda connection: self.write_state(connection, state))
 
     def write_state(self, connection: Connection, state: RelayState) -> None:
-        """The time first: MySQL assigns from left to right."""
-        self._written = None
+        """Store the relay's state on the given connection."""
+        self._stored_state = None
+        # state_since has to come first, because MySQL evaluates assignments from left to right.
         sql = (
-            f"UPDATE outbox_relay SET state_since = CASE WHEN state = :state THEN state_since ELSE"
-            f" {clock.now(connection)} END,"
+            "UPDATE outbox_relay"
+            f" SET state_since = CASE WHEN state = :state THEN state_since ELSE {clock.now(connection)} END,"
             " state = :state, reason = :reason WHERE relay_id = :relay"
         )
-        values = {"state": state.name, "reason": sanitize_error(state.reason)[:_REASON], "relay": self._relay_id}
-        if connection.execute(text(sql), values).rowcount:
-            self._written = state
+        reason = sanitize_error(state.reason)[:_MAX_ERROR_LENGTH]
+        if connection.execute(text(sql), {"state": state.name, "reason": reason, "relay": self._relay_id}).rowcount:
+            self._stored_state = state
 
-    def forget_state(self) -> None:
-        """The row may say something else than what was written last."""
-        self._written = None
+    def invalidate_state(self) -> None:
+        """Write the next state even if it has not changed, because the relay's row may have been replaced."""
+        self._stored_state = None
 
-    def attempts(self, attempts: Sequence[tuple[Attempt, float]]) -> bool:
-        """See Journal.attempts."""
+    def record_attempts(self, attempts: Sequence[tuple[Attempt, float]]) -> bool:
+        """Insert failed attempts into ``outbox_attempt``."""
 
         def write(connection: Connection) -> None:
             now = clock.read(connection)
-            rows = [
-                (
-                    key.id,
-                    key.destination_no,
-                    now - timedelta(seconds=age),
-                    self._relay_id,
-                    outcome,
-                    sanitize_error(error)[:_REASON],
-                )
-                for (key, outcome, error), age in attempts
-            ]
-            names = outbox_attempt.c.keys()
-            unique = {row[:3]: dict(zip(names, row, strict=True)) for row in rows}
-            connection.execute(insert(outbox_attempt), [*unique.values()])
+            rows = {}  # Keyed by the table's primary key, to remove duplicates.
+            for (key, outcome, error), age in attempts:
+                primary_key = (key.id, key.destination_no, now - timedelta(seconds=age))
+                values = (*primary_key, self._relay_id, outcome, sanitize_error(error)[:_MAX_ERROR_LENGTH])
+                rows[primary_key] = dict(zip(outbox_attempt.c.keys(), values, strict=True))
+            connection.execute(insert(outbox_attempt), [*rows.values()])
 
         return self._try("attempts", write)
 
-    def counts(self, sent: Mapping[str, int], dead: Mapping[str, int]) -> bool:
-        """See Journal.counts."""
+    def record_counts(self, sent: Mapping[str, int], dead: Mapping[str, int]) -> bool:
+        """Add this relay's counts to the current minute in ``outbox_stats``."""
         return self._try("counts", lambda connection: backlog.record_counts(connection, sent, dead))
 
-    def survey(self) -> bool:
-        """See Journal.survey. One duty a call."""
-        if self._is_due("waiting", 58):  # so that no minute is left out
-            return self._try("waiting", backlog.record_backlog)
-        if self._is_due("old", 900):
-            return self._try("old", _remove_old)
-        if self._newest.newest != self._swept or self._is_due("orphans in a quiet partition", 900):
-            self._swept = Landmark(-1)
-            return not self._is_due("orphans", 5) or self._try("orphans", self._sweep)
+    def run_leader_tasks(self) -> bool:
+        """Run at most one of the periodic tasks that a single relay runs for the whole outbox."""
+        if self._start_if_due("backlog", 58):  # Below 60 s, so that no minute is missed.
+            return self._try("backlog", backlog.record_backlog)
+        if self._start_if_due("prune", 900):
+            return self._try("prune", prune_journal)
+        # The timer covers new events in partitions of other relays, which this relay never reads.
+        if self._rewind_detector.newest != self._scanned_up_to or self._start_if_due("idle_orphans", 900):
+            self._scanned_up_to = None
+            return not self._start_if_due("orphans", 5) or self._try("orphans", self._scan_for_orphans)
         return True
 
-    def _sweep(self, connection: Connection) -> None:
-        newest = self._newest.newest
+    def _scan_for_orphans(self, connection: Connection) -> None:
+        newest = self._rewind_detector.newest
         if orphans.scan_next_window(connection, self._relay_id):
-            del self._due["orphans"]
+            del self._due_at["orphans"]
         else:
-            self._swept = newest
+            self._scanned_up_to = newest
 
-    def _report_loss(self) -> None:
-        lost = self._newest.lost
+    def _report_rewind(self) -> None:
+        lost = self._rewind_detector.lost
         if lost is None:
             return
-        if lost != self._lost[0]:
-            self._lost, self._written, self._due["loss"] = (lost, float("inf")), None, 0.0
-        if time.monotonic() < self._lost[1] and self._is_due("loss", 3):
-            reported = self._try("loss", lambda connection: lost_commits.report(connection, lost, self._relay_id))
-            self._lost = lost, min(self._lost[1], time.monotonic() + _RESTORE) if reported else float("inf")
+        if lost != self._reported_rewind:
+            self._reported_rewind, self._report_rewind_until = lost, float("inf")
+            self._stored_state, self._due_at["rewind"] = None, 0.0
+        if time.monotonic() < self._report_rewind_until and self._start_if_due("rewind", 3):
+            if self._try("rewind", lambda connection: report_rewind(connection, lost, self._relay_id)):
+                self._report_rewind_until = min(self._report_rewind_until, time.monotonic() + _REWIND_REPORT_PERIOD)
+            else:
+                self._report_rewind_until = float("inf")
 
-    def _is_due(self, duty: str, every: float) -> bool:
+    def _start_if_due(self, task: str, interval: float) -> bool:
+        """Return True if the task is due, and schedule its next run."""
         now = time.monotonic()
-        if now < self._due.get(duty, 0.0):
+        if now < self._due_at.get(task, 0.0):
             return False
-        self._due[duty] = now + every
+        self._due_at[task] = now + interval
         return True
 
-    def _try(self, duty: str, work: Callable[[Connection], object]) -> bool:
-        def once(connection: Connection) -> Exception | None:
+    def _try(self, task: str, work: Callable[[Connection], object]) -> bool:
+        """Run ``work`` once and return True if it succeeded. After a failure, the task is skipped for a while."""
+
+        def run_and_return_error(connection: Connection) -> Exception | None:
             try:
                 work(connection)
             except exc.DBAPIError as error:
@@ -146,25 +153,30 @@ class DatabaseJournal:
                 return translate_error(error, connection.engine.url)
             return None
 
-        if time.monotonic() < self._failed.get(duty, 0.0):
+        if time.monotonic() < self._retry_at.get(task, 0.0):
             return False
         try:
-            refusal = self._run(once)
-        except DatabaseUnavailableError as error:  # the relay itself says that
-            log.debug("the journal is not written: %s", error)
+            failure = self._run(run_and_return_error)
+        except DatabaseUnavailableError as error:  # The relay's loop reports the outage.
+            log.debug("could not write the journal: %s", error)
             return False
-        if refusal is not None:
-            self._failed[duty] = time.monotonic() + self._waiting.record_failure(refusal, _AFTER_FAILURE)
-        elif self._failed.pop(duty, None) and not self._failed:
-            self._waiting.record_success()
-        return refusal is None
+        if failure is not None:
+            self._retry_at[task] = time.monotonic() + self._outage.record_failure(failure, _MIN_DELAY_AFTER_FAILURE)
+        elif self._retry_at.pop(task, None) and not self._retry_at:
+            self._outage.record_success()
+        return failure is None
 
 
-def _remove_old(connection: Connection) -> None:
-    """Also attempts whose events went without them: with a dropped partition, or before they were written."""
+def prune_journal(connection: Connection) -> None:
+    """Delete expired statistics, resolved incidents about orphans, and attempts whose events no longer exist.
+
+    Attempts remain if their event was in a dropped table partition, or was deleted before they were written.
+    """
     backlog.delete_old_stats(connection)
     orphans.remove_resolved_incidents(connection)
-    oldest = "SELECT id FROM outbox_attempt ORDER BY id LIMIT 5000"
-    sql = f"SELECT DISTINCT a.id FROM ({oldest}) a LEFT JOIN outbox_event e ON e.id = a.id WHERE e.id IS NULL"
-    if gone := connection.scalars(text(sql)).all():
-        connection.execute(outbox_attempt.delete().where(outbox_attempt.c.id.in_(gone)))
+    sql = (
+        "SELECT DISTINCT a.id FROM (SELECT id FROM outbox_attempt ORDER BY id LIMIT 5000) a"
+        " LEFT JOIN outbox_event e ON e.id = a.id WHERE e.id IS NULL"
+    )
+    if row_ids := connection.scalars(text(sql)).all():
+        connection.execute(delete(outbox_attempt).where(outbox_attempt.c.id.in_(row_ids)))

@@ -1,10 +1,7 @@
-"""Which relays live, and who owns which partition: looking, claiming, renewing, letting go.
+"""Queries on ``outbox_relay`` and ``outbox_partition``: registering relays, and acquiring, renewing and ending leases.
 
-A claim is one short transaction on the partition table. It locks what is free and passes over what others hold locked
-(``FOR UPDATE SKIP LOCKED``); where the server cannot do that, the condition of the update alone decides.
-
-Judged by the database's clock alone. A partition is free when it has no owner, when its lease ended, or when the end is
-further away than its lease is long, which no clock that ran on can have written.
+Only the database's clock is used. A partition is free if it has no owner, if its lease has expired, or if the lease
+ends further in the future than its own duration, which means that the clock was set back.
 """
 
 from __future__ import annotations
@@ -17,283 +14,323 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection, text
 from sqlalchemy.exc import OperationalError
 
-from pillarbox.db.clock import after, age, now
+from pillarbox.db.dialects import Dialect, dialect_of
 from pillarbox.db.inspection import check_schema
-from pillarbox.relay.polling import parked as holds
-from pillarbox.relay.store import ISOLATION_THRESHOLD, Lease, Members, Partition, PartitionState, Progress
+from pillarbox.db.schema import MAX_ATTEMPTS, NEVER
+from pillarbox.relay.polling.parked import find_key_hash, load_holds
+from pillarbox.relay.polling.statements import LeaseTerms, Statements, sql_list
+from pillarbox.relay.store import ISOLATION_THRESHOLD, DeliveryKey, Lease, Members, Partition, PartitionState, Progress
 
-FORGOTTEN_AFTER: Final = 86_400.0  # seconds after its end that a registration is deleted
+NO_OWNER: Final = f"owner = '', leased_until = '{NEVER}'"
+"""The assignments that end a partition's lease."""
+
+_HAS_LEASE: Final = "partition_no = :partition_no AND owner = :owner AND token = :token AND nonce = :nonce"
+_REGISTRATION_RETENTION: Final = 86_400.0  # Seconds for which an expired registration is kept.
+_NONCE_BITS: Final = 62
+_MAX_LOCK_TIMEOUTS: Final = 2
+_MAX_STORED_CRASHES: Final = 32_767
 
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """One relay's row. Times are seconds of the database's clock."""
+    """One relay's row in ``outbox_relay``."""
 
     relay_id: str
     version: str = ""
     host: str = ""
 
-    def enter(self, connection: Connection, seconds: float) -> None:
-        """Register in the open transaction, and forget those that ended long ago."""
+    def register(self, connection: Connection, seconds: float) -> None:
+        """Register the relay for ``seconds``, and delete registrations that expired long ago."""
         add_missing_partitions(connection)
         self.renew(connection, seconds)
-        self.want_share(connection, wanted=True)
-        # Looked for first: a DELETE that searches would wait for the rows of relays that are frozen while they renew.
-        old = f"SELECT relay_id FROM outbox_relay WHERE alive_until < {after(connection, str(-FORGOTTEN_AFTER))}"
-        if forgotten := [{"relay": relay_id} for relay_id in connection.scalars(text(old))]:
-            connection.execute(text("DELETE FROM outbox_relay WHERE relay_id = :relay"), forgotten)
+        self.set_standby(connection, standby=False)
+        # Select first. A DELETE with this condition would wait for the rows of relays that froze during a renewal.
+        cutoff = dialect_of(connection).now_plus(str(-_REGISTRATION_RETENTION))
+        expired_ids = connection.scalars(text(f"SELECT relay_id FROM outbox_relay WHERE alive_until < {cutoff}"))
+        if expired := [{"relay": relay_id} for relay_id in expired_ids]:
+            connection.execute(text("DELETE FROM outbox_relay WHERE relay_id = :relay"), expired)
 
     def renew(self, connection: Connection, seconds: float) -> None:
-        """Write the row. Its column ``lease`` is read by relays of the second schema, which may still run."""
-        if self.renew_at_once(connection, seconds):
+        """Extend the registration, or insert it if it is missing."""
+        if self.renew_existing(connection, seconds):
             return
-        row = {"relay": self.relay_id, "version": self.version[:32], "host": self.host[:255]}
-        connection.execute(
-            text(
-                "INSERT INTO outbox_relay (relay_id, alive_until, lease, version, host, started_at) VALUES"
-                f" (:relay, {after(connection, f'{seconds:f}')}, 'partition', :version, :host, {now(connection)})"
-            ),
-            row,
+        dialect = dialect_of(connection)
+        sql = (
+            "INSERT INTO outbox_relay (relay_id, alive_until, lease, version, host, started_at)"
+            f" VALUES (:relay, {dialect.now_plus(f'{seconds:f}')}, 'partition', :version, :host, {dialect.now})"
         )
+        connection.execute(text(sql), {"relay": self.relay_id, "version": self.version[:32], "host": self.host[:255]})
 
-    def renew_at_once(self, connection: Connection, seconds: float) -> bool:
-        """The same in one statement that needs no transaction; False when there is no row."""
-        sql = f"UPDATE outbox_relay SET alive_until = {after(connection, f'{seconds:f}')} WHERE relay_id = :relay"
+    def renew_existing(self, connection: Connection, seconds: float) -> bool:
+        """Extend the registration with one statement, which needs no transaction. Return False if it is missing."""
+        alive_until = dialect_of(connection).now_plus(f"{seconds:f}")
+        sql = f"UPDATE outbox_relay SET alive_until = {alive_until} WHERE relay_id = :relay"
         return connection.execute(text(sql), {"relay": self.relay_id}).rowcount == 1
 
-    def want_share(self, connection: Connection, *, wanted: bool) -> None:
-        """Others leave partitions only to a relay that wants some."""
+    def set_standby(self, connection: Connection, *, standby: bool) -> None:
+        """Record whether the other relays should leave this one out when they divide the partitions."""
         sql = "UPDATE outbox_relay SET lease = :kind WHERE relay_id = :relay AND lease <> :kind"
-        connection.execute(text(sql), {"relay": self.relay_id, "kind": "partition" if wanted else "none"})
+        connection.execute(text(sql), {"relay": self.relay_id, "kind": "none" if standby else "partition"})
 
-    def leave(self, connection: Connection) -> None:
-        """Delete the row."""
+    def deregister(self, connection: Connection) -> None:
+        """Delete the registration."""
         connection.execute(text("DELETE FROM outbox_relay WHERE relay_id = :relay"), {"relay": self.relay_id})
 
 
 def add_missing_partitions(connection: Connection) -> None:
-    """A partition table that somebody emptied is filled again.
+    """Restore the rows of ``outbox_partition`` that were deleted by hand.
 
-    Without a lock on ``outbox_meta``: at SERIALIZABLE each writer's first ``add`` holds one there until it commits.
+    This must not lock ``outbox_meta``. At SERIALIZABLE, every application transaction that adds an event holds a lock
+    on that table until it commits.
     """
-    partitions = connection.execute(text("SELECT partitions FROM outbox_meta WHERE singleton = 1")).scalar()
-    if partitions is None:  # emptied, or hidden from us, while relays run
+    partition_count = connection.scalar(text("SELECT partitions FROM outbox_meta WHERE singleton = 1"))
+    if partition_count is None:  # The row was deleted, or row-level security hides it.
         check_schema(connection)
         return
-    there = set(connection.scalars(text("SELECT partition_no FROM outbox_partition")).all())
-    missing = [{"number": number} for number in range(partitions) if number not in there]
-    if missing:
-        insert = "INSERT INTO outbox_partition (partition_no) VALUES (:number)"
-        unless_there = (
-            insert.replace("INSERT", "INSERT IGNORE")
-            if connection.dialect.name in {"mysql", "mariadb"}
-            else f"{insert} ON CONFLICT DO NOTHING"
-        )
-        connection.execute(text(unless_there), missing)  # another relay may do the same just now
+    existing = set(connection.scalars(text("SELECT partition_no FROM outbox_partition")).all())
+    if missing := [{"partition_no": number} for number in range(partition_count) if number not in existing]:
+        on_conflict = dialect_of(connection).on_conflict_ignore("partition_no")  # Other relays do the same.
+        sql = f"INSERT INTO outbox_partition (partition_no) VALUES (:partition_no){on_conflict}"
+        connection.execute(text(sql), missing)
 
 
-_FENCE: Final = "partition_no = :number AND owner = :owner AND token = :token AND nonce = :nonce"
-NONCE_BITS: Final = 62
-_LOCK_WAIT_TIMEOUT: Final = 1205
-_MAX_REFUSED: Final = 2
+def read_members(connection: Connection) -> Members:
+    """Read the running relays and the state of all partitions with one query."""
+    dialect = dialect_of(connection)
+    sql = (
+        "SELECT -1 AS partition_no, relay_id, 0 AS free, 0 AS free_in FROM outbox_relay"
+        f" WHERE lease = 'partition' AND alive_until > {dialect.now}"
+        f" UNION ALL SELECT partition_no, owner, CASE WHEN {_is_free(dialect)} THEN 1 ELSE 0 END,"
+        f" -{dialect.seconds_since('leased_until')} FROM outbox_partition"
+    )
+    rows = connection.execute(text(sql)).all()
+    states = [
+        PartitionState(partition_no, owner, bool(free), 0.0 if free else max(0.0, float(free_in)))
+        for partition_no, owner, free, free_in in rows
+        if partition_no >= 0
+    ]
+    return Members(sorted(row.relay_id for row in rows if row.partition_no < 0), sorted(states))
 
 
-class Wanted(NamedTuple):
-    """Partitions to take, each with the nonce it will have: by it a repeated attempt knows what the first one took."""
+def read_owners(connection: Connection, partition_nos: Sequence[int]) -> dict[int, tuple[str, int]]:
+    """Return the owner (empty if there is none) and the fencing token of each partition."""
+    sql = f"SELECT partition_no, owner, token FROM outbox_partition WHERE partition_no IN ({sql_list(partition_nos)})"
+    return {partition_no: (owner, token) for partition_no, owner, token in connection.execute(text(sql))}
+
+
+def read_low_watermarks(connection: Connection, partition_nos: Sequence[int]) -> dict[int, int]:
+    """Return the stored low watermark of each partition."""
+    sql = f"SELECT partition_no, low_watermark FROM outbox_partition WHERE partition_no IN ({sql_list(partition_nos)})"
+    return {row.partition_no: row.low_watermark for row in connection.execute(text(sql))}
+
+
+# Acquiring
+
+
+class Claim(NamedTuple):
+    """A request for partitions.
+
+    The nonces are chosen in advance. If a commit succeeds but its reply is lost, the retry uses them to recognize the
+    partitions that it has already acquired.
+    """
 
     nonces: Mapping[int, int]
-    owner: str
-    lease: float
+    terms: LeaseTerms
 
     @classmethod
-    def of(cls, partition_nos: Sequence[int], owner: str, lease: float) -> Wanted:
-        """With fresh nonces."""
-        return cls({number: secrets.randbits(NONCE_BITS) for number in sorted(set(partition_nos))}, owner, lease)
+    def for_partitions(cls, partition_nos: Sequence[int], terms: LeaseTerms) -> Claim:
+        """Create a claim with a new random nonce for each partition."""
+        return cls({number: secrets.randbits(_NONCE_BITS) for number in sorted(set(partition_nos))}, terms)
 
 
-def members(connection: Connection) -> Members:
-    """One statement. Primary keys of two small tables."""
-    rows = connection.execute(
-        text(
-            f"SELECT -1 AS n, relay_id AS who, 0 AS free, 0 AS left_for FROM outbox_relay"
-            f" WHERE lease = 'partition' AND alive_until > {now(connection)}"
-            f" UNION ALL SELECT partition_no, owner, CASE WHEN {_free(connection)} THEN 1 ELSE 0 END,"
-            f" -{age(connection, 'leased_until')} FROM outbox_partition"
-        )
-    ).all()
-    states = [
-        PartitionState(n, who, bool(free), 0.0 if free else max(0.0, float(s))) for n, who, free, s in rows if n >= 0
-    ]
-    return Members(sorted(who for n, who, _, _ in rows if n < 0), sorted(states))
+class _PartitionRow(NamedTuple):
+    partition_no: int
+    owner: str
+    token: int
+    nonce: int
+    low_watermark: int
+    in_flight_max_id: int
+    recovery_max_id: int
+    crashes: int
 
 
-def owners(connection: Connection, partition_nos: Sequence[int]) -> dict[int, tuple[str, int]]:
-    """Owner ('' for none) and token by partition; locks nothing."""
-    numbers = ", ".join(str(int(number)) for number in partition_nos) or "-1"
-    sql = f"SELECT partition_no, owner, token FROM outbox_partition WHERE partition_no IN ({numbers})"
-    return {number: (owner, token) for number, owner, token in connection.execute(text(sql))}
-
-
-def acquire(connection: Connection, wanted: Wanted, locked: set[int], *, skip_locked: bool) -> list[Partition]:
-    """Take what is free of the wanted partitions, in the open transaction, in their order.
-
-    ``locked`` remembers, from one call to the next, those that were waited for in vain.
-    """
-    last_event = connection.execute(text("SELECT MAX(id) FROM outbox_event")).scalar() or 0
-    rows = _free_ones(connection, wanted, " FOR UPDATE SKIP LOCKED" if skip_locked else "")
-    if any(row.crashes >= ISOLATION_THRESHOLD for row in rows):
-        at_work = set(connection.scalars(text("SELECT owner FROM outbox_partition WHERE in_flight_max_id > 0")))
-        rows = [row if row.owner in at_work else _cleared(row) for row in rows]
-    if skip_locked or connection.dialect.name == "sqlite":
-        taken = [found for row in rows if (found := _take(connection, wanted, row, last_event))]
-    else:
-        taken = _take_unlocked(connection, wanted, rows, last_event, locked)
-    held = holds.of_partitions(connection, [one.lease.partition_no for one in taken]) if taken else []
-    return [
-        one._replace(holds=[hold for hold in held if hold.ordering_key.partition_no == one.lease.partition_no])
-        for one in taken
-    ]
-
-
-def _take_unlocked(
-    connection: Connection, wanted: Wanted, rows: Sequence[Any], last_event: int, locked: set[int]
+def acquire(
+    connection: Connection, statements: Statements, claim: Claim, timed_out: set[int], *, skip_locked: bool
 ) -> list[Partition]:
-    """Where no statement can pass over locked rows: a frozen relay may hold any of them, and what we own must not wait
-    for it. So each is waited for a second, two at most, and the next attempt leaves those out. Always in ascending
-    order, or two relays would deadlock."""
-    if all(row[0] in locked for row in rows):
-        locked.clear()
-    refused = 0
-    taken: list[Partition] = []
-    connection.exec_driver_sql("SET @before = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = 1")
-    try:
-        for row in [row for row in rows if row[0] not in locked]:
-            try:
-                found = _take(connection, wanted, row, last_event)
-            except OperationalError as error:  # a lock's time-out undoes the statement alone
-                if error.orig is None or error.orig.args[0] != _LOCK_WAIT_TIMEOUT:
-                    raise
-                locked.add(row[0])
-                refused += 1
-                if refused == _MAX_REFUSED:
-                    break
-            else:
-                taken += [found] if found else []
-    finally:
-        if not connection.invalidated:  # else it is lost, and its settings with it
-            connection.exec_driver_sql("SET innodb_lock_wait_timeout = @before")
-    return taken
+    """Acquire the free partitions of a claim, in ascending order, in the caller's transaction.
 
-
-def extend(connection: Connection, owner: str, lease: float, leases: Sequence[Lease]) -> list[Lease]:
-    """Renew the leases; returns those that are lost."""
-    if extend_all(connection, owner, lease, leases):
-        return []
-    until = after(connection, f"{lease:f}")
-    sql = text(f"UPDATE outbox_partition SET leased_until = {until}, lease_ms = :lease_ms WHERE {_FENCE}")
-    milliseconds = lease_ms(lease)
+    Args:
+        connection: A connection with an open transaction.
+        statements: The SQL for this database.
+        claim: The partitions to acquire.
+        timed_out: The partitions whose row lock timed out in earlier calls. This function updates the set.
+        skip_locked: Whether the server supports ``FOR UPDATE SKIP LOCKED``. Without it, the rows are read without a
+            lock, and only the condition of the UPDATE decides which relay gets a partition.
+    """
+    max_event_id = connection.scalar(text("SELECT MAX(id) FROM outbox_event")) or 0
+    rows = _reset_unrelated_crashes(connection, _select_acquirable(connection, claim, skip_locked=skip_locked))
+    if skip_locked or not statements.dialect.has_row_locks:
+        results = [_acquire_row(connection, claim, row, max_event_id) for row in rows]
+    else:
+        results = _acquire_with_lock_timeout(connection, statements, claim, rows, max_event_id, timed_out)
+    acquired = [partition for partition in results if partition is not None]
+    holds = load_holds(connection, [partition.lease.partition_no for partition in acquired])
     return [
-        one
-        for one in sorted(leases)
-        if not connection.execute(sql, {**_fence(one, owner), "lease_ms": milliseconds}).rowcount
+        partition._replace(
+            holds=[hold for hold in holds if hold.ordering_key.partition_no == partition.lease.partition_no]
+        )
+        for partition in acquired
     ]
 
 
-def extend_all(connection: Connection, owner: str, lease: float, leases: Sequence[Lease]) -> bool:
-    """All of them in one statement, where it can be told to lock them in the order of the key, as a settlement does.
-
-    False: some are lost, or this server cannot (there is nothing to renew, too).
-    """
-    dialect = connection.dialect.name
-    if not leases or dialect == "sqlite":
-        return False
-    fences = " OR ".join(
-        f"(partition_no = {one.partition_no:d} AND token = {one.token:d} AND nonce = {one.nonce:d})" for one in leases
+def _select_acquirable(connection: Connection, claim: Claim, *, skip_locked: bool) -> list[_PartitionRow]:
+    """Select the free partitions, and those that an earlier attempt may have acquired already."""
+    dialect = dialect_of(connection)
+    sql = (
+        f"SELECT {', '.join(_PartitionRow._fields)} FROM outbox_partition"
+        f" WHERE partition_no IN ({sql_list(claim.nonces)}) AND ({_is_free(dialect)} OR owner = :owner)"
+        f" ORDER BY partition_no{dialect.for_update(skip_locked=True) if skip_locked else ''}"
     )
-    mine = f"owner = :owner AND ({fences})"
-    hint = " FORCE INDEX (PRIMARY)"
-    if dialect == "postgresql":
-        # An UPDATE alone locks in the order in which it meets the rows.
-        hint = ""
-        locked = f"SELECT partition_no FROM outbox_partition WHERE {mine} ORDER BY partition_no FOR NO KEY UPDATE"
-        mine = f"{mine} AND partition_no = ANY(ARRAY({locked}))"
-    return connection.execute(
-        text(
-            f"UPDATE outbox_partition{hint} SET leased_until = {after(connection, f'{lease:f}')},"
-            f" lease_ms = :lease_ms WHERE {mine}"
-        ),
-        {"lease_ms": lease_ms(lease), "owner": owner},
-    ).rowcount == len(leases)
+    return [_PartitionRow(*row) for row in connection.execute(text(sql), {"owner": claim.terms.owner})]
+
+
+def _reset_unrelated_crashes(connection: Connection, rows: list[_PartitionRow]) -> list[_PartitionRow]:
+    """Reset high crash counts if the last owner had nothing in flight in any partition. No event caused that crash."""
+    if not any(row.crashes >= ISOLATION_THRESHOLD for row in rows):
+        return rows
+    publishing_owners = set(connection.scalars(text("SELECT owner FROM outbox_partition WHERE in_flight_max_id > 0")))
+    return [
+        row._replace(recovery_max_id=0, crashes=0)
+        if row.crashes >= ISOLATION_THRESHOLD and row.owner and row.owner not in publishing_owners
+        else row
+        for row in rows
+    ]
+
+
+def _acquire_with_lock_timeout(
+    connection: Connection,
+    statements: Statements,
+    claim: Claim,
+    rows: Sequence[_PartitionRow],
+    max_event_id: int,
+    timed_out: set[int],
+) -> list[Partition | None]:
+    """Acquire partitions on a server without SKIP LOCKED.
+
+    A frozen relay may have locked any of the rows, and waiting for it would stall the partitions that this relay
+    already owns. So each lock wait is short, the attempt ends after two timeouts, and the next attempt skips those
+    rows. The rows must be in ascending order, or two relays could deadlock.
+    """
+    if all(row.partition_no in timed_out for row in rows):
+        timed_out.clear()
+    timeouts = 0
+    results = []
+    with statements.short_lock_timeout(connection):
+        for row in [row for row in rows if row.partition_no not in timed_out]:
+            try:
+                results.append(_acquire_row(connection, claim, row, max_event_id))
+            except OperationalError as error:
+                if not statements.is_lock_timeout(error):
+                    raise
+                timed_out.add(row.partition_no)
+                timeouts += 1
+                if timeouts == _MAX_LOCK_TIMEOUTS:
+                    break
+    return results
+
+
+def _acquire_row(connection: Connection, claim: Claim, row: _PartitionRow, max_event_id: int) -> Partition | None:
+    """Acquire one partition with a compare-and-set. Return None if another relay was faster."""
+    partition_no, owner, token, nonce, low_watermark, in_flight_max_id, recovery_max_id, crashes = row
+    old_lease = Lease(partition_no, token, nonce)
+    if owner == claim.terms.owner and nonce == claim.nonces[partition_no]:
+        return Partition(old_lease, low_watermark, recovery_max_id, crashes, ())
+    if owner and in_flight_max_id:  # The previous owner crashed with events in flight.
+        crashes, recovery_max_id = crashes + 1, max(recovery_max_id, min(in_flight_max_id, max_event_id))
+    if low_watermark > max_event_id:  # The database was restored and will reuse row IDs.
+        low_watermark = 0
+    dialect = dialect_of(connection)
+    sql = (
+        "UPDATE outbox_partition SET owner = :new_owner, token = token + 1, nonce = :new_nonce, lease_ms = :lease_ms,"
+        f" leased_until = {dialect.now_plus(f'{claim.terms.seconds:f}')}, low_watermark = :low_watermark,"
+        " in_flight_max_id = 0, recovery_max_id = :recovery_max_id, crashes = :crashes"
+        f" WHERE {_HAS_LEASE} AND {_is_free(dialect)}"
+    )
+    parameters = {
+        **_lease_parameters(old_lease, owner),
+        "new_owner": claim.terms.owner,
+        "new_nonce": claim.nonces[partition_no],
+        "lease_ms": claim.terms.milliseconds,
+        "low_watermark": low_watermark,
+        "recovery_max_id": recovery_max_id,
+        "crashes": min(crashes, _MAX_STORED_CRASHES),
+    }
+    if not connection.execute(text(sql), parameters).rowcount:
+        return None
+    new_lease = Lease(partition_no, token + 1, claim.nonces[partition_no])
+    return Partition(new_lease, low_watermark, recovery_max_id, crashes, ())
+
+
+# Using and ending leases
+
+
+def renew(connection: Connection, statements: Statements, terms: LeaseTerms, leases: Sequence[Lease]) -> list[Lease]:
+    """Renew leases, and return those that are lost."""
+    if not leases or statements.renew_all(connection, terms, leases):
+        return []
+    sql = text(
+        f"UPDATE outbox_partition SET leased_until = {statements.dialect.now_plus(f'{terms.seconds:f}')},"
+        f" lease_ms = :lease_ms WHERE {_HAS_LEASE}"
+    )
+    return [
+        lease
+        for lease in sorted(leases)
+        if not connection.execute(
+            sql, {**_lease_parameters(lease, terms.owner), "lease_ms": terms.milliseconds}
+        ).rowcount
+    ]
+
+
+def lock_lease(connection: Connection, owner: str, lease: Lease) -> bool:
+    """Return True if the lease is valid. It then cannot be taken over until the transaction ends."""
+    sql = f"SELECT 1 FROM outbox_partition WHERE {_HAS_LEASE}{dialect_of(connection).for_update()}"
+    return connection.execute(text(sql), _lease_parameters(lease, owner)).first() is not None
+
+
+def increment_claims(connection: Connection, owner: str, lease: Lease, key: DeliveryKey, *, parked: bool) -> int:
+    """Increment a row's ``claims`` under its lease. Return the new value, or 0 if the lease or the row is gone."""
+    if not lock_lease(connection, owner, lease):
+        return 0
+    table, parameters = "outbox_ready", key._asdict()
+    if parked:
+        table, parameters["key_hash"] = "outbox_parked", find_key_hash(connection, key)
+    is_row = " AND ".join(f"{column} = :{column}" for column in parameters)
+    update = f"UPDATE {table} SET claims = claims + 1 WHERE {is_row} AND claims < {MAX_ATTEMPTS}"
+    connection.execute(text(update), parameters)
+    return connection.scalar(text(f"SELECT claims FROM {table} WHERE {is_row}"), parameters) or 0
 
 
 def release(connection: Connection, owner: str, progress: Sequence[Progress]) -> None:
-    """Give partitions up; stale leases change nothing."""
+    """Store the progress of partitions and end their leases. Stale leases change nothing."""
     sql = text(
-        "UPDATE outbox_partition SET owner = '', leased_until = '1970-01-01 00:00:00', low_watermark = :low,"
-        f" in_flight_max_id = :handed, recovery_max_id = :careful, crashes = :crashes WHERE {_FENCE}"
+        f"UPDATE outbox_partition SET {NO_OWNER}, low_watermark = :low_watermark, in_flight_max_id = :in_flight_max_id,"
+        f" recovery_max_id = :recovery_max_id, crashes = :crashes WHERE {_HAS_LEASE}"
     )
-    for one in sorted(progress):
-        state = {
-            "low": one.low_watermark,
-            "handed": one.in_flight_max_id,
-            "careful": one.recovery_max_id,
-            "crashes": one.crashes,
-        }
-        connection.execute(sql, {**_fence(one.lease, owner), **state})
+    for state in sorted(progress):
+        parameters = state._asdict()
+        connection.execute(sql, {**_lease_parameters(parameters.pop("lease"), owner), **parameters})
 
 
 def end_leases(connection: Connection, owner: str) -> None:
-    """Free all partitions of an owner, with the marks that the database has: its own are not to be trusted."""
-    free = "owner = '', leased_until = '1970-01-01 00:00:00', in_flight_max_id = 0"
-    connection.execute(text(f"UPDATE outbox_partition SET {free} WHERE owner = :owner"), {"owner": owner})
+    """End all leases of a relay whose in-memory progress cannot be trusted, keeping the stored watermarks."""
+    sql = f"UPDATE outbox_partition SET {NO_OWNER}, in_flight_max_id = 0 WHERE owner = :owner"
+    connection.execute(text(sql), {"owner": owner})
 
 
-def lease_ms(lease: float) -> int:
-    """The length that no end may exceed."""
-    return -int(-lease * 1_000 // 1)
+def _lease_parameters(lease: Lease, owner: str) -> dict[str, Any]:
+    return {**lease._asdict(), "owner": owner}
 
 
-def _fence(lease: Lease, owner: str) -> dict[str, Any]:
-    return {"number": lease.partition_no, "owner": owner, "token": lease.token, "nonce": lease.nonce}
-
-
-def _free(connection: Connection) -> str:
-    impossible = after(connection, "lease_ms / 1000.0")
-    return f"(owner = '' OR leased_until <= {now(connection)} OR leased_until > {impossible})"
-
-
-def _free_ones(connection: Connection, wanted: Wanted, lock: str) -> Sequence[Any]:
-    """Free partitions, and those that an earlier attempt took whose commit went through unheard."""
-    numbers = ", ".join(map(str, wanted.nonces)) or "-1"
-    return connection.execute(
-        text(
-            "SELECT partition_no, owner, token, nonce, low_watermark, in_flight_max_id, recovery_max_id, crashes FROM outbox_partition"
-            f" WHERE partition_no IN ({numbers}) AND ({_free(connection)} OR owner = :me) ORDER BY partition_no{lock}"
-        ),
-        {"me": wanted.owner},
-    ).all()
-
-
-def _cleared(row: Any) -> Any:
-    """Its owner died, or left, while nothing of any partition was on its way: no event kills relays here."""
-    return (*row[:6], 0, 0) if row.owner and row.crashes >= ISOLATION_THRESHOLD else row
-
-
-def _take(connection: Connection, wanted: Wanted, row: Any, last_event: int) -> Partition | None:
-    number, owner, token, nonce, low_watermark, in_flight_max_id, recovery_max_id, crashes = row
-    if owner == wanted.owner and nonce == wanted.nonces[number]:
-        return Partition(Lease(number, token, nonce), low_watermark, recovery_max_id, crashes, ())
-    if owner and in_flight_max_id:  # not released, with events on their way: the owner crashed
-        crashes, recovery_max_id = crashes + 1, max(recovery_max_id, min(in_flight_max_id, last_event))
-    low_watermark = low_watermark if low_watermark <= last_event else 0  # ids are used again after a restore
-    lease = Lease(number, token + 1, wanted.nonces[number])
-    sql = (
-        f"UPDATE outbox_partition SET owner = :me, token = token + 1, nonce = :fresh, lease_ms = :lease_ms,"
-        f" leased_until = {after(connection, f'{wanted.lease:f}')}, low_watermark = :low, in_flight_max_id = 0,"
-        f" recovery_max_id = :careful, crashes = :crashes WHERE {_FENCE} AND {_free(connection)}"
-    )
-    state = {"low": low_watermark, "careful": recovery_max_id, "crashes": min(crashes, 32_767), "fresh": lease.nonce}
-    found = {**_fence(Lease(number, token, nonce), owner), "me": wanted.owner, "lease_ms": lease_ms(wanted.lease)}
-    if not connection.execute(text(sql), {**state, **found}).rowcount:
-        return None  # another relay was quicker
-    return Partition(lease, low_watermark, recovery_max_id, crashes, ())
+def _is_free(dialect: Dialect) -> str:
+    latest_valid_end = dialect.now_plus("lease_ms / 1000.0")
+    return f"(owner = '' OR leased_until <= {dialect.now} OR leased_until > {latest_valid_end})"

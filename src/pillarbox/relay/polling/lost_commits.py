@@ -1,171 +1,184 @@
-"""Noticing that the database has lost commits: it was restored, or a replica that was behind has become the writer.
+"""Detecting that the database was rewound, because a backup was restored or a lagging replica was promoted.
 
-Their ids are drawn again, and the leases look as they did. A relay that went on would take new events for those that it
-has sent, and not look for others below its watermarks. So it keeps asking for the newest event that it has read: while
-that is there, no id up to it is drawn again. After a reconnect it asks for its last receipt, too.
+A rewound database reuses the row IDs of the lost commits, while the leases still look valid. A relay that continued
+would mistake new events for those it has already sent, and would miss events below its watermarks. The relay therefore
+keeps checking for the newest event that it has read. As long as that event exists, no ID up to it can be reused. After
+a connection error, the relay also checks for its latest receipt.
 """
 
 from __future__ import annotations
 
 import time
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, select
 
-from pillarbox.db import clock
-from pillarbox.db import incidents as notes
+from pillarbox.db import clock, incidents
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.schema import outbox_event, outbox_receipt
 from pillarbox.logs import get_logger
-from pillarbox.relay.polling import leases as ownership
-from pillarbox.relay.polling.connection import Run
+from pillarbox.relay.polling.connection import RunStatement
+from pillarbox.relay.polling.leases import end_leases
 from pillarbox.relay.store import DeliveryKey, ReadResult
 
 log = get_logger("pillarbox.db")
 
 
-class Landmark(NamedTuple):
-    """An event that was there at the monotonic time ``at``."""
+class SeenEvent(NamedTuple):
+    """An event that existed at the monotonic time ``seen_at``. The default value stands for no event."""
 
-    row: int = 0
+    row_id: int = 0
     event_id: str = ""
-    at: float = 0.0
+    seen_at: float = 0.0
 
 
-class NewestRead:
-    """The event with the highest row id that one relay has read. For one thread; any may read ``lost``."""
+class RewindDetector:
+    """Tracks the newest event that one relay has read. Only ``newest`` and ``lost`` may be read from other threads.
+
+    Attributes:
+        newest: The event with the highest row ID that the relay has read.
+        last_receipt: The delivery that the relay most recently settled as sent.
+        lost: The value that ``newest`` had when the latest rewind was detected.
+    """
 
     def __init__(self, owner: str, *, keep_sent: bool = True) -> None:
+        self.newest = SeenEvent()
+        self.last_receipt: DeliveryKey | None = None
+        self.lost: SeenEvent | None = None
         self._owner = owner
         self._keep_sent = keep_sent
-        self.newest = Landmark()
-        self._published = Landmark()  # like ``newest``, but without the events that only wait in the log's buffer
-        self.receipt: DeliveryKey | None = None
-        """The delivery that was last settled as sent."""
-        self.lost: Landmark | None = None
-        """The newest when the database last went back."""
+        self._newest_published = SeenEvent()  # Unlike ``newest``, this excludes events buffered from the log.
 
-    def note(self, reading: ReadResult) -> ReadResult:
-        """These were read; returns them."""
-        row, event_id, _ = self._published
-        for one in reading.deliveries:
-            if one.key.id > row:
-                row, event_id = one.key.id, one.message.event_id
-        self.note_published(row, event_id)
-        return reading
+    def note_read(self, result: ReadResult) -> None:
+        """Note deliveries that were read for publishing."""
+        row_id, event_id, _ = self._newest_published
+        for delivery in result.deliveries:
+            if delivery.key.id > row_id:
+                row_id, event_id = delivery.key.id, delivery.message.event_id
+        self.note_published(row_id, event_id)
 
-    def note_published(self, row: int, event_id: str) -> None:
-        """Note an event that the broker has, or may have."""
-        if row > self._published.row:
-            self._published = Landmark(row, event_id, time.monotonic())
-        self.note_buffered(row, event_id)
+    def note_published(self, row_id: int, event_id: str) -> None:
+        """Note an event that the broker has received, or may have received."""
+        if row_id > self._newest_published.row_id:
+            self._newest_published = SeenEvent(row_id, event_id, time.monotonic())
+        self.note_buffered(row_id, event_id)
 
-    def note_buffered(self, row: int, event_id: str) -> None:
-        """Note an event that was read from the log and waits in memory."""
-        if row > self.newest.row:
-            self.newest = Landmark(row, event_id, time.monotonic())
+    def note_buffered(self, row_id: int, event_id: str) -> None:
+        """Note an event that was read from the transaction log and is waiting in memory."""
+        if row_id > self.newest.row_id:
+            self.newest = SeenEvent(row_id, event_id, time.monotonic())
 
     @property
-    def sql(self) -> str:
-        """A value for a SELECT: 1 when the database has certainly gone back. No pruner takes the highest id."""
-        row, event_id, _ = self.newest
-        if not event_id.replace("-", "").isalnum():  # none yet, or a foreign writer's that has no place in SQL
+    def is_rewound_sql(self) -> str:
+        """A SQL expression that is 1 if the database was certainly rewound. Pruning never deletes the highest ID."""
+        row_id, event_id, _ = self.newest
+        # There may be no event yet, or another program may have written an event ID that is unsafe to put into SQL.
+        if not event_id.replace("-", "").isalnum():
             return "0"
         return (
-            f"CASE WHEN COALESCE((SELECT MAX(id) FROM outbox_event), 0) < {row:d}"
-            f" OR (SELECT event_id FROM outbox_event WHERE id = {row:d}) <> '{event_id}' THEN 1 ELSE 0 END"
+            f"CASE WHEN COALESCE((SELECT MAX(id) FROM outbox_event), 0) < {row_id:d}"
+            f" OR (SELECT event_id FROM outbox_event WHERE id = {row_id:d}) <> '{event_id}' THEN 1 ELSE 0 END"
         )
 
-    def check(self, run: Run, after_error: bool) -> bool:
-        """If commits are lost, all leases end, so that nothing more is settled under them. Returns whether they did.
+    def check(self, run: RunStatement, after_error: bool) -> bool:
+        """Check for lost commits. If there may be any, end the relay's leases and return True.
 
-        An event that is gone below newer ones may have been pruned. That counts only after an error, where a doubt
-        costs a batch sent twice; and it is reported only if a pruner would have taken the one before it first.
+        If the newest event is missing but newer ones exist, it may simply have been pruned. That ends the leases only
+        after a connection error, where a false alarm costs at most one duplicate batch. It is reported as a rewind only
+        if an older event still exists that pruning would have deleted first.
         """
-        if not self.newest.row:
+        if not self.newest.row_id:
             return False
-        certain, in_doubt = run(lambda connection: self._look(connection, after_error))
-        if not (certain or in_doubt):
+        is_certain, is_possible = run(lambda connection: self._query(connection, after_error))
+        if not (is_certain or is_possible):
             return False
-        run(lambda connection: ownership.end_leases(connection, self._owner))
-        row, event_id, _ = self.newest
-        if not after_error and run(self._only_unpublished_are_gone):
-            log.warning("event %s in row %d was deleted before it was published", event_id, row)
-            self.newest = self._published
+        run(lambda connection: end_leases(connection, self._owner))
+        row_id, event_id, _ = self.newest
+        if not after_error and run(self._only_unpublished_are_missing):
+            log.warning("event %s in row %d was deleted before it was published", event_id, row_id)
+            self.newest = self._newest_published
             return True
-        if certain:
+        if is_certain:
             self.lost = self.newest
-            log.error(
-                "the database went back in time, behind event %s in row %d: see `pillarbox status`", event_id, row
-            )
+            log.error("the database was rewound to before event %s in row %d; run `pillarbox status`", event_id, row_id)
         else:
-            log.warning("event %s is not in row %d any more (pruned?): the partitions are taken anew", event_id, row)
-        self.newest, self._published, self.receipt = Landmark(), Landmark(), None
+            log.warning("event %s is no longer in row %d (pruned?); acquiring the partitions again", event_id, row_id)
+        self.newest, self._newest_published, self.last_receipt = SeenEvent(), SeenEvent(), None
         return True
 
-    def _only_unpublished_are_gone(self, connection: Connection) -> bool:
-        """Deleting a waiting event is how an operator withdraws it, and is not a sign of a restore."""
-        row, event_id, _ = self._published
-        if row == self.newest.row:
+    def _only_unpublished_are_missing(self, connection: Connection) -> bool:
+        """Recognize an operator who deleted a waiting event to withdraw it, which is not a rewind."""
+        row_id, event_id, _ = self._newest_published
+        if row_id == self.newest.row_id:
             return False
-        sql = f"SELECT event_id FROM outbox_event WHERE id IN ({row:d}, {self.newest.row:d})"
-        return [found for (found,) in fetch(connection, sql)] == ([event_id] if row else [])
+        sql = f"SELECT event_id FROM outbox_event WHERE id IN ({row_id:d}, {self.newest.row_id:d})"
+        return [row[0] for row in fetch(connection, sql)] == ([event_id] if row_id else [])
 
-    def _look(self, connection: Connection, after_error: bool) -> tuple[bool, bool]:
-        sql = f"SELECT {self.sql}, (SELECT event_id FROM outbox_event WHERE id = {self.newest.row:d})"
-        certain, there = fetch(connection, sql)[0]
-        certain = bool(certain) or there not in (None, self.newest.event_id)
-        if not certain and after_error and self._keep_sent:
-            certain = self._receipt_is_lost(connection) or (there is None and _not_pruned(connection, self.newest))
-        return certain, after_error and there is None
+    def _query(self, connection: Connection, after_error: bool) -> tuple[bool, bool]:
+        """Return whether a rewind is certain, and whether one is possible."""
+        sql = f"SELECT {self.is_rewound_sql}, (SELECT event_id FROM outbox_event WHERE id = {self.newest.row_id:d})"
+        is_rewound, stored_event_id = fetch(connection, sql)[0]
+        is_missing = stored_event_id is None
+        is_certain = bool(is_rewound) or stored_event_id not in (None, self.newest.event_id)
+        if not is_certain and after_error and self._keep_sent:
+            is_certain = self._receipt_is_lost(connection) or (is_missing and _was_not_pruned(connection, self.newest))
+        return is_certain, after_error and is_missing
 
     def _receipt_is_lost(self, connection: Connection) -> bool:
-        if self.receipt is None:
+        if self.last_receipt is None:
             return False
-        number, row, destination_no = self.receipt
-        it = f"id = {row:d} AND destination_no = {destination_no:d}"
-        sql = (
-            f"SELECT 1 FROM outbox_ready WHERE partition_no = {number:d} AND {it}"
-            f" AND NOT EXISTS (SELECT 1 FROM outbox_receipt WHERE {it})"
+        partition_no, row_id, destination_no = self.last_receipt
+        is_delivery = f"id = {row_id:d} AND destination_no = {destination_no:d}"
+        is_ready_again = (
+            f"SELECT 1 FROM outbox_ready WHERE partition_no = {partition_no:d} AND {is_delivery}"
+            f" AND NOT EXISTS (SELECT 1 FROM outbox_receipt WHERE {is_delivery})"
         )
-        # An operator may be sending it again. Asked apart: a relay that does not prune has no other use for that table.
-        return bool(fetch(connection, sql)) and not fetch(connection, f"SELECT 1 FROM outbox_replay WHERE {it}")
+        # An operator may have replayed the event. This is a separate query because a relay that does not prune has no
+        # other use for outbox_replay.
+        was_replayed = f"SELECT 1 FROM outbox_replay WHERE {is_delivery}"
+        return bool(fetch(connection, is_ready_again)) and not fetch(connection, was_replayed)
 
 
-def report(connection: Connection, lost: Landmark, by: str) -> None:
-    """Write the note for operators, or correct it."""
-    last = _survivor(connection, lost)
-    first = last.id + 1 if last else 1
-    gone = f"has read event {lost.event_id} from row {lost.row}, where it is no more"
-    notes.write(
+def report_rewind(connection: Connection, lost: SeenEvent, relay_id: str) -> None:
+    """Write or update the incident that shows operators which row IDs were lost."""
+    survivor = _newest_survivor(connection, lost)
+    first_lost_id = survivor.id + 1 if survivor else 1
+    if first_lost_id <= lost.row_id:
+        body = f"read event {lost.event_id} from row {lost.row_id}, which no longer contains it"
+    else:
+        body = f"cannot find the last receipt that it wrote; events up to row {lost.row_id} are published again"
+    incidents.write(
         connection,
-        notes.DATABASE_REWOUND,
-        by=by,
-        subject=clock.aware(last.recorded_at).isoformat() if last else "",
-        body=gone
-        if first <= lost.row
-        else f"misses the last receipt that it wrote; events up to row {lost.row} go out again",
-        ids=(first, lost.row),
+        incidents.DATABASE_REWOUND,
+        by=relay_id,
+        subject=clock.aware(survivor.recorded_at).isoformat() if survivor else "",
+        body=body,
+        ids=(first_lost_id, lost.row_id),
         incident_id=f"lost-{lost.event_id}",
     )
 
 
-def _survivor(connection: Connection, lost: Landmark) -> Any:
-    """The newest event from before the loss: those that drew the lost ids again were recorded later."""
-    c = outbox_event.c
-    before = select(c.id, c.recorded_at, c.more_destinations).where(c.id <= lost.row)
-    before = before.where((c.recorded_at <= _then(connection, lost)) | (c.event_id == lost.event_id))
-    return connection.execute(before.order_by(c.id.desc()).limit(1)).first()
+def _newest_survivor(connection: Connection, lost: SeenEvent) -> Any:
+    """Return the newest event from before the rewind. Events that reuse the lost IDs were recorded later."""
+    events = outbox_event.c
+    query = select(events.id, events.recorded_at, events.more_destinations).where(
+        events.id <= lost.row_id,
+        (events.recorded_at <= _database_time_of(connection, lost)) | (events.event_id == lost.event_id),
+    )
+    return connection.execute(query.order_by(events.id.desc()).limit(1)).first()
 
 
-def _not_pruned(connection: Connection, gone: Landmark) -> bool:
-    last, c = _survivor(connection, gone), outbox_receipt.c
-    if last is None or last.more_destinations:
+def _was_not_pruned(connection: Connection, missing: SeenEvent) -> bool:
+    """Return True if an older event that was sent earlier still exists. Pruning would have deleted that one first."""
+    survivor = _newest_survivor(connection, missing)
+    if survivor is None or survivor.more_destinations:
         return False
-    return connection.scalar(select(c.id).where(c.id == last.id, c.sent_at <= _then(connection, gone))) is not None
+    receipts = outbox_receipt.c
+    sent_earlier = receipts.sent_at <= _database_time_of(connection, missing)
+    return connection.scalar(select(receipts.id).where(receipts.id == survivor.id, sent_earlier)) is not None
 
 
-def _then(connection: Connection, landmark: Landmark) -> Any:
-    ago = timedelta(seconds=time.monotonic() - landmark.at)
-    return clock.read(connection) - ago
+def _database_time_of(connection: Connection, event: SeenEvent) -> datetime:
+    age = timedelta(seconds=time.monotonic() - event.seen_at)
+    return clock.read(connection) - age

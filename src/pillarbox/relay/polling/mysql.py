@@ -1,47 +1,93 @@
-"""MySQL and MariaDB. Keys are written into the statement as numbers: no driver's placeholder is as fast.
+"""The polling store's SQL for MySQL and MariaDB.
 
-On a table that looks small the optimizer prefers to scan all of it, and then waits for rows that writers hold. UPDATE
-heeds FORCE INDEX (PRIMARY); SELECT and DELETE scan in spite of it, on every version. There the keys come as a table of
-their own that is joined first, or an optimizer hint forbids the scan.
+Keys are written into the statements as literals, which is faster than any driver's parameters.
+
+If a table looks small, the optimizer prefers a full scan, which then waits for rows that writers have locked. UPDATE
+respects ``FORCE INDEX (PRIMARY)``, but SELECT and DELETE scan anyway, on every version. They therefore either join from
+a derived table of keys, or use an optimizer hint that forbids the scan.
+
+Reads return each row as one packed column, because three extra columns cost PyMySQL as much as an extra row. The server
+joins the values with a byte that cannot occur in UTF-8, so nothing needs escaping. The payload may contain that byte
+and comes last. This makes reading 2.7 times cheaper for the client, at no extra cost for the server.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import json
+import secrets
+import time
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import datetime
 from typing import Any, Final
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, exc, text
 
+from pillarbox.db.dialects import MYSQL, is_mariadb
+from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.raw_sql import chunked, chunked_by_weight, fetch
-from pillarbox.relay.polling.leases import lease_ms
-from pillarbox.relay.polling.statements import Key, Keyed, Receipt, Renewal
-from pillarbox.relay.store import Hold, Parked, Progress, Sent, Span
+from pillarbox.events.message import Message
+from pillarbox.relay.polling.connection import Database
+from pillarbox.relay.polling.immediate_pruning import Receipt
+from pillarbox.relay.polling.statements import (
+    DELIVERY_COLUMNS,
+    EVENT_COLUMNS,
+    INSERT_HOLDS,
+    INSERT_PARKED,
+    INSERT_RECEIPTS,
+    MAX_INLINE_PAYLOAD,
+    Key,
+    LeaseTerms,
+    PartialDelivery,
+    PrimaryKey,
+    SizedRow,
+    Statements,
+    TransactionNames,
+    build_message,
+    match_leases,
+    new_tuple,
+    sql_list,
+)
+from pillarbox.relay.store import Delivery, DeliveryKey, Hold, Lease, Parked, Progress, Span
 
 KEYS_PER_STATEMENT: Final = 2_000
-"""A usual batch. Beyond range_optimizer_max_mem_size (8 MiB; 1.4 MB for these) MySQL scans, with warning 3170."""
+"""This many keys use 1.4 MB of ``range_optimizer_max_mem_size`` (8 MiB). Beyond that, MySQL scans (warning 3170)."""
 
-_LATER: Final = "UTC_TIMESTAMP(6) + INTERVAL %s MICROSECOND"
-_RECEIPT_AGAIN: Final = (
-    " ON DUPLICATE KEY UPDATE sent_at = VALUES(sent_at), relay = VALUES(relay), token = VALUES(token),"
-    " broker_partition = VALUES(broker_partition), broker_offset = VALUES(broker_offset)"
+_MAX_STATEMENT_BYTES: Final = 900_000  # Fits into a max_allowed_packet of 1 MiB.
+_ROW_OVERHEAD_BYTES: Final = 200  # An upper bound for the SQL of a parked row or a hold, without its texts.
+_MAX_CHARACTER_BYTES: Final = 4  # In UTF-8, or escaped.
+
+_NOW_PLUS: Final = "UTC_TIMESTAMP(6) + INTERVAL %s MICROSECOND"  # NULL if the parameter is NULL.
+_ER_LOCK_WAIT_TIMEOUT: Final = 1205
+
+# InnoDB does not report which tables a transaction has changed, so every transaction counts that has changed a row, is
+# running a statement, or is waiting for a lock. The name is the start time, the only value that stays the same when
+# the transaction is assigned an ID or when XA PREPARE detaches it from its thread.
+_LIST_TRANSACTIONS: Final = (
+    "SELECT /* {marker} */ CONCAT(trx_started, ''), trx_mysql_thread_id, CONNECTION_ID(), LEFT(trx_query, 60)"
+    " FROM information_schema.innodb_trx"
+    " WHERE trx_rows_modified > 0 OR trx_query IS NOT NULL OR trx_state = 'LOCK WAIT'"
 )
-_STATEMENT_BYTES: Final = 900_000
-"""Below 1 MiB, a small max_allowed_packet."""
-
-_ROW_BYTES: Final = 200  # what a parked row or a hold has besides its texts, with room to spare
-_CHARACTER_BYTES: Final = 4  # at most, as UTF-8 or escaped
+_TRANSACTION_LIST_INTERVAL: Final = 0.12
+"""The server refreshes ``innodb_trx`` only if it has not been read for 0.1 seconds. Faster reads keep it stale."""
 
 
-class MysqlStatements:
-    """See :class:`.Statements`."""
+class MysqlStatements(Statements):
+    """Implements :class:`Statements` for MySQL and MariaDB."""
 
-    def source(self, spans: Sequence[Span], limit: int, owner: str) -> tuple[str, tuple[Any, ...]]:
-        """Several ranges of PRIMARY in the order of the key, ended by LIMIT; the hints pin that order.
+    dialect = MYSQL
+    renews_in_autocommit = True
 
-        The list of owned partitions is made once for the statement, since nothing in it refers to a row.
-        """
+    def __init__(self) -> None:
+        super().__init__()
+        self._transaction_names = TransactionNames()
+        self._transactions: frozenset[str] | None = None
+        self._listed_at = -_TRANSACTION_LIST_INTERVAL
+
+    def ready_from_clause(self, spans: Sequence[Span], limit: int, owner: str) -> tuple[str, tuple[Any, ...]]:
+        """Read several ranges of the primary key in key order. The subquery is uncorrelated, so it runs only once."""
         ranges = " OR ".join(
-            [f"(r.partition_no = {n:d} AND r.id > {after:d} AND r.id <= {to:d})" for n, after, to in spans]
+            [f"(r.partition_no = {number:d} AND r.id > {after:d} AND r.id <= {to:d})" for number, after, to in spans]
         )
         return (
             "outbox_ready r FORCE INDEX (PRIMARY) LEFT JOIN outbox_event e ON e.id = r.id"
@@ -51,158 +97,297 @@ class MysqlStatements:
             (owner,),
         )
 
-    def advance(self, connection: Connection, renewal: Renewal, progress: Sequence[Progress]) -> int:
-        """One statement for all partitions of a batch."""
-        fences = " OR ".join(
-            f"(partition_no = {t.partition_no:d} AND token = {t.token:d} AND nonce = {t.nonce:d})"
-            for t in (one.lease for one in progress)
+    def read_rows(
+        self, connection: Connection, from_clause: str, parameters: tuple[Any, ...], held_hashes: Collection[int]
+    ) -> list[SizedRow]:
+        """Read each row as one packed column."""
+        rows = fetch(connection, f"SELECT STRAIGHT_JOIN {_packed_column(held_hashes)} FROM {from_clause}", parameters)
+        try:
+            return [_unpack_row(packed) for (packed,) in rows]
+        except AttributeError:  # A packed column is NULL if it would exceed max_allowed_packet.
+            rows = fetch(connection, f"SELECT STRAIGHT_JOIN {DELIVERY_COLUMNS} FROM {from_clause}", parameters)
+            return [_read_event_separately(connection, row, held_hashes) for row in rows]
+
+    def open_transactions(self, database: Database) -> frozenset[str] | None:
+        """List InnoDB's transactions. Return None without the PROCESS privilege, or if the server's list is stale."""
+        if time.monotonic() - self._listed_at >= _TRANSACTION_LIST_INTERVAL:
+            self._transactions = self._list_transactions(database)
+            self._listed_at = time.monotonic()
+        return self._transactions
+
+    def _list_transactions(self, database: Database) -> frozenset[str] | None:
+        marker = secrets.token_hex(8)
+        session, rows = database.write(lambda connection: _query_transactions(connection, marker))
+        # The list is fresh only if it contains this very query. Another client may have read it a moment ago.
+        own_thread = next((own for _, thread, own, query in rows if thread == own and marker in (query or "")), None)
+        if own_thread is None:
+            return None
+        names = frozenset(str(name) for name, thread, _, _ in rows if thread != own_thread)
+        return self._transaction_names.update((session, own_thread), names)
+
+    def renew_all(self, connection: Connection, terms: LeaseTerms, leases: Sequence[Lease]) -> bool:
+        """Force the primary key, which makes the UPDATE lock the rows in key order."""
+        sql = (
+            "UPDATE outbox_partition FORCE INDEX (PRIMARY)"
+            f" SET leased_until = {self.dialect.now_plus(f'{terms.seconds:f}')}, lease_ms = :lease_ms"
+            f" WHERE owner = :owner AND ({match_leases(leases)})"
         )
+        parameters = {"lease_ms": terms.milliseconds, "owner": terms.owner}
+        return connection.execute(text(sql), parameters).rowcount == len(leases)
+
+    @contextmanager
+    def short_lock_timeout(self, connection: Connection) -> Iterator[None]:
+        """Wait for at most one second, the lowest value that InnoDB allows."""
+        connection.exec_driver_sql("SET @before = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = 1")
+        try:
+            yield
+        finally:
+            if not connection.invalidated:
+                connection.exec_driver_sql("SET innodb_lock_wait_timeout = @before")
+
+    def is_lock_timeout(self, error: exc.OperationalError) -> bool:
+        """Check the server's error code."""
+        return error.orig is not None and error.orig.args[0] == _ER_LOCK_WAIT_TIMEOUT
+
+    def write_progress(self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress]) -> int:
+        """Update all partitions in one statement."""
         return connection.exec_driver_sql(
-            f"UPDATE outbox_partition FORCE INDEX (PRIMARY) SET leased_until = {_LATER}, lease_ms = %s,"
-            f" low_watermark = {_case(progress, lambda one: one.low_watermark)},"
-            f" in_flight_max_id = {_case(progress, lambda one: one.in_flight_max_id)},"
-            f" recovery_max_id = {_case(progress, lambda one: one.recovery_max_id)},"
-            f" crashes = {_case(progress, lambda one: one.crashes)}"
-            f" WHERE owner = %s AND ({fences})",
-            (_microseconds(renewal.lease), lease_ms(renewal.lease), renewal.owner),
+            f"UPDATE outbox_partition FORCE INDEX (PRIMARY) SET leased_until = {_NOW_PLUS}, lease_ms = %s,"
+            f" low_watermark = {_by_partition(progress, lambda state: state.low_watermark)},"
+            f" in_flight_max_id = {_by_partition(progress, lambda state: state.in_flight_max_id)},"
+            f" recovery_max_id = {_by_partition(progress, lambda state: state.recovery_max_id)},"
+            f" crashes = {_by_partition(progress, lambda state: state.crashes)}"
+            f" WHERE owner = %s AND ({match_leases(state.lease for state in progress)})",
+            (_microseconds(terms.seconds), terms.milliseconds, terms.owner),
         ).rowcount
 
-    def find(self, connection: Connection, keyed: Keyed, keys: Sequence[Key]) -> set[Key]:
-        """Key look-ups, whatever the table's size."""
-        columns = ", ".join(f"r.{name}" for name in keyed.columns)
-        found: set[Key] = set()
-        for part in chunked(keys, KEYS_PER_STATEMENT):
-            joined = _joined(connection, keyed, part)
-            found.update(fetch(connection, f"SELECT STRAIGHT_JOIN {columns} FROM {joined} FOR UPDATE"))
-        return found
+    def lock_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> set[Key]:
+        """Look up each row by its key, whatever the size of the table."""
+        columns = ", ".join(f"r.{name}" for name in primary_key.columns)
+        existing: set[Key] = set()
+        for chunk in chunked(keys, KEYS_PER_STATEMENT):
+            join = _join_from_keys(connection, primary_key, chunk)
+            existing.update(fetch(connection, f"SELECT STRAIGHT_JOIN {columns} FROM {join} FOR UPDATE"))
+        return existing
 
-    def delete(self, connection: Connection, keyed: Keyed, keys: Sequence[Key]) -> int:
-        """Key look-ups, whatever the table's size."""
-        obeys = _obeys_index_hints(connection)
-        deleted = 0
-        for part in chunked(keys, KEYS_PER_STATEMENT):
-            if obeys:  # parsed and planned in half the time
-                rows = f"/*+ INDEX({keyed.table} PRIMARY) */ FROM {keyed.table} WHERE {_named(keyed, part)}"
+    def delete_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> int:
+        """Look up each row by its key, whatever the size of the table."""
+        table, deleted = primary_key.table, 0
+        for chunk in chunked(keys, KEYS_PER_STATEMENT):
+            if _is_mysql_8(connection):  # This form is parsed and planned in half the time.
+                sql = f"DELETE /*+ INDEX({table} PRIMARY) */ FROM {table} WHERE {_match_keys(primary_key, chunk)}"
             else:
-                rows = f"r FROM {_joined(connection, keyed, part)}"
-            deleted += connection.exec_driver_sql(f"DELETE {rows}").rowcount
+                sql = f"DELETE r FROM {_join_from_keys(connection, primary_key, chunk)}"
+            deleted += connection.exec_driver_sql(sql).rowcount
         return deleted
 
-    def add_receipts(self, connection: Connection, relay: str, receipts: Sequence[Receipt], *, again: bool) -> None:
-        """Variables keep the statement short: parsing it is most of its cost."""
+    def write_receipts(
+        self, connection: Connection, relay_id: str, receipts: Sequence[Receipt], *, overwrite: bool
+    ) -> None:
+        """Use session variables to keep the statement short, because parsing is most of its cost."""
         if receipts:
-            connection.exec_driver_sql("SET @sent = UTC_TIMESTAMP(6), @relay = %s", (relay,))
-        for part in chunked(receipts, KEYS_PER_STATEMENT):
-            # Numbers only, so that no word but None can stand there.
-            values = ",".join([f"({i},{d},@sent,@relay,{t},{p},{o})" for i, d, t, p, o in part]).replace("None", "NULL")
-            connection.exec_driver_sql(
-                "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
-                f" VALUES {values}{_RECEIPT_AGAIN if again else ''}"
-            )
+            connection.exec_driver_sql("SET @sent = UTC_TIMESTAMP(6), @relay = %s", (relay_id,))
+        for chunk in chunked(receipts, KEYS_PER_STATEMENT):
+            rows = [
+                f"({row_id},{destination_no},@sent,@relay,{token},{partition},{offset})"
+                for row_id, destination_no, token, partition, offset in chunk
+            ]
+            values = ",".join(rows).replace("None", "NULL")  # Safe, because every value is a number or None.
+            on_conflict = self.overwrite_receipts if overwrite else ""
+            connection.exec_driver_sql(f"{INSERT_RECEIPTS} VALUES {values}{on_conflict}")
 
-    def park(self, connection: Connection, rows: Sequence[Parked]) -> None:
-        """As few statements as max_allowed_packet lets us."""
-        one = f"(%s,%s,%s,%s,%s,{_LATER},%s,0,%s,%s,UTC_TIMESTAMP(6))"
-        for part in chunked_by_weight(rows, KEYS_PER_STATEMENT, _weight_of_aside, _STATEMENT_BYTES):
+    def write_parked(self, connection: Connection, rows: Sequence[Parked]) -> None:
+        """Use as few statements as ``max_allowed_packet`` allows."""
+        row_sql = f"(%s,%s,%s,%s,%s,{_NOW_PLUS},%s,0,%s,%s,UTC_TIMESTAMP(6))"
+        for chunk in chunked_by_weight(rows, KEYS_PER_STATEMENT, _parked_row_bytes, _MAX_STATEMENT_BYTES):
             values: list[Any] = []
-            for (n, number, destination_no), ordering_key, state, due_in, attempts, error in part:
-                values += (
-                    n,
-                    ordering_key.key_hash,
-                    number,
-                    destination_no,
-                    state,
-                    _microseconds(due_in),
-                    attempts,
-                    ordering_key.destination_hash,
-                    error,
-                )
-            connection.exec_driver_sql(
-                "INSERT INTO outbox_parked"
-                " (partition_no, key_hash, id, destination_no, state, due_at, attempts, claims, destination_hash, error, error_at)"
-                f" VALUES {','.join([one] * len(part))} ON DUPLICATE KEY UPDATE state = VALUES(state),"
-                " due_at = VALUES(due_at), attempts = VALUES(attempts), claims = 0, destination_hash = VALUES(destination_hash),"
-                " error = VALUES(error), error_at = VALUES(error_at)",
-                tuple(values),
-            )
+            for key, ordering_key, state, due_in, attempts, error in chunk:
+                values += (key.partition_no, ordering_key.key_hash, key.id, key.destination_no)
+                values += (state, _microseconds(due_in), attempts, ordering_key.destination_hash, error)
+            sql = f"{INSERT_PARKED} VALUES {','.join([row_sql] * len(chunk))}{self.overwrite_parked}"
+            connection.exec_driver_sql(sql, tuple(values))
 
-    def hold(self, connection: Connection, holds: Sequence[Hold]) -> None:
-        """As few statements as max_allowed_packet lets us."""
-        one = f"(%s,%s,%s,%s,%s,{_LATER},UTC_TIMESTAMP(6),%s,%s)"
-        for part in chunked_by_weight(holds, KEYS_PER_STATEMENT, _weight_of_hold, _STATEMENT_BYTES):
+    def write_holds(self, connection: Connection, holds: Sequence[Hold]) -> None:
+        """Use as few statements as ``max_allowed_packet`` allows."""
+        row_sql = f"(%s,%s,%s,%s,%s,{_NOW_PLUS},UTC_TIMESTAMP(6),%s,%s)"
+        for chunk in chunked_by_weight(holds, KEYS_PER_STATEMENT, _hold_bytes, _MAX_STATEMENT_BYTES):
             values: list[Any] = []
-            for ordering_key, mode, head_id, due_in, destination, reason in part:
+            for ordering_key, mode, head_id, due_in, destination, reason in chunk:
                 values += (*ordering_key, mode, head_id, _microseconds(due_in), destination, reason)
-            connection.exec_driver_sql(
-                "INSERT INTO outbox_hold"
-                " (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason)"
-                f" VALUES {','.join([one] * len(part))} ON DUPLICATE KEY UPDATE mode = VALUES(mode),"
-                " head_id = VALUES(head_id), due_at = VALUES(due_at), destination = VALUES(destination),"
-                " reason = VALUES(reason)",
-                tuple(values),
-            )
+            sql = f"{INSERT_HOLDS} VALUES {','.join([row_sql] * len(chunk))}{self.overwrite_holds}"
+            connection.exec_driver_sql(sql, tuple(values))
 
-    def settle_sent(
-        self, connection: Connection, renewal: Renewal, progress: Sequence[Progress], sent: Sequence[Sent]
-    ) -> bool:
-        """No statement of MySQL both deletes and inserts."""
-        return False
+
+def _query_transactions(connection: Connection, marker: str) -> tuple[Hashable, Sequence[tuple[Any, ...]]]:
+    """Return the driver's connection, which changes when the server restarts, and the rows of ``innodb_trx``."""
+    # Reading a row starts an InnoDB transaction, so that this session appears in the list.
+    fetch(connection, "SELECT singleton FROM outbox_meta WHERE singleton = 1")
+    session = connection.connection.driver_connection
+    try:
+        return session, fetch(connection, _LIST_TRANSACTIONS.format(marker=marker))
+    except exc.DBAPIError as error:
+        if classify_error(error) is ErrorKind.ACCESS_DENIED:
+            return session, []
+        raise
 
 
 def _microseconds(seconds: float | None) -> int | None:
-    """What INTERVAL takes; one of NULL gives NULL."""
     return None if seconds is None else round(seconds * 1_000_000)
 
 
-def _weight_of_aside(row: Parked) -> int:
-    return _ROW_BYTES + _CHARACTER_BYTES * len(row.error)
+def _parked_row_bytes(row: Parked) -> int:
+    return _ROW_OVERHEAD_BYTES + _MAX_CHARACTER_BYTES * len(row.error)
 
 
-def _weight_of_hold(hold: Hold) -> int:
-    return _ROW_BYTES + _CHARACTER_BYTES * (len(hold.destination) + len(hold.reason))
+def _hold_bytes(hold: Hold) -> int:
+    return _ROW_OVERHEAD_BYTES + _MAX_CHARACTER_BYTES * (len(hold.destination) + len(hold.reason))
 
 
-def _obeys_index_hints(connection: Connection) -> bool:
-    """MySQL 8.0.20 and later have hints that forbid the scan, also for DELETE; and VALUES ROW(…) as a table."""
-    dialect = connection.dialect
-    version = dialect.server_version_info or ()
-    return not dialect.is_mariadb and version >= (8, 0, 20)  # type: ignore[attr-defined]
+def _by_partition(progress: Sequence[Progress], get_value: Callable[[Progress], int]) -> str:
+    branches = [f"WHEN {state.lease.partition_no:d} THEN {get_value(state):d}" for state in progress]
+    return f"CASE partition_no {' '.join(branches)} END"
 
 
-def _joined(connection: Connection, keyed: Keyed, keys: Sequence[Key]) -> str:
-    """The rows ``r`` of these keys, each looked up by its whole key."""
-    table = _values if _obeys_index_hints(connection) else _union
-    match = " AND ".join(f"r.{name} = k.{name}" for name in keyed.columns)
-    return f"{table(keyed, keys)} STRAIGHT_JOIN {keyed.table} AS r FORCE INDEX (PRIMARY) ON {match}"
+# Selecting rows by key
 
 
-def _values(keyed: Keyed, keys: Sequence[Key]) -> str:
-    rows = ",".join([f"ROW({','.join(map(str, key))})" for key in keys])
-    return f"(VALUES {rows}) AS k ({', '.join(keyed.columns)})"
+def _is_mysql_8(connection: Connection) -> bool:
+    """Return True for MySQL 8.0.20 or later, which has the INDEX optimizer hint and ``VALUES ROW(...)``."""
+    return not is_mariadb(connection) and (connection.dialect.server_version_info or ()) >= (8, 0, 20)
 
 
-def _union(keyed: Keyed, keys: Sequence[Key]) -> str:
-    first = ", ".join(f"{value} AS {name}" for name, value in zip(keyed.columns, keys[0], strict=True))
-    rest = "".join([f" UNION ALL SELECT {','.join(map(str, key))}" for key in keys[1:]])
-    return f"(SELECT {first}{rest}) AS k"
+def _join_from_keys(connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> str:
+    """Return a join that starts from a derived table ``k`` of keys and looks up each row ``r``."""
+    columns = primary_key.columns
+    if _is_mysql_8(connection):
+        rows = ",".join([f"ROW({','.join(map(str, key))})" for key in keys])
+        key_table = f"(VALUES {rows}) AS k ({', '.join(columns)})"
+    else:
+        first_row = ", ".join(f"{value} AS {name}" for name, value in zip(columns, keys[0], strict=True))
+        other_rows = "".join([f" UNION ALL SELECT {','.join(map(str, key))}" for key in keys[1:]])
+        key_table = f"(SELECT {first_row}{other_rows}) AS k"
+    join_condition = " AND ".join(f"r.{name} = k.{name}" for name in columns)
+    return f"{key_table} STRAIGHT_JOIN {primary_key.table} AS r FORCE INDEX (PRIMARY) ON {join_condition}"
 
 
-def _named(keyed: Keyed, keys: Sequence[Key]) -> str:
-    """A condition that is true for exactly these rows. Ids of one key come as one list: of a thousand conditions of
-    four columns each, the range optimizer makes a plan in a third of a second."""
-    at = keyed.columns.index("id") if "id" in keyed.columns else None
-    if at is None:
-        return " OR ".join([f"({_equal(keyed.columns, key)})" for key in keys])
-    others, groups = keyed.columns[:at] + keyed.columns[at + 1 :], dict[Key, list[str]]()
+def _match_keys(primary_key: PrimaryKey, keys: Sequence[Key]) -> str:
+    """Return a condition that matches exactly these keys.
+
+    Keys that differ only in ``id`` share one IN list. The range optimizer would need a third of a second to plan a
+    thousand separate conditions with four columns each.
+    """
+    columns = primary_key.columns
+    if "id" not in columns:
+        return " OR ".join([f"({_equals(columns, key)})" for key in keys])
+    id_index = columns.index("id")
+    other_columns = columns[:id_index] + columns[id_index + 1 :]
+    groups: dict[Key, list[str]] = {}
     for key in keys:
-        groups.setdefault(key[:at] + key[at + 1 :], []).append(str(int(key[at])))
-    return " OR ".join([f"({_equal(others, key)} AND id IN ({','.join(ids)}))" for key, ids in groups.items()])
+        groups.setdefault(key[:id_index] + key[id_index + 1 :], []).append(str(int(key[id_index])))
+    return " OR ".join([f"({_equals(other_columns, key)} AND id IN ({','.join(ids)}))" for key, ids in groups.items()])
 
 
-def _equal(columns: Sequence[str], values: Key) -> str:
+def _equals(columns: Sequence[str], values: Key) -> str:
     return " AND ".join([f"{name} = {value:d}" for name, value in zip(columns, values, strict=True)])
 
 
-def _case(progress: Sequence[Progress], value: Callable[[Progress], int]) -> str:
-    whens = [f"WHEN {one.lease.partition_no:d} THEN {value(one):d}" for one in progress]
-    return f"CASE partition_no {' '.join(whens)} END"
+# Packed rows
+
+_SEPARATOR: Final = b"\xff"
+_NULL: Final = b"\xfe"
+_NULLABLE: Final = "IFNULL(CAST(e.{} AS BINARY),X'FE')"
+_PACKED_EVENT_COLUMNS: Final = (
+    "e.event_id",
+    "e.event_type",
+    "e.schema_version",
+    _NULLABLE.format("aggregate_type"),
+    _NULLABLE.format("aggregate_id"),
+    _NULLABLE.format("event_key"),
+    "e.occurred_at",
+    _NULLABLE.format("headers"),
+    "e.content_type",
+    "e.destination",
+    _NULLABLE.format("routing_key"),
+    _NULLABLE.format("more_destinations"),
+)
+_DELIVERY_PARTS: Final = len(DELIVERY_COLUMNS.split(","))
+_ALL_PARTS: Final = _DELIVERY_PARTS + len(_PACKED_EVENT_COLUMNS) + 2  # The other two are the size and the payload.
+
+
+def _packed_column(held_hashes: Collection[int]) -> str:
+    """Return SQL that packs a delivery, the size of its payload if that is omitted, its event, and the payload.
+
+    CONCAT_WS skips NULL values, so a row whose event is missing has fewer parts.
+    """
+    is_inline = f"LENGTH(e.payload)<={MAX_INLINE_PAYLOAD:d}"
+    omitted_size, payload = f"IF({is_inline},'',LENGTH(e.payload))", f"IF({is_inline},e.payload,'')"
+    if held_hashes:
+        is_held = f"r.key_hash IN ({sql_list(held_hashes)})"
+        omitted_size, payload = f"IF({is_held},'',{omitted_size})", f"IF({is_held},'',{payload})"
+    return f"CONCAT_WS(X'FF',{DELIVERY_COLUMNS},{omitted_size},{','.join(_PACKED_EVENT_COLUMNS)},{payload})"
+
+
+def _unpack_row(packed: bytes) -> SizedRow:
+    parts = packed.split(_SEPARATOR, _ALL_PARTS - 1)
+    partition_no, row_id, raw_destination_no, key_hash, raw_attempts, raw_claims = parts[:_DELIVERY_PARTS]
+    # These values are nearly always 0, and a comparison is faster than int().
+    destination_no = 0 if raw_destination_no == b"0" else int(raw_destination_no)
+    attempts = 0 if raw_attempts == b"0" else int(raw_attempts)
+    claims = 0 if raw_claims == b"0" else int(raw_claims)
+    size, message = _unpack_message(parts[_DELIVERY_PARTS:], destination_no) if len(parts) == _ALL_PARTS else (0, None)
+    key = new_tuple(DeliveryKey, (int(partition_no), int(row_id), destination_no))
+    row_type = PartialDelivery if message is None or message.payload is None else Delivery
+    return new_tuple(row_type, (key, int(key_hash), attempts, claims, message)), size
+
+
+def _unpack_message(parts: list[bytes], destination_no: int) -> tuple[int, Message | None]:
+    """Return the size of the payload, and the message unless the event has no such destination."""
+    (
+        omitted_size,
+        event_id,
+        event_type,
+        schema_version,
+        aggregate_type,
+        aggregate_id,
+        event_key,
+        occurred_at,
+        headers,
+        content_type,
+        raw_destination,
+        raw_routing_key,
+        more_destinations,
+        payload,
+    ) = parts
+    size = int(omitted_size) if omitted_size else len(payload)
+    destination, routing_key = raw_destination.decode(), None if raw_routing_key == _NULL else raw_routing_key.decode()
+    if destination_no:
+        try:
+            destination, routing_key = json.loads(more_destinations)[destination_no - 1]
+        except (ValueError, IndexError, TypeError):
+            return size, None
+    fields = (
+        event_id.decode(),
+        event_type.decode(),
+        1 if schema_version == b"1" else int(schema_version),
+        None if aggregate_type == _NULL else aggregate_type.decode(),
+        None if aggregate_id == _NULL else aggregate_id.decode(),
+        None if event_key == _NULL else event_key.decode(),
+        datetime.fromisoformat(f"{occurred_at.decode()}+00:00"),
+        None if headers == _NULL else headers.decode(),
+        content_type.decode(),
+        None if omitted_size else payload,
+        destination,
+        routing_key,
+    )
+    return size, new_tuple(Message, fields)
+
+
+def _read_event_separately(connection: Connection, row: Sequence[int], held_hashes: Collection[int]) -> SizedRow:
+    """Read the event of one delivery as ordinary columns, without its payload."""
+    key, (key_hash, attempts, claims) = DeliveryKey(*row[:3]), row[3:]
+    columns = EVENT_COLUMNS.format(occurred_at="CONCAT(e.occurred_at, '')", payload="NULL")
+    events = fetch(connection, f"SELECT LENGTH(e.payload), {columns} FROM outbox_event e WHERE e.id = {key.id:d}")
+    size, message = (events[0][0], build_message(events[0][1:], key.destination_no)) if events else (0, None)
+    if message is not None and key_hash in held_hashes:
+        size, message = 0, message._replace(payload=b"")
+    return PartialDelivery(key, key_hash, attempts, claims, message), size

@@ -1,146 +1,216 @@
-"""Holds of keys and whole destinations: reading them, removing those under which nothing waits any more, and finding
-held
-rows whose hold is gone, by somebody's hand: nothing would ever wake them.
-"""
+"""Queries on parked rows and holds: loading and removing holds, making due rows ready, and repairing lost holds."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
 from sqlalchemy import Connection, text
 
-from pillarbox.db.clock import age, now
+from pillarbox.db.dialects import Dialect, dialect_of
 from pillarbox.db.raw_sql import chunked, fetch
-from pillarbox.relay.polling.statements import HOLDS, Statements
-from pillarbox.relay.store import EVERY_KEY, Hold, OrderingKey
+from pillarbox.relay.polling.statements import HOLDS, PARKED, Statements, sql_list
+from pillarbox.relay.store import EVERY_KEY, DeliveryKey, Hold, OrderingKey
+
+SCAN_PAGE_SIZE: Final = 100
+"""The number of rows per partition that one scan for lost holds reads, however many rows are parked."""
+
+_DUE_STATES: Final = ("RETRY", "SCHEDULED")
+_HOLDS_PER_STATEMENT: Final = 100
 
 
-def of_partitions(connection: Connection, partition_nos: Sequence[int], *, drain_only: bool = False) -> list[Hold]:
-    """A range of the primary key (partition_no, key_hash, destination_hash) for each partition; of (mode, partition_no) to drain."""
+# Holds
+
+
+def load_holds(connection: Connection, partition_nos: Sequence[int], *, drain_only: bool = False) -> list[Hold]:
+    """Load the holds of these partitions through the primary key, or through ``outbox_hold_mode`` if ``drain_only``."""
     if not partition_nos:
         return []
-    numbers = ", ".join(str(int(number)) for number in partition_nos)
-    hint = " FORCE INDEX (outbox_hold_mode)" if drain_only and connection.dialect.name in {"mysql", "mariadb"} else ""
-    drain = " AND mode = 'drain'" if drain_only else ""
-    rows = connection.execute(
-        text(
-            "SELECT partition_no, key_hash, destination_hash, mode, head_id,"
-            f" CASE WHEN due_at IS NOT NULL THEN -{age(connection, 'due_at')} END, destination, reason"
-            f" FROM outbox_hold{hint} WHERE partition_no IN ({numbers}){drain}"
-            " ORDER BY partition_no, key_hash, destination_hash"
-        )
+    dialect = dialect_of(connection)
+    hint, mode_filter = (dialect.force_index("outbox_hold_mode"), " AND mode = 'drain'") if drain_only else ("", "")
+    sql = (
+        "SELECT partition_no, key_hash, destination_hash, mode, head_id,"
+        f" CASE WHEN due_at IS NOT NULL THEN -{dialect.seconds_since('due_at')} END, destination, reason"
+        f" FROM outbox_hold{hint} WHERE partition_no IN ({sql_list(partition_nos)}){mode_filter}"
+        " ORDER BY partition_no, key_hash, destination_hash"
     )
     return [
-        Hold(
-            OrderingKey(number, key_hash, destination_hash),
-            mode,
-            head,
-            None if due is None else max(0.0, float(due)),
-            where,
-            why,
-        )
-        for number, key_hash, destination_hash, mode, head, due, where, why in rows
+        Hold(OrderingKey(*key), mode, head_id, None if due_in is None else max(0.0, float(due_in)), destination, reason)
+        for *key, mode, head_id, due_in, destination, reason in connection.execute(text(sql))
     ]
 
 
-_KEYS_PER_STATEMENT: Final = 100
-_WAITING: Final = "p.state IN ('HELD', 'RETRY')"
-
-
-def remove_empty(
+def remove_empty_holds(
     connection: Connection, statements: Statements, ordering_keys: Sequence[OrderingKey]
 ) -> list[OrderingKey]:
-    """Delete the holds of ``keys`` under which nothing waits; returns the others."""
+    """Delete those of the holds that have no HELD or RETRY rows, and return the others."""
     kept: list[OrderingKey] = []
-    for part in chunked(ordering_keys, _KEYS_PER_STATEMENT):
-        held = {int(row[0]) for row in fetch(connection, " UNION ALL ".join(_look(connection, part)))}
-        kept += [ordering_key for number, ordering_key in enumerate(part) if number in held]
-        empty = [tuple(ordering_key) for number, ordering_key in enumerate(part) if number not in held]
-        statements.delete(connection, HOLDS, empty)
+    for chunk in chunked(ordering_keys, _HOLDS_PER_STATEMENT):
+        selects = [
+            f"SELECT {index} FROM (SELECT 1 AS dummy) x{index} WHERE EXISTS ({_held_rows(statements.dialect, key)})"
+            for index, key in enumerate(chunk)
+        ]
+        in_use = {int(row[0]) for row in fetch(connection, " UNION ALL ".join(selects))}
+        kept += [key for index, key in enumerate(chunk) if index in in_use]
+        statements.delete_rows(
+            connection, HOLDS, [tuple(key) for index, key in enumerate(chunk) if index not in in_use]
+        )
     return kept
 
 
-def _look(connection: Connection, ordering_keys: Sequence[OrderingKey]) -> list[str]:
-    """A SELECT for each key that gives its number if something waits under it."""
-    hint = " FORCE INDEX (PRIMARY)" if connection.dialect.name in {"mysql", "mariadb"} else ""
-    return [
-        f"SELECT {number} FROM (SELECT 1 AS one) x{number} WHERE EXISTS ({_waiting(ordering_key, hint)})"
-        for number, ordering_key in enumerate(ordering_keys)
-    ]
-
-
-def _waiting(ordering_key: OrderingKey, hint: str) -> str:
-    """Ranges of the primary key (partition_no, key_hash, id, destination_no); a whole destination is a range of its partition."""
-    number, key_hash, destination_hash = ordering_key
-    where = f"p.partition_no = {number:d} AND p.destination_hash = {destination_hash:d} AND {_WAITING}"
+def _held_rows(dialect: Dialect, ordering_key: OrderingKey) -> str:
+    """Return a query for the rows that a hold blocks. It reads a range of the primary key."""
+    partition_no, key_hash, destination_hash = ordering_key
+    hint = dialect.force_index()
+    condition = (
+        f"p.partition_no = {partition_no:d} AND p.destination_hash = {destination_hash:d}"
+        " AND p.state IN ('HELD', 'RETRY')"
+    )
     if key_hash != EVERY_KEY:
-        return f"SELECT 1 FROM outbox_parked p{hint} WHERE {where} AND p.key_hash = {key_hash:d}"
+        return f"SELECT 1 FROM outbox_parked p{hint} WHERE {condition} AND p.key_hash = {key_hash:d}"
     return (
         f"SELECT 1 FROM outbox_parked p{hint} LEFT JOIN outbox_hold h{hint} ON h.partition_no = p.partition_no"
-        f" AND h.key_hash = p.key_hash AND h.destination_hash = p.destination_hash WHERE {where} AND h.key_hash IS NULL"
+        f" AND h.key_hash = p.key_hash AND h.destination_hash = p.destination_hash WHERE {condition}"
+        " AND h.key_hash IS NULL"
     )
 
 
-PAGE: Final = 100
-"""Rows looked at in one partition each time, so that the cost does not grow with what is held."""
+def _join_holds(dialect: Dialect) -> str:
+    """Return joins from parked rows ``p`` to the hold on their key (``h``) and on their destination (``d``)."""
+    return "".join(
+        f" LEFT JOIN outbox_hold {alias}{dialect.force_index()} ON {alias}.partition_no = p.partition_no"
+        f" AND {alias}.key_hash = {key_hash} AND {alias}.destination_hash = p.destination_hash"
+        for alias, key_hash in (("h", "p.key_hash"), ("d", EVERY_KEY))
+    )
 
-Place = tuple[int, int]
-"""A partition and a key hash."""
+
+# Due retries and scheduled events
 
 
-class Unheld:
-    """Walks over the parked rows, a page of each partition at a time; the rest of a long key is passed over."""
+def any_due_sql(dialect: Dialect, partition_nos: Sequence[int]) -> str:
+    """Return a condition that is true if these partitions have a due row that no hold blocks."""
+    return " OR ".join(f"EXISTS (SELECT 1 FROM {_due_rows(dialect, state, partition_nos)})" for state in _DUE_STATES)
+
+
+def any_due(connection: Connection, partition_nos: Sequence[int]) -> bool:
+    """Return True if :func:`move_due` would move a row. This takes no locks."""
+    condition = any_due_sql(dialect_of(connection), partition_nos)
+    return bool(connection.scalar(text(f"SELECT CASE WHEN {condition} THEN 1 ELSE 0 END")))
+
+
+def move_due(
+    connection: Connection, statements: Statements, partition_nos: Sequence[int], limit: int
+) -> dict[int, int]:
+    """Move up to ``limit`` due rows to ``outbox_ready``, and lower the stored watermarks to below them.
+
+    The caller must have locked the leases of the partitions. Return the lowest moved row ID of each partition.
+    """
+    dialect = statements.dialect
+    columns = (*PARKED.columns, "attempts", "claims")
+    rows: list[tuple[int, ...]] = []
+    for state in _DUE_STATES:
+        if partition_nos and len(rows) < limit:
+            select = (
+                f"SELECT{dialect.straight_join} {', '.join(f'p.{name}' for name in columns)}"
+                f" FROM {_due_rows(dialect, state, partition_nos)} ORDER BY p.state, p.due_at, p.partition_no, p.id"
+                f" LIMIT {limit - len(rows):d}{dialect.for_update(of='p')}"
+            )
+            rows += map(tuple, connection.execute(text(select)))
+    if not rows:
+        return {}
+    rows.sort()
+    insert = (
+        f"INSERT INTO outbox_ready ({', '.join(columns)}) VALUES ({', '.join(f':{name}' for name in columns)})"
+        f"{dialect.on_conflict_ignore('key_hash')}"
+    )
+    connection.execute(text(insert), [dict(zip(columns, row, strict=True)) for row in rows])
+    statements.delete_rows(connection, PARKED, [row[: len(PARKED.columns)] for row in rows])
+
+    lowest_ids: dict[int, int] = {}
+    for partition_no, _, row_id, *_ in rows:
+        lowest_ids[partition_no] = min(row_id, lowest_ids.get(partition_no, row_id))
+    lower_watermark = text(
+        "UPDATE outbox_partition SET low_watermark = :watermark"
+        " WHERE partition_no = :partition_no AND low_watermark > :watermark"
+    )
+    for partition_no, row_id in sorted(lowest_ids.items()):
+        connection.execute(lower_watermark, {"watermark": row_id - 1, "partition_no": partition_no})
+    return lowest_ids
+
+
+def _due_rows(dialect: Dialect, state: str, partition_nos: Sequence[int]) -> str:
+    """Return the SQL after FROM for due rows ``p`` without a hold. It reads ``outbox_parked_due`` only up to now."""
+    return (
+        f"outbox_parked p{dialect.force_index('outbox_parked_due')}{_join_holds(dialect)}"
+        f" WHERE p.state = '{state}' AND p.due_at <= {dialect.now_as_index_bound()}"
+        f" AND p.partition_no IN ({sql_list(partition_nos)}) AND h.key_hash IS NULL AND d.key_hash IS NULL"
+    )
+
+
+def find_key_hash(connection: Connection, key: DeliveryKey) -> int:
+    """Look up the key hash of a parked row, which is part of its primary key. Return -1 if there is no such row."""
+    sql = (
+        f"SELECT key_hash FROM outbox_parked{dialect_of(connection).force_index('outbox_parked_state')}"
+        " WHERE state IN ('HELD', 'RETRY') AND id = :id AND destination_no = :destination_no"
+        " AND partition_no = :partition_no"
+    )
+    key_hash = connection.scalar(text(sql), key._asdict())
+    return -1 if key_hash is None else int(key_hash)
+
+
+# Held rows whose hold was deleted by hand
+
+
+class LostHoldScanner:
+    """Finds HELD rows that have no hold, and so would never be published.
+
+    Each scan reads the next page of every partition. The rest of a key that overflows the page is skipped.
+    """
 
     def __init__(self) -> None:
-        self._after: dict[int, int] = {}  # by partition, the last key that was looked at
+        self._last_key_hashes: dict[int, int] = {}  # Where the previous page of each partition ended.
 
-    def look(self, connection: Connection, partition_nos: Sequence[int]) -> list[Place]:
-        """Where there are such rows in the next pages; one statement, which locks nothing."""
+    def scan(self, connection: Connection, partition_nos: Sequence[int]) -> list[tuple[int, int]]:
+        """Return the partition and key hash of such rows in the next pages. This is one query and takes no locks."""
         if not partition_nos:
             return []
-        found: dict[Place, bool] = {}
-        rows: dict[int, int] = {}
-        for number, key_hash, unheld in fetch(connection, self._pages(connection, partition_nos)):
-            found[number, key_hash] = found.get((number, key_hash), False) or bool(unheld)
-            rows[number] = rows.get(number, 0) + 1
-        for number in partition_nos:
-            if rows.get(number, 0) < PAGE:
-                self._after.pop(number, None)  # from the start again
+        rows = fetch(connection, self._next_pages_sql(dialect_of(connection), partition_nos))
+        page_sizes = Counter(row[0] for row in rows)
+        for partition_no in partition_nos:
+            if page_sizes[partition_no] < SCAN_PAGE_SIZE:
+                self._last_key_hashes.pop(partition_no, None)  # Start from the beginning next time.
             else:
-                self._after[number] = max(key_hash for n, key_hash in found if n == number)
-        return sorted(place for place, unheld in found.items() if unheld)
+                self._last_key_hashes[partition_no] = max(row[1] for row in rows if row[0] == partition_no)
+        return sorted({(partition_no, key_hash) for partition_no, key_hash, is_lost in rows if is_lost})
 
-    def _pages(self, connection: Connection, partition_nos: Sequence[int]) -> str:
-        hint = " FORCE INDEX (PRIMARY)" if connection.dialect.name in {"mysql", "mariadb"} else ""
-        columns, order = "partition_no, key_hash, destination_hash, state", "partition_no, key_hash, id, destination_no"
+    def _next_pages_sql(self, dialect: Dialect, partition_nos: Sequence[int]) -> str:
         pages = []
-        for number in partition_nos:
-            after = self._after.get(number)
-            behind = "" if after is None else f" AND key_hash > {after:d}"
+        for partition_no in partition_nos:
+            last_key_hash = self._last_key_hashes.get(partition_no)
+            after_last = "" if last_key_hash is None else f" AND key_hash > {last_key_hash:d}"
             pages.append(
-                f"SELECT * FROM (SELECT {columns} FROM outbox_parked{hint}"
-                f" WHERE partition_no = {number:d}{behind} ORDER BY {order} LIMIT {PAGE}) s{number}"
+                "SELECT * FROM (SELECT partition_no, key_hash, destination_hash, state"
+                f" FROM outbox_parked{dialect.force_index()} WHERE partition_no = {partition_no:d}{after_last}"
+                f" ORDER BY partition_no, key_hash, id, destination_no LIMIT {SCAN_PAGE_SIZE}) s{partition_no}"
             )
         return (
             "SELECT p.partition_no, p.key_hash,"
             " CASE WHEN p.state = 'HELD' AND h.key_hash IS NULL AND d.key_hash IS NULL THEN 1 ELSE 0 END"
-            f" FROM ({' UNION ALL '.join(pages)}) p"
-            f" LEFT JOIN outbox_hold h{hint}"
-            " ON h.partition_no = p.partition_no AND h.key_hash = p.key_hash AND h.destination_hash = p.destination_hash"
-            f" LEFT JOIN outbox_hold d{hint} ON d.partition_no = p.partition_no AND d.key_hash = -1 AND d.destination_hash = p.destination_hash"
+            f" FROM ({' UNION ALL '.join(pages)}) p{_join_holds(dialect)}"
         )
 
 
-def release(connection: Connection, places: Sequence[Place]) -> int:
-    """They come due at once, as any row whose wait is over; returns how many."""
-    freed = 0
-    for number, key_hash in places:
+def release_unheld_rows(connection: Connection, keys: Sequence[tuple[int, int]]) -> int:
+    """Make the rows that :class:`LostHoldScanner` found due immediately, and return how many there were."""
+    released = 0
+    for partition_no, key_hash in keys:
         sql = (
-            f"UPDATE outbox_parked SET state = 'RETRY', due_at = {now(connection)}"
-            f" WHERE partition_no = {number:d} AND key_hash = {key_hash:d} AND state = 'HELD'"
+            f"UPDATE outbox_parked SET state = 'RETRY', due_at = {dialect_of(connection).now}"
+            f" WHERE partition_no = {partition_no:d} AND key_hash = {key_hash:d} AND state = 'HELD'"
             " AND NOT EXISTS (SELECT 1 FROM outbox_hold h WHERE h.partition_no = outbox_parked.partition_no"
-            " AND h.destination_hash = outbox_parked.destination_hash AND h.key_hash IN (outbox_parked.key_hash, -1))"
+            " AND h.destination_hash = outbox_parked.destination_hash"
+            f" AND h.key_hash IN (outbox_parked.key_hash, {EVERY_KEY}))"
         )
-        freed += connection.execute(text(sql)).rowcount
-    return freed
+        released += connection.execute(text(sql)).rowcount
+    return released

@@ -1,176 +1,234 @@
-"""PostgreSQL. Keys come as arrays and lead to row addresses (ctid), one index look-up each.
+"""The polling store's SQL for PostgreSQL.
 
-A plain join of keys and table would leave the planner the choice to walk the whole table. LATERAL with OFFSET 0 cannot
-be turned round.
+Keys are passed as one array per column, and each key is resolved to a row address (``ctid``) with one index lookup. A
+plain join would let the planner scan the whole table. It cannot reorder a LATERAL subquery that has ``OFFSET 0``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, text
 
+from pillarbox.db.dialects import POSTGRES
 from pillarbox.db.raw_sql import array_literal, fetch
-from pillarbox.relay.polling.leases import lease_ms
-from pillarbox.relay.polling.statements import RECEIPT_AGAIN, Key, Keyed, Receipt, Renewal
-from pillarbox.relay.store import Hold, Parked, Progress, Sent, Span
+from pillarbox.relay.polling.connection import Database
+from pillarbox.relay.polling.immediate_pruning import Receipt
+from pillarbox.relay.polling.statements import (
+    INSERT_HOLDS,
+    INSERT_PARKED,
+    INSERT_RECEIPTS,
+    Key,
+    LeaseTerms,
+    PrimaryKey,
+    Statements,
+    TransactionNames,
+    match_leases,
+)
+from pillarbox.relay.store import Hold, Lease, Parked, Progress, Sent, Span
 
-_DUE: Final = "clock_timestamp() + k.due * interval '1 second'"
-_ADVANCE: Final = (
+_DUE_AT: Final = "clock_timestamp() + k.due_in * interval '1 second'"
+
+_WRITE_PROGRESS: Final = (
     "UPDATE outbox_partition p SET leased_until = clock_timestamp() + %s::float8 * interval '1 second', lease_ms = %s,"
-    " low_watermark = k.low, in_flight_max_id = k.handed, recovery_max_id = k.careful, crashes = k.crashes"
+    " low_watermark = k.low_watermark, in_flight_max_id = k.in_flight_max_id, recovery_max_id = k.recovery_max_id,"
+    " crashes = k.crashes"
     " FROM unnest(%s::smallint[], %s::bigint[], %s::bigint[], %s::bigint[], %s::bigint[], %s::bigint[], %s::smallint[])"
-    " AS k(n, token, nonce, low, handed, careful, crashes)"
-    " WHERE p.partition_no = k.n AND p.token = k.token AND p.nonce = k.nonce AND p.owner = %s"
-)
-_RECEIPTS: Final = (
-    "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
-    " SELECT k.i, k.d, clock_timestamp(), %s, k.t, k.p, k.o"
-    " FROM unnest(%s::bigint[], %s::smallint[], %s::bigint[], %s::int[], %s::bigint[]) AS k(i, d, t, p, o)"
+    " AS k(partition_no, token, nonce, low_watermark, in_flight_max_id, recovery_max_id, crashes)"
+    " WHERE p.partition_no = k.partition_no AND p.token = k.token AND p.nonce = k.nonce AND p.owner = %s"
 )
 
-
-def _at(keyed: Keyed) -> str:
-    """A condition for the rows whose keys come as arrays, one for each column."""
-    types = {"partition_no": "smallint", "destination_no": "smallint"}
-    arrays = ", ".join(f"%s::{types.get(name, 'bigint')}[]" for name in keyed.columns)
-    match = " AND ".join(f"r.{name} = k.{name}" for name in keyed.columns)
-    return (
-        f"ctid = ANY(ARRAY(SELECT found.ctid FROM unnest({arrays}) AS k({', '.join(keyed.columns)})"
-        f" CROSS JOIN LATERAL (SELECT r.ctid FROM {keyed.table} r WHERE {match} OFFSET 0) AS found))"
-    )
-
-
-# All or nothing: unless as many partitions and rows were ours as expected, the condition divides by zero.
-_SETTLE_SENT: Final = (
+# The last line divides by zero, and so undoes everything, unless all leases are valid and all rows were deleted.
+_SETTLE_ALL_SENT: Final = (
     "WITH k AS MATERIALIZED (SELECT *"
     " FROM unnest(%s::smallint[], %s::bigint[], %s::smallint[], %s::int[], %s::bigint[])"
-    f" AS k(partition_no, id, destination_no, p, o)), mine AS ({_ADVANCE} RETURNING 1),"
-    " gone AS (DELETE FROM outbox_ready WHERE ctid = ANY(ARRAY(SELECT found.ctid FROM k CROSS JOIN LATERAL"
-    " (SELECT r.ctid FROM outbox_ready r WHERE r.partition_no = k.partition_no AND r.id = k.id AND r.destination_no = k.destination_no"
-    " OFFSET 0) AS found)) RETURNING 1)"
-    " INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
-    " SELECT k.id, k.destination_no, clock_timestamp(), %s, (%s::bigint[])[k.partition_no + 1], k.p, k.o FROM k"
-    " WHERE 1 / ((SELECT count(*) FROM mine) = %s AND (SELECT count(*) FROM gone) = %s)::int = 1"
+    " AS k(partition_no, id, destination_no, broker_partition, broker_offset)),"
+    f" renewed AS ({_WRITE_PROGRESS} RETURNING 1),"
+    " deleted AS (DELETE FROM outbox_ready WHERE ctid = ANY(ARRAY(SELECT located.ctid FROM k CROSS JOIN LATERAL"
+    " (SELECT r.ctid FROM outbox_ready r WHERE r.partition_no = k.partition_no AND r.id = k.id"
+    " AND r.destination_no = k.destination_no OFFSET 0) AS located)) RETURNING 1)"
+    f" {INSERT_RECEIPTS} SELECT k.id, k.destination_no, clock_timestamp(), %s, (%s::bigint[])[k.partition_no + 1],"
+    " k.broker_partition, k.broker_offset FROM k"
+    " WHERE 1 / ((SELECT count(*) FROM renewed) = %s AND (SELECT count(*) FROM deleted) = %s)::int = 1"
+)
+
+# An INSERT locks the table before it allocates an ID, and holds that lock until its transaction ends, even if the
+# transaction is prepared. PREPARE changes the virtual transaction ID but not the real one, so both are used as names.
+_LIST_LOCKS: Final = (
+    "SELECT virtualtransaction, transactionid::text, locktype, pg_postmaster_start_time()::text"
+    " FROM pg_locks WHERE granted AND"
+    " ((locktype = 'transactionid' AND mode = 'ExclusiveLock') OR (locktype = 'relation'"
+    " AND mode = 'RowExclusiveLock' AND relation = 'outbox_event'::regclass AND pid IS DISTINCT FROM pg_backend_pid()"
+    " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())))"
 )
 
 
-class PostgresStatements:
-    """See :class:`.Statements`."""
+class PostgresStatements(Statements):
+    """Implements :class:`Statements` for PostgreSQL."""
 
-    def source(self, spans: Sequence[Span], limit: int, owner: str) -> tuple[str, tuple[Any, ...]]:
-        """One range of the primary key after the other, each read only if those before did not give enough.
+    dialect = POSTGRES
+    empty_payload = "''::bytea"
 
-        Nested loops (the engine shuts the other ways of joining) keep the order of the spans; PostgreSQL has no index
-        scan over several ordered ranges.
+    def __init__(self) -> None:
+        super().__init__()
+        self._transaction_names = TransactionNames()
+
+    def ready_from_clause(self, spans: Sequence[Span], limit: int, owner: str) -> tuple[str, tuple[Any, ...]]:
+        """Read one range of the primary key after another, until the limit is reached.
+
+        PostgreSQL has no index scan over several ordered ranges. A nested loop keeps the order of the spans, and the
+        relay's engine disables all other join methods.
         """
-        numbers, after, to = zip(*spans, strict=True)
+        partition_nos, after_ids, last_ids = zip(*spans, strict=True)
         return (
-            "unnest(%s::smallint[], %s::bigint[], %s::bigint[]) AS s(n, after, last) CROSS JOIN LATERAL"
-            " (SELECT * FROM outbox_ready o WHERE o.partition_no = s.n AND o.id > s.after AND o.id <= s.last"
+            "unnest(%s::smallint[], %s::bigint[], %s::bigint[]) AS s(partition_no, after, last) CROSS JOIN LATERAL"
+            " (SELECT * FROM outbox_ready o WHERE o.partition_no = s.partition_no AND o.id > s.after AND o.id <= s.last"
             " ORDER BY o.partition_no, o.id, o.destination_no LIMIT %s::int) r"
             " LEFT JOIN outbox_event e ON e.id = r.id"
-            " WHERE s.n = ANY(ARRAY(SELECT p.partition_no FROM outbox_partition p WHERE p.owner = %s)) LIMIT %s::int",
-            (list(numbers), list(after), list(to), limit, owner, limit),
+            " WHERE s.partition_no = ANY(ARRAY(SELECT p.partition_no FROM outbox_partition p WHERE p.owner = %s))"
+            " LIMIT %s::int",
+            (list(partition_nos), list(after_ids), list(last_ids), limit, owner, limit),
         )
 
-    def advance(self, connection: Connection, renewal: Renewal, progress: Sequence[Progress]) -> int:
-        """One statement for all partitions of a batch."""
-        return connection.exec_driver_sql(_ADVANCE, _advance(renewal, progress)).rowcount
+    def binary_results(self, connection: Connection) -> AbstractContextManager[None]:
+        """Switch psycopg to binary results. The other drivers support only one format."""
+        if connection.dialect.driver != "psycopg":
+            return nullcontext()
+        from pillarbox.db.psycopg_connection import binary_rows  # The driver is optional.
 
-    def find(self, connection: Connection, keyed: Keyed, keys: Sequence[Key]) -> set[Key]:
-        """By address."""
+        return binary_rows(connection)
+
+    def open_transactions(self, database: Database) -> frozenset[str]:
+        """List the transactions that hold a write lock on ``outbox_event``."""
+        locks = database.read(lambda connection: fetch(connection, _LIST_LOCKS))
+        virtual_ids = {virtual_id for virtual_id, _, lock_type, _ in locks if lock_type == "relation"}
+        real_ids = {f"xid {xid}" for virtual_id, xid, _, _ in locks if xid and virtual_id in virtual_ids}
+        server_start_time = locks[0][3] if locks else None
+        return self._transaction_names.update(server_start_time, frozenset(virtual_ids | real_ids))
+
+    def renew_all(self, connection: Connection, terms: LeaseTerms, leases: Sequence[Lease]) -> bool:
+        """Lock the rows in a subquery, because an UPDATE alone locks them in whatever order it finds them."""
+        is_owned = f"owner = :owner AND ({match_leases(leases)})"
+        locked = f"SELECT partition_no FROM outbox_partition WHERE {is_owned} ORDER BY partition_no FOR NO KEY UPDATE"
+        sql = (
+            f"UPDATE outbox_partition SET leased_until = {self.dialect.now_plus(f'{terms.seconds:f}')},"
+            f" lease_ms = :lease_ms WHERE {is_owned} AND partition_no = ANY(ARRAY({locked}))"
+        )
+        parameters = {"lease_ms": terms.milliseconds, "owner": terms.owner}
+        return connection.execute(text(sql), parameters).rowcount == len(leases)
+
+    def write_progress(self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress]) -> int:
+        """Update all partitions in one statement."""
+        return connection.exec_driver_sql(_WRITE_PROGRESS, _progress_parameters(terms, progress)).rowcount
+
+    def lock_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> set[Key]:
+        """Lock the rows by their addresses."""
         if not keys:
             return set()
-        sql = f"SELECT {', '.join(keyed.columns)} FROM {keyed.table} WHERE {_at(keyed)} FOR UPDATE"
-        return set(fetch(connection, sql, _arrays(keys)))
+        columns = ", ".join(primary_key.columns)
+        sql = f"SELECT {columns} FROM {primary_key.table} WHERE {_match_keys(primary_key)} FOR UPDATE"
+        return set(fetch(connection, sql, _column_arrays(keys)))
 
-    def delete(self, connection: Connection, keyed: Keyed, keys: Sequence[Key]) -> int:
-        """By address."""
+    def delete_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> int:
+        """Delete the rows by their addresses."""
         if not keys:
             return 0
-        return connection.exec_driver_sql(f"DELETE FROM {keyed.table} WHERE {_at(keyed)}", _arrays(keys)).rowcount
+        sql = f"DELETE FROM {primary_key.table} WHERE {_match_keys(primary_key)}"
+        return connection.exec_driver_sql(sql, _column_arrays(keys)).rowcount
 
-    def add_receipts(self, connection: Connection, relay: str, receipts: Sequence[Receipt], *, again: bool) -> None:
-        """Asking for the conflict costs half as much again."""
-        if receipts:
-            connection.exec_driver_sql(_RECEIPTS + (RECEIPT_AGAIN if again else ""), (relay, *_arrays(receipts)))
+    def write_receipts(
+        self, connection: Connection, relay_id: str, receipts: Sequence[Receipt], *, overwrite: bool
+    ) -> None:
+        """Insert all receipts in one statement. ``overwrite`` makes it about 50% slower."""
+        if not receipts:
+            return
+        connection.exec_driver_sql(
+            f"{INSERT_RECEIPTS}"
+            " SELECT k.id, k.destination_no, clock_timestamp(), %s, k.token, k.broker_partition, k.broker_offset"
+            " FROM unnest(%s::bigint[], %s::smallint[], %s::bigint[], %s::int[], %s::bigint[])"
+            " AS k(id, destination_no, token, broker_partition, broker_offset)"
+            f"{self.overwrite_receipts if overwrite else ''}",
+            (relay_id, *_column_arrays(receipts)),
+        )
 
-    def park(self, connection: Connection, rows: Sequence[Parked]) -> None:
-        """One statement."""
+    def write_parked(self, connection: Connection, rows: Sequence[Parked]) -> None:
+        """Upsert all rows in one statement."""
         if not rows:
             return
         connection.exec_driver_sql(
-            "INSERT INTO outbox_parked"
-            " (partition_no, key_hash, id, destination_no, state, due_at, attempts, claims, destination_hash, error, error_at)"
-            f" SELECT k.n, k.l, k.i, k.d, k.s, {_DUE}, k.a, 0, k.t, k.e, clock_timestamp()"
-            " FROM unnest(%s::smallint[], %s::bigint[], %s::bigint[], %s::smallint[], %s::text[], %s::float8[],"
-            " %s::smallint[], %s::bigint[], %s::text[]) AS k(n, l, i, d, s, due, a, t, e)"
-            " ON CONFLICT (partition_no, key_hash, id, destination_no) DO UPDATE SET state = excluded.state,"
-            " due_at = excluded.due_at, attempts = excluded.attempts, claims = 0, destination_hash = excluded.destination_hash,"
-            " error = excluded.error, error_at = excluded.error_at",
+            f"{INSERT_PARKED} SELECT k.partition_no, k.key_hash, k.id, k.destination_no, k.state, {_DUE_AT},"
+            " k.attempts, 0, k.destination_hash, k.error, clock_timestamp()"
+            " FROM unnest(%s::smallint[], %s::bigint[], %s::smallint[], %s::bigint[], %s::bigint[], %s::smallint[],"
+            " %s::text[], %s::float8[], %s::text[])"
+            " AS k(partition_no, id, destination_no, key_hash, destination_hash, attempts, state, due_in, error)"
+            f"{self.overwrite_parked}",
             (
-                array_literal(one.key.partition_no for one in rows),
-                array_literal(one.ordering_key.key_hash for one in rows),
-                array_literal(one.key.id for one in rows),
-                array_literal(one.key.destination_no for one in rows),
-                [one.state for one in rows],
-                [one.due_in for one in rows],
-                array_literal(one.attempts for one in rows),
-                array_literal(one.ordering_key.destination_hash for one in rows),
-                [one.error for one in rows],
+                *_column_arrays([(*row.key, *row.ordering_key[1:], row.attempts) for row in rows]),
+                [row.state for row in rows],
+                [row.due_in for row in rows],
+                [row.error for row in rows],
             ),
         )
 
-    def hold(self, connection: Connection, holds: Sequence[Hold]) -> None:
-        """One statement."""
+    def write_holds(self, connection: Connection, holds: Sequence[Hold]) -> None:
+        """Upsert all holds in one statement."""
         if not holds:
             return
         connection.exec_driver_sql(
-            "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason)"
-            f" SELECT k.n, k.l, k.t, k.m, k.h, {_DUE}, clock_timestamp(), k.w, k.r"
-            " FROM unnest(%s::smallint[], %s::bigint[], %s::bigint[], %s::text[], %s::bigint[], %s::float8[],"
-            " %s::text[], %s::text[]) AS k(n, l, t, m, h, due, w, r)"
-            " ON CONFLICT (partition_no, key_hash, destination_hash) DO UPDATE SET mode = excluded.mode, head_id = excluded.head_id,"
-            " due_at = excluded.due_at, destination = excluded.destination, reason = excluded.reason",
+            f"{INSERT_HOLDS} SELECT k.partition_no, k.key_hash, k.destination_hash, k.mode, k.head_id, {_DUE_AT},"
+            " clock_timestamp(), k.destination, k.reason"
+            " FROM unnest(%s::smallint[], %s::bigint[], %s::bigint[], %s::bigint[], %s::text[], %s::float8[],"
+            " %s::text[], %s::text[])"
+            " AS k(partition_no, key_hash, destination_hash, head_id, mode, due_in, destination, reason)"
+            f"{self.overwrite_holds}",
             (
-                *_arrays([one.ordering_key for one in holds]),
-                [one.mode for one in holds],
-                array_literal(one.head_id for one in holds),
-                [one.due_in for one in holds],
-                [one.destination for one in holds],
-                [one.reason for one in holds],
+                *_column_arrays([(*hold.ordering_key, hold.head_id) for hold in holds]),
+                [hold.mode for hold in holds],
+                [hold.due_in for hold in holds],
+                [hold.destination for hold in holds],
+                [hold.reason for hold in holds],
             ),
         )
 
-    def settle_sent(
-        self, connection: Connection, renewal: Renewal, progress: Sequence[Progress], sent: Sequence[Sent]
+    def settle_all_sent(
+        self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress], sent: Sequence[Sent]
     ) -> bool:
-        """One statement, one commit, one round trip."""
-        keys, partitions, offsets = zip(*sent, strict=True)
-        tokens = [0] * (max(one.lease.partition_no for one in progress) + 1)
+        """Settle the batch in a single round trip."""
+        keys, broker_partitions, broker_offsets = zip(*sent, strict=True)
+        tokens = [0] * (max(lease.partition_no for lease, *_ in progress) + 1)  # Indexed by partition number.
         for lease, *_ in progress:
             tokens[lease.partition_no] = lease.token
         parameters = (
-            *_arrays(keys),
-            array_literal(partitions),
-            array_literal(offsets),
-            *_advance(renewal, progress),
-            renewal.owner,
+            *_column_arrays(keys),
+            array_literal(broker_partitions),
+            array_literal(broker_offsets),
+            *_progress_parameters(terms, progress),
+            terms.owner,
             array_literal(tokens),
             len(progress),
             len(sent),
         )
-        connection.exec_driver_sql(_SETTLE_SENT, parameters)
+        connection.exec_driver_sql(_SETTLE_ALL_SENT, parameters)
         return True
 
 
-def _advance(renewal: Renewal, progress: Sequence[Progress]) -> tuple[object, ...]:
-    rows = [(*one.lease, one.low_watermark, one.in_flight_max_id, one.recovery_max_id, one.crashes) for one in progress]
-    return (renewal.lease, lease_ms(renewal.lease), *_arrays(rows), renewal.owner)
+def _match_keys(primary_key: PrimaryKey) -> str:
+    """Return a condition that takes one array parameter for each column of the key."""
+    types = {"partition_no": "smallint", "destination_no": "smallint"}
+    arrays = ", ".join(f"%s::{types.get(name, 'bigint')}[]" for name in primary_key.columns)
+    join_condition = " AND ".join(f"r.{name} = k.{name}" for name in primary_key.columns)
+    return (
+        f"ctid = ANY(ARRAY(SELECT located.ctid FROM unnest({arrays}) AS k({', '.join(primary_key.columns)})"
+        f" CROSS JOIN LATERAL (SELECT r.ctid FROM {primary_key.table} r WHERE {join_condition} OFFSET 0) AS located))"
+    )
 
 
-def _arrays(rows: Sequence[tuple[int | None, ...]]) -> tuple[str, ...]:
-    """An array for each column."""
+def _progress_parameters(terms: LeaseTerms, progress: Sequence[Progress]) -> tuple[object, ...]:
+    rows = [(*lease, *state) for lease, *state in progress]
+    return (terms.seconds, terms.milliseconds, *_column_arrays(rows), terms.owner)
+
+
+def _column_arrays(rows: Sequence[tuple[int | None, ...]]) -> tuple[str, ...]:
     return tuple([array_literal(column) for column in zip(*rows, strict=True)])

@@ -1,98 +1,141 @@
-"""Reading what is ready, or parked, with its events, in order and within a budget of memory."""
+"""Reading ready and parked deliveries in order and within a memory limit, and polling for work."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Any, Final, Protocol
+from typing import Final, cast
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, text
 
-from pillarbox.relay.polling import events
-from pillarbox.relay.polling.rows import Found, Rows, fit, rows_of
-from pillarbox.relay.store import EVERY_KEY, OrderingKey, ReadResult, Span
+from pillarbox.db.dialects import Dialect, dialect_of
+from pillarbox.db.raw_sql import fetch
+from pillarbox.relay.polling.parked import any_due_sql
+from pillarbox.relay.polling.statements import SizedRow, Statements, sql_list
+from pillarbox.relay.store import EVERY_KEY, Delivery, OrderingKey, OrphanDelivery, PendingWork, ReadResult, Span
 
-_FIRST_GUESS: Final = 65_536  # bytes of an average payload, before any was read
-_WAITING: Final = "('HELD', 'RETRY')"
-
-
-class Spans(Protocol):
-    """How a kind of server reads several ordered ranges of the ready table in one statement."""
-
-    def source(self, spans: Sequence[Span], limit: int, owner: str) -> tuple[str, tuple[Any, ...]]:
-        """What stands behind FROM, with its parameters: ``r`` ordered by (partition_no, id, destination_no), LEFT JOIN ``e``.
-
-        Without partitions that ``owner`` does not own in the statement's own snapshot.
-        """
-        ...
+_INITIAL_PAYLOAD_ESTIMATE: Final = 65_536.0
 
 
-class RowReader:
-    """Reads for one relay. It remembers how large payloads were lately, and reads fewer rows when they were large.
+class DeliveryReader:
+    """Reads the deliveries of one relay. If recent payloads were large, it requests fewer rows.
 
-    Each read is fenced by the owner's name in its own snapshot. That suffices: a name belongs to one living relay,
-    which acquires and reads on one thread, so what it has lost and taken back since is known to it.
+    Each query checks the partition's owner, but not its fencing token. That is enough because a relay ID belongs to one
+    running relay, which acquires and reads on the same thread. It cannot lose and reacquire a partition unnoticed.
     """
 
-    def __init__(self, dialect: str, spans: Spans, owner: str) -> None:
-        self._rows: Rows = rows_of(dialect)
-        self._spans = spans
+    def __init__(self, statements: Statements, owner: str) -> None:
+        self._statements = statements
         self._owner = owner
-        self._mine = "(SELECT p.owner FROM outbox_partition p WHERE p.partition_no = {number:d}) = " + (
-            "?" if dialect == "sqlite" else "%s"
-        )
-        self._one_statement = dialect != "sqlite"
-        self._hint = " FORCE INDEX (PRIMARY)" if dialect in {"mysql", "mariadb"} else ""
-        self._mean = float(_FIRST_GUESS)
+        self._payload_estimate = _INITIAL_PAYLOAD_ESTIMATE
 
     def read(
-        self, connection: Connection, spans: Sequence[Span], limit: int, budget: int, held_hashes: Collection[int]
+        self, connection: Connection, spans: Sequence[Span], limit: int, max_bytes: int, held_hashes: Collection[int]
     ) -> ReadResult:
-        """See ports.Deliveries.read."""
-        at_most, spans = self._at_most(limit, budget), sorted(spans)
-        if not spans or at_most < 1:
+        """Read ready rows. See ``Store.read``."""
+        limit, spans = self._row_limit(limit, max_bytes), sorted(spans)
+        if not spans or limit < 1:
             return ReadResult((), (), False)
-        found = Found([], [], True)
-        for together in [spans] if self._one_statement else [[span] for span in spans]:
-            source, parameters = self._spans.source(together, at_most - len(found.rows), self._owner)
-            found = found.and_then(self._rows.read(connection, source, parameters, held_hashes))
-            if len(found.rows) >= at_most:
+        rows: list[SizedRow] = []
+        for group in [spans] if self._statements.has_server else [[span] for span in spans]:
+            from_clause, parameters = self._statements.ready_from_clause(group, limit - len(rows), self._owner)
+            rows += self._statements.read_rows(connection, from_clause, parameters, held_hashes)
+            if len(rows) >= limit:
                 break
-        return self._reading(connection, found, at_most, budget)
+        return self._build_result(connection, rows, limit, max_bytes)
 
-    def read_parked(self, connection: Connection, ordering_key: OrderingKey, limit: int, budget: int) -> ReadResult:
-        """See ports.Deliveries.read_parked."""
-        at_most = self._at_most(limit, budget)
-        if at_most < 1:
+    def read_parked(self, connection: Connection, ordering_key: OrderingKey, limit: int, max_bytes: int) -> ReadResult:
+        """Read the parked rows of a hold as a range of the primary key. See ``Store.read_parked``."""
+        limit = self._row_limit(limit, max_bytes)
+        if limit < 1:
             return ReadResult((), (), False)
-        source = (self._of_destination if ordering_key.key_hash == EVERY_KEY else self._of_key)(ordering_key)
-        order = f"ORDER BY r.partition_no, r.key_hash, r.id, r.destination_no LIMIT {at_most:d}"
-        fenced = f"{source} AND {self._mine.format(number=ordering_key.partition_no)} {order}"
-        found = self._rows.read(connection, fenced, (self._owner,), ())
-        return self._reading(connection, found, at_most, budget)
-
-    def _at_most(self, limit: int, budget: int) -> int:
-        return min(limit, max(1, int(budget / max(self._mean, 1.0) * 1.25)))
-
-    def _reading(self, connection: Connection, found: Found, at_most: int, budget: int) -> ReadResult:
-        fitting = fit(found, budget, lambda number: events.payload_of(connection, number))
-        if found.rows:
-            self._mean = max(fitting.bytes / len(found.rows), self._mean / 4)
-        return ReadResult(fitting.deliveries, fitting.orphans, bool(fitting.left) or len(found.rows) >= at_most)
-
-    def _of_key(self, ordering_key: OrderingKey) -> str:
-        """A range of the primary key (partition_no, key_hash, id, destination_no)."""
-        return (
-            f"outbox_parked r{self._hint} LEFT JOIN outbox_event e ON e.id = r.id"
-            f" WHERE r.partition_no = {ordering_key.partition_no:d} AND r.key_hash = {ordering_key.key_hash:d}"
-            f" AND r.destination_hash = {ordering_key.destination_hash:d} AND r.state IN {_WAITING}"
+        partition_no, key_hash, destination_hash = ordering_key
+        dialect = self._statements.dialect
+        tables, key_filter = f"outbox_parked r{dialect.force_index()}", f"r.key_hash = {key_hash:d}"
+        if key_hash == EVERY_KEY:
+            tables += (
+                f" LEFT JOIN outbox_hold h{dialect.force_index()} ON h.partition_no = r.partition_no"
+                " AND h.key_hash = r.key_hash AND h.destination_hash = r.destination_hash"
+            )
+            key_filter = "h.key_hash IS NULL"
+        from_clause = (
+            f"{tables} LEFT JOIN outbox_event e ON e.id = r.id"
+            f" WHERE r.partition_no = {partition_no:d} AND {key_filter}"
+            f" AND r.destination_hash = {destination_hash:d} AND r.state IN ('HELD', 'RETRY')"
+            f" AND (SELECT p.owner FROM outbox_partition p WHERE p.partition_no = {partition_no:d})"
+            f" = {dialect.placeholder} ORDER BY r.partition_no, r.key_hash, r.id, r.destination_no LIMIT {limit:d}"
         )
+        rows = self._statements.read_rows(connection, from_clause, (self._owner,), ())
+        return self._build_result(connection, rows, limit, max_bytes)
 
-    def _of_destination(self, ordering_key: OrderingKey) -> str:
-        """The partition's other parked rows, by key; those of keys with a hold of their own are passed over."""
-        return (
-            f"outbox_parked r{self._hint} LEFT JOIN outbox_hold h{self._hint}"
-            " ON h.partition_no = r.partition_no AND h.key_hash = r.key_hash AND h.destination_hash = r.destination_hash"
-            " LEFT JOIN outbox_event e ON e.id = r.id"
-            f" WHERE r.partition_no = {ordering_key.partition_no:d}"
-            f" AND r.destination_hash = {ordering_key.destination_hash:d} AND r.state IN {_WAITING} AND h.key_hash IS NULL"
-        )
+    def _row_limit(self, limit: int, max_bytes: int) -> int:
+        return min(limit, max(1, int(max_bytes / max(self._payload_estimate, 1.0) * 1.25)))
+
+    def _build_result(
+        self, connection: Connection, sized_rows: list[SizedRow], limit: int, max_bytes: int
+    ) -> ReadResult:
+        """Keep the rows that fit into ``max_bytes``, but at least one, and fetch their missing payloads."""
+        total_size = sum([size for _, size in sized_rows])
+        if sized_rows:
+            self._payload_estimate = max(total_size / len(sized_rows), self._payload_estimate / 4)
+        more = len(sized_rows) >= limit
+        rows = [row for row, _ in sized_rows]
+        if total_size <= max_bytes and {*map(type, rows)} <= {Delivery}:
+            return ReadResult(cast("list[Delivery]", rows), [], more)
+
+        deliveries: list[Delivery] = []
+        orphans: list[OrphanDelivery] = []
+        used_bytes = 0
+        for row, size in sized_rows:
+            if used_bytes and used_bytes + size > max_bytes:  # Stop here, so that no smaller event overtakes this one.
+                return ReadResult(deliveries, orphans, True)
+            message = row.message
+            if message is not None and message.payload is None:
+                payload = self._statements.read_payload(connection, row.key.id)
+                message = None if payload is None else message._replace(payload=payload)
+            if message is None:
+                orphans.append(OrphanDelivery(*row[:4]))
+            else:
+                used_bytes += size
+                deliveries.append(Delivery(*row[:4], message))
+        return ReadResult(deliveries, orphans, more)
+
+
+def poll(connection: Connection, spans: Sequence[Span], extra_flag_sql: str) -> tuple[PendingWork, bool]:
+    """Check for work with one query, in which each subquery stops at its first row.
+
+    The query also evaluates ``extra_flag_sql``, to save a round trip, and returns its result as the second value.
+    """
+    dialect = dialect_of(connection)
+    partition_nos = sorted({span.partition_no for span in spans})
+    any_ready = " OR ".join(f"EXISTS (SELECT 1 FROM {_ready_range(dialect, span)})" for span in spans) or "1 = 0"
+    any_draining = (
+        f"EXISTS (SELECT 1 FROM outbox_hold{dialect.force_index('outbox_hold_mode')}"
+        f" WHERE mode = 'drain' AND partition_no IN ({sql_list(partition_nos)}))"
+    )
+    conditions = (any_ready, any_due_sql(dialect, partition_nos), any_draining)
+    flags = ", ".join(f"CASE WHEN {condition} THEN 1 ELSE 0 END" for condition in conditions)
+    relay_count = f"SELECT COUNT(*) FROM outbox_relay WHERE lease = 'partition' AND alive_until > {dialect.now}"
+    sql = f"SELECT {flags}, ({relay_count}), {extra_flag_sql}"
+    ready, due, drain, relays, extra_flag = connection.execute(text(sql)).one()
+    return PendingWork(bool(ready), bool(due), bool(drain), relays), bool(extra_flag)
+
+
+def find_stragglers(connection: Connection, spans: Sequence[Span]) -> list[int]:
+    """Return the partitions that have a ready row at or below their span's ``after``, using one query."""
+    if not spans:
+        return []
+    dialect = dialect_of(connection)
+    # SQLite allows LIMIT inside a UNION only in a derived table.
+    selects = [
+        f"SELECT partition_no FROM (SELECT partition_no FROM {_ready_range(dialect, Span(number, 0, after))} LIMIT 1)"
+        f" s{number}"
+        for number, after, _ in spans
+    ]
+    return sorted(row[0] for row in fetch(connection, " UNION ALL ".join(selects)))
+
+
+def _ready_range(dialect: Dialect, span: Span) -> str:
+    return (
+        f"outbox_ready{dialect.force_index()}"
+        f" WHERE partition_no = {span.partition_no:d} AND id > {span.after:d} AND id <= {span.to:d}"
+    )

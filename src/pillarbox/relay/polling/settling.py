@@ -1,14 +1,15 @@
-"""Recording the outcomes of one batch in one transaction, fenced by each partition's owner, token and nonce.
+"""Writing the outcomes of a batch in one transaction, fenced by the owner, token and nonce of each partition.
 
-The fast way assumes that every partition is still ours and every row still there. Only when the number of rows shows
-that this is not so, or a receipt is there already, all is undone and done again the slow way, which finds out row by
-row. Lock order: partition, key_hash, ready and parked, receipt.
+The fast path assumes that every lease is valid, every row exists and no receipt exists yet. If a row count or a
+constraint shows otherwise, the transaction is rolled back, and the slow path checks each row.
+
+Tables are locked in this order: partitions, holds, ready and parked rows, receipts.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from sqlalchemy import Connection
@@ -16,273 +17,233 @@ from sqlalchemy.exc import DataError, IntegrityError
 
 from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_error
-from pillarbox.relay.polling import parked as holds
 from pillarbox.relay.polling.connection import Database
-from pillarbox.relay.polling.immediate_pruning import ImmediatePruner
-from pillarbox.relay.polling.statements import HOLDS, PARKED, READY, Key, Receipt, Renewal, Statements
-from pillarbox.relay.store import (
-    DeliveryKey,
-    Hold,
-    Lease,
-    OrderingKey,
-    Parked,
-    Progress,
-    Sent,
-    SentParked,
-    Settlement,
-    SettleResult,
-)
+from pillarbox.relay.polling.immediate_pruning import ImmediatePruner, Receipt
+from pillarbox.relay.polling.parked import remove_empty_holds
+from pillarbox.relay.polling.statements import HOLDS, PARKED, READY, Key, LeaseTerms, Statements
+from pillarbox.relay.store import DeliveryKey, OrderingKey, Parked, SentParked, Settlement, SettleResult
 
 T = TypeVar("T")
 _IDS_PER_STATEMENT: Final = 1_000
 
 
-class _NotAsExpected(Exception):
-    """Something was lost or gone: the transaction must be rolled back."""
+class _FastPathError(Exception):
+    """An assumption of the fast path is false, so its transaction must be rolled back."""
 
 
 @dataclass(frozen=True, slots=True)
-class Settling:
-    """Settlements of one relay."""
+class SettlementWriter:
+    """Writes the settlements of one relay. With a ``pruner``, sent events are deleted instead of getting receipts."""
 
-    dialect: str
     statements: Statements
-    owner: str
-    lease: float
-    at_once: ImmediatePruner | None = None
+    terms: LeaseTerms
+    pruner: ImmediatePruner | None = None
 
     def settle(self, database: Database, settlement: Settlement) -> SettleResult:
-        """See ports.Deliveries.settle."""
-        batch = _Batch.of(settlement)
+        """Write a settlement. See ``Store.settle``."""
+        settlement = _normalize(settlement)
         try:
             if (
-                batch.only_sent
-                and self.at_once is None
-                and database.read(_as_expected(lambda connection: self._in_one_statement(connection, batch)))
+                self.pruner is None
+                and _has_only_sent_rows(settlement)
+                and database.read(
+                    lambda connection: _run_fast_path(self._write_in_one_statement, connection, settlement)
+                )
             ):
-                return SettleResult(len(batch.sent), 0)
-            return database.write(_as_expected(lambda connection: self._all(connection, batch)))
-        except _NotAsExpected:
-            return database.write(lambda connection: self._what_is_ours(connection, batch))
+                return SettleResult(len(settlement.sent), 0)
+            return database.write(lambda connection: _run_fast_path(self._write_unchecked, connection, settlement))
+        except _FastPathError:
+            return database.write(lambda connection: self._write_checked(connection, settlement))
 
-    @property
-    def _renewal(self) -> Renewal:
-        return Renewal(self.owner, self.lease)
+    def _write_in_one_statement(self, connection: Connection, settlement: Settlement) -> bool:
+        return self.statements.settle_all_sent(connection, self.terms, settlement.progress, settlement.sent)
 
-    def _in_one_statement(self, connection: Connection, batch: _Batch) -> bool:
-        return self.statements.settle_sent(connection, self._renewal, batch.progress, batch.sent)
+    def _write_unchecked(self, connection: Connection, settlement: Settlement) -> SettleResult:
+        statements = self.statements
+        _expect(statements.write_progress(connection, self.terms, settlement.progress), len(settlement.progress))
+        self._lock_holds(connection, settlement.freed)
+        statements.write_holds(connection, settlement.holds)
+        ready_keys, parked_keys = _ready_keys(settlement), _parked_keys(settlement)
+        _expect(len(self._find_discarded(connection, settlement)), 0)
+        _expect(statements.delete_rows(connection, READY, ready_keys), len(ready_keys))
+        _expect(statements.delete_rows(connection, PARKED, parked_keys), len(parked_keys))
+        parked_rows = [*settlement.parked, *settlement.parked_again]
+        statements.write_parked(connection, parked_rows)
+        self._write_receipts(connection, _receipts(settlement), overwrite=False)
+        kept = remove_empty_holds(connection, statements, settlement.freed)
+        return SettleResult(len(settlement.sent) + len(settlement.sent_parked), len(parked_rows), kept=tuple(kept))
 
-    def _all(self, connection: Connection, batch: _Batch) -> SettleResult:
-        do = self.statements
-        _expect(do.advance(connection, self._renewal, batch.progress), len(batch.progress))
-        self._write_holds(connection, batch)
-        ready, waiting = batch.ready_keys(), batch.parked_keys()
-        _expect(len(self._skipped(connection, batch)), 0)
-        _expect(do.delete(connection, READY, ready), len(ready))
-        _expect(do.delete(connection, PARKED, waiting), len(waiting))
-        do.park(connection, [*batch.parked, *batch.parked_again])
-        do.add_receipts(connection, self.owner, self._needed(connection, batch.receipts()), again=False)
-        kept = holds.remove_empty(connection, do, batch.freed)
-        sent, parked = len(batch.sent) + len(batch.sent_parked), len(batch.parked) + len(batch.parked_again)
-        return SettleResult(sent, parked, kept=tuple(kept))
+    def _write_checked(self, connection: Connection, settlement: Settlement) -> SettleResult:
+        statements = self.statements
+        lost = [
+            state.lease
+            for state in settlement.progress
+            if not statements.write_progress(connection, self.terms, [state])
+        ]
+        settlement = _without_partitions(settlement, {lease.partition_no for lease in lost})
+        self._lock_holds(connection, [*settlement.freed, *(hold.ordering_key for hold in settlement.holds)])
+        ready_keys = statements.lock_rows(connection, READY, _ready_keys(settlement))
+        parked_keys = statements.lock_rows(connection, PARKED, _parked_keys(settlement))
+        parked_keys -= self._find_discarded(connection, settlement)
 
-    def _what_is_ours(self, connection: Connection, batch: _Batch) -> SettleResult:
-        do = self.statements
-        lost = self._lost(connection, batch.progress)
-        ours = batch.without({one.partition_no for one in lost})
-        self._lock_holds(connection, ours, [one.ordering_key for one in ours.holds])
-        ready = do.find(connection, READY, ours.ready_keys())
-        parked = do.find(connection, PARKED, ours.parked_keys()) - self._skipped(connection, ours)
-        there = _There(ready, parked)
-        do.hold(connection, there.holds_of(ours))
-        before = self._settled_before(connection, ours, there)
-        do.delete(connection, READY, sorted(ready))
-        do.delete(connection, PARKED, sorted(parked))
-        do.park(connection, [*filter(there.ready_row, ours.parked), *filter(there.again, ours.parked_again)])
-        new = [one for one in ours.receipts() if one[:2] not in before]
-        do.add_receipts(connection, self.owner, self._needed(connection, new), again=True)
-        kept = holds.remove_empty(connection, do, ours.freed)
-        return _report(ours, there, before, lost, kept)
+        missing_sent = [row.key for row in settlement.sent if row.key not in ready_keys]
+        missing_sent += [row.key for row in settlement.sent_parked if _parked_key(row) not in parked_keys]
+        missing_parked = [row for row in settlement.parked if row.key not in ready_keys]
+        missing_again = [row for row in settlement.parked_again if _parked_key(row) not in parked_keys]
+        missing_failed = {row.key for row in (*missing_parked, *missing_again)}
 
-    def _needed(self, connection: Connection, receipts: list[Receipt]) -> list[Receipt]:
-        return receipts if self.at_once is None else self.at_once.remove(connection, receipts)
+        # Skip a hold whose head is missing. An earlier attempt may have committed it, and an operator may have released
+        # it since. Writing it again would block the key behind an event that is no longer there.
+        missing_heads = {(key.partition_no, key.id) for key in missing_failed}
+        holds = [
+            hold for hold in settlement.holds if (hold.ordering_key.partition_no, hold.head_id) not in missing_heads
+        ]
+        statements.write_holds(connection, holds)
 
-    def _write_holds(self, connection: Connection, batch: _Batch) -> None:
-        self._lock_holds(connection, batch, ())
-        self.statements.hold(connection, batch.holds)
+        already_settled = self._find_already_settled(connection, settlement, missing_sent, missing_parked)
+        statements.delete_rows(connection, READY, sorted(ready_keys))
+        statements.delete_rows(connection, PARKED, sorted(parked_keys))
+        failed_rows = [*settlement.parked, *settlement.parked_again]
+        statements.write_parked(connection, [row for row in failed_rows if row.key not in missing_failed])
+        receipts = [receipt for receipt in _receipts(settlement) if receipt[:2] not in already_settled]
+        self._write_receipts(connection, receipts, overwrite=True)
+        kept = remove_empty_holds(connection, statements, settlement.freed)
 
-    def _lock_holds(self, connection: Connection, batch: _Batch, more: Sequence[OrderingKey]) -> None:
-        """Before rows of the key: an operator does it in that order, too."""
-        if ordering_keys := {*batch.freed, *more}:
-            self.statements.find(connection, HOLDS, sorted(tuple(ordering_key) for ordering_key in ordering_keys))
+        vanished_sent = [key for key in missing_sent if key[1:] not in already_settled]
+        vanished_failed = [key for key in missing_failed if key[1:] not in already_settled]
+        return SettleResult(
+            sent=len(settlement.sent) + len(settlement.sent_parked) - len(vanished_sent),
+            parked=len(failed_rows) - len(vanished_failed),
+            lost=tuple(lost),
+            vanished=tuple(sorted([*vanished_sent, *vanished_failed])),
+            kept=tuple(kept),
+        )
 
-    def _skipped(self, connection: Connection, batch: _Batch) -> set[Key]:
-        """Parked rows that failed, and that an operator discarded while they were tried: they stay discarded."""
-        keys = {_parked_key(one.key, one.ordering_key.key_hash) for one in batch.parked_again}
+    def _write_receipts(self, connection: Connection, receipts: list[Receipt], *, overwrite: bool) -> None:
+        if self.pruner is not None:
+            receipts = self.pruner.remove(connection, receipts)
+        self.statements.write_receipts(connection, self.terms.owner, receipts, overwrite=overwrite)
+
+    def _lock_holds(self, connection: Connection, ordering_keys: Sequence[OrderingKey]) -> None:
+        """Lock holds before their parked rows, in the same order as the operators' commands."""
+        if ordering_keys:
+            self.statements.lock_rows(connection, HOLDS, sorted({tuple(key) for key in ordering_keys}))
+
+    def _find_discarded(self, connection: Connection, settlement: Settlement) -> set[Key]:
+        """Find parked rows that an operator discarded while they were in flight. A failure must not bring them back."""
+        keys = {_parked_key(row) for row in settlement.parked_again}
         if not keys:
             return set()
-        self.statements.find(connection, PARKED, sorted(keys))  # locked, so that nobody discards them from here on
-        hint = " FORCE INDEX (outbox_parked_state)" if self.dialect in {"mysql", "mariadb"} else ""
-        sql = f"SELECT partition_no, key_hash, id, destination_no FROM outbox_parked{hint} WHERE state = 'DISCARDED'"
-        return _by_ids(connection, sql, [one.key for one in batch.parked_again]) & keys
-
-    def _lost(self, connection: Connection, progress: Sequence[Progress]) -> list[Lease]:
-        """Write the progress of the partitions one by one, and return those that are not ours any more."""
-        return [one.lease for one in progress if self.statements.advance(connection, self._renewal, [one]) == 0]
-
-    def _settled_before(self, connection: Connection, batch: _Batch, there: _There) -> set[tuple[int, int]]:
-        """(id, destination_no) of rows that are gone but carry our own trace: settled by an attempt whose answer was lost."""
-        tokens = {one.lease.partition_no: one.lease.token for one in batch.progress}
-        gone = [one.key for one in batch.sent if not there.ready_row(one)]
-        gone += [one.key for one in batch.sent_parked if not there.parked_sent(one)]
-        moved = [one for one in batch.parked if not there.ready_row(one)]
-        mysql = self.dialect in {"mysql", "mariadb"}
-        hint = " FORCE INDEX (PRIMARY)" if mysql else ""
-        receipts = _by_ids(
-            connection, f"SELECT id, destination_no, relay, token FROM outbox_receipt{hint} WHERE 1 = 1", gone
+        self.statements.lock_rows(connection, PARKED, sorted(keys))  # From here on, they cannot be discarded.
+        sql = (
+            "SELECT partition_no, key_hash, id, destination_no"
+            f" FROM outbox_parked{self.statements.dialect.force_index('outbox_parked_state')} WHERE state = 'DISCARDED'"
         )
-        before = {key[1:] for key in gone if (*key[1:], self.owner, tokens[key.partition_no]) in receipts}
-        hint = " FORCE INDEX (outbox_parked_state)" if mysql else ""
-        sql = f"SELECT id, destination_no, state, attempts, error FROM outbox_parked{hint} WHERE state IN ('RETRY', 'HELD', 'DEAD')"
-        parked = _by_ids(connection, sql, [one.key for one in moved])
-        return before | {one.key[1:] for one in moved if (*one.key[1:], one.state, one.attempts, one.error) in parked}
+        return _fetch_for_events(connection, sql, [row.key for row in settlement.parked_again]) & keys
 
+    def _find_already_settled(
+        self, connection: Connection, settlement: Settlement, sent: Sequence[DeliveryKey], parked: Sequence[Parked]
+    ) -> set[tuple[int, int]]:
+        """Return the ID and destination number of the missing rows that an earlier attempt has already settled.
 
-@dataclass(frozen=True, slots=True)
-class _There:
-    """The rows that a settlement names and finds."""
-
-    ready: set[Key]
-    parked: set[Key]
-
-    def ready_row(self, one: Sent | Parked) -> bool:
-        return tuple(one.key) in self.ready
-
-    def parked_sent(self, one: SentParked) -> bool:
-        return _parked_key(one.key, one.key_hash) in self.parked
-
-    def again(self, one: Parked) -> bool:
-        return _parked_key(one.key, one.ordering_key.key_hash) in self.parked
-
-    def holds_of(self, batch: _Batch) -> list[Hold]:
-        """Without those whose head is gone: it was parked by an attempt whose answer was lost, and an operator may
-        have let it go since; a hold written again would wait for a head that nobody has given up."""
-        gone = {(one.ordering_key.partition_no, one.key.id) for one in batch.parked if not self.ready_row(one)}
-        gone |= {(one.ordering_key.partition_no, one.key.id) for one in batch.parked_again if not self.again(one)}
-        return [one for one in batch.holds if (one.ordering_key.partition_no, one.head_id) not in gone]
-
-
-@dataclass(frozen=True, slots=True)
-class _Batch:
-    """A settlement in the order of its keys, which is the order in which rows are locked, with storable texts."""
-
-    progress: Sequence[Progress]
-    sent: Sequence[Sent]
-    parked: Sequence[Parked]
-    sent_parked: Sequence[SentParked]
-    parked_again: Sequence[Parked]
-    holds: Sequence[Hold]
-    freed: Sequence[OrderingKey]
-
-    @classmethod
-    def of(cls, settlement: Settlement) -> _Batch:
-        return cls(
-            sorted(settlement.progress),
-            sorted(settlement.sent),
-            _storable(settlement.parked),
-            sorted(settlement.sent_parked),
-            _storable(settlement.parked_again),
-            [
-                one._replace(reason=sanitize_error(one.reason))
-                for one in sorted(settlement.holds, key=lambda h: h.ordering_key)
-            ],
-            sorted(set(settlement.freed)),
+        That happens if a commit succeeds but its reply is lost. Such a row has a receipt with this relay's fencing
+        token, or is parked with exactly the same values.
+        """
+        tokens = _tokens(settlement)
+        force_index = self.statements.dialect.force_index
+        sql = f"SELECT id, destination_no, relay, token FROM outbox_receipt{force_index()} WHERE 1 = 1"
+        receipts = _fetch_for_events(connection, sql, sent)
+        settled = {key[1:] for key in sent if (*key[1:], self.terms.owner, tokens[key.partition_no]) in receipts}
+        sql = (
+            f"SELECT id, destination_no, state, attempts, error FROM outbox_parked{force_index('outbox_parked_state')}"
+            " WHERE state IN ('RETRY', 'HELD', 'DEAD')"
         )
-
-    @property
-    def only_sent(self) -> bool:
-        others = self.parked or self.sent_parked or self.parked_again or self.holds or self.freed
-        return bool(self.sent) and not others
-
-    def ready_keys(self) -> list[Key]:
-        if not self.parked:
-            return [one.key for one in self.sent]
-        return sorted([*(one.key for one in self.sent), *(one.key for one in self.parked)])
-
-    def parked_keys(self) -> list[Key]:
-        sent = [_parked_key(one.key, one.key_hash) for one in self.sent_parked]
-        return sorted([*sent, *(_parked_key(one.key, one.ordering_key.key_hash) for one in self.parked_again)])
-
-    def receipts(self) -> list[Receipt]:
-        tokens = {one.lease.partition_no: one.lease.token for one in self.progress}
-        found: list[Receipt] = [(i, d, tokens[n], p, o) for (n, i, d), p, o in self.sent]
-        found += [(i, d, tokens[n], p, o) for (n, i, d), _, p, o in self.sent_parked]
-        return found
-
-    def without(self, lost: set[int]) -> _Batch:
-        """The part about other partitions."""
-        if not lost:
-            return self
-
-        def mine(rows: Sequence[T], partition: Callable[[T], int]) -> list[T]:
-            return [one for one in rows if partition(one) not in lost]
-
-        return replace(
-            self,
-            progress=mine(self.progress, lambda one: one.lease.partition_no),
-            sent=mine(self.sent, lambda one: one.key.partition_no),
-            parked=mine(self.parked, lambda one: one.key.partition_no),
-            sent_parked=mine(self.sent_parked, lambda one: one.key.partition_no),
-            parked_again=mine(self.parked_again, lambda one: one.key.partition_no),
-            holds=mine(self.holds, lambda one: one.ordering_key.partition_no),
-            freed=mine(self.freed, lambda one: one.partition_no),
-        )
+        stored = _fetch_for_events(connection, sql, [row.key for row in parked])
+        return settled | {row.key[1:] for row in parked if (*row.key[1:], row.state, row.attempts, row.error) in stored}
 
 
-def _report(
-    batch: _Batch, there: _There, before: set[tuple[int, int]], lost: Sequence[Lease], kept: Sequence[OrderingKey]
-) -> SettleResult:
-    sent = [(one.key, there.ready_row(one)) for one in batch.sent]
-    sent += [(one.key, there.parked_sent(one)) for one in batch.sent_parked]
-    parked = [(one.key, there.ready_row(one)) for one in batch.parked]
-    parked += [(one.key, there.again(one)) for one in batch.parked_again]
-
-    def done(rows: list[tuple[DeliveryKey, bool]]) -> int:
-        return sum(found or (key.id, key.destination_no) in before for key, found in rows)
-
-    vanished = [key for key, found in [*sent, *parked] if not found and (key.id, key.destination_no) not in before]
-    return SettleResult(done(sent), done(parked), tuple(lost), tuple(sorted(vanished)), tuple(kept))
+def _run_fast_path(write: Callable[[Connection, Settlement], T], connection: Connection, settlement: Settlement) -> T:
+    """Keep expected errors from counting as an outage: a duplicate receipt, or PostgreSQL's division by zero."""
+    try:
+        return write(connection, settlement)
+    except (DataError, IntegrityError) as error:
+        raise _FastPathError from error
 
 
-def _by_ids(connection: Connection, sql: str, keys: Sequence[DeliveryKey]) -> set[tuple[Any, ...]]:
-    """The rows that the query ``sql`` gives for the events of these keys."""
-    found: set[tuple[Any, ...]] = set()
-    for part in chunked(sorted({key.id for key in keys}), _IDS_PER_STATEMENT):
-        found.update(map(tuple, fetch(connection, f"{sql} AND id IN ({','.join(map(str, part))})")))
-    return found
+def _expect(row_count: int, expected: int) -> None:
+    if row_count != expected:
+        raise _FastPathError
 
 
-def _parked_key(key: DeliveryKey, key_hash: int) -> Key:
-    return (key.partition_no, key_hash, key.id, key.destination_no)
+def _normalize(settlement: Settlement) -> Settlement:
+    """Sort all rows by key, which is the lock order, and make their values fit the columns."""
+    holds = sorted(settlement.holds, key=lambda hold: hold.ordering_key)
+    return Settlement(
+        sorted(settlement.progress),
+        sorted(settlement.sent),
+        _normalize_parked(settlement.parked),
+        sorted(settlement.sent_parked),
+        _normalize_parked(settlement.parked_again),
+        [hold._replace(reason=sanitize_error(hold.reason)) for hold in holds],
+        sorted(set(settlement.freed)),
+    )
 
 
-def _storable(rows: Sequence[Parked]) -> list[Parked]:
-    fit = [one._replace(error=sanitize_error(one.error), attempts=min(one.attempts, MAX_ATTEMPTS)) for one in rows]
-    return sorted(fit, key=lambda one: one.key)
+def _normalize_parked(rows: Sequence[Parked]) -> list[Parked]:
+    rows = sorted(rows, key=lambda row: row.key)
+    return [row._replace(error=sanitize_error(row.error), attempts=min(row.attempts, MAX_ATTEMPTS)) for row in rows]
 
 
-def _as_expected(work: Callable[[Connection], T]) -> Callable[[Connection], T]:
-    """What the server says of the rows is no outage: a receipt that is there, PostgreSQL's division by zero."""
+def _without_partitions(settlement: Settlement, partition_nos: set[int]) -> Settlement:
+    return Settlement(
+        [state for state in settlement.progress if state.lease.partition_no not in partition_nos],
+        [row for row in settlement.sent if row.key.partition_no not in partition_nos],
+        [row for row in settlement.parked if row.key.partition_no not in partition_nos],
+        [row for row in settlement.sent_parked if row.key.partition_no not in partition_nos],
+        [row for row in settlement.parked_again if row.key.partition_no not in partition_nos],
+        [hold for hold in settlement.holds if hold.ordering_key.partition_no not in partition_nos],
+        [key for key in settlement.freed if key.partition_no not in partition_nos],
+    )
 
-    def run(connection: Connection) -> T:
-        try:
-            return work(connection)
-        except (DataError, IntegrityError) as error:
-            raise _NotAsExpected from error
 
-    return run
+def _has_only_sent_rows(settlement: Settlement) -> bool:
+    others = (settlement.parked, settlement.sent_parked, settlement.parked_again, settlement.holds, settlement.freed)
+    return bool(settlement.sent) and not any(others)
 
 
-def _expect(found: int, expected: int) -> None:
-    if found != expected:
-        raise _NotAsExpected
+def _ready_keys(settlement: Settlement) -> list[Key]:
+    keys: list[Key] = [row.key for row in settlement.sent]
+    return sorted([*keys, *(row.key for row in settlement.parked)]) if settlement.parked else keys
+
+
+def _parked_keys(settlement: Settlement) -> list[Key]:
+    return sorted([*map(_parked_key, settlement.sent_parked), *map(_parked_key, settlement.parked_again)])
+
+
+def _parked_key(row: SentParked | Parked) -> Key:
+    key_hash = row.key_hash if isinstance(row, SentParked) else row.ordering_key.key_hash
+    return (row.key.partition_no, key_hash, row.key.id, row.key.destination_no)
+
+
+def _tokens(settlement: Settlement) -> dict[int, int]:
+    return {state.lease.partition_no: state.lease.token for state in settlement.progress}
+
+
+def _receipts(settlement: Settlement) -> list[Receipt]:
+    tokens = _tokens(settlement)
+    receipts: list[Receipt] = [
+        (row_id, destination_no, tokens[partition_no], broker_partition, broker_offset)
+        for (partition_no, row_id, destination_no), broker_partition, broker_offset in settlement.sent
+    ]
+    return receipts + [
+        (row.key.id, row.key.destination_no, tokens[row.key.partition_no], row.partition, row.offset)
+        for row in settlement.sent_parked
+    ]
+
+
+def _fetch_for_events(connection: Connection, sql: str, keys: Sequence[DeliveryKey]) -> set[tuple[Any, ...]]:
+    """Run ``sql``, which must end in a WHERE clause, restricted to the events of these deliveries."""
+    rows: set[tuple[Any, ...]] = set()
+    for row_ids in chunked(sorted({key.id for key in keys}), _IDS_PER_STATEMENT):
+        rows.update(map(tuple, fetch(connection, f"{sql} AND id IN ({','.join(map(str, row_ids))})")))
+    return rows

@@ -1,83 +1,280 @@
-"""What settling needs of a kind of server: statements on many rows named by key. A module for each kind.
+"""The base class for the polling store's database-specific SQL.
 
-Keys come sorted, so that everybody locks rows in the same order.
+The statements on the hot path are written separately for each database, because their query plans must not depend on
+table statistics. Callers pass keys in sorted order, so that all transactions lock rows in the same order.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final, NamedTuple, Protocol
+import json
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Hashable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from datetime import datetime
+from math import ceil
+from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, exc
 
-from pillarbox.relay.polling.reading import Spans
-from pillarbox.relay.store import Hold, Parked, Progress, Sent
+from pillarbox.db import clock
+from pillarbox.db.dialects import Dialect
+from pillarbox.db.raw_sql import fetch
+from pillarbox.events.message import Message
+from pillarbox.relay.polling.connection import Database
+from pillarbox.relay.polling.immediate_pruning import Receipt
+from pillarbox.relay.store import Delivery, DeliveryKey, Hold, Lease, Parked, Progress, Sent, Span
+
+MAX_INLINE_PAYLOAD: Final = 16_384
+"""Payloads up to this many bytes are read together with their row. Larger ones are fetched one at a time."""
+
+DELIVERY_COLUMNS: Final = "r.partition_no, r.id, r.destination_no, r.key_hash, r.attempts, r.claims"
+EVENT_COLUMNS: Final = (
+    "e.event_id, e.event_type, e.schema_version, e.aggregate_type, e.aggregate_id, e.event_key, {occurred_at},"
+    " e.headers, e.content_type, {payload}, e.destination, e.routing_key, e.more_destinations"
+)
+
+INSERT_RECEIPTS: Final = (
+    "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
+)
+INSERT_PARKED: Final = (
+    "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, due_at, attempts, claims,"
+    " destination_hash, error, error_at)"
+)
+INSERT_HOLDS: Final = (
+    "INSERT INTO outbox_hold"
+    " (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason)"
+)
+
+new_tuple: Any = tuple.__new__  # Faster than the constructor of a named tuple.
+
+Key = tuple[int, ...]
 
 
-class Keyed(NamedTuple):
+class PrimaryKey(NamedTuple):
     """A table and the columns of its primary key."""
 
     table: str
     columns: tuple[str, ...]
 
 
-READY: Final = Keyed("outbox_ready", ("partition_no", "id", "destination_no"))
-PARKED: Final = Keyed("outbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
-HOLDS: Final = Keyed("outbox_hold", ("partition_no", "key_hash", "destination_hash"))
-
-Key = tuple[int, ...]
+READY: Final = PrimaryKey("outbox_ready", ("partition_no", "id", "destination_no"))
+PARKED: Final = PrimaryKey("outbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
+HOLDS: Final = PrimaryKey("outbox_hold", ("partition_no", "key_hash", "destination_hash"))
 
 
-Receipt = tuple[int, int, int, int | None, int | None]
-"""A row of outbox_receipt, as far as rows differ: id, destination_no, token, broker partition and offset."""
-
-
-RECEIPT_AGAIN: Final = (
-    " ON CONFLICT (id, destination_no) DO UPDATE SET sent_at = excluded.sent_at, relay = excluded.relay, token = excluded.token,"
-    " broker_partition = excluded.broker_partition, broker_offset = excluded.broker_offset"
-)
-"""PostgreSQL and SQLite."""
-
-
-class Renewal(NamedTuple):
-    """Whose partitions, and for how many seconds from now their leases last."""
+class LeaseTerms(NamedTuple):
+    """The owner of a set of leases, and the number of seconds for which they are granted or renewed."""
 
     owner: str
-    lease: float
+    seconds: float
+
+    @property
+    def milliseconds(self) -> int:
+        """The value for the ``lease_ms`` column."""
+        return ceil(self.seconds * 1_000)
 
 
-class Statements(Spans, Protocol):
-    """One kind of server."""
+class PartialDelivery(NamedTuple):
+    """A delivery whose event is missing (``message`` is None), or whose payload may still have to be fetched."""
 
-    def advance(self, connection: Connection, renewal: Renewal, progress: Sequence[Progress]) -> int:
-        """Write the progress and renew the leases of those partitions that are still ours; returns how many are."""
-        ...
+    key: DeliveryKey
+    key_hash: int
+    attempts: int
+    claims: int
+    message: Message | None
 
-    def find(self, connection: Connection, keyed: Keyed, keys: Sequence[Key]) -> set[Key]:
-        """Which of these rows there are; they stay locked until the transaction ends."""
-        ...
 
-    def delete(self, connection: Connection, keyed: Keyed, keys: Sequence[Key]) -> int:
-        """Delete the rows; returns how many there were."""
-        ...
+SizedRow = tuple[Delivery | PartialDelivery, int]
+"""A row and the size of its payload in bytes."""
 
-    def add_receipts(self, connection: Connection, relay: str, receipts: Sequence[Receipt], *, again: bool) -> None:
-        """Write receipts. ``again``: over older ones, which else raise IntegrityError."""
-        ...
 
-    def park(self, connection: Connection, rows: Sequence[Parked]) -> None:
-        """Write parked rows, over what stands there under the same key."""
-        ...
+class Statements(ABC):
+    """The polling store's SQL for one kind of database. Each store has its own instance.
 
-    def hold(self, connection: Connection, holds: Sequence[Hold]) -> None:
-        """Write or replace holds; ``since`` stays what it was."""
-        ...
+    Attributes:
+        dialect: The SQL fragments that the rest of Pillarbox shares.
+        has_server: False for an embedded database, where a statement costs no round trip.
+        renews_in_autocommit: Whether the heartbeat should first try to renew without a transaction.
+        empty_payload: A literal for an empty binary value.
+    """
 
-    def settle_sent(
-        self, connection: Connection, renewal: Renewal, progress: Sequence[Progress], sent: Sequence[Sent]
-    ) -> bool:
-        """All of a batch in which everything was sent, in one statement that commits by itself.
+    dialect: Dialect
+    has_server = True
+    renews_in_autocommit = False
+    empty_payload = "X''"
 
-        False: this server cannot. An error of SQLAlchemy when anything was not as expected: then nothing is written.
+    def __init__(self) -> None:
+        on_conflict = self.dialect.on_conflict_update
+        self.overwrite_receipts = on_conflict(
+            "id, destination_no", ("sent_at", "relay", "token", "broker_partition", "broker_offset")
+        )
+        self.overwrite_parked = on_conflict(
+            ", ".join(PARKED.columns),
+            ("state", "due_at", "attempts", "claims", "destination_hash", "error", "error_at"),
+        )
+        self.overwrite_holds = on_conflict(
+            ", ".join(HOLDS.columns), ("mode", "head_id", "due_at", "destination", "reason")
+        )
+
+    # Reading
+
+    @abstractmethod
+    def ready_from_clause(self, spans: Sequence[Span], limit: int, owner: str) -> tuple[str, tuple[Any, ...]]:
+        """Return the SQL after FROM, and its parameters, for reading the ready rows of the spans in key order.
+
+        The ready rows have the alias ``r`` and are left-joined with their events as ``e``. Partitions that ``owner``
+        does not own in the statement's snapshot are left out.
         """
-        ...
+
+    def read_rows(
+        self, connection: Connection, from_clause: str, parameters: tuple[Any, ...], held_hashes: Collection[int]
+    ) -> list[SizedRow]:
+        """Read deliveries ``r`` with their events ``e``. Keys in ``held_hashes`` get an empty payload."""
+        length = self.dialect.byte_length("e.payload")
+        omitted_size = f"CASE WHEN {length} > {MAX_INLINE_PAYLOAD} THEN {length} END"
+        payload = f"CASE WHEN {length} <= {MAX_INLINE_PAYLOAD} THEN e.payload END"
+        if held_hashes:
+            is_held = f"r.key_hash IN ({sql_list(held_hashes)})"
+            omitted_size = f"CASE WHEN NOT {is_held} THEN {omitted_size} END"
+            payload = f"CASE WHEN {is_held} THEN {self.empty_payload} ELSE {payload} END"
+        event_columns = EVENT_COLUMNS.format(occurred_at="e.occurred_at", payload=payload)
+        sql = f"SELECT {DELIVERY_COLUMNS}, {omitted_size}, {event_columns} FROM {from_clause}"
+        with self.binary_results(connection):
+            rows = fetch(connection, sql, parameters)
+        return [_decode_row(row) for row in rows]
+
+    def read_payload(self, connection: Connection, row_id: int) -> bytes | None:
+        """Return the payload of an event, or None if the event no longer exists."""
+        with self.binary_results(connection):
+            rows = fetch(connection, f"SELECT payload FROM outbox_event WHERE id = {row_id:d}")
+        return bytes(rows[0][0]) if rows else None
+
+    def binary_results(self, connection: Connection) -> AbstractContextManager[None]:
+        """Return a context in which the driver receives results in a binary format, if it has the choice."""
+        return nullcontext()
+
+    @abstractmethod
+    def open_transactions(self, database: Database) -> frozenset[str] | None:
+        """Return the names of the open transactions that may have added events, or None if they cannot be listed.
+
+        The caller waits until none of these names is listed any more. A transaction may have several names, and may
+        share a name with others, but it never loses all of its names while it is open.
+        """
+
+    # Leases
+
+    def renew_all(self, connection: Connection, terms: LeaseTerms, leases: Sequence[Lease]) -> bool:
+        """Renew the leases in one statement that locks rows in key order, as a settlement does.
+
+        Return False if a lease is lost, or if the database has no such statement.
+        """
+        return False
+
+    def short_lock_timeout(self, connection: Connection) -> AbstractContextManager[None]:
+        """Return a context in which a statement waits briefly for a lock. Servers without SKIP LOCKED need this."""
+        return nullcontext()
+
+    def is_lock_timeout(self, error: exc.OperationalError) -> bool:
+        """Return True if the error is a timeout from :meth:`short_lock_timeout`, which leaves the transaction open."""
+        return False
+
+    # Settling
+
+    @abstractmethod
+    def write_progress(self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress]) -> int:
+        """Store the progress and renew the lease of each partition that is still owned. Return how many those are."""
+
+    @abstractmethod
+    def lock_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> set[Key]:
+        """Lock rows until the transaction ends, and return the keys of those that exist."""
+
+    @abstractmethod
+    def delete_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> int:
+        """Delete rows and return how many existed."""
+
+    @abstractmethod
+    def write_receipts(
+        self, connection: Connection, relay_id: str, receipts: Sequence[Receipt], *, overwrite: bool
+    ) -> None:
+        """Insert receipts. Without ``overwrite``, which is slower, an existing receipt raises IntegrityError."""
+
+    @abstractmethod
+    def write_parked(self, connection: Connection, rows: Sequence[Parked]) -> None:
+        """Insert or replace parked rows, resetting their ``claims``."""
+
+    @abstractmethod
+    def write_holds(self, connection: Connection, holds: Sequence[Hold]) -> None:
+        """Insert or replace holds. A replaced hold keeps its ``since``."""
+
+    def settle_all_sent(
+        self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress], sent: Sequence[Sent]
+    ) -> bool:
+        """Settle a fully confirmed batch in one autocommit statement. Return False if the database cannot do that.
+
+        If a lease is lost or a row is missing, the statement raises a database error and writes nothing.
+        """
+        return False
+
+
+class TransactionNames:
+    """Keeps the names of open transactions valid across a restart or failover of the server.
+
+    A prepared transaction survives a restart, but under a different name. The old names therefore stay listed until all
+    transactions that were open in the first list after the restart have ended.
+    """
+
+    def __init__(self) -> None:
+        self._server_run: Hashable = None
+        self._current: frozenset[str] = frozenset()
+        self._before_restart: frozenset[str] = frozenset()
+        self._possible_survivors: frozenset[str] = frozenset()
+
+    def update(self, server_run: Hashable, names: frozenset[str]) -> frozenset[str]:
+        """Return ``names`` plus the old names that still count. ``server_run`` must change with every restart."""
+        if server_run != self._server_run:
+            self._before_restart, self._possible_survivors = self._before_restart | self._current, names
+        self._server_run, self._current = server_run, names
+        self._possible_survivors &= names
+        if not self._possible_survivors:
+            self._before_restart = frozenset()
+        return names | self._before_restart
+
+
+def sql_list(numbers: Iterable[int]) -> str:
+    """Format integers for ``IN (...)``. An empty list becomes -1, because SQL does not allow ``IN ()``."""
+    return ", ".join(str(int(number)) for number in numbers) or "-1"
+
+
+def match_leases(leases: Iterable[Lease]) -> str:
+    """Return a condition that matches the rows of ``outbox_partition`` that still have these leases."""
+    return " OR ".join(
+        f"(partition_no = {partition_no:d} AND token = {token:d} AND nonce = {nonce:d})"
+        for partition_no, token, nonce in leases
+    )
+
+
+def build_message(event: Sequence[Any], destination_no: int) -> Message | None:
+    """Build a message from the values of ``EVENT_COLUMNS``. Return None if the event has no such destination."""
+    *identity, occurred_at, headers, content_type, payload, destination, routing_key, more_destinations = event
+    if type(payload) is memoryview:  # psycopg2
+        payload = payload.tobytes()
+    if destination_no > 0:
+        try:
+            destination, routing_key = json.loads(more_destinations or "[]")[destination_no - 1]
+        except (ValueError, IndexError, TypeError):
+            return None
+    if type(occurred_at) is str:
+        occurred_at = datetime.fromisoformat(occurred_at)
+    fields = (*identity, clock.aware(occurred_at), headers, content_type, payload, destination, routing_key)
+    message: Message = new_tuple(Message, fields)
+    return message
+
+
+def _decode_row(row: Sequence[Any]) -> SizedRow:
+    partition_no, row_id, destination_no, key_hash, attempts, claims, size, *event = row
+    message = None if event[0] is None else build_message(event, destination_no)
+    row_type = PartialDelivery if message is None or size is not None else Delivery
+    if size is None:
+        size = 0 if message is None else len(message.payload)
+    key = new_tuple(DeliveryKey, (partition_no, row_id, destination_no))
+    return new_tuple(row_type, (key, key_hash, attempts, claims, message)), size

@@ -1,10 +1,10 @@
-"""The store: relays own partitions, read them in order, and settle whole batches under a fence."""
+"""``PollingStore``, which implements the relay's ``Store`` protocol by querying the outbox tables."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from sqlalchemy import Connection, Engine, text
 
@@ -12,26 +12,22 @@ from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.inspection import Capabilities, check_id_allocation, check_server
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError, DatabaseUnavailableError, InvalidUrlError
+from pillarbox.errors import ConfigError, DatabaseUnavailableError
 from pillarbox.logs import get_logger
 from pillarbox.relay.journal import RelayState
-from pillarbox.relay.polling import has_work, moving
-from pillarbox.relay.polling import leases as ownership
-from pillarbox.relay.polling import parked as holds
+from pillarbox.relay.polling import leases as lease_sql
+from pillarbox.relay.polling import parked as parked_sql
+from pillarbox.relay.polling import reading
 from pillarbox.relay.polling.broker_registry import DatabaseBrokerRegistry
-from pillarbox.relay.polling.connection import Check, Database, KeptConnection, LastWords, Run
+from pillarbox.relay.polling.connection import Database, PersistentConnection, RunStatement
 from pillarbox.relay.polling.immediate_pruning import ImmediatePruner
 from pillarbox.relay.polling.journal import DatabaseJournal
-from pillarbox.relay.polling.leases import Registration, Wanted, add_missing_partitions
-from pillarbox.relay.polling.lost_commits import NewestRead
+from pillarbox.relay.polling.lost_commits import RewindDetector
 from pillarbox.relay.polling.mysql import MysqlStatements
-from pillarbox.relay.polling.open_transactions import OpenTransactions
-from pillarbox.relay.polling.parked import Place, Unheld
 from pillarbox.relay.polling.postgres import PostgresStatements
-from pillarbox.relay.polling.reading import RowReader
-from pillarbox.relay.polling.settling import Settling
+from pillarbox.relay.polling.settling import SettlementWriter
 from pillarbox.relay.polling.sqlite import SqliteStatements
-from pillarbox.relay.polling.statements import Renewal, Statements
+from pillarbox.relay.polling.statements import LeaseTerms, Statements
 from pillarbox.relay.store import (
     DeliveryKey,
     Hold,
@@ -47,33 +43,44 @@ from pillarbox.relay.store import (
     Span,
 )
 
-__all__ = ["PollingStore"]
-
 log = get_logger("pillarbox.db")
-T = TypeVar("T")
 
-_STATEMENTS: Final[dict[str, Callable[[], Statements]]] = {
+MAX_RELAY_ID_LENGTH: Final = 64
+
+_STATEMENT_CLASSES: Final[Mapping[str, Callable[[], Statements]]] = {
     "mysql": MysqlStatements,
-    "mariadb": MysqlStatements,
     "postgresql": PostgresStatements,
     "sqlite": SqliteStatements,
 }
-_MAX_RELAY_ID: Final = 64
+
+
+def statements_for(source: Connection | Engine) -> Statements:
+    """Create the polling statements for the database of a connection or an engine."""
+    return _STATEMENT_CLASSES[dialect_of(source).name]()
 
 
 class PollingStore:
-    """A ports.Store on a database, for one relay.
+    """The store of one relay. See the ``Store`` protocol for the contract of each method.
 
-    ``relay_id`` (1 to 64 printable ASCII characters) must differ between living relays. ``lease`` in seconds, judged by
-    the database's clock only; every settlement renews it. ``host`` and ``version`` are shown to people.
+    Nothing connects until the first call, which also checks the tables and the isolation level, and may raise
+    TablesMissingError (PB-006), SchemaMismatchError (PB-007) or ConfigError (PB-001). From then on, the store keeps two
+    connections: one for the heartbeat thread and one for the main thread. Every call may raise DatabaseUnavailableError
+    (PB-004), DatabaseBusyError (PB-031) or AccessDeniedError (PB-008), and can then be repeated.
 
-    Nothing is opened before the first call, which also checks the tables and the isolation level: TablesMissingError
-    (PB-006), SchemaMismatchError (PB-007) or ConfigError (PB-001). Two connections are kept from then on: one for ``stay``,
-    which another thread may call, and one for all else. Every call may raise DatabaseUnavailableError (PB-004),
-    DatabaseBusyError (PB-031) or AccessDeniedError (PB-008), and may then be repeated with the same arguments.
+    Args:
+        engine: An engine from ``relay_engine``.
+        relay_id: 1 to 64 printable ASCII characters. No two running relays may have the same ID.
+        lease: The duration of a lease in seconds, measured by the database's clock. Every settlement renews the lease.
+        host: The host name to show to operators.
+        version: The Pillarbox version to show to operators.
+        keep_sent: If False, delete each event in the transaction that settles its last delivery.
+        pause: Sleeps between the retries of a failed transaction.
 
-    >>> from pillarbox.db.engines import relay_engine
-    >>> store = PollingStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0)
+    Attributes:
+        database: The connection of the relay's main thread.
+        journal: The relay's journal.
+        broker_registry: The record of the broker that the outbox publishes to.
+        rewind_detector: Tracks the newest events that the relay has read, to detect lost commits.
     """
 
     def __init__(
@@ -86,284 +93,276 @@ class PollingStore:
         version: str = "",
         keep_sent: bool = True,
         pause: Callable[[float], None] = time.sleep,
-        monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        if not (relay_id.isascii() and relay_id.isprintable() and 0 < len(relay_id) <= _MAX_RELAY_ID):
-            raise ConfigError(f"A relay id has 1 to {_MAX_RELAY_ID} printable ASCII characters, got {relay_id!r}.")
+        if not (relay_id.isascii() and relay_id.isprintable() and 0 < len(relay_id) <= MAX_RELAY_ID_LENGTH):
+            raise ConfigError(
+                f"A relay ID must have 1 to {MAX_RELAY_ID_LENGTH} printable ASCII characters, got {relay_id!r}."
+            )
         if not 0 < lease <= 86_400:
-            raise ConfigError(f"A lease lasts more than 0 and at most 86,400 seconds, got {lease!r}.")
+            raise ConfigError(f"A lease must last more than 0 and at most 86,400 seconds, got {lease!r}.")
         self.relay_id = relay_id
-        self._lease = lease
         self._engine = engine
-        self._registration = Registration(relay_id, version, host)
-        self._newest = NewestRead(relay_id, keep_sent=keep_sent)
-        self._database = _database(engine, pause, self._check_connection, self._say_refused)
-        self._renewals = _database(engine, pause)
-        self.journal = DatabaseJournal(self._renewals, relay_id, self._newest, sqlite=engine.dialect.name == "sqlite")
-        self.broker_registry = DatabaseBrokerRegistry(self._database, self._registration)
-        self._statements = _statements(engine.dialect.name)
-        self._reader = RowReader(engine.dialect.name, self._statements, relay_id)
-        at_once = None if keep_sent else ImmediatePruner()
-        self._settling = Settling(engine.dialect.name, self._statements, relay_id, lease, at_once)
-        self._writers = OpenTransactions(monotonic)
-        self._unheld = Unheld()
-        self._entered = False
-        self._known: tuple[Capabilities, int] | None = None
-        self._locked: set[int] = set()
-        self._refusals = 0  # how often in a row free partitions could not be taken
+        self._terms = LeaseTerms(relay_id, lease)
+        self._statements = statements_for(engine)
+        self._registration = lease_sql.Registration(relay_id, version, host)
+        self.rewind_detector = RewindDetector(relay_id, keep_sent=keep_sent)
 
-    # ports.Ownership --------------------------------------------------------------------------------------------------
+        transactions = Transactions(engine, sleep=pause)
+        self.database: Database = transactions
+        self._heartbeat_database: Database = transactions
+        run_journal = transactions.write
+        if self._statements.has_server:
+            self.database = PersistentConnection(engine, transactions, self._check_connection, self._record_denial)
+            self._heartbeat_database = PersistentConnection(engine, transactions)
+            run_journal = self._heartbeat_database.read  # Each statement commits by itself, so no lock outlasts it.
+        self.journal = DatabaseJournal(run_journal, relay_id, self.rewind_detector)
+        self.broker_registry = DatabaseBrokerRegistry(self.database, self._registration)
+
+        self._reader = reading.DeliveryReader(self._statements, relay_id)
+        self._writer = SettlementWriter(self._statements, self._terms, None if keep_sent else ImmediatePruner())
+        self._lost_hold_scanner = parked_sql.LostHoldScanner()
+        self._is_registered = False
+        self._server_info: tuple[Capabilities, int] | None = None
+        self._timed_out_partitions: set[int] = set()
+        self._blocked_claims = 0  # Consecutive claims in which a free partition could not be acquired.
+
+    # Registration and leases
 
     def register(self, seconds: float) -> None:
-        """See ports.Ownership.enter."""
-        self._look()
-        self._renewals.read(_nothing)  # that no second connection is to be had shows now, not at the first renewal
-        self._database.write(lambda connection: self._registration.enter(connection, seconds))
-        self._entered = True
-        self.journal.forget_state()
+        """Check the database and register the relay."""
+        self._inspect_server()
+        # Open the second connection now, so that a connection limit causes an error before the first renewal.
+        self._heartbeat_database.read(lambda connection: None)
+        self.database.write(lambda connection: self._registration.register(connection, seconds))
+        self._is_registered = True
+        self.journal.invalidate_state()
 
     def renew(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
-        """See ports.Ownership.stay."""
+        """Renew the registration and the leases, and return the leases that are lost."""
 
-        def renew(connection: Connection) -> list[Lease]:
+        def renew_in_autocommit(connection: Connection) -> bool:  # Saves BEGIN and COMMIT while nothing is wrong.
+            is_registered = self._registration.renew_existing(connection, seconds)
+            return is_registered and bool(leases) and self._statements.renew_all(connection, self._terms, leases)
+
+        def renew_in_transaction(connection: Connection) -> list[Lease]:
             self._registration.renew(connection, seconds)
-            return ownership.extend(connection, self.relay_id, self._lease, leases)
+            return lease_sql.renew(connection, self._statements, self._terms, leases)
 
-        def renew_at_once(connection: Connection) -> bool:
-            return self._registration.renew_at_once(connection, seconds) and ownership.extend_all(
-                connection, self.relay_id, self._lease, leases
-            )
-
-        # Two statements where that is all it takes: a relay that is idle asks for little.
-        if self._engine.dialect.name in ("mysql", "mariadb") and self._renewals.read(renew_at_once):
+        if self._statements.renews_in_autocommit and self._heartbeat_database.read(renew_in_autocommit):
             return []
-        lost = self._renewals.write(renew)
-        self._tell_of_loss(self._renewals, lost, "its lease was not renewed")
+        lost = self._heartbeat_database.write(renew_in_transaction)
+        self._log_lost_leases(self._heartbeat_database, lost, "its lease was not renewed")
         return lost
 
     def deregister(self) -> None:
-        """See ports.Ownership.leave."""
-        self._entered = False
-        self._database.write(self._registration.leave)
+        """Remove the registration."""
+        self._is_registered = False
+        self.database.write(self._registration.deregister)
 
     def members(self) -> Members:
-        """See ports.Ownership.members. Partitions whose rows somebody deleted are there again."""
-        self._check_commits()
-        found = self._database.read(ownership.members)
-        _, partitions = self._look()
-        if len(found.partitions) >= partitions:
-            return found
-        log.warning("%d of %d rows of outbox_partition are missing", partitions - len(found.partitions), partitions)
-        self._database.write(add_missing_partitions)
-        return self._database.read(ownership.members)
+        """Return the running relays and the partitions, restoring partition rows that were deleted by hand."""
+        self._check_for_rewind()
+        members = self.database.read(lease_sql.read_members)
+        missing = self.partition_count - len(members.partitions)
+        if missing <= 0:
+            return members
+        log.warning("%d of %d rows of outbox_partition are missing", missing, self.partition_count)
+        self.database.write(lease_sql.add_missing_partitions)
+        return self.database.read(lease_sql.read_members)
 
     def acquire(
         self, partition_nos: Sequence[int], on_claim: Callable[[Connection], None] | None = None
     ) -> Sequence[Partition]:
-        """Claim free partitions. ``on_claim`` runs in the same transaction, and cancels the claim if it raises."""
+        """Acquire free partitions. ``on_claim`` runs in the same transaction, and cancels the claim if it raises."""
         if not partition_nos:
             return []
-        wanted = Wanted.of(partition_nos, self.relay_id, self._lease)
-        self._look()
-        taken = self._database.write(lambda connection: self._claim(connection, wanted, on_claim))
-        self._tell_of_locks(set(partition_nos) - {one.lease.partition_no for one in taken})
-        return taken
+        claim = lease_sql.Claim.for_partitions(partition_nos, self._terms)
+        capabilities, _ = self._inspect_server()
+
+        def run_claim(connection: Connection) -> list[Partition]:
+            partitions = lease_sql.acquire(
+                connection, self._statements, claim, self._timed_out_partitions, skip_locked=capabilities.skip_locked
+            )
+            if on_claim is not None:
+                on_claim(connection)
+            return partitions
+
+        acquired = self.database.write(run_claim)
+        self._warn_if_locked(set(partition_nos) - {partition.lease.partition_no for partition in acquired})
+        return acquired
 
     def release(self, progress: Sequence[Progress]) -> None:
-        """See ports.Ownership.release."""
+        """Store the progress and release the partitions."""
         if progress:
-            self._database.write(lambda connection: ownership.release(connection, self.relay_id, progress))
+            self.database.write(lambda connection: lease_sql.release(connection, self.relay_id, progress))
 
-    # ports.Deliveries -----------------------------------------------------------------------------------------------
+    # Reading and settling
 
     def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> ReadResult:
-        """See ports.Deliveries.read."""
-        return self._newest.note(self._database.read(lambda c: self._reader.read(c, spans, limit, max_bytes, held)))
+        """Read ready rows."""
+        result = self.database.read(lambda connection: self._reader.read(connection, spans, limit, max_bytes, held))
+        self.rewind_detector.note_read(result)
+        return result
 
     def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> ReadResult:
-        """See ports.Deliveries.read_parked."""
-        return self._database.read(lambda c: self._reader.read_parked(c, ordering_key, limit, max_bytes))
+        """Read the parked rows of a hold."""
+        return self.database.read(
+            lambda connection: self._reader.read_parked(connection, ordering_key, limit, max_bytes)
+        )
 
     def holds(self, partition_nos: Sequence[int], *, drain_only: bool) -> Sequence[Hold]:
-        """See ports.Deliveries.holds."""
-        return self._database.read(
-            lambda connection: holds.of_partitions(connection, partition_nos, drain_only=drain_only)
+        """Load the holds of these partitions."""
+        return self.database.read(
+            lambda connection: parked_sql.load_holds(connection, partition_nos, drain_only=drain_only)
         )
 
     def has_work(self, spans: Sequence[Span]) -> PendingWork:
-        """See ports.Deliveries.signs."""
-        found, went_back = self._database.read(lambda connection: has_work.look(connection, spans, self._newest.sql))
-        if went_back:
-            self._check_commits()
-        if self._entered and not found.relays:
-            self._engine.dispose()  # both kept connections are replaced by it
+        """Check for work. The same query detects a rewound database and a server that no longer receives writes."""
+        is_rewound_sql = self.rewind_detector.is_rewound_sql
+        pending, is_rewound = self.database.read(lambda connection: reading.poll(connection, spans, is_rewound_sql))
+        if is_rewound:
+            self._check_for_rewind()
+        if self._is_registered and not pending.relays:
+            self._engine.dispose()  # This replaces both persistent connections.
             raise DatabaseUnavailableError(
-                f"{mask_database_url(self._engine.url)} does not show what this relay has written: its registration is not there.",
-                fix="It is read from a server that gets no more data, or was frozen itself; it connects again.",
+                f"{mask_database_url(self._engine.url)} does not show this relay's registration.",
+                fix="Either that server no longer receives writes, or the relay was frozen. The relay will reconnect.",
             )
-        return found
+        return pending
 
     def find_stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
-        """See ports.Deliveries.stragglers. Held rows whose hold is gone come due, too, some pages at a time."""
-        numbers = [span.partition_no for span in spans]
-        places: list[Place] = self._database.read(lambda connection: self._unheld.look(connection, numbers))
-        if places:
-            freed = self._database.write(lambda connection: holds.release(connection, places))
-            log.warning("%d held rows had no hold any more (deleted by hand?); they are sent", freed)
-        return self._database.read(lambda connection: has_work.find_stragglers(connection, spans))
+        """Find ready rows below the watermarks. Also scan the next page of parked rows for holds that were deleted."""
+        partition_nos = [span.partition_no for span in spans]
+        if keys := self.database.read(lambda connection: self._lost_hold_scanner.scan(connection, partition_nos)):
+            released = self.database.write(lambda connection: parked_sql.release_unheld_rows(connection, keys))
+            log.warning("%d held rows had no hold (deleted by hand?) and will be published", released)
+        return self.database.read(lambda connection: reading.find_stragglers(connection, spans))
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
-        """See ports.Deliveries.move_due."""
-        numbers = [one.partition_no for one in leases]
-        if limit < 1 or not numbers or not self._database.read(lambda c: moving.any_due(c, numbers)):
+        """Make due rows ready, and return the lowest moved row ID of each partition."""
+        partition_nos = [lease.partition_no for lease in leases]
+        if limit < 1 or not leases:
+            return {}
+        if not self.database.read(lambda connection: parked_sql.any_due(connection, partition_nos)):
             return {}
         attempts = 0
 
         def move(connection: Connection) -> dict[int, int]:
             nonlocal attempts
             attempts += 1
-            moved = moving.move_due(connection, self._statements, self.relay_id, leases, limit)
+            valid = [lease for lease in sorted(leases) if lease_sql.lock_lease(connection, self.relay_id, lease)]
+            lowest_ids = parked_sql.move_due(
+                connection, self._statements, [lease.partition_no for lease in valid], limit
+            )
             if attempts == 1:
-                return moved
-            # An earlier attempt may have been committed unheard: from where they are stored, nothing is missed.
-            return {number: low + 1 for number, low in moving.low_watermarks(connection, numbers).items()} | moved
+                return lowest_ids
+            # An earlier attempt may have committed although its reply was lost. The stored watermarks cover its rows.
+            watermarks = lease_sql.read_low_watermarks(connection, partition_nos)
+            return {partition_no: watermark + 1 for partition_no, watermark in watermarks.items()} | lowest_ids
 
-        return self._database.write(move)
+        return self.database.write(move)
 
     def open_transactions(self) -> frozenset[str] | None:
-        """See ports.Deliveries.writers."""
-        return self._writers.look(self._database, self._engine.dialect.name)
+        """List the open transactions that may have added events."""
+        return self._statements.open_transactions(self.database)
 
     def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
-        """See ports.Deliveries.charge. 0 when the partition is lost or the row is gone: then it must not be sent."""
-        return self._database.write(
-            lambda connection: moving.charge(connection, self.relay_id, lease, key, parked=parked)
+        """Increment and commit the ``claims`` of a suspect."""
+        return self.database.write(
+            lambda connection: lease_sql.increment_claims(connection, self.relay_id, lease, key, parked=parked)
         )
 
     def settle(self, settlement: Settlement) -> SettleResult:
-        """See ports.Deliveries.settle. May be repeated after an error: what the first call did is recognised."""
+        """Write a settlement. If it is repeated after an error, rows that the first call wrote are recognized."""
         if not settlement.progress:
             return SettleResult(0, 0)
-        settled = self._settling.settle(self._database, settlement)
-        if settlement.sent and not settled.lost:
-            self._newest.receipt = settlement.sent[-1].key
-        self._tell_of_loss(self._database, settled.lost, "its round was not settled")
-        return settled
+        result = self._writer.settle(self.database, settlement)
+        if settlement.sent and not result.lost:
+            self.rewind_detector.last_receipt = settlement.sent[-1].key
+        self._log_lost_leases(self.database, result.lost, "its batch was not settled")
+        return result
 
     def close(self) -> None:
-        """Return the kept connections and close the engine's idle ones."""
-        self._database.close()
-        self._renewals.close()
+        """Close all connections."""
+        self.database.close()
+        self._heartbeat_database.close()
         self._engine.dispose()
 
-    # The stores in pillarbox.cdc.store share this store's connection and leases through the following members.
-
-    @property
-    def database(self) -> Database:
-        """The connection of the relay's main thread."""
-        return self._database
-
-    @property
-    def newest_events(self) -> NewestRead:
-        """The newest events that this relay has seen. If they disappear, the database has lost commits."""
-        return self._newest
+    # For the stores in pillarbox.cdc, which share this store's connection and leases
 
     @property
     def partition_count(self) -> int:
         """The number of partitions of the outbox."""
-        return self._look()[1]
+        return self._inspect_server()[1]
 
     def write_progress(self, connection: Connection, progress: Sequence[Progress]) -> None:
         """Store the progress of partitions and renew their leases, in the caller's transaction."""
-        self._statements.advance(connection, Renewal(self.relay_id, self._lease), progress)
+        self._statements.write_progress(connection, self._terms, progress)
 
     def end_leases(self) -> None:
         """End all leases of this relay without storing any progress."""
-        self._database.write(lambda connection: ownership.end_leases(connection, self.relay_id))
+        self.database.write(lambda connection: lease_sql.end_leases(connection, self.relay_id))
 
     def set_standby(self, *, standby: bool) -> None:
         """Record whether the other relays should leave this one out when they divide the partitions."""
-        self._database.write(lambda connection: self._registration.want_share(connection, wanted=not standby))
+        self.database.write(lambda connection: self._registration.set_standby(connection, standby=standby))
 
-    def _look(self) -> tuple[Capabilities, int]:
-        """What the server can do, and the number of partitions; asked once."""
-        if self._known is None:
-            self._known = Transactions(self._engine).read(_first_look)
-        return self._known
+    # Checks and logging
 
-    def _check_connection(self, run: Run, after_error: bool) -> None:
+    def _inspect_server(self) -> tuple[Capabilities, int]:
+        """Return the server's capabilities and the number of partitions. They are queried only once."""
+        if self._server_info is None:
+            self._server_info = Transactions(self._engine).read(_read_server_info)
+        return self._server_info
+
+    def _check_connection(self, run: RunStatement, after_error: bool) -> None:
         """Check a new connection. It is replaced every minute, so this also finds a sequence that was altered later."""
-        self._newest.check(run, after_error)
+        self.rewind_detector.check(run, after_error)
         run(check_id_allocation)
 
-    def _check_commits(self) -> None:
-        """Without a new connection, too: a pooler hides a failover, and a restore may leave the sessions alone."""
-        if self._newest.check(self._database.read, False):
+    def _check_for_rewind(self) -> None:
+        """Check on the current connection, because a pooler hides a failover and a restore may keep sessions open."""
+        if self.rewind_detector.check(self.database.read, after_error=False):
             raise DatabaseUnavailableError(
                 f"{mask_database_url(self._engine.url)} has lost commits.",
-                fix="The relay goes on; see `pillarbox status`.",
+                fix="The relay continues automatically. Run `pillarbox status` to see which events were lost.",
             )
 
-    def _say_refused(self, connection: Connection, reason: str) -> None:
+    def _record_denial(self, connection: Connection, reason: str) -> None:
         self.journal.write_state(connection, RelayState("refused", reason))
 
-    def _tell_of_locks(self, refused: set[int]) -> None:
-        """What is free and was not to be had twice in a row, another transaction holds; that is said once."""
-        states = self._database.read(ownership.members).partitions if refused else ()
-        locked = [one.partition_no for one in states if one.free and one.partition_no in refused]
-        self._refusals = self._refusals + 1 if locked else 0
-        if self._refusals == 2:
-            who = self._database.read(
-                lambda connection: dialect_of(connection).describe_lock_holder(connection, "outbox_partition")
+    def _warn_if_locked(self, not_acquired: set[int]) -> None:
+        """Warn once if free partitions could not be acquired twice in a row. Another transaction has locked them."""
+        states = self.database.read(lease_sql.read_members).partitions if not_acquired else ()
+        locked = [state.partition_no for state in states if state.free and state.partition_no in not_acquired]
+        self._blocked_claims = self._blocked_claims + 1 if locked else 0
+        if self._blocked_claims == 2:
+            dialect = self._statements.dialect
+            holder = self.database.read(lambda connection: dialect.describe_lock_holder(connection, "outbox_partition"))
+            log.warning(
+                "partitions %s are free, but locked by %s; waiting for them", ", ".join(map(str, locked)), holder
             )
-            numbers = ", ".join(map(str, locked))
-            log.warning("partitions %s are free, but locked by %s; they are waited for", numbers, who)
 
-    def _claim(
-        self, connection: Connection, wanted: Wanted, on_claim: Callable[[Connection], None] | None
-    ) -> list[Partition]:
-        partitions = ownership.acquire(connection, wanted, self._locked, skip_locked=self._look()[0].skip_locked)
-        if on_claim is not None:
-            on_claim(connection)
-        return partitions
-
-    def _tell_of_loss(self, database: Database, lost: Sequence[Lease], therefore: str) -> None:
+    def _log_lost_leases(self, database: Database, lost: Sequence[Lease], consequence: str) -> None:
         if not lost:
             return
-        owners = database.read(lambda connection: ownership.owners(connection, [one.partition_no for one in lost]))
-        if free := sorted(one.partition_no for one in lost if not owners.get(one.partition_no, ("", 0))[0]):
-            log.warning("partitions %s are nobody's, as after `pillarbox init`", ", ".join(map(str, free)))
-        for lease in (one for one in lost if one.partition_no not in free):
-            owner, token = owners[lease.partition_no]
-            log.warning(
-                "partition %d was lost: it was ours under token %d and is %s's under token %d; %s",
-                lease.partition_no,
-                lease.token,
-                owner,
-                token,
-                therefore,
-            )
+        partition_nos = [lease.partition_no for lease in lost]
+        owners = database.read(lambda connection: lease_sql.read_owners(connection, partition_nos))
+        if unowned := sorted(number for number in partition_nos if not owners.get(number, ("", 0))[0]):
+            log.warning("partitions %s have no owner any more, as after `pillarbox init`", ", ".join(map(str, unowned)))
+        for lease in lost:
+            if lease.partition_no not in unowned:
+                log.warning(
+                    "partition %d was lost: this relay had token %d, and %s now has token %d; %s",
+                    lease.partition_no,
+                    lease.token,
+                    *owners[lease.partition_no],
+                    consequence,
+                )
 
 
-def _statements(dialect: str) -> Statements:
-    if dialect not in _STATEMENTS:
-        raise InvalidUrlError(f"Pillarbox does not work with {dialect}.")
-    return _STATEMENTS[dialect]()
-
-
-def _database(
-    engine: Engine, pause: Callable[[float], None], check: Check | None = None, last_words: LastWords | None = None
-) -> Database:
-    """SQLite keeps no connection: its reads cost no round trip, and its transactions have kinds of their own."""
-    rules = Transactions(engine, sleep=pause)
-    return rules if engine.dialect.name == "sqlite" else KeptConnection(engine, rules, check, last_words)
-
-
-def _first_look(connection: Connection) -> tuple[Capabilities, int]:
-    server = check_server(connection)
-    log.info("outbox on %s", server)
-    return server, int(connection.execute(text("SELECT partitions FROM outbox_meta WHERE singleton = 1")).scalar_one())
-
-
-def _nothing(_connection: Connection) -> None:
-    """Ask nothing: the connection is opened all the same."""
+def _read_server_info(connection: Connection) -> tuple[Capabilities, int]:
+    capabilities = check_server(connection)
+    log.info("outbox on %s", capabilities)
+    partition_count = connection.execute(text("SELECT partitions FROM outbox_meta WHERE singleton = 1")).scalar_one()
+    return capabilities, int(partition_count)

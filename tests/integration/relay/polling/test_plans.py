@@ -11,7 +11,7 @@ from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.partitions import hash_of
-from pillarbox.relay.polling.parked import PAGE
+from pillarbox.relay.polling.parked import SCAN_PAGE_SIZE
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Span
 from pillarbox_lab.conformance.store_world import Owner, hold_on, ordering_key_of, park
@@ -109,7 +109,7 @@ def actions(place: Crowded) -> Iterator[tuple[str, Action, int]]:
     yield "read far on", lambda: store.read([Span(n, CROWD - 640) for n in range(16)], BATCH, 10**7, ()), 2 * BATCH
     yield "look", lambda: store.has_work(spans), 16
     yield "look at nothing", lambda: store.has_work([Span(n, 10**9) for n in range(16)]), 0
-    pages = 16 * PAGE * 5  # rows, twice through MySQL's temporary tables, and two looks for the hold of each
+    pages = 16 * SCAN_PAGE_SIZE * 5  # rows, twice through MySQL's temporary tables, and two looks for the hold of each
     yield "stragglers", lambda: store.find_stragglers([Span(n, 50) for n in range(16)]), 16 + pages
     yield "stragglers of nothing", lambda: store.find_stragglers(spans), pages
     yield "nothing due", lambda: store.move_due(relay.leases, MOST), 0
@@ -150,7 +150,7 @@ def examined_by(place: Crowded, act: Action) -> int:
 
 def handler_reads(place: Crowded) -> int:
     """Of the store's own connection."""
-    rows = place.store._database.read(
+    rows = place.store.database.read(
         lambda connection: connection.exec_driver_sql("SHOW SESSION STATUS LIKE 'Handler_read%%'").all()
     )
     return sum(int(value) for _, value in rows)

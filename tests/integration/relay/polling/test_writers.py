@@ -76,7 +76,6 @@ def test_a_list_of_transactions_that_others_keep_stale_is_not_believed(outbox: S
     with outbox.engine.connect() as other, outbox.engine.connect() as writer:
         look = text("SELECT COUNT(*) FROM information_schema.innodb_trx")
         store = relay.store
-        store._writers._pause = lambda seconds: other.execute(look).all()  # type: ignore[attr-defined]
         other.execute(look).all()
         insert.insert(writer, [insert.build_row(event(key="k"))])
         other.execute(look).all()
