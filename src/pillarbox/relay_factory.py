@@ -83,7 +83,7 @@ def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[M
         yield Monitor(engine, inbox_engines)
 
 
-def read_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
+def collect_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
     """Read the backlog for the metrics on a new connection. An unavailable database is returned as a finding."""
     from pillarbox.ops.diagnose.database import diagnose_database_error
     from pillarbox.ops.facts import Backlog

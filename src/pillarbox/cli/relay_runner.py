@@ -23,11 +23,11 @@ from pillarbox.relay.health import Health
 from pillarbox.relay_factory import (
     broker_url,
     build_relay,
+    collect_backlog,
     database_url,
     dialect_name,
     new_relay_id,
     open_tables,
-    read_backlog,
     resolve_database,
 )
 from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
@@ -128,7 +128,7 @@ class RelayRunner:
 
     def __init__(self, plan: PlannedRelay, *, restart_on_error: bool) -> None:
         self.plan = plan
-        self.backlog = BacklogCache(lambda: read_backlog(plan.config))
+        self.backlog = BacklogCache(lambda: collect_backlog(plan.config))
         self._restart_on_error = restart_on_error
         self._backoff = RestartBackoff()
         self._pruner = BackgroundPruner(plan.config)
