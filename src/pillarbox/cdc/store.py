@@ -1,6 +1,6 @@
 """The relay's store for the transaction log, and the store that chooses between it and polling.
 
-:class:`ModeSwitchingStore` and :class:`~pillarbox.relay.polling.store.PollingStore` are the two implementations of
+:class:`LogStore` and :class:`~pillarbox.relay.polling.store.PollingStore` are the two implementations of
 :class:`~pillarbox.relay.store.Store`, which documents the methods. A relay uses a :class:`ModeSwitchingStore`, which
 forwards each call to the implementation for the outbox's current mode.
 """
@@ -107,7 +107,7 @@ class ModeSwitchingStore(_SharedOperations):
         self.journal = self._tables.journal
         self.broker_registry = self._tables.broker_registry
         self._source = source
-        self._log_store = ModeSwitchingStore(engine, self._tables, keep_sent=keep_sent)
+        self._log_store = LogStore(engine, self._tables, keep_sent=keep_sent)
         self._current: Store = self._tables
         self._is_standby = False
 
@@ -208,7 +208,7 @@ class ModeSwitchingStore(_SharedOperations):
         return True
 
 
-class ModeSwitchingStore(_SharedOperations):
+class LogStore(_SharedOperations):
     """A store that takes its events from the transaction log.
 
     One relay owns all partitions and reads the log, and the others stand by. Besides the errors of the polling store,

@@ -30,7 +30,7 @@ def test_a_drain_without_its_broker_ends_with_an_error_when_its_patience_is_over
     publisher = MemoryPublisher()
     publisher.down = True
     relay = draining(publisher)
-    with pytest.raises(BrokerUnavailableError, match="unreachable for 0 s. The remaining events stay in the outbox"):
+    with pytest.raises(BrokerUnavailableError, match=r"unreachable for 0 s\. The remaining events stay in the outbox"):
         relay.run(until_empty=True, broker_timeout=0.3)
     assert relay.stats.outages == 1
     assert relay.stats.dead == 0
