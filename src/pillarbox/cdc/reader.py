@@ -79,7 +79,7 @@ class LogReader:
     ) -> None:
         log_state = database.read(state.read_log_state)
         database.read(fence.check)
-        if log_state is None or not log_state.read_to:
+        if log_state is None or not log_state.log_position:
             raise DatabaseUnavailableError(state.SWITCH_UNFINISHED, fix="Wait for it to finish, or run it again.")
         self._engine = engine
         self._database = database
@@ -95,7 +95,7 @@ class LogReader:
         self._auditor = Auditor(self._source, self._partitions, log_state.first_id, log_state.seen_id)
         self._running_audit: Audit | None = None
         self._passed_audit: Audit | None = None
-        self._stored_checkpoint = Checkpoint(log_state.read_to, log_state.seen_id)
+        self._stored_checkpoint = Checkpoint(log_state.log_position, log_state.seen_id)
         self._unwritten_ranges: list[Range] = []
         self._confirmed_at_heartbeat = 0
         self._checkpoint_at = self._heartbeat_at = time.monotonic()

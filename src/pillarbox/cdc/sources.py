@@ -68,11 +68,11 @@ def get_log_source(engine: Engine) -> LogSource:
 def inspect_checkpoint(connection: Connection) -> LogRetention:
     """Report whether the log is still available from the stored checkpoint. A relay may be reading it concurrently."""
     log_state = state.read_log_state(connection)
-    if log_state is None or not log_state.read_to:
+    if log_state is None or not log_state.log_position:
         return LogRetention(state.SWITCH_UNFINISHED)
-    retention = get_log_source(connection.engine).inspect(connection, log_state.slot, log_state.read_to)
+    retention = get_log_source(connection.engine).inspect(connection, log_state.slot, log_state.log_position)
     # If the relay wrote a new checkpoint between the two queries, the server was right to discard the old position.
-    if retention.lost and (state.read_log_state(connection) or log_state).read_to != log_state.read_to:
+    if retention.lost and (state.read_log_state(connection) or log_state).log_position != log_state.log_position:
         return retention._replace(lost=log_state.lost)
     return retention._replace(lost=log_state.lost or retention.lost)
 
@@ -84,8 +84,8 @@ def read_log_facts(connection: Connection) -> LogFacts | None:
     """
     if state.read_mode(connection) == modes.CDC or (log_state := state.read_log_state(connection)) is None:
         return None
-    lost = log_state.lost or ("" if log_state.read_to else state.SWITCH_UNFINISHED)
-    return LogFacts(log_state.slot, log_state.read_to, log_state.age, lost)
+    lost = log_state.lost or ("" if log_state.log_position else state.SWITCH_UNFINISHED)
+    return LogFacts(log_state.slot, log_state.log_position, log_state.age, lost)
 
 
 def add_server_facts(connection: Connection, facts: LogFacts) -> LogFacts:

@@ -27,7 +27,7 @@ class LogState(NamedTuple):
         slot: The name of the replication slot, or of the Debezium connector.
         first_id: Events up to this row ID do not have to be looked for in the log.
         seen_id: The highest row ID that was read up to the checkpoint.
-        read_to: The checkpointed log position. It is empty during a switch, and relays then publish nothing.
+        log_position: The checkpointed log position. It is empty during a switch, and relays then publish nothing.
         lost: Why that position can no longer be used. Empty if it can.
         age: Seconds since the checkpoint was written.
     """
@@ -35,7 +35,7 @@ class LogState(NamedTuple):
     slot: str
     first_id: int
     seen_id: int
-    read_to: str
+    log_position: str
     lost: str
     age: float
 
@@ -77,19 +77,21 @@ def read_mode(connection: Connection) -> str:
 
 def read_log_state(connection: Connection) -> LogState | None:
     """Return the row of ``outbox_log``, or None if the outbox uses polling."""
-    columns = f"slot, first_id, seen_id, read_to, lost, {clock.age(connection, 'read_at')}"
+    columns = f"slot, first_id, seen_id, log_position, lost, {clock.age(connection, 'read_at')}"
     rows = fetch(connection, f"SELECT {columns} FROM outbox_log WHERE singleton = 1")
     return LogState._make([*rows[0][:-1], float(rows[0][-1])]) if rows else None
 
 
 def read_checkpoint(connection: Connection) -> Checkpoint:
     """Return the stored checkpoint. It is replicated with the tables, so it matches this server's history."""
-    return Checkpoint(*fetch(connection, "SELECT read_to, seen_id FROM outbox_log WHERE singleton = 1")[0])
+    return Checkpoint(*fetch(connection, "SELECT log_position, seen_id FROM outbox_log WHERE singleton = 1")[0])
 
 
 def write_checkpoint(connection: Connection, checkpoint: Checkpoint) -> None:
     """Store the checkpoint at which the next reader starts."""
-    sql = f"UPDATE outbox_log SET read_to = %s, seen_id = %s, read_at = {clock.now(connection)} WHERE singleton = 1"
+    sql = (
+        f"UPDATE outbox_log SET log_position = %s, seen_id = %s, read_at = {clock.now(connection)} WHERE singleton = 1"
+    )
     connection.exec_driver_sql(sql, tuple(checkpoint))
 
 

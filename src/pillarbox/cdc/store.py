@@ -413,8 +413,8 @@ class LogStore(_SharedOperations):
             self._database.read(fence.check)
             return True
         log_state = self._database.read(read_log_state)
-        # If read_to is empty, `pillarbox init` is already recovering.
-        self._is_recovering = bool(log_state and log_state.read_to and log_state.lost)
+        # If log_position is empty, `pillarbox init` is already recovering.
+        self._is_recovering = bool(log_state and log_state.log_position and log_state.lost)
         if self._is_recovering:
             self._recovery.start(fence, self.wake)
         return self._is_recovering

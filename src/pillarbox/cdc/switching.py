@@ -204,7 +204,7 @@ class _Switch:
 
     def to_connector(self, name: str) -> None:
         def start_connector_mode(connection: Connection) -> None:
-            connection.exec_driver_sql("UPDATE outbox_log SET slot = %s, first_id = 0, read_to = ''", (name,))
+            connection.exec_driver_sql("UPDATE outbox_log SET slot = %s, first_id = 0, log_position = ''", (name,))
             incidents.remove(connection, incidents.CDC_SKIPPED)  # It would be about an earlier connector.
             _set_mode(connection, modes.CDC)
 
@@ -263,7 +263,7 @@ class _Switch:
         if not connection.exec_driver_sql(update).rowcount:
             first_id = 0 if mode in modes.RELAY_READS_LOG else read_highest_id(connection)
             connection.exec_driver_sql(
-                "INSERT INTO outbox_log (singleton, epoch, slot, first_id, seen_id, read_to, read_at, lost)"
+                "INSERT INTO outbox_log (singleton, epoch, slot, first_id, seen_id, log_position, read_at, lost)"
                 f" VALUES (1, %s, %s, %s, 0, '', {clock.now(connection)}, '')",
                 (self._epoch, self._source.slot_name(connection), first_id),
             )
@@ -381,7 +381,7 @@ def _reset_position(connection: Connection, checkpoint: Checkpoint) -> None:
 
 def _halt_relays(connection: Connection) -> None:
     """Clear the position, so that relays publish nothing. A later event could overtake one that is not queued yet."""
-    connection.exec_driver_sql("UPDATE outbox_log SET read_to = '' WHERE singleton = 1")
+    connection.exec_driver_sql("UPDATE outbox_log SET log_position = '' WHERE singleton = 1")
     _end_leases(connection)
 
 

@@ -309,7 +309,7 @@ outbox_log = Table(
     Column("slot", _ascii(63), nullable=False),  # The name of PostgreSQL's replication slot and publication.
     Column("first_id", BigInteger, nullable=False),  # No event up to this row ID is waiting in the log.
     Column("seen_id", BigInteger, nullable=False),  # The highest row ID in the log before the stored position.
-    Column("read_to", _LONG_TEXT, nullable=False),  # The log position. It is empty while `init` closes a gap.
+    Column("log_position", _LONG_TEXT, nullable=False),  # Empty while `init` closes a gap.
     Column("read_at", _TIMESTAMP, nullable=False),
     Column("lost", _LONG_TEXT, nullable=False),  # Why reading cannot resume at the position, or empty if it can.
     **_INNODB,

@@ -50,7 +50,7 @@ class Tap:
         self._world = world
         with world.engine.connect() as connection:
             stored = state.read_log_state(connection)
-            self.stream: Any = get_log_source(world.engine).open(connection, stored.slot, stored.read_to)
+            self.stream: Any = get_log_source(world.engine).open(connection, stored.slot, stored.log_position)
         self.decode = self.stream._decoder.decode
         self.stream._decoder.decode = self._noting
         self.last = b""

@@ -240,7 +240,7 @@ def test_a_relay_that_was_ahead_of_the_standby_without_an_event_skips_nothing(pa
         pair.await_standby()
         pair.standby.kill()
         ((end,),) = old.sql(*NEXT_SEGMENT)
-        wait_until(lambda: old.sql(f"SELECT 1 FROM outbox_log WHERE CAST(read_to AS pg_lsn) >= '{end}'"))
+        wait_until(lambda: old.sql(f"SELECT 1 FROM outbox_log WHERE CAST(log_position AS pg_lsn) >= '{end}'"))
         pair.primary.kill()
         pair.standby.start()
         new = pair.promote()

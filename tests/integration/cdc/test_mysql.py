@@ -46,7 +46,7 @@ def test_a_log_that_is_purged_or_reset_before_it_was_read(world: World) -> None:
 
 def test_another_file_of_the_same_name_is_not_read(world: World) -> None:
     world.add(2)
-    world.sql("UPDATE outbox_log SET read_to = JSON_SET(read_to, '$.born', 1)")
+    world.sql("UPDATE outbox_log SET log_position = JSON_SET(log_position, '$.born', 1)")
 
     check_loss_is_said_and_cured(world, "not the file that was read")
 
@@ -57,7 +57,7 @@ def test_tagged_gtids_are_passed_to_a_new_primary_after_their_binary_log_has_exp
     world.add()
     world.drain()  # a short run, which has to store the GTIDs too
     wait_until(lambda: len(world.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
-    world.sql("UPDATE outbox_log SET read_to = JSON_SET(read_to, '$.server', 'the old primary')")
+    world.sql("UPDATE outbox_log SET log_position = JSON_SET(log_position, '$.server', 'the old primary')")
     world.add()
 
     assert world.drain() == [1, 2]

@@ -38,7 +38,7 @@ def test_a_large_write_to_another_table_is_skipped_without_being_buffered(
     world.add()
     with world.engine.connect() as connection:
         stored = state.read_log_state(connection)
-        stream = get_log_source(world.engine).open(connection, stored.slot, stored.read_to)
+        stream = get_log_source(world.engine).open(connection, stored.slot, stored.log_position)
     payloads: list[bytes] = []
 
     def has_read_both() -> bool:
