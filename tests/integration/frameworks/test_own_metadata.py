@@ -40,7 +40,7 @@ def test_create_all_gives_an_outbox_that_outlives_emptying_and_goes_with_drop_al
     metadata.create_all(engine)
     with engine.begin() as connection:
         emptied = {table.name for table in metadata.sorted_tables if connection.execute(table.delete()).rowcount}
-    assert emptied == {f"{prefix}outbox_{name}" for name in ("event", "receipt", "minute", "note")}
+    assert emptied == {f"{prefix}outbox_{name}" for name in ("event", "receipt", "stats", "incident")}
     assert sends_one(engine, prefix)
     metadata.drop_all(engine)
     assert inspect(engine).get_table_names() + inspect(engine).get_view_names() == []

@@ -53,8 +53,11 @@ def test_sqlalchemy_can_share_an_engines_listeners_with_a_copy() -> None:
     engine, begun = create_engine("sqlite://"), []
     event.listen(engine, "begin", lambda connection: begun.append(connection.engine))
     copy = private_sqlalchemy.copy_engine_with_new_pool(engine)
-    with copy.begin():
-        assert begun == [copy]
+    with copy.connect() as connection:
+        # The copy's connections only dispatch events once they have a listener of their own, as a consumer's do.
+        event.listen(connection, "commit", lambda _connection: None)
+        connection.begin()
+    assert begun == [copy]
     assert copy.pool is not engine.pool
 
 
