@@ -47,7 +47,7 @@ def test_an_event_deleted_while_the_broker_hangs_is_not_published(world: World) 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
 @pytest.mark.parametrize(("first_deleted", "went_back"), [(3, False), (1, True)])
-def test_deleting_the_rewind_detector_counts_as_a_restore_only_if_one_was_published(
+def test_deleting_the_newest_events_counts_as_a_restore_only_if_one_was_published(
     world: World, monkeypatch: pytest.MonkeyPatch, first_deleted: int, went_back: bool
 ) -> None:
     monkeypatch.setattr(connection, "MAX_CONNECTION_AGE", 0.2)  # each new connection is checked for lost commits
