@@ -362,7 +362,7 @@ def test_a_commit_that_could_not_be_refused_is_noticed(direct: Engine) -> None:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
     (dead,) = world.dead(consumer)
     assert "PB-043" in dead.headers["deadLetterReason"]
-    assert "may stand committed" in dead.headers["deadLetterReason"]
+    assert "may have been committed" in dead.headers["deadLetterReason"]
     assert (dead.headers["deadLetterAttempts"], world.notes(), world.marks(consumer)) == ("1", ["before"], 0)
 
 

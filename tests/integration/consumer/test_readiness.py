@@ -94,4 +94,4 @@ def test_a_handler_that_hangs_shows_as_lag_and_then_as_death(
         running.wait_until(lambda: not consumer.health().live, 30)
         go_on.set()
         running.wait_until(lambda: consumer.health().live and not consumer.health().details["lag_seconds"], 30)
-    assert consumer.health().problems == ("the consumer does not run",)
+    assert consumer.health().problems == ("the consumer is not running",)

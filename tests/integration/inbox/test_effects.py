@@ -87,9 +87,9 @@ def test_what_was_answered_is_answered_again_without_a_call(effects: Effects) ->
     assert effects.call(event, "charge", provider) == first == {"id": 7, "lines": ["ä", None]}
     assert provider.keys == [idempotency_key("billing", event, "charge")]
     assert effects.call(event, "notify", Provider(None)) is None
-    assert Effects("mail", effects._calls._tables._engine).call(event, "charge", Provider("another consumer")) == (
-        "another consumer"
-    )
+    assert Effects("mail", effects._caller._transactions._engine).call(
+        event, "charge", Provider("another consumer")
+    ) == ("another consumer")
 
 
 @EVERYWHERE

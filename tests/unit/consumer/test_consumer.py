@@ -214,6 +214,6 @@ def test_a_consumer_that_ends_at_an_unknown_type_does_not_say_that_it_sets_it_as
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with caplog.at_level(logging.INFO, "pillarbox.consumer"):
-        HandlerRegistry().note_unhandled("order.moved", "stock", "raise")
+        HandlerRegistry().log_unknown_type("order.moved", "stock", "raise")
     assert "dead-lettered" not in caplog.text
     assert "the consumer stops" in caplog.text

@@ -64,7 +64,7 @@ def test_parameters_are_found_by_annotation_in_any_order_and_under_any_name(cons
     def three(*, e: Received) -> None: ...
 
     found = runtime_of(consumer).handlers.for_type("order.created")
-    assert [handler.signature.fills for handler in found] == [
+    assert [handler.signature.roles for handler in found] == [
         (("db", "session"), ("what", "event")),
         (("c", "connection"), ("e", "event")),
         (("e", "event"),),

@@ -19,7 +19,7 @@ from pillarbox.dashboard import DashboardOptions, User
 from pillarbox.dashboard.standalone import serving
 from pillarbox.db.migrations.install import install
 from pillarbox.events.event import Event
-from pillarbox.inbox.effects import Effects
+from pillarbox.inbox import Effects
 from pillarbox.logs import get_logger
 from pillarbox.ops.status import acknowledge
 from pillarbox.outbox import Outbox
