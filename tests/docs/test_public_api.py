@@ -1,0 +1,150 @@
+"""The public API has a boundary: its names are pinned, documented, and the only ones that the docs and examples use."""
+
+import ast
+import inspect
+import re
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from tests.paths import ROOT
+
+PUBLIC_MODULES = [
+    "pillarbox",
+    "pillarbox.brokers",
+    "pillarbox.celery",
+    "pillarbox.dashboard",
+    "pillarbox.django",
+    "pillarbox.doctor",
+    "pillarbox.dramatiq",
+    "pillarbox.errors",
+    "pillarbox.faststream",
+    "pillarbox.inbox",
+    "pillarbox.ops",
+    "pillarbox.testing",
+]
+EXPORTS = {name: sorted(import_module(name).__all__) for name in PUBLIC_MODULES}
+
+FROM_IMPORT = re.compile(r"\bfrom (pillarbox(?:\.\w+)*) import (\([^)]*\)|[\w, ]+)")
+PLAIN_IMPORT = re.compile(r"^[ >]*import (pillarbox(?:\.\w+)+)", re.MULTILINE)
+SECTION = re.compile(r"^(\w[\w ]*):\n((?:(?: +.*)?\n)*)", re.MULTILINE)
+
+
+def exported_objects() -> Iterator[tuple[str, Any]]:
+    """Yield the exported objects. For an exported module, such as ``django.outbox``, yield its own exports."""
+    for module, names in EXPORTS.items():
+        for name in names:
+            value = getattr(import_module(module), name)
+            if isinstance(value, ModuleType):
+                yield from ((f"{module}.{name}.{member}", getattr(value, member)) for member in value.__all__)
+            else:
+                yield f"{module}.{name}", value
+
+
+def is_from_pillarbox(value: Any) -> bool:
+    return getattr(value, "__module__", "").partition(".")[0] == "pillarbox"
+
+
+def public_methods(cls: type) -> Iterator[tuple[str, Any]]:
+    for name in dir(cls):
+        member = inspect.getattr_static(cls, name)
+        function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
+        if not name.startswith("_") and inspect.isfunction(function) and is_from_pillarbox(function):
+            yield name, member if isinstance(member, property) else function
+
+
+DEFINITIONS = {
+    name: value
+    for name, value in exported_objects()
+    if (inspect.isclass(value) or inspect.isfunction(value)) and is_from_pillarbox(value)
+}
+METHODS = {
+    f"{name}.{method_name}": method
+    for name, cls in DEFINITIONS.items()
+    if inspect.isclass(cls)
+    for method_name, method in public_methods(cls)
+}
+
+
+def sections(value: Any) -> dict[str, str]:
+    return dict(SECTION.findall(inspect.cleandoc(value.__doc__ or "") + "\n"))
+
+
+def parameters(value: Any) -> list[str]:
+    if isinstance(value, property) or getattr(value, "_is_protocol", False):
+        return []
+    if inspect.isclass(value):
+        if issubclass(value, BaseException) and "__init__" not in vars(value):
+            return []  # The base class documents them.
+        if type(value).__module__ == "enum":
+            return []
+    names = inspect.signature(value).parameters
+    return [name for name in names if name not in ("self", "cls") and not name.startswith("_")]
+
+
+def find_private_imports(text: str) -> list[str]:
+    private = [module for module in PLAIN_IMPORT.findall(text) if module not in EXPORTS]
+    for module, imported in FROM_IMPORT.findall(text):
+        names = [item.split()[0] for item in re.sub(r"#.*", "", imported).strip("()").split(",") if item.strip()]
+        private += [f"{module}.{name}" for name in names if name not in EXPORTS.get(module, ())]
+    return [name for name in private if name not in EXPORTS]
+
+
+def test_there_are_at_most_twelve_public_modules() -> None:
+    assert len(PUBLIC_MODULES) <= 12
+
+
+def test_the_exported_names_are_exactly_those_in_the_api_page() -> None:
+    """``docs/api.md`` pins the API: adding, renaming or removing a public name requires a change to that page."""
+    page = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
+    documented = {
+        module: sorted(re.findall(r"^\| `(\w+)` \|", body, re.MULTILINE))
+        for module, body in re.findall(r"^## `([\w.]+)`\n(.*?)(?=^## |\Z)", page, re.MULTILINE | re.DOTALL)
+    }
+    assert documented == EXPORTS
+
+
+@pytest.mark.parametrize(
+    "path",
+    [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md")), *sorted(ROOT.glob("examples/**/*.py"))],
+    ids=lambda path: str(path.relative_to(ROOT)),
+)
+def test_docs_and_examples_import_only_public_names(path: Path) -> None:
+    assert find_private_imports(path.read_text(encoding="utf-8")) == []
+
+
+def test_the_import_check_finds_private_names() -> None:
+    text = "from pillarbox import Event, clock\nimport pillarbox.db\nfrom pillarbox.events.event import (\n  Event,\n)"
+    assert find_private_imports(text) == ["pillarbox.db", "pillarbox.clock", "pillarbox.events.event.Event"]
+
+
+@pytest.mark.parametrize("name", [*DEFINITIONS, *METHODS])
+def test_a_public_callable_documents_its_parameters_and_result(name: str) -> None:
+    value = (DEFINITIONS | METHODS)[name]
+    assert value.__doc__, "no docstring"
+    assert find_private_imports(value.__doc__) == []
+    documented = sections(value)
+    # The fields of a dataclass or named tuple are both its parameters and its attributes.
+    entries = documented.get("Args", "") + (documented.get("Attributes", "") if inspect.isclass(value) else "")
+    missing = [name for name in parameters(value) if not re.search(rf"^ +\**{name}: ", entries, re.MULTILINE)]
+    assert not missing, f"missing from Args: {missing}"
+    if inspect.isfunction(value) and value.__annotations__.get("return") not in (None, "None", "NoReturn"):
+        assert "Returns" in documented or "Yields" in documented, "no Returns"
+
+
+@pytest.mark.parametrize(
+    "name",
+    [name for name, value in DEFINITIONS.items() if not (inspect.isclass(value) and issubclass(value, Exception))],
+)
+def test_a_public_class_or_function_has_a_real_example(name: str) -> None:
+    example = sections(DEFINITIONS[name]).get("Example", "")
+    assert example.strip(), "no Example"
+    assert not re.search(r"\.__(name|doc|qualname)__", example), "the Example only inspects a name"
+    if ">>>" not in example:  # test_docstrings.py runs the doctests. Other examples must at least be valid Python.
+        block = re.match(r"\n*( +).*\n(?:\1.*\n|\n)*", example.split("::\n", 1)[-1])
+        assert block is not None
+        ast.parse(f"async def example():\n{block[0]}")
