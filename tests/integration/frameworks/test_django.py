@@ -117,7 +117,7 @@ def test_manage_py_test_starts_no_relay(parallel: str, tmp_path: Path) -> None:
         "class Second(First): pass\n"
     )
     project = Project(tmp_path, "sqlite:///:memory:", RUN_RELAY=True)
-    assert "Ran 2 tests" in project.manage("test", "test_no_relay", parallel)
+    assert "Ran 2 tests" in project.manage("test", "--pythonpath", str(tmp_path), "test_no_relay", parallel)
 
 
 def test_the_fixture_works_with_pytest_django_and_without_migrations(tmp_path: Path) -> None:

@@ -179,7 +179,7 @@ class InTestCase(InAnyTestCase, TestCase):
         assert column("SELECT status FROM outbox_status ORDER BY id") == ["PENDING"] * 3 + ["SCHEDULED"] * 3
 
     def test_the_first_add_counts_as_many_queries_as_any(self):
-        outbox._tables.cache_clear()
+        outbox._get_table_info.cache_clear()
         with atomic(), self.assertNumQueries(1 if connection.vendor == "postgresql" else 2):
             outbox.add(placed())
 
