@@ -54,6 +54,10 @@ class Relay(ABC):
     Create a relay with :func:`pillarbox.relay_for`. Several relays can run on the same outbox, in which case they
     divide its partitions among themselves.
 
+    Args:
+        settings: The relay's settings.
+        clock: The source of time. Defaults to the system clock.
+
     Attributes:
         settings: The relay's settings.
         stats: Counters of what the relay has done since it started.
