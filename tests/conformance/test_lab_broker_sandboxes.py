@@ -94,7 +94,7 @@ def test_records_are_read_over_again_and_none_is_taken(sandbox: BrokerSandbox, b
     found = sandbox.records()
     assert {one.event_id for one in found} == set(map(str, ids))
     assert all(one.headers["id"] == one.event_id for one in found)
-    assert len({one.place for one in found}) == 40
+    assert len({one.position for one in found}) == 40
     assert sandbox.records() == found
     if broker_name == "kafka":
         assert all(one.at is not None and began - 0.2 <= one.at <= time.time() + 0.2 for one in found)

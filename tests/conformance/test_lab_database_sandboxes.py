@@ -119,9 +119,9 @@ class TestFacts:
         assert [row.table for row in after.history] == ["outbox_receipt"]
         assert not isinstance(after.records, NotVisible)
         assert [record.event_id for record in after.records] == [event]
-        assert {name: len(rows) for name, rows in after.marks.items()} == {"bell": 1}
+        assert {name: len(rows) for name, rows in after.inbox_records.items()} == {"bell": 1}
         assert {name: len(rows) for name, rows in after.effects.items()} == {"bell": 1, "log": 2}
-        for row in (after.business, *after.history, *after.marks["bell"], *after.effects["log"]):
+        for row in (after.business, *after.history, *after.inbox_records["bell"], *after.effects["log"]):
             assert row.at is not None
             assert began - 0.1 <= row.at - sandbox.clock_offset() <= ended + 0.1, row
 

@@ -15,11 +15,11 @@ from msgspec import Struct
 EventId = NewType("EventId", str)
 
 
-class Value(Struct, frozen=True, tag=True, tag_field="is"):
+class Model(Struct, frozen=True, tag=True, tag_field="is"):
     """In JSON an object of its fields and ``"is"``, its class."""
 
 
-class Lane(StrEnum):
+class Actor(StrEnum):
     """Who does something: the lanes of a timeline's picture, from top to bottom."""
 
     APPLICATION = "application"
@@ -32,7 +32,7 @@ class Lane(StrEnum):
 # What is run --------------------------------------------------------------------------------------------------------
 
 
-class Window(Value, frozen=True):
+class Window(Model, frozen=True):
     """A place between two systems where a fault leaves them in disagreement.
 
     ``id`` is short and stable (``W1``, ``B2``); ``name`` a few words in English; ``boundary`` says in one sentence
@@ -45,38 +45,38 @@ class Window(Value, frozen=True):
     side: Literal["sending", "consuming"] = "sending"
 
 
-class Kill(Value, frozen=True):
+class Kill(Model, frozen=True):
     """SIGKILL the process that reaches ``point``; the next run of it is left alone."""
 
     point: str
 
 
-class Fail(Value, frozen=True):
+class Fail(Model, frozen=True):
     """The process that reaches ``point`` gets an exception there, as its own code would raise one."""
 
     point: str
 
 
-class Freeze(Value, frozen=True):
+class Freeze(Model, frozen=True):
     """SIGSTOP the process at ``point`` until its lease is over and another one has its work; then SIGCONT."""
 
     point: str
 
 
-class LoseAnswer(Value, frozen=True):
+class LoseResponse(Model, frozen=True):
     """From ``point`` on the answers of ``server`` are lost on the way, not what it was sent. Later the link is cut."""
 
     point: str
     server: Literal["database", "broker"]
 
 
-class CommitFails(Value, frozen=True):
+class CommitFails(Model, frozen=True):
     """The second resource's commit fails at ``point`` (its server refuses or is out of reach)."""
 
     point: str
 
 
-Fault = Kill | Fail | Freeze | LoseAnswer | CommitFails
+Fault = Kill | Fail | Freeze | LoseResponse | CommitFails
 
 
 class Outcome(StrEnum):
@@ -85,12 +85,12 @@ class Outcome(StrEnum):
     GHOST = "ghost"  # told, though the business row does not exist
     LOSS = "loss"  # the business row exists, and nobody will ever be told
     DUPLICATE = "duplicate"  # told more than once, on the wire
-    TWICE = "applied twice"  # a consumer applied one event more than once
-    SKIPPED = "not applied"  # told, but a consumer never applied it, and never will
+    APPLIED_TWICE = "applied_twice"  # a consumer applied one event more than once
+    NOT_APPLIED = "not_applied"  # told, but a consumer never applied it, and never will
     NOTHING = "nothing"
 
 
-class Planned(Value, frozen=True):
+class Planned(Model, frozen=True):
     """The cell runs: ``fault`` at the boundary, and what is expected of it, each outcome with ``why`` in one sentence.
 
     ``possible`` are outcomes that may show as well, depending on timing (a duplicate, mostly).
@@ -102,13 +102,13 @@ class Planned(Value, frozen=True):
     possible: frozenset[Outcome] = frozenset()
 
 
-class Impossible(Value, frozen=True):
+class Impossible(Model, frozen=True):
     """This strategy has no such window; ``why`` in one sentence."""
 
     why: str
 
 
-class NotRun(Value, frozen=True):
+class NotRun(Model, frozen=True):
     """The cell exists, and was not run: shown as "expected, not run" with what is expected and the reason."""
 
     expected: frozenset[Outcome]
@@ -122,13 +122,13 @@ Plan = Planned | Impossible | NotRun
 # What was found -----------------------------------------------------------------------------------------------------
 
 
-class NotVisible(Value, frozen=True):
+class NotVisible(Model, frozen=True):
     """A fact that could not be read, and why. Never a guess in its place."""
 
     why: str
 
 
-class Row(Value, frozen=True):
+class Row(Model, frozen=True):
     """A row as the database has it: its table, its columns as text, its moment by the database's clock (or None)."""
 
     table: str
@@ -136,16 +136,16 @@ class Row(Value, frozen=True):
     at: float | None = None  # seconds since 1970, UTC
 
 
-class Record(Value, frozen=True):
+class Record(Model, frozen=True):
     """A message as the broker has it. ``place`` is ``topic[partition]@offset``, ``queue#position`` or the like."""
 
     event_id: EventId
-    place: str
+    position: str
     headers: Mapping[str, str]
     at: float | None = None  # the broker's timestamp, seconds since 1970
 
 
-class Facts(Value, frozen=True):
+class Facts(Model, frozen=True):
     """All that the servers hold of one event, after everything has come to rest.
 
     ``effects`` and ``marks`` are by consumer name; an effect row is what a handler wrote, one row each time it ran and
@@ -157,11 +157,11 @@ class Facts(Value, frozen=True):
     records: tuple[Record, ...] | NotVisible
     outbox: Row | NotVisible | None = None
     history: tuple[Row, ...] = ()
-    marks: Mapping[str, tuple[Row, ...]] = {}
+    inbox_records: Mapping[str, tuple[Row, ...]] = {}
     effects: Mapping[str, tuple[Row, ...]] = {}
 
 
-class Verdict(Value, frozen=True):
+class Verdict(Model, frozen=True):
     """What the facts of one event say. ``None`` where a fact was not visible.
 
     ``applied`` is how often each consumer applied it.
@@ -175,33 +175,33 @@ class Verdict(Value, frozen=True):
     sentence: str = ""
 
 
-class Moment(Value, frozen=True):
+class TimelineEntry(Model, frozen=True):
     """One thing that happened: when, by the lab's clock (seconds since 1970), in which lane, and what.
 
     ``source`` is where the knowledge is from: ``lab`` did or saw it; ``database``, ``broker``: their timestamps.
     """
 
     at: float
-    lane: Lane
-    what: str
+    actor: Actor
+    description: str
     event_id: EventId | None = None
     source: Literal["lab", "database", "broker"] = "lab"
     kind: Literal["step", "fault", "end"] = "step"
 
 
-class Exit(Value, frozen=True):
+class Exit(Model, frozen=True):
     """How a process of the lab ended: its role, and ``signal 9``, ``status 0``, ``exception RuntimeError`` …"""
 
     role: str
     pid: int
-    how: str
+    cause: str
     at: float
 
 
 # A cell that was run ------------------------------------------------------------------------------------------------
 
 
-class CellKey(Value, frozen=True):
+class CellKey(Model, frozen=True):
     """Which cell: window, strategy (or way of consuming)."""
 
     window: str
@@ -211,7 +211,7 @@ class CellKey(Value, frozen=True):
         return f"{self.window}-{self.strategy}"
 
 
-class CellResult(Value, frozen=True):
+class CellResult(Model, frozen=True):
     """Everything about one cell. ``facts`` and ``verdicts`` are by event, in the order in which the events were placed.
 
     ``settings`` is the evidence that belongs to the cell: acks, isolation level, fault point, …; values are text,
@@ -223,19 +223,19 @@ class CellResult(Value, frozen=True):
     plan: Plan
     facts: tuple[Facts, ...] = ()
     verdicts: tuple[Verdict, ...] = ()
-    timeline: tuple[Moment, ...] = ()
+    timeline: tuple[TimelineEntry, ...] = ()
     exits: tuple[Exit, ...] = ()
     settings: Mapping[str, Any] = {}
     before: Mapping[str, Any] = {}
     after: Mapping[str, Any] = {}
     command: str = ""
     seconds: float = 0.0
-    trouble: str | None = None  # the cell could not be run to its end, and why; then nothing is judged
+    error: str | None = None  # the cell could not be run to its end, and why; then nothing is judged
 
     @property
     def ran(self) -> bool:
         """True when there is something to judge."""
-        return isinstance(self.plan, Planned) and self.trouble is None
+        return isinstance(self.plan, Planned) and self.error is None
 
     def count(self, outcome: Outcome) -> int:
         """Of how many events this outcome was seen."""
@@ -251,7 +251,7 @@ class CellResult(Value, frozen=True):
         return (seen - expected - self.plan.possible) | (expected - seen)
 
 
-class RunFacts(Value, frozen=True):
+class RunFacts(Model, frozen=True):
     """What is the same for all cells of a run: versions, servers, options, clocks.
 
     ``clock_offsets``: server's clock minus the lab's, in seconds, by server; timelines are on the lab's clock.
@@ -266,7 +266,7 @@ class RunFacts(Value, frozen=True):
     command: str = ""
 
 
-class Run(Value, frozen=True):
+class Run(Model, frozen=True):
     """A run of the lab, finished or not: ``complete`` is False after Ctrl-C, and what was done is kept."""
 
     facts: RunFacts

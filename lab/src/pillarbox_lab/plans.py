@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from pillarbox_lab.model import Fail, Fault, Impossible, LoseAnswer, NotRun, Outcome, Plan, Planned
+from pillarbox_lab.model import Fail, Fault, Impossible, LoseResponse, NotRun, Outcome, Plan, Planned
 from pillarbox_lab.windows import window as window_of
 
 _NO_NETWORK: Final = (
@@ -49,11 +49,11 @@ class Column:
             return NotRun(plan.expected, plan.why, _NO_ROCKETMQ)
         if self.needs not in (None, broker):
             return NotRun(plan.expected, plan.why, f"Only Kafka has such a transaction; this run is on {broker}.")
-        if isinstance(plan.fault, LoseAnswer):
+        if isinstance(plan.fault, LoseResponse):
             if plan.fault.server == "database" and database == "sqlite":
                 return NotRun(plan.expected, plan.why, _NO_NETWORK)
             if plan.fault.server == "broker" and broker == "embedded":
-                return replace(plan, fault=thrown_away(plan.fault))
+                return replace(plan, fault=discard_response(plan.fault))
         return plan
 
 
@@ -62,7 +62,7 @@ def planned(fault: Fault, *expected: Outcome, why: str, possible: frozenset[Outc
     return Planned(fault, frozenset(expected or {Outcome.NOTHING}), why, possible)
 
 
-def thrown_away(fault: LoseAnswer) -> Fail:
+def discard_response(fault: LoseResponse) -> Fail:
     """What amounts to the same where the broker's answer cannot be lost on the way: the process gets and drops it."""
     if fault.point.startswith("relay."):
         return Fail("relay.stored")

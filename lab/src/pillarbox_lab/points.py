@@ -6,18 +6,18 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from pillarbox_lab.model import Lane
+from pillarbox_lab.model import Actor
 
 
 class Meaning(NamedTuple):
     """Who is there, and what has just happened."""
 
-    lane: Lane
-    words: str
+    actor: Actor
+    text: str
 
 
-_WORDS: Final[Mapping[Lane, Mapping[str, str]]] = {
-    Lane.APPLICATION: {
+_WORDS: Final[Mapping[Actor, Mapping[str, str]]] = {
+    Actor.APPLICATION: {
         "s1.inserted": "INSERT done, in an open transaction",
         "s1.acknowledged": "the broker has confirmed, the transaction is open",
         "s1.committed": "COMMIT has returned",
@@ -44,7 +44,7 @@ _WORDS: Final[Mapping[Lane, Mapping[str, str]]] = {
         "outbox.before-commit": "the transaction with the event is about to commit",
         "outbox.after-commit": "the transaction with the event has committed",
     },
-    Lane.RELAY: {
+    Actor.RELAY: {
         "relay.after-claim": "the claim is committed, nothing is sent",
         "connector.sending": "the connector sends",
         "connector.confirmed": "the broker has answered, no offset is stored",
@@ -52,7 +52,7 @@ _WORDS: Final[Mapping[Lane, Mapping[str, str]]] = {
         "relay.after-confirm": "the broker has answered, nothing is settled",
         "relay.after-settle": "settled and committed",
     },
-    Lane.CONSUMER: {
+    Actor.CONSUMER: {
         "c0.received": "received",
         "c0.committed": "the effect is committed, nothing is acknowledged",
         "c0.acknowledged": "acknowledged",
@@ -72,7 +72,7 @@ _WORDS: Final[Mapping[Lane, Mapping[str, str]]] = {
     },
 }
 
-MEANINGS: Final[Mapping[str, Meaning]] = MappingProxyType(
+POINT_DESCRIPTIONS: Final[Mapping[str, Meaning]] = MappingProxyType(
     {point: Meaning(lane, words) for lane, points in _WORDS.items() for point, words in points.items()}
 )
 """Every point that a cell may have its fault at, or show."""

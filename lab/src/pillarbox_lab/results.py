@@ -80,7 +80,7 @@ def save_cell(folder: Path, cell: CellResult) -> None:
     place.mkdir(parents=True, exist_ok=True)
     file, text = place / f"{cell.key}.json", as_text({"format": FORMAT, "cell": to_json(cell)})
     if not file.is_file() or file.read_text(encoding="utf-8") != text:
-        write_whole(file, text)
+        write_atomically(file, text)
 
 
 def save_run(folder: Path, run: Run) -> None:
@@ -90,7 +90,7 @@ def save_run(folder: Path, run: Run) -> None:
         save_cell(folder, cell)
     order = [str(cell.key) for cell in run.cells]
     about = {"format": FORMAT, "complete": run.complete, "facts": to_json(run.facts), "cells": order}
-    write_whole(folder / _RUN, as_text(about | {"summary": _summarize(run)}))
+    write_atomically(folder / _RUN, as_text(about | {"summary": _summarize(run)}))
 
 
 def _summarize(run: Run) -> dict[str, object]:
@@ -100,9 +100,9 @@ def _summarize(run: Run) -> dict[str, object]:
         "complete": run.complete,
         "scenarios_run": sum(cell.ran for cell in run.cells),
         "problems": [
-            {"scenario": str(cell.key), "error": cell.trouble, "command": cell.command}
+            {"scenario": str(cell.key), "error": cell.error, "command": cell.command}
             for cell in run.cells
-            if cell.surprises or cell.trouble
+            if cell.surprises or cell.error
         ],
     }
 
@@ -154,7 +154,7 @@ def as_text(data: object) -> str:
     return text + "\n"
 
 
-def write_whole(place: Path, text: str) -> None:
+def write_atomically(place: Path, text: str) -> None:
     """Write ``text`` so that ``place`` holds the old or the new, never a part, also after SIGKILL."""
     handle, beside = tempfile.mkstemp(dir=place.parent, prefix=f".{place.name}.")
     try:

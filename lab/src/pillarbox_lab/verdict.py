@@ -80,9 +80,9 @@ def _classify(committed: bool, copies: int | None, applied: Mapping[str, int], s
     if copies is not None and copies > 1:
         yield Outcome.DUPLICATE
     if any(times > 1 for times in applied.values()):
-        yield Outcome.TWICE
+        yield Outcome.APPLIED_TWICE
     if copies and not all(applied.values()):
-        yield Outcome.SKIPPED
+        yield Outcome.NOT_APPLIED
 
 
 def _describe(
@@ -98,7 +98,7 @@ def _describe(
         clauses += [_describe_consumer(consumer, times) for consumer, times in applied.items()]
     description = "; ".join(clauses)
     outcome_names = ", ".join(
-        str(outcome) for outcome in Outcome if outcome in outcomes and outcome is not Outcome.NOTHING
+        outcome.replace("_", " ") for outcome in Outcome if outcome in outcomes and outcome is not Outcome.NOTHING
     )
     return f"{description}: {outcome_names}." if outcome_names else f"{description}."
 
@@ -108,7 +108,7 @@ def _describe_broker(facts: Facts, copies: int | None) -> str:
         return f"the broker could not be read ({facts.records.why})"
     if not copies:
         return "the broker holds nothing"
-    places = ", ".join(record.place for record in facts.records)
+    places = ", ".join(record.position for record in facts.records)
     return f"the broker holds {'one record' if copies == 1 else f'{copies} records'} ({places})"
 
 
@@ -164,7 +164,7 @@ def tally(
         outcome
         for event_id in committed | copies.keys() | effects.keys()
         for outcome in _classify(event_id in committed, copies[event_id], {"": effects[event_id]}, OutboxState.NONE)
-        if outcome is not Outcome.SKIPPED or event_id in committed  # a ghost that was not applied is not a loss
+        if outcome is not Outcome.NOT_APPLIED or event_id in committed  # a ghost that was not applied is not a loss
     )
     return Tally(
         orders=len(committed),
@@ -172,7 +172,7 @@ def tally(
         published=len(copies),
         applied=len(effects),
         ghosts=outcomes[Outcome.GHOST],
-        losses=outcomes[Outcome.LOSS] + outcomes[Outcome.SKIPPED],
+        losses=outcomes[Outcome.LOSS] + outcomes[Outcome.NOT_APPLIED],
         duplicates_delivered=None if deliveries is None else max(0, deliveries - len(effects)),
-        applied_twice=outcomes[Outcome.TWICE],
+        applied_twice=outcomes[Outcome.APPLIED_TWICE],
     )

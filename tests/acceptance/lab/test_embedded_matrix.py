@@ -33,7 +33,7 @@ def planned(run: Run) -> list[CellResult]:
 
 def test_every_cell_runs_to_its_end_and_shows_what_is_expected(run: Run) -> None:
     assert run.complete
-    assert {str(one.key): one.trouble for one in planned(run) if one.trouble} == {}
+    assert {str(one.key): one.error for one in planned(run) if one.error} == {}
     assert {str(one.key): one.surprises for one in planned(run) if one.surprises} == {}
     assert all(len(one.verdicts) == ROUNDS for one in planned(run))
 
@@ -48,9 +48,9 @@ def test_every_cell_runs_to_its_end_and_shows_what_is_expected(run: Run) -> None
         ("W2", "S3", Outcome.LOSS),
         ("W3", "S3", Outcome.DUPLICATE),
         ("W3r", "S5", Outcome.DUPLICATE),
-        ("W4", "C0", Outcome.TWICE),
-        ("W4r", "C1", Outcome.TWICE),
-        ("W4", "CA", Outcome.SKIPPED),
+        ("W4", "C0", Outcome.APPLIED_TWICE),
+        ("W4r", "C1", Outcome.APPLIED_TWICE),
+        ("W4", "CA", Outcome.NOT_APPLIED),
     ],
 )
 def test_the_fault_shows_in_every_event(run: Run, window: str, strategy: str, outcome: Outcome) -> None:
@@ -75,13 +75,13 @@ def test_the_inbox_applies_once_whatever_happens(run: Run) -> None:
 def test_who_is_killed_was_killed_by_signal_nine(run: Run) -> None:
     for one in planned(run):
         if isinstance(one.plan, Planned) and isinstance(one.plan.fault, Kill):
-            assert any(exit_.how == "signal 9" for exit_ in one.exits), one.key
+            assert any(exit_.cause == "signal 9" for exit_ in one.exits), one.key
 
 
 def test_the_timeline_has_the_fault_between_its_two_steps(run: Run) -> None:
     one = cell(run, "W2", "S2")
     event_id = one.facts[0].event_id
-    words = [moment.what for moment in one.timeline if moment.event_id == event_id and moment.source == "lab"]
+    words = [moment.description for moment in one.timeline if moment.event_id == event_id and moment.source == "lab"]
     committed = next(at for at, what in enumerate(words) if what.startswith("COMMIT has returned"))
     assert words[committed + 1].startswith("SIGKILL")
 

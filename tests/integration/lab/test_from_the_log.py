@@ -15,7 +15,7 @@ from tests.servers import read_settings
 def test_what_a_dead_application_has_committed_is_sent_from_the_log(mysql_url: str) -> None:
     (cell,) = run_lab(LabOptions(mysql_url, windows=("W2",), strategies=("S6",), rounds=2)).cells
 
-    assert cell.count(Outcome.NOTHING) == 2, cell.trouble
+    assert cell.count(Outcome.NOTHING) == 2, cell.error
     assert [one.broker for one in cell.verdicts] == [True, True]
 
 

@@ -24,7 +24,7 @@ def as_expected(done: Run) -> None:
     """Every cell that was planned has run, and showed what is expected of it."""
     ran = [one for one in done.cells if isinstance(one.plan, Planned)]
     assert ran
-    assert {str(one.key): one.trouble for one in ran if one.trouble} == {}
+    assert {str(one.key): one.error for one in ran if one.error} == {}
     assert {str(one.key): one.surprises for one in ran if one.surprises} == {}
 
 
@@ -48,7 +48,7 @@ def test_rabbitmq_behind_postgresql_answers_lost_on_the_way(postgres_url: str, r
 
 def test_rabbitmq_s_consumers_raced(postgres_url: str, rabbitmq_url: str) -> None:
     cells = run(postgres_url, rabbitmq_url, "W4r-C1", "W4r-C2")
-    assert cells["W4r-C1"].count(Outcome.TWICE) == 2
+    assert cells["W4r-C1"].count(Outcome.APPLIED_TWICE) == 2
     assert cells["W4r-C2"].count(Outcome.NOTHING) == 2
 
 
@@ -59,15 +59,15 @@ def test_kafka_s_transaction_covers_its_output_but_neither_row_nor_sms(mysql_url
         assert cells[f"{window}-C3"].after["output.uncommitted_records"] == 2
         assert [one.applied for one in cells[f"{window}-C4"].verdicts] == [{"C4": 2, "C4.output": 1, "C4.sms": 2}] * 2
         assert [one.applied for one in cells[f"{window}-C5"].verdicts] == [{"C5": 1, "C5.output": 1}] * 2
-    assert any("fenced" in one.how for one in cells["W4r-C3"].exits)
+    assert any("fenced" in one.cause for one in cells["W4r-C3"].exits)
 
 
 @pytest.mark.long
 def test_kafka_s_consumers_killed_and_raced(mysql_url: str, kafka_url: str) -> None:
     cells = run(mysql_url, kafka_url, "W4-C2", "W4r-C1", "W4-CA")
-    assert cells["W4r-C1"].count(Outcome.TWICE) == 2
+    assert cells["W4r-C1"].count(Outcome.APPLIED_TWICE) == 2
     assert cells["W4r-C2"].count(Outcome.NOTHING) == 2
-    assert cells["W4-CA"].count(Outcome.SKIPPED) == 2
+    assert cells["W4-CA"].count(Outcome.NOT_APPLIED) == 2
 
 
 @pytest.mark.long
@@ -87,7 +87,7 @@ def test_kafka_s_answers_are_lost_on_the_way(mysql_url: str) -> None:
     as_expected(done)
     cells = {one.key.strategy: one for one in done.cells if one.ran}
     assert set(cells) == {"S1", "S2", "S3", "S4", "S5", "S6"}
-    assert cells["S1"].settings["fault"] == "LoseAnswer"
+    assert cells["S1"].settings["fault"] == "LoseResponse"
     assert cells["S1"].count(Outcome.GHOST) == 3
 
 

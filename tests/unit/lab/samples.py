@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from pillarbox_lab.model import (
+    Actor,
     CellKey,
     CellResult,
     EventId,
@@ -13,8 +14,6 @@ from pillarbox_lab.model import (
     Fail,
     Impossible,
     Kill,
-    Lane,
-    Moment,
     NotRun,
     NotVisible,
     Outcome,
@@ -23,6 +22,7 @@ from pillarbox_lab.model import (
     Row,
     Run,
     RunFacts,
+    TimelineEntry,
     Verdict,
 )
 
@@ -95,14 +95,18 @@ def ghosts() -> CellResult:
         moment
         for n, one in enumerate(ids)
         for moment in (
-            Moment(START + n, Lane.APPLICATION, "INSERT done, in an open transaction", one),
-            Moment(START + n + 0.0031, Lane.BROKER, "record stored", one, "broker"),
-            Moment(START + n + 0.0042, Lane.APPLICATION, "the broker has confirmed, the transaction is open", one),
-            Moment(START + n + 0.0045, Lane.APPLICATION, "RuntimeError raised at s1.acknowledged", one, kind="fault"),
-            Moment(START + n + 0.0052, Lane.APPLICATION, "the request ends with an error", one, kind="end"),
-            Moment(START + n + 0.0210, Lane.CONSUMER, "received", one),
-            Moment(START + n + 0.0290, Lane.DATABASE, "row of lab_notification", one, "database"),
-            Moment(START + n + 0.0312, Lane.CONSUMER, "acknowledged", one),
+            TimelineEntry(START + n, Actor.APPLICATION, "INSERT done, in an open transaction", one),
+            TimelineEntry(START + n + 0.0031, Actor.BROKER, "record stored", one, "broker"),
+            TimelineEntry(
+                START + n + 0.0042, Actor.APPLICATION, "the broker has confirmed, the transaction is open", one
+            ),
+            TimelineEntry(
+                START + n + 0.0045, Actor.APPLICATION, "RuntimeError raised at s1.acknowledged", one, kind="fault"
+            ),
+            TimelineEntry(START + n + 0.0052, Actor.APPLICATION, "the request ends with an error", one, kind="end"),
+            TimelineEntry(START + n + 0.0210, Actor.CONSUMER, "received", one),
+            TimelineEntry(START + n + 0.0290, Actor.DATABASE, "row of lab_notification", one, "database"),
+            TimelineEntry(START + n + 0.0312, Actor.CONSUMER, "acknowledged", one),
         )
     )
     why = "The broker has the message and cannot take it back; the row is rolled back."
@@ -145,25 +149,25 @@ def outbox(window: str = "W3r", strategy: str = "S5-row", *, duplicates: int = 2
     first = ids[0]
     at = START + 60
     timeline = (
-        Moment(at, Lane.APPLICATION, "alarm and event written, in an open transaction", first),
-        Moment(at + 0.0012, Lane.DATABASE, "row of lab_alarm, row of outbox_event", first, "database"),
-        Moment(at + 0.0023, Lane.APPLICATION, "COMMIT has returned: alarm and event stand", first),
-        Moment(at + 0.0150, Lane.RELAY, "the claim is committed, nothing is sent", first),
-        Moment(at + 0.0200, Lane.BROKER, "record [0]@0 stored", first, "broker"),
-        Moment(at + 0.0240, Lane.RELAY, "the broker has answered, nothing is settled", first),
-        Moment(at + 0.0242, Lane.RELAY, "SIGKILL at relay.after-confirm", first, kind="fault"),
-        Moment(at + 0.0250, Lane.RELAY, "ended by signal 9", None, kind="end"),
-        Moment(at + 0.0310, Lane.CONSUMER, "received", first),
-        Moment(at + 0.0420, Lane.DATABASE, "inbox mark and effect", first, "database"),
-        Moment(at + 0.0440, Lane.CONSUMER, "acknowledged", first),
-        Moment(at + 0.9, Lane.RELAY, "started again", None),
-        Moment(at + 7.0150, Lane.RELAY, "the claim is committed, nothing is sent", first),
-        Moment(at + 7.0200, Lane.BROKER, "record [0]@1 stored", first, "broker"),
-        Moment(at + 7.0240, Lane.RELAY, "the broker has answered, nothing is settled", first),
-        Moment(at + 7.0300, Lane.RELAY, "settled and committed", first),
-        Moment(
+        TimelineEntry(at, Actor.APPLICATION, "alarm and event written, in an open transaction", first),
+        TimelineEntry(at + 0.0012, Actor.DATABASE, "row of lab_alarm, row of outbox_event", first, "database"),
+        TimelineEntry(at + 0.0023, Actor.APPLICATION, "COMMIT has returned: alarm and event stand", first),
+        TimelineEntry(at + 0.0150, Actor.RELAY, "the claim is committed, nothing is sent", first),
+        TimelineEntry(at + 0.0200, Actor.BROKER, "record [0]@0 stored", first, "broker"),
+        TimelineEntry(at + 0.0240, Actor.RELAY, "the broker has answered, nothing is settled", first),
+        TimelineEntry(at + 0.0242, Actor.RELAY, "SIGKILL at relay.after-confirm", first, kind="fault"),
+        TimelineEntry(at + 0.0250, Actor.RELAY, "ended by signal 9", None, kind="end"),
+        TimelineEntry(at + 0.0310, Actor.CONSUMER, "received", first),
+        TimelineEntry(at + 0.0420, Actor.DATABASE, "inbox mark and effect", first, "database"),
+        TimelineEntry(at + 0.0440, Actor.CONSUMER, "acknowledged", first),
+        TimelineEntry(at + 0.9, Actor.RELAY, "started again", None),
+        TimelineEntry(at + 7.0150, Actor.RELAY, "the claim is committed, nothing is sent", first),
+        TimelineEntry(at + 7.0200, Actor.BROKER, "record [0]@1 stored", first, "broker"),
+        TimelineEntry(at + 7.0240, Actor.RELAY, "the broker has answered, nothing is settled", first),
+        TimelineEntry(at + 7.0300, Actor.RELAY, "settled and committed", first),
+        TimelineEntry(
             at + 7.0420,
-            Lane.CONSUMER,
+            Actor.CONSUMER,
             "received; the inbox has its mark already, so that nothing is done, and it is acknowledged",
             first,
         ),
@@ -198,11 +202,13 @@ def losses(window: str = "W2", strategy: str = "S2", *, hostile: bool = False) -
         for n, one in enumerate(ids)
     )
     timeline = (
-        Moment(START, Lane.APPLICATION, "INSERT done, in an open transaction", ids[0]),
-        Moment(START + 0.002, Lane.DATABASE, "row of lab_alarm", ids[0], "database"),
-        Moment(START + 0.0023, Lane.APPLICATION, "COMMIT has returned, nothing is sent", ids[0]),
-        Moment(START + 0.0024, Lane.APPLICATION, text if hostile else "SIGKILL at s2.committed", ids[0], kind="fault"),
-        Moment(START + 0.0031, Lane.APPLICATION, "ended by signal 9", ids[0], kind="end"),
+        TimelineEntry(START, Actor.APPLICATION, "INSERT done, in an open transaction", ids[0]),
+        TimelineEntry(START + 0.002, Actor.DATABASE, "row of lab_alarm", ids[0], "database"),
+        TimelineEntry(START + 0.0023, Actor.APPLICATION, "COMMIT has returned, nothing is sent", ids[0]),
+        TimelineEntry(
+            START + 0.0024, Actor.APPLICATION, text if hostile else "SIGKILL at s2.committed", ids[0], kind="fault"
+        ),
+        TimelineEntry(START + 0.0031, Actor.APPLICATION, "ended by signal 9", ids[0], kind="end"),
     )
     why = "The row stands, and that it was to be told was only in the dead process's memory."
     return CellResult(
@@ -230,14 +236,14 @@ def doubled(strategy: str = "C1") -> CellResult:
     verdicts = tuple(
         replace(
             one,
-            outcomes=frozenset({Outcome.TWICE, Outcome.DUPLICATE} if n < 17 else {Outcome.DUPLICATE}),
+            outcomes=frozenset({Outcome.APPLIED_TWICE, Outcome.DUPLICATE} if n < 17 else {Outcome.DUPLICATE}),
             applied={"notification": 2 if n < 17 else 1},
         )
         for n, one in enumerate(base.verdicts)
     )
     plan = Planned(
         Kill("c1.looked"),
-        frozenset({Outcome.TWICE}),
+        frozenset({Outcome.APPLIED_TWICE}),
         "Both look before either has written.",
         frozenset({Outcome.DUPLICATE}),
     )
@@ -354,16 +360,16 @@ def sample_run(*, surprises: bool = True) -> Run:
         replace(
             losses("W4", "CA"),
             verdicts=tuple(
-                Verdict(event(n), True, True, frozenset({Outcome.SKIPPED}), {"notification": 0}) for n in range(20)
+                Verdict(event(n), True, True, frozenset({Outcome.NOT_APPLIED}), {"notification": 0}) for n in range(20)
             ),
-            plan=Planned(Kill("ca.acknowledged"), frozenset({Outcome.SKIPPED}), "Acknowledged before it was done."),
+            plan=Planned(Kill("ca.acknowledged"), frozenset({Outcome.NOT_APPLIED}), "Acknowledged before it was done."),
         ),
         *(
             (
                 CellResult(
                     CellKey("W4", "C1"),
-                    Planned(Kill("c1.committed"), frozenset({Outcome.TWICE}), "Why."),
-                    trouble="BrokerUnavailableError: [PB-005] kafka://k1:9092 does not answer.",
+                    Planned(Kill("c1.committed"), frozenset({Outcome.APPLIED_TWICE}), "Why."),
+                    error="BrokerUnavailableError: [PB-005] kafka://k1:9092 does not answer.",
                 ),
             )
             if surprises

@@ -62,7 +62,7 @@ def test_a_process_waits_at_its_point_and_is_killed_there(application: Process) 
     application.go(application.wait_for("application.ready"), alarm=alarm(1))
     reached = application.wait_for("s2.committed")
     assert reached.event_id == alarm(1)["event_id"]
-    assert application.kill().how == "signal 9"
+    assert application.kill().cause == "signal 9"
     assert application.count("s2.acknowledged") == 0
     assert application.next(5) is None
 
@@ -72,7 +72,7 @@ def test_an_error_raised_at_a_point_ends_the_request_and_not_the_process(applica
     application.fail(application.wait_for("s2.committed"))
     application.wait_for("application.failed")
     application.go(application.wait_for("application.ready"), alarm=None)
-    assert application.wait().how == "status 0"
+    assert application.wait().cause == "status 0"
 
 
 def test_a_frozen_process_goes_on_where_it_was(application: Process) -> None:
@@ -87,7 +87,7 @@ def test_a_frozen_process_goes_on_where_it_was(application: Process) -> None:
 
 def test_a_process_that_is_asked_to_end_ends_in_good_order(application: Process) -> None:
     application.wait_for("application.ready")
-    assert application.stop().how == "status 0"
+    assert application.stop().cause == "status 0"
 
 
 def test_waiting_for_a_point_that_does_not_come_says_which(application: Process) -> None:
@@ -97,7 +97,7 @@ def test_waiting_for_a_point_that_does_not_come_says_which(application: Process)
 
 def test_what_broke_a_process_is_in_its_exit(launcher: Launcher, tmp_path: Path) -> None:
     process = launcher.start("application", {"strategy": "S9"}, log=tmp_path / "log")
-    assert process.wait().how.startswith("exception KeyError")
+    assert process.wait().cause.startswith("exception KeyError")
     assert "Traceback" in (tmp_path / "log").read_text()
 
 

@@ -5,8 +5,8 @@ import itertools
 import pytest
 
 from pillarbox_lab.consumers import WAYS
-from pillarbox_lab.model import Impossible, LoseAnswer, NotRun, Outcome, Planned
-from pillarbox_lab.points import MEANINGS
+from pillarbox_lab.model import Impossible, LoseResponse, NotRun, Outcome, Planned
+from pillarbox_lab.points import POINT_DESCRIPTIONS
 from pillarbox_lab.strategies import STRATEGIES
 from pillarbox_lab.windows import WINDOWS
 
@@ -34,12 +34,12 @@ EXPECTED = {
     **{("W3", one): {Outcome.DUPLICATE} for one in OUTBOX},
     **{("W3r", one): {Outcome.DUPLICATE} for one in OUTBOX},
     **{("B3", one): {Outcome.DUPLICATE} for one in OUTBOX},
-    ("W4", "C0"): {Outcome.TWICE},
+    ("W4", "C0"): {Outcome.APPLIED_TWICE},
     ("W4", "C1"): {Outcome.NOTHING},
     ("W4", "C2"): {Outcome.NOTHING},
-    ("W4", "CA"): {Outcome.SKIPPED},
-    ("W4r", "C0"): {Outcome.TWICE},
-    ("W4r", "C1"): {Outcome.TWICE},
+    ("W4", "CA"): {Outcome.NOT_APPLIED},
+    ("W4r", "C0"): {Outcome.APPLIED_TWICE},
+    ("W4r", "C1"): {Outcome.APPLIED_TWICE},
     ("W4r", "C2"): {Outcome.NOTHING},
 }
 
@@ -74,7 +74,7 @@ def test_the_outbox_is_never_expected_to_lose_or_to_tell_what_did_not_happen() -
     for (database, broker), window, name in itertools.product(SERVERS, SENDING, OUTBOX):
         plan = STRATEGY[name].plan(window, database, broker)
         if isinstance(plan, Planned | NotRun):
-            assert not plan.expected & {Outcome.LOSS, Outcome.GHOST, Outcome.TWICE}
+            assert not plan.expected & {Outcome.LOSS, Outcome.GHOST, Outcome.APPLIED_TWICE}
 
 
 @pytest.mark.parametrize(("database", "broker"), SERVERS)
@@ -83,13 +83,13 @@ def test_every_point_of_a_fault_has_words_for_the_timeline(database: str, broker
         for one in STRATEGIES if window.side == "sending" else WAYS:
             plan = one.plan(window.id, database, broker)
             if isinstance(plan, Planned):
-                assert plan.fault.point in MEANINGS
+                assert plan.fault.point in POINT_DESCRIPTIONS
 
 
 def test_no_answer_is_to_be_lost_where_there_is_no_network() -> None:
     for window, one in itertools.product(SENDING, STRATEGIES):
         plan = one.plan(window, "sqlite", "embedded")
-        assert not (isinstance(plan, Planned) and isinstance(plan.fault, LoseAnswer)), (window, one.id)
+        assert not (isinstance(plan, Planned) and isinstance(plan.fault, LoseResponse)), (window, one.id)
 
 
 def test_kafka_s_transaction_runs_on_kafka_alone_and_says_so_elsewhere() -> None:

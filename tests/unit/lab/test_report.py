@@ -19,20 +19,20 @@ from pillarbox_lab.kafka.trial import SentEvent, Trial, save_trials
 from pillarbox_lab.matrix.run import matrix
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import (
+    Actor,
     CellKey,
     CellResult,
     EventId,
     Impossible,
     Kill,
-    Lane,
-    Moment,
     NotRun,
     Outcome,
     Planned,
     Run,
+    TimelineEntry,
     Verdict,
 )
-from pillarbox_lab.points import MEANINGS
+from pillarbox_lab.points import POINT_DESCRIPTIONS
 from pillarbox_lab.report import reading
 from pillarbox_lab.report.chinese import SAID
 from pillarbox_lab.report.html import page
@@ -122,7 +122,7 @@ def test_what_servers_and_ids_say_stays_text(html: str) -> None:
 def test_long_values_and_many_events_are_cut_and_it_is_said_how_many() -> None:
     many = tuple(Verdict(event(n), True, False, frozenset({Outcome.LOSS})) for n in range(1000))
     facts = tuple(replace(losses().facts[0], event_id=event(n)) for n in range(1000))
-    moments = tuple(Moment(float(n), Lane.RELAY, "sent again " * 200, event(0)) for n in range(5000))
+    moments = tuple(TimelineEntry(float(n), Actor.RELAY, "sent again " * 200, event(0)) for n in range(5000))
     cell = replace(losses(hostile=True), verdicts=many, facts=facts, timeline=moments)
     text = page(Run(RUN_FACTS, (cell,)), texts("en"))
     assert len(text) < 250_000
@@ -271,7 +271,7 @@ def test_each_window_strategy_and_way_has_its_words(language: str) -> None:
     assert set(words.windows) == {one.id for one in windows.WINDOWS}
     assert set(words.strategies) == {one.id for one in (*strategies.STRATEGIES, *consumers.WAYS)}
     assert set(words.outcomes) == set(words.outcome_sentences) == set(Outcome)
-    assert set(words.lanes) == set(Lane)
+    assert set(words.lanes) == set(Actor)
 
 
 def sentences() -> Iterator[str]:
@@ -287,7 +287,7 @@ def sentences() -> Iterator[str]:
                     yield plan.why
                     if isinstance(plan, NotRun):
                         yield plan.reason
-    yield from (meaning.words for meaning in MEANINGS.values())
+    yield from (meaning.text for meaning in POINT_DESCRIPTIONS.values())
 
 
 def test_what_the_lab_says_of_its_plans_and_steps_is_said_in_chinese_too() -> None:

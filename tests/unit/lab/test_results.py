@@ -50,7 +50,7 @@ FAULTS = (
     st.builds(model.Kill, TEXT)
     | st.builds(model.Fail, TEXT)
     | st.builds(model.Freeze, TEXT)
-    | st.builds(model.LoseAnswer, TEXT, st.sampled_from(("database", "broker")))
+    | st.builds(model.LoseResponse, TEXT, st.sampled_from(("database", "broker")))
     | st.builds(model.CommitFails, TEXT)
 )
 PLANS = (
@@ -77,9 +77,9 @@ CELLS = st.builds(
     ).map(tuple),
     st.lists(
         st.builds(
-            model.Moment,
+            model.TimelineEntry,
             TIMES,
-            st.sampled_from(model.Lane),
+            st.sampled_from(model.Actor),
             TEXT,
             st.none() | EVENTS,
             st.sampled_from(("lab", "database", "broker")),
@@ -130,14 +130,14 @@ def test_a_run_that_was_killed_keeps_the_cells_that_had_ended(tmp_path: Path) ->
 
 def test_a_file_is_there_whole_or_as_it_was_before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     place = tmp_path / "report.html"
-    results.write_whole(place, "before")
+    results.write_atomically(place, "before")
 
     def full(_descriptor: int) -> None:
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(OSError, match="No space"):
-        results.write_whole(place, "after")
+        results.write_atomically(place, "after")
     assert place.read_text() == "before"
     assert list(tmp_path.iterdir()) == [place]
 

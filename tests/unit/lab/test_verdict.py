@@ -37,7 +37,7 @@ def _facts(*, row: bool, copies: int | None, effects: dict[str, int], outbox: st
         (True, 1, 1, "SENT", {Outcome.NOTHING}),
         (False, 0, 0, None, {Outcome.NOTHING}),  # rolled back, and nobody was told
         (False, 1, 1, None, {Outcome.GHOST}),
-        (False, 1, 0, None, {Outcome.GHOST, Outcome.SKIPPED}),
+        (False, 1, 0, None, {Outcome.GHOST, Outcome.NOT_APPLIED}),
         (False, 0, 1, None, {Outcome.GHOST}),  # the broker has forgotten it, the consumer has not
         (False, None, 1, None, {Outcome.GHOST}),
         (False, None, 0, None, {Outcome.NOTHING}),
@@ -48,12 +48,12 @@ def _facts(*, row: bool, copies: int | None, effects: dict[str, int], outbox: st
         (True, 0, 1, None, {Outcome.NOTHING}),  # told: an effect shows it
         (True, None, 0, None, {Outcome.NOTHING}),
         (True, 2, 1, None, {Outcome.DUPLICATE}),
-        (True, 2, 2, None, {Outcome.DUPLICATE, Outcome.TWICE}),
-        (True, 1, 2, None, {Outcome.TWICE}),
-        (True, None, 3, None, {Outcome.TWICE}),
-        (True, 1, 0, None, {Outcome.SKIPPED}),
-        (True, 3, 0, None, {Outcome.DUPLICATE, Outcome.SKIPPED}),
-        (False, 2, 2, None, {Outcome.GHOST, Outcome.DUPLICATE, Outcome.TWICE}),
+        (True, 2, 2, None, {Outcome.DUPLICATE, Outcome.APPLIED_TWICE}),
+        (True, 1, 2, None, {Outcome.APPLIED_TWICE}),
+        (True, None, 3, None, {Outcome.APPLIED_TWICE}),
+        (True, 1, 0, None, {Outcome.NOT_APPLIED}),
+        (True, 3, 0, None, {Outcome.DUPLICATE, Outcome.NOT_APPLIED}),
+        (False, 2, 2, None, {Outcome.GHOST, Outcome.DUPLICATE, Outcome.APPLIED_TWICE}),
     ],
 )
 def test_each_picture_has_its_name(
@@ -85,7 +85,7 @@ def test_every_status_of_the_outbox_has_its_prospect() -> None:
 def test_consumers_that_were_not_asked_about_play_no_part() -> None:
     facts = _facts(row=True, copies=1, effects={"bell": 1, "other": 2})
     assert judge(facts, ["bell"]).outcomes == {Outcome.NOTHING}
-    assert judge(facts, ["bell", "other"]).outcomes == {Outcome.TWICE}
+    assert judge(facts, ["bell", "other"]).outcomes == {Outcome.APPLIED_TWICE}
     assert judge(facts, []).outcomes == {Outcome.NOTHING}
 
 
@@ -135,8 +135,8 @@ def test_each_outcome_is_its_definition(seen: Facts, consumers: list[str]) -> No
         seen.business is not None and copies == 0 and not told and not still_there
     )
     assert (Outcome.DUPLICATE in verdict.outcomes) == (copies is not None and copies >= 2)
-    assert (Outcome.TWICE in verdict.outcomes) == any(one >= 2 for one in times)
-    assert (Outcome.SKIPPED in verdict.outcomes) == (bool(copies) and 0 in times)
+    assert (Outcome.APPLIED_TWICE in verdict.outcomes) == any(one >= 2 for one in times)
+    assert (Outcome.NOT_APPLIED in verdict.outcomes) == (bool(copies) and 0 in times)
     assert (Outcome.NOTHING in verdict.outcomes) == (len(verdict.outcomes & (set(Outcome) - {Outcome.NOTHING})) == 0)
 
 
@@ -159,5 +159,5 @@ def test_every_combination_is_judged_and_named_in_its_sentence() -> None:
     for row, copies, times, outbox in combinations:
         verdict = judge(_facts(row=row, copies=copies, effects={"bell": times}, outbox=outbox), ["bell"])
         for outcome in verdict.outcomes - {Outcome.NOTHING}:
-            assert str(outcome) in verdict.sentence.rsplit(":", 1)[-1]
+            assert outcome.replace("_", " ") in verdict.sentence.rsplit(":", 1)[-1]
         assert verdict.sentence.endswith(".")

@@ -47,7 +47,7 @@ def progress(cells: int) -> Iterator[Show]:
 def line(cell: CellResult) -> str:
     """``W1-S1: 20 ghosts (4.2 s)``."""
     words = texts("en")
-    if cell.trouble is not None:
-        return f"{cell.key}: {words.trouble}: {' '.join(cell.trouble.split())[:200]}"
+    if cell.error is not None:
+        return f"{cell.key}: {words.trouble}: {' '.join(cell.error.split())[:200]}"
     mark = f"{words.unexpected}: " if state_of(cell) == "surprise" else ""
     return f"{cell.key}: {mark}{counted(words, cell)} ({words.seconds(cell.seconds)})"

@@ -87,5 +87,5 @@ def _cell(cell: CellResult) -> dict[str, Any]:
         "events": len(cell.verdicts),
         "seen": seen,
         "surprises": list(surprise_lines(texts("en"), cell)),
-        "trouble": cell.trouble,
+        "trouble": cell.error,
     }

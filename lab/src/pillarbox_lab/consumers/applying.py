@@ -108,12 +108,12 @@ APPLYING: Final = (
         plans={
             "W4": planned(
                 Kill("c0.committed"),
-                Outcome.TWICE,
+                Outcome.APPLIED_TWICE,
                 why="It was applied and not acknowledged, so it is delivered again, and applied again.",
             ),
             "W4r": planned(
                 Freeze("c0.received"),
-                Outcome.TWICE,
+                Outcome.APPLIED_TWICE,
                 why="Both deliveries are applied; nothing tells that they are one event.",
             ),
         },
@@ -128,7 +128,9 @@ APPLYING: Final = (
                 Kill("c1.committed"), why="It is delivered again, and the look finds what was committed before."
             ),
             "W4r": planned(
-                Freeze("c1.looked"), Outcome.TWICE, why="Both look before either has committed, and both find nothing."
+                Freeze("c1.looked"),
+                Outcome.APPLIED_TWICE,
+                why="Both look before either has committed, and both find nothing.",
             ),
         },
     ),
@@ -160,7 +162,7 @@ APPLYING: Final = (
         plans={
             "W4": planned(
                 Kill("ca.acknowledged"),
-                Outcome.SKIPPED,
+                Outcome.NOT_APPLIED,
                 why="The broker has its acknowledgement and will not deliver it again; nobody has applied it.",
             ),
             "W4r": Impossible("What is acknowledged on delivery is not delivered to a second one."),

@@ -98,8 +98,8 @@ FORWARDING: Final = (
         effects=("row", "output", "sms"),
         needs="kafka",
         plans={
-            "W4": planned(Kill("c3.produced"), Outcome.TWICE, why=_OUTSIDE),
-            "W4r": planned(Freeze("c3.produced"), Outcome.TWICE, why=_OUTSIDE),
+            "W4": planned(Kill("c3.produced"), Outcome.APPLIED_TWICE, why=_OUTSIDE),
+            "W4r": planned(Freeze("c3.produced"), Outcome.APPLIED_TWICE, why=_OUTSIDE),
         },
     ),
     Way(

@@ -111,5 +111,5 @@ def told(
     """Both sides of every event, in the order of sending."""
     places: defaultdict[str, tuple[str, ...]] = defaultdict(tuple)
     for record in read_committed({"bootstrap.servers": bootstrap}, topic):
-        places[record.event_id] += (record.place,)
+        places[record.event_id] += (record.position,)
     return tuple(SentEvent(one, one in acknowledged, acknowledged.get(one), places[one]) for one in event_ids)

@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 import msgspec
 from rich.table import Table
 
-from pillarbox_lab.model import Value
+from pillarbox_lab.model import Model
 from pillarbox_lab.results import to_json
 
 FILE: Final = "kafka.json"
@@ -21,7 +21,7 @@ Share = Literal["none", "all"]
 Setting = str | int | bool | None
 
 
-class SentEvent(Value, frozen=True):
+class SentEvent(Model, frozen=True):
     """One event: which offset its producer was told, and where it is in the topic.
 
     ``acknowledged``: the client called it delivered. ``told`` is the offset that it named (None with acks=0, which
@@ -34,7 +34,7 @@ class SentEvent(Value, frozen=True):
     places: tuple[str, ...]
 
 
-class Sync(Value, frozen=True):
+class Sync(Model, frozen=True):
     """The in-sync replicas of the topic's partition at one moment, as the cluster said. ``leader`` -1: nobody leads."""
 
     moment: str
@@ -42,7 +42,7 @@ class Sync(Value, frozen=True):
     in_sync: tuple[int, ...]
 
 
-class Trial(Value, frozen=True):
+class Trial(Model, frozen=True):
     """One experiment: what was set, what was done, what was expected, and what was found.
 
     Expected of the events, none or all: that the client calls them delivered (``expect_acknowledged``), that the topic

@@ -12,7 +12,7 @@ from pillarbox.errors import LabError
 from pillarbox_lab.links import Link
 from pillarbox_lab.matrix.running_cell import RunningCell
 from pillarbox_lab.matrix.schedule import ScheduledAlarm
-from pillarbox_lab.model import CommitFails, EventId, Fail, Freeze, Kill, Lane, LoseAnswer
+from pillarbox_lab.model import Actor, CommitFails, EventId, Fail, Freeze, Kill, LoseResponse
 from pillarbox_lab.processes import Process, Reached
 
 ARRIVES: Final = 3.0
@@ -27,7 +27,7 @@ def break_applications(cell: RunningCell, strategy: str) -> None:
     with ExitStack() as open_links:
         link: Link | None = None
         urls: dict[str, str] = {}
-        if isinstance(fault, LoseAnswer):
+        if isinstance(fault, LoseResponse):
             link, url = open_links.enter_context(cell.link_to(fault.server))
             urls = {"shop_url" if fault.server == "database" else "broker_url": url}
         process: Process | None = None
@@ -69,14 +69,14 @@ def _break(cell: RunningCell, process: Process, one: ScheduledAlarm, link: Link 
             cell.timeline.fault(process, "an exception is raised", event_id)
             process.fail(reached)
             return False
-        case LoseAnswer(_, server):
+        case LoseResponse(_, server):
             assert link is not None
             _lose_the_answer(cell, process, reached, link, server)
         case CommitFails():
             from pillarbox_lab.clients.kafka import fence
 
             fence(cell.broker.url, cell.transactional_id)
-            cell.timeline.note(Lane.BROKER, "another producer takes the transactional id", event_id)
+            cell.timeline.note(Actor.BROKER, "another producer takes the transactional id", event_id)
             process.go(reached)
         case Freeze():
             raise LabError("Freeze is a fault of relays and consumers.")
@@ -88,7 +88,7 @@ def _break(cell: RunningCell, process: Process, one: ScheduledAlarm, link: Link 
 
 def _lose_the_answer(cell: RunningCell, process: Process, reached: Reached, link: Link, server: str) -> None:
     """The answer is lost, then the link is cut; it is whole again when the program has noticed, either way."""
-    lane, event_id = Lane(server), reached.event_id
+    lane, event_id = Actor(server), reached.event_id
     before = link.lost
     link.drop_responses()
     cell.timeline.note(lane, f"from here on the answers of the {server} are lost", event_id)

@@ -29,15 +29,15 @@ from pillarbox_lab.model import (
     CellResult,
     EventId,
     Facts,
-    LoseAnswer,
+    LoseResponse,
+    Model,
     NotRun,
     NotVisible,
     Planned,
     Row,
-    Value,
     Verdict,
 )
-from pillarbox_lab.plans import thrown_away
+from pillarbox_lab.plans import discard_response
 from pillarbox_lab.processes import Launcher
 from pillarbox_lab.sandboxes import BrokerSandbox, broker_sandbox, database_sandbox
 from pillarbox_lab.strategies import RUNNABLE
@@ -56,7 +56,7 @@ IN_PROCESS: Final = frozenset({"sender.acknowledged", "sender.committed", "relay
 """Points at which an answer that has arrived is thrown away, where it cannot be lost on the way."""
 
 
-class ServersSeen(Value, frozen=True):
+class ServersSeen(Model, frozen=True):
     """What a cell saw of the servers that is the same for all cells."""
 
     servers: Mapping[str, Any]
@@ -100,7 +100,7 @@ def run_cell(
         reason = f"{failure.message} {failure.how_to_fix}"
         return CellResult(key, NotRun(plan.expected, plan.why, reason), command=command), None
     if failure is not None:
-        return CellResult(key, plan, command=command, seconds=seconds, trouble=failure.message), None
+        return CellResult(key, plan, command=command, seconds=seconds, error=failure.message), None
     return replace(result, command=command, seconds=seconds), seen
 
 
@@ -138,7 +138,7 @@ def _run(cell: RunningCell) -> tuple[CellResult, ServersSeen]:
         settings=_settings(cell, seen, consuming=consuming),
         before=before,
         after={**broker.state(), "committed": committed, **output},
-        trouble=trouble,
+        error=trouble,
     )
     return result, seen
 
@@ -168,11 +168,11 @@ def _send_and_consume(cell: RunningCell, *, consuming: bool) -> None:
 def _possible_here(plan: Planned, broker: BrokerSandbox, via: str | None) -> Planned:
     """The plan, with the fault that can be brought about on this broker where no proxy can stand in between."""
     fault = plan.fault
-    if not isinstance(fault, LoseAnswer) or fault.server != "broker" or broker.address is not None:
+    if not isinstance(fault, LoseResponse) or fault.server != "broker" or broker.address is not None:
         return plan
     if via is not None and broker.name == "kafka":
         return plan
-    return replace(plan, fault=thrown_away(fault))
+    return replace(plan, fault=discard_response(fault))
 
 
 def _facts(cell: RunningCell) -> tuple[Facts, ...]:
@@ -183,7 +183,7 @@ def _facts(cell: RunningCell) -> tuple[Facts, ...]:
         return {ways.get(consumer, consumer): rows for consumer, rows in values.items()}
 
     return tuple(
-        replace(one, marks=by_way(one.marks), effects=by_way(one.effects))
+        replace(one, inbox_records=by_way(one.inbox_records), effects=by_way(one.effects))
         for one in cell.database.facts(ids, cell.broker.records())
         if one.event_id not in cell.apart
     )
@@ -202,9 +202,9 @@ def _settings(cell: RunningCell, seen: ServersSeen, *, consuming: bool) -> Mappi
         "fault_point": fault.point,
         "struck_events": len(cell.hit),
         "opening_events": len(cell.apart),
-        "exits": [f"{one.role}: {one.how}" for one in cell.timeline.exits],
+        "exits": [f"{one.role}: {one.cause}" for one in cell.timeline.exits],
     }
-    if isinstance(fault, LoseAnswer):
+    if isinstance(fault, LoseResponse):
         found["fault_server"] = fault.server
     if fault.point in IN_PROCESS:
         found["fault_note"] = "no proxy can stand before this broker: its answer is thrown away in the process instead"

@@ -28,7 +28,7 @@ from pillarbox_lab.links import Link
 from pillarbox_lab.matrix.application_faults import break_applications, serve
 from pillarbox_lab.matrix.running_cell import RunningCell
 from pillarbox_lab.matrix.schedule import ScheduledAlarm, schedule
-from pillarbox_lab.model import EventId, Freeze, Kill, Lane, LoseAnswer
+from pillarbox_lab.model import Actor, EventId, Freeze, Kill, LoseResponse
 from pillarbox_lab.ports import free_port
 
 SESSION: Final = 10
@@ -58,7 +58,7 @@ def break_connector(cell: RunningCell) -> None:
     *opening, closing = apart = schedule(cell.seed, cell.key, len(cell.alarms) + 4)[-4:]
     cell.apart.update(EventId(one.alarm.event_id) for one in apart)
     with ExitStack() as stack:
-        loses_answers = isinstance(fault, LoseAnswer) and fault.server == "broker"
+        loses_answers = isinstance(fault, LoseResponse) and fault.server == "broker"
         link, url = stack.enter_context(cell.link_to("broker")) if loses_answers else (None, cell.broker.url)
         engine = relay_engine(cell.database.shop_url)
         stack.callback(engine.dispose)
@@ -145,13 +145,13 @@ class _Workers:
         """Until the broker has stored some of the events; then the link is cut."""
         cell, before = self._cell, self._arrived()
         link.drop_responses()
-        cell.timeline.note(Lane.BROKER, "from here on the answers of the broker are lost")
+        cell.timeline.note(Actor.BROKER, "from here on the answers of the broker are lost")
         serve(cell, cell.key.strategy, cell.alarms)
         self._until(lambda: self._arrived() > before, "a record whose answer is lost")
         cell.hit.update(self._arrived() - before)
         link.cut()
         link.heal()
-        cell.timeline.note(Lane.BROKER, "the link to the broker is whole again")
+        cell.timeline.note(Actor.BROKER, "the link to the broker is whole again")
 
     def _start(self) -> None:
         cell = self._cell

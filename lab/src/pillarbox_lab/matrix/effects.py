@@ -32,7 +32,7 @@ def with_other_effects(cell: RunningCell, facts: tuple[Facts, ...]) -> tuple[Fac
 
 def _other_effects(cell: RunningCell) -> Iterator[tuple[str | None, Row]]:
     for record in () if cell.output is None else cell.output.records():
-        yield record.headers[CAUSE], Row("output", {"place": record.place})
+        yield record.headers[CAUSE], Row("output", {"place": record.position})
     for process in cell.timeline.processes:
         for one in process.reached:
             if one.point == SMS:

@@ -10,7 +10,7 @@ from pillarbox.errors import LabError
 from pillarbox_lab.matrix.application_faults import READY, break_applications, dismiss
 from pillarbox_lab.matrix.running_cell import REST, RunningCell
 from pillarbox_lab.matrix.schedule import ScheduledAlarm
-from pillarbox_lab.model import CommitFails, EventId, Freeze, Kill, Lane, LoseAnswer
+from pillarbox_lab.model import Actor, CommitFails, EventId, Freeze, Kill, LoseResponse
 from pillarbox_lab.processes import Process
 from pillarbox_lab.sandboxes.rocketmq import RocketMQSandbox
 
@@ -38,7 +38,7 @@ def break_half_messages(cell: RunningCell) -> None:
 
 
 def _break_one_by_one(cell: RunningCell) -> None:
-    if isinstance(cell.plan.fault, LoseAnswer) and cell.plan.fault.server == "broker":
+    if isinstance(cell.plan.fault, LoseResponse) and cell.plan.fault.server == "broker":
         for one in cell.alarms:
             _lose_the_answer(cell, one)
     else:
@@ -66,7 +66,7 @@ def _refuse_commits(cell: RunningCell) -> None:
     with cell.link_to("broker") as (link, url):
         process = _all_at_the_point(cell, url)
         link.refuse()
-        cell.timeline.note(Lane.BROKER, "the link to the broker is cut")
+        cell.timeline.note(Actor.BROKER, "the link to the broker is cut")
         _finish(cell, process)
         if process.count("s7.committed"):
             raise _passed_by(cell)
@@ -83,13 +83,13 @@ def _lose_the_answer(cell: RunningCell, one: ScheduledAlarm) -> None:
         reached = process.wait_for(point)
         link.drop_responses()
         cell.hit.add(event_id)
-        cell.timeline.note(Lane.BROKER, "from here on the answers of the broker are lost", event_id)
+        cell.timeline.note(Actor.BROKER, "from here on the answers of the broker are lost", event_id)
         process.go(reached)
         cell.until(lambda: event_id in {half.properties["id"] for half in _broker(cell).halves()}, "the half message")
         if not cell.comes_true(lambda: link.lost > 0, REST) or process.count("s7.inserted"):
             raise _passed_by(cell)
         link.heal()
-        cell.timeline.note(Lane.BROKER, "the link to the broker is whole again", event_id)
+        cell.timeline.note(Actor.BROKER, "the link to the broker is whole again", event_id)
         dismiss(process)
 
 

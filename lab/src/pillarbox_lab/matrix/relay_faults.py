@@ -10,7 +10,7 @@ from pillarbox.errors import LabError
 from pillarbox_lab.matrix.application_faults import serve
 from pillarbox_lab.matrix.running_cell import REST, RunningCell
 from pillarbox_lab.matrix.schedule import schedule, waves
-from pillarbox_lab.model import CommitFails, EventId, Fail, Freeze, Kill, Lane, LoseAnswer
+from pillarbox_lab.model import Actor, CommitFails, EventId, Fail, Freeze, Kill, LoseResponse
 from pillarbox_lab.processes import Process, Reached
 
 AT_ONCE: Final = 10
@@ -23,7 +23,7 @@ _ANSWER_COMES_BACK: Final = 0.2
 def break_relays(cell: RunningCell, strategy: str) -> None:
     """Wave after wave: the events are written, a relay takes them and meets the fault, another one does the rest."""
     fault = cell.plan.fault
-    if isinstance(fault, LoseAnswer):
+    if isinstance(fault, LoseResponse):
         _lose_answers(cell, strategy)
         return
     for group in waves(cell.seed, cell.key, cell.alarms, AT_ONCE):
@@ -86,7 +86,7 @@ def _lose_answers(cell: RunningCell, strategy: str) -> None:
         time.sleep(_ANSWER_COMES_BACK)
         before = link.lost
         link.drop_responses()
-        cell.timeline.note(Lane.BROKER, "from here on the answers of the broker are lost")
+        cell.timeline.note(Actor.BROKER, "from here on the answers of the broker are lost")
         cell.hit.update(EventId(one.alarm.event_id) for one in cell.alarms)
         claims = relay.count("relay.after-claim")
         relay.go(reached)
@@ -94,7 +94,7 @@ def _lose_answers(cell: RunningCell, strategy: str) -> None:
             raise LabError(f"{cell.key}: the broker did not answer, so nothing can have been lost.")
         _let_pass(cell, relay, lambda: relay.count("relay.after-confirm") >= claims)
         link.heal()
-        cell.timeline.note(Lane.BROKER, "the link to the broker is whole again")
+        cell.timeline.note(Actor.BROKER, "the link to the broker is whole again")
         rest(cell, relay)
 
 

@@ -20,7 +20,7 @@ from pillarbox_lab.consumers import WAYS
 from pillarbox_lab.matrix.cell import ServersSeen, run_cell
 from pillarbox_lab.matrix.running_cell import Cancelled
 from pillarbox_lab.matrix.schedule import LabOptions
-from pillarbox_lab.model import CellKey, CellResult, LoseAnswer, NotRun, Plan, Planned, Run, RunFacts, Value
+from pillarbox_lab.model import CellKey, CellResult, LoseResponse, Model, NotRun, Plan, Planned, Run, RunFacts
 from pillarbox_lab.processes import Launcher, modules_for
 from pillarbox_lab.sandboxes import refuse_foreign, remove_leftovers
 from pillarbox_lab.strategies import STRATEGIES
@@ -31,7 +31,7 @@ from pillarbox_lab.windows import WINDOWS
 _SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP")
 
 
-class RunProgress(Value, frozen=True):
+class RunProgress(Model, frozen=True):
     """How far a run is: ``done`` of ``total`` cells that run, and those at work now."""
 
     done: int
@@ -109,7 +109,7 @@ def _for_debezium(plan: Plan, options: LabOptions) -> Plan:
         return plan
     if options.debezium is None or broker_name(options.broker) != "kafka":
         return NotRun(plan.expected, plan.why, "Debezium needs Kafka as the broker, and --debezium.")
-    if isinstance(plan.fault, LoseAnswer) and plan.fault.server == "broker" and options.kafka_via is None:
+    if isinstance(plan.fault, LoseResponse) and plan.fault.server == "broker" and options.kafka_via is None:
         return NotRun(plan.expected, plan.why, "A connector's answers can only be lost on the way; give --kafka-via.")
     return plan
 

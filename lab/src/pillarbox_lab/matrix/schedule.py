@@ -12,7 +12,7 @@ from uuid import UUID
 from pillarbox.errors import ConfigError
 from pillarbox_lab.alarms import Alarm
 from pillarbox_lab.consumers import WAYS
-from pillarbox_lab.model import CellKey, Value
+from pillarbox_lab.model import CellKey, Model
 from pillarbox_lab.sandboxes.rocketmq_admin import endpoints
 from pillarbox_lab.strategies import STRATEGIES
 from pillarbox_lab.strategies.half_message import HALF_MESSAGE
@@ -83,7 +83,7 @@ LONGEST_PAUSE: Final = 0.02
 """Seconds that a process waits at its point before the fault comes, at most."""
 
 
-class ScheduledAlarm(Value, frozen=True):
+class ScheduledAlarm(Model, frozen=True):
     """One alarm of a cell, and how long its process waits at the point before the fault comes."""
 
     alarm: Alarm

@@ -6,8 +6,8 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from pillarbox_lab.model import EventId, Exit, Facts, Lane, Moment, NotVisible, Row
-from pillarbox_lab.points import MEANINGS
+from pillarbox_lab.model import Actor, EventId, Exit, Facts, NotVisible, Row, TimelineEntry
+from pillarbox_lab.points import POINT_DESCRIPTIONS
 from pillarbox_lab.processes import Process
 
 
@@ -16,15 +16,15 @@ class Timeline:
     """Of one cell: its ``processes``, and what the lab did."""
 
     processes: list[Process] = field(default_factory=list)
-    moments: list[Moment] = field(default_factory=list)
+    moments: list[TimelineEntry] = field(default_factory=list)
 
     def fault(self, process: Process, what: str, event_id: EventId | None = None) -> None:
         """The lab has done this to the process."""
-        self.note(Lane(process.role), f"{what} ({process.role} {process.pid})", event_id)
+        self.note(Actor(process.role), f"{what} ({process.role} {process.pid})", event_id)
 
-    def note(self, lane: Lane, what: str, event_id: EventId | None = None) -> None:
+    def note(self, lane: Actor, what: str, event_id: EventId | None = None) -> None:
         """A fault of the lab's making."""
-        self.moments.append(Moment(time.time(), lane, what, event_id, kind="fault"))
+        self.moments.append(TimelineEntry(time.time(), lane, what, event_id, kind="fault"))
 
     @property
     def exits(self) -> tuple[Exit, ...]:
@@ -32,43 +32,43 @@ class Timeline:
         found = [process.exit for process in self.processes if process.exit is not None]
         return tuple(sorted(found, key=lambda one: one.at))
 
-    def whole(self, seen: Iterable[Moment]) -> tuple[Moment, ...]:
+    def whole(self, seen: Iterable[TimelineEntry]) -> tuple[TimelineEntry, ...]:
         """All of it in the order of time, with what was ``seen`` in the servers."""
         reached = (moment for process in self.processes for moment in _points(process))
         return tuple(sorted([*self.moments, *seen, *reached], key=lambda one: one.at))
 
 
-def _points(process: Process) -> Iterator[Moment]:
+def _points(process: Process) -> Iterator[TimelineEntry]:
     for reached in process.reached:
-        meaning = MEANINGS.get(reached.point)
+        meaning = POINT_DESCRIPTIONS.get(reached.point)
         if meaning is not None:
-            yield Moment(reached.at, meaning.lane, meaning.words, reached.event_id)
+            yield TimelineEntry(reached.at, meaning.actor, meaning.text, reached.event_id)
     if process.exit is not None:
-        how = f"{process.role} {process.pid} ends: {process.exit.how}"
-        yield Moment(process.exit.at, Lane(process.role), how, kind="end")
+        how = f"{process.role} {process.pid} ends: {process.exit.cause}"
+        yield TimelineEntry(process.exit.at, Actor(process.role), how, kind="end")
 
 
 def seen_in_servers(
     facts: tuple[Facts, ...], database_offset: float, broker_offset: float | NotVisible
-) -> Iterator[Moment]:
+) -> Iterator[TimelineEntry]:
     """What the servers' own timestamps tell, on the lab's clock. Without a known offset the broker's tell nothing."""
     for one in facts:
-        yield from _row(one, one.business, Lane.DATABASE, "alarm row", database_offset)
+        yield from _row(one, one.business, Actor.DATABASE, "alarm row", database_offset)
         outbox = one.outbox if isinstance(one.outbox, Row) else None
-        yield from _row(one, outbox, Lane.DATABASE, "outbox row", database_offset)
+        yield from _row(one, outbox, Actor.DATABASE, "outbox row", database_offset)
         for row in one.history:
-            yield from _row(one, row, Lane.RELAY, row.table, database_offset)
-        for consumer, rows in (*one.marks.items(), *one.effects.items()):
+            yield from _row(one, row, Actor.RELAY, row.table, database_offset)
+        for consumer, rows in (*one.inbox_records.items(), *one.effects.items()):
             for row in rows:
-                yield from _row(one, row, Lane.CONSUMER, f"{row.table} of {consumer}", database_offset)
+                yield from _row(one, row, Actor.CONSUMER, f"{row.table} of {consumer}", database_offset)
         if isinstance(one.records, NotVisible) or isinstance(broker_offset, NotVisible):
             continue
         for record in one.records:
             if record.at is not None:
                 at = record.at - broker_offset
-                yield Moment(at, Lane.BROKER, f"record {record.place}", one.event_id, source="broker")
+                yield TimelineEntry(at, Actor.BROKER, f"record {record.position}", one.event_id, source="broker")
 
 
-def _row(one: Facts, row: Row | None, lane: Lane, what: str, offset: float) -> Iterator[Moment]:
+def _row(one: Facts, row: Row | None, lane: Actor, what: str, offset: float) -> Iterator[TimelineEntry]:
     if row is not None and row.at is not None:
-        yield Moment(row.at - offset, lane, what, one.event_id, source="database")
+        yield TimelineEntry(row.at - offset, lane, what, one.event_id, source="database")

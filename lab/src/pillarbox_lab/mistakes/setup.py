@@ -18,7 +18,7 @@ from pillarbox.relay import RelaySettings
 from pillarbox.relay_factory import relay_for
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.alarms import Alarm, AlarmRaised, lab_alarm, lab_notification, plain_engine
-from pillarbox_lab.model import Value
+from pillarbox_lab.model import Model
 from pillarbox_lab.processes.child import InjectedError
 from pillarbox_lab.sandboxes import BrokerSandbox, DatabaseSandbox
 
@@ -26,7 +26,7 @@ _PATIENCE: Final = 300.0  # seconds until everything is sent, or consumed
 _NAME: Final = "notifications"
 
 
-class Counted(Value, frozen=True):
+class Counted(Model, frozen=True):
     """Figures by what they count, and the harm in a few words: empty where there is none."""
 
     figures: Mapping[str, float | str]

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from pillarbox.errors import LabError
-from pillarbox_lab.model import EventId, Exit, Value
+from pillarbox_lab.model import EventId, Exit, Model
 
 DEADLINE: Final = 30.0
 """Seconds for a process to start, to reach its next point, or to end."""
@@ -21,7 +21,7 @@ _LAST_WORDS: Final = 0.5
 """Seconds in which a process that was gone before its call was answered may still be heard."""
 
 
-class Reached(Value, frozen=True):
+class Reached(Model, frozen=True):
     """A process has reached a point; with a ``ticket`` it waits there until it is answered."""
 
     at: float
@@ -111,7 +111,7 @@ class Process:
     @property
     def how_it_ended(self) -> str:
         """For a sentence."""
-        return self.exit.how.rstrip(".") if self.exit else "not yet"
+        return self.exit.cause.rstrip(".") if self.exit else "not yet"
 
     # Telling ------------------------------------------------------------------------------------------------------
 

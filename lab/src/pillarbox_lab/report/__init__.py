@@ -16,7 +16,7 @@ from pillarbox_lab.report.markup import printable
 from pillarbox_lab.report.reading import Grid, grids
 from pillarbox_lab.report.texts import LANGUAGES, Texts, texts
 from pillarbox_lab.report.words import ReportLine, report_lines, state_of, strategy_name, window_name
-from pillarbox_lab.results import as_text, load_run, to_json, write_whole
+from pillarbox_lab.results import as_text, load_run, to_json, write_atomically
 
 __all__ = ["LANGUAGES", "terminal", "write"]
 
@@ -46,7 +46,7 @@ def write(folder: Path, languages: Sequence[str] = LANGUAGES) -> tuple[Path, ...
     pages = {_FILES[language]: page(run, texts(language), trials) for language in languages}
     files = pages | {"report.md": document(run), "report.json": as_text(to_json(run))}
     for name, text in files.items():
-        write_whole(folder / name, text)
+        write_atomically(folder / name, text)
     return tuple(folder / name for name in files)
 
 

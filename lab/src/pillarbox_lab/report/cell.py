@@ -53,7 +53,7 @@ def headline(texts: Texts, cell: CellResult) -> str:
             return texts.impossible
         case NotRun():
             return f"{texts.not_run}: {expected_of(texts, cell.plan.expected)}"
-        case Planned() if cell.trouble is not None:
+        case Planned() if cell.error is not None:
             return texts.trouble
     return counted(texts, cell)
 
@@ -86,7 +86,7 @@ def _why(texts: Texts, cell: CellResult) -> Markup:
             el("p", window, " ", strategy, class_="quiet") if window or strategy else None,
             sentence(texts, cell.plan.why, "p", class_="why"),
             el("p", reason) if reason else None,
-            el("pre", cut(cell.trouble, 4000), class_="trouble-text") if cell.trouble is not None else None,
+            el("pre", cut(cell.error, 4000), class_="trouble-text") if cell.error is not None else None,
         ]
     )
 

@@ -103,14 +103,14 @@ def _before_after(texts: Texts, cell: CellResult) -> Markup | None:
 def _exits(texts: Texts, exits: Sequence[Exit]) -> Markup | None:
     if not exits:
         return None
-    rows = [(one.role, str(one.pid), el("code", cut(one.how, TEXT)), utc(one.at)) for one in exits[:ROWS]]
+    rows = [(one.role, str(one.pid), el("code", cut(one.cause, TEXT)), utc(one.at)) for one in exits[:ROWS]]
     whole = table(texts.exits, (texts.role, "pid", texts.ended, f"{texts.time} (UTC)"), rows)
     return join([whole, _more(texts, len(exits) - ROWS)])
 
 
 def _event(texts: Texts, verdict: Verdict, facts: Facts) -> Markup:
     """What database and broker hold of one event."""
-    marks = [(f"{texts.marks}: {name}", rows) for name, rows in facts.marks.items()]
+    marks = [(f"{texts.marks}: {name}", rows) for name, rows in facts.inbox_records.items()]
     effects = [(f"{texts.effects}: {name}", rows) for name, rows in facts.effects.items()]
     kinds: list[tuple[str, Sequence[Row] | NotVisible]] = [
         (texts.business_row, _as_rows(facts.business)),
@@ -167,7 +167,7 @@ def _records(texts: Texts, records: tuple[Record, ...] | NotVisible) -> Markup:
         return table(texts.records, heads, [("", el("span", texts.none, class_="quiet"), "")], class_="rows")
     rows: list[Sequence[Child]] = [
         (
-            el("code", cut(one.place, TEXT)),
+            el("code", cut(one.position, TEXT)),
             el("code", cut(plain(dict(one.headers)), TEXT), class_="columns"),
             utc(one.at) if one.at is not None else el("span", texts.none, class_="quiet"),
         )

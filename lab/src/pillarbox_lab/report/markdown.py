@@ -76,8 +76,8 @@ def _cell(words: Texts, cell: CellResult) -> str:
             return "\n\n".join([parts[0], f"{words.impossible}. {parts[1]}"])
         case NotRun():
             return "\n\n".join([*parts, _safe(f"{headline(words, cell)}. {words.reason} {cell.plan.reason}")])
-        case Planned() if cell.trouble is not None:
-            return "\n\n".join([*parts, f"{words.trouble}:", _code(cut(cell.trouble, 2000))])
+        case Planned() if cell.error is not None:
+            return "\n\n".join([*parts, f"{words.trouble}:", _code(cut(cell.error, 2000))])
     expected = f"{words.expected}: {expected_of(words, cell.plan.expected)}"
     parts.append(_safe(f"{words.seen}: {headline(words, cell)}, {words.of_events(len(cell.verdicts))}; {expected}."))
     parts.append(_both(words, cell))

@@ -82,7 +82,7 @@ def _said(texts: Texts, cell: CellResult, notes: Mapping[str, int]) -> list[Mark
             el("span", texts.not_run, el("sup", notes[plan.reason])),
             el("small", expected_of(texts, plan.expected)),
         ]
-    if cell.trouble is not None:
+    if cell.error is not None:
         return [el("span", texts.trouble)]
     tag = [el("strong", texts.unexpected, class_="tag")] if cell.surprises else []
     lines = [el("span", texts.counted(one, number), class_=_weight(one)) for one, number in counts(cell)]

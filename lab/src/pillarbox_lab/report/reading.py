@@ -9,17 +9,17 @@ from typing import Final
 
 from pillarbox_lab.consumers import WAYS
 from pillarbox_lab.model import (
+    Actor,
     CellKey,
     CellResult,
     EventId,
     Facts,
     Impossible,
-    Lane,
-    Moment,
+    Model,
     Outcome,
     Planned,
     Run,
-    Value,
+    TimelineEntry,
     Verdict,
 )
 from pillarbox_lab.strategies import STRATEGIES
@@ -31,13 +31,20 @@ STRATEGY_ORDER: Final = tuple(one.id for one in (*STRATEGIES, *WAYS))
 CONSUMING: Final = frozenset(one.id for one in WAYS)
 """The columns of the consuming grid."""
 
-SEVERITY: Final = (Outcome.GHOST, Outcome.LOSS, Outcome.SKIPPED, Outcome.TWICE, Outcome.DUPLICATE, Outcome.NOTHING)
+SEVERITY: Final = (
+    Outcome.GHOST,
+    Outcome.LOSS,
+    Outcome.NOT_APPLIED,
+    Outcome.APPLIED_TWICE,
+    Outcome.DUPLICATE,
+    Outcome.NOTHING,
+)
 """Worst first: what nobody can put right, what can only be found by counting, what an inbox makes harmless."""
 
-HARMFUL: Final = frozenset({Outcome.GHOST, Outcome.LOSS, Outcome.SKIPPED, Outcome.TWICE})
+HARMFUL: Final = frozenset({Outcome.GHOST, Outcome.LOSS, Outcome.NOT_APPLIED, Outcome.APPLIED_TWICE})
 
 
-class Grid(Value, frozen=True):
+class Grid(Model, frozen=True):
     """A matrix: ``rows`` are windows, ``columns`` ways of sending or of consuming, ``cells`` what there is of them."""
 
     rows: tuple[str, ...]
@@ -109,7 +116,7 @@ def surprising(run: Run) -> tuple[CellResult, ...]:
 
 def troubled(run: Run) -> tuple[CellResult, ...]:
     """Cells that could not be run to their end."""
-    return tuple(cell for cell in in_reading_order(run) if isinstance(cell.plan, Planned) and cell.trouble is not None)
+    return tuple(cell for cell in in_reading_order(run) if isinstance(cell.plan, Planned) and cell.error is not None)
 
 
 def as_expected(run: Run) -> bool:
@@ -154,7 +161,7 @@ def facts_of(cell: CellResult, event_id: EventId) -> Facts | None:
     return next((one for one in cell.facts if one.event_id == event_id), None)
 
 
-def moments_of(cell: CellResult, event_id: EventId) -> tuple[Moment, ...]:
+def moments_of(cell: CellResult, event_id: EventId) -> tuple[TimelineEntry, ...]:
     """One event's moments in order, with those of no event (a kill, an end, a relay's batch) that concern it.
 
     Those of a lane concern it until the process ends that left the event's last trace there; where the event has left
@@ -164,24 +171,26 @@ def moments_of(cell: CellResult, event_id: EventId) -> tuple[Moment, ...]:
     if not own:
         return ()
     first, last = min(one.at for one in own), max(one.at for one in own)
-    until = {lane: _until(cell, lane, own, last) for lane in Lane}
-    shared = [one for one in cell.timeline if one.event_id is None and first <= one.at <= until[one.lane]]
+    until = {lane: _until(cell, lane, own, last) for lane in Actor}
+    shared = [one for one in cell.timeline if one.event_id is None and first <= one.at <= until[one.actor]]
     return tuple(_counted(sorted([*own, *shared], key=lambda one: one.at)))
 
 
-def _until(cell: CellResult, lane: Lane, own: list[Moment], last: float) -> float:
-    here = [one.at for one in own if one.lane is lane]
+def _until(cell: CellResult, lane: Actor, own: list[TimelineEntry], last: float) -> float:
+    here = [one.at for one in own if one.actor is lane]
     if not here:
         return last
-    ends = [one.at for one in cell.timeline if one.lane is lane and one.kind == "end" and one.at >= max(here)]
+    ends = [one.at for one in cell.timeline if one.actor is lane and one.kind == "end" and one.at >= max(here)]
     return min(ends, default=max(here))
 
 
-def _counted(moments: list[Moment]) -> Iterator[Moment]:
-    for (lane, what, event_id, kind), group in groupby(moments, key=lambda m: (m.lane, m.what, m.event_id, m.kind)):
+def _counted(moments: list[TimelineEntry]) -> Iterator[TimelineEntry]:
+    for (lane, what, event_id, kind), group in groupby(
+        moments, key=lambda m: (m.actor, m.description, m.event_id, m.kind)
+    ):
         equal = list(group)
         repeated = len(equal) > 1 and event_id is None and kind == "step"
         if repeated:
-            yield Moment(equal[0].at, lane, f"{what} ({len(equal)})", None, equal[0].source)
+            yield TimelineEntry(equal[0].at, lane, f"{what} ({len(equal)})", None, equal[0].source)
         else:
             yield from equal

@@ -9,7 +9,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from pillarbox.errors import ConfigError
 from pillarbox_lab.consumers import WAYS
-from pillarbox_lab.model import Lane, Outcome
+from pillarbox_lab.model import Actor, Outcome
 from pillarbox_lab.report.chinese import said_in_chinese
 from pillarbox_lab.strategies import STRATEGIES
 from pillarbox_lab.windows import WINDOWS
@@ -60,8 +60,8 @@ _OUTCOMES: Final = {
     Outcome.GHOST: ("ghost", "幽灵消息"),
     Outcome.LOSS: ("loss", "丢失"),
     Outcome.DUPLICATE: ("duplicate", "重复发送"),
-    Outcome.TWICE: ("applied twice", "重复生效"),
-    Outcome.SKIPPED: ("not applied", "漏处理"),
+    Outcome.APPLIED_TWICE: ("applied twice", "重复生效"),
+    Outcome.NOT_APPLIED: ("not applied", "漏处理"),
     Outcome.NOTHING: ("nothing left behind", "没有留下任何问题"),
 }
 _PLURALS: Final = {Outcome.GHOST: "ghosts", Outcome.LOSS: "losses", Outcome.DUPLICATE: "duplicates"}
@@ -217,11 +217,11 @@ class Texts:
                 "One event, several messages. Harmless only to a consumer that recognises the id.",
                 "一个事件，多条消息。只有能认出事件编号的消费者才不受其害。",
             ),
-            Outcome.TWICE: (
+            Outcome.APPLIED_TWICE: (
                 "A consumer did its work for one event more than once.",
                 "消费者为同一个事件做了不止一次工作。",
             ),
-            Outcome.SKIPPED: (
+            Outcome.NOT_APPLIED: (
                 "The message is there, and the consumer will never do its work for it.",
                 "消息就在那里，而消费者永远不会再去处理它。",
             ),
@@ -335,11 +335,11 @@ class Texts:
     lane = Said("Where", "位置")
     lanes = by_key(
         {
-            Lane.APPLICATION: ("application", "应用"),
-            Lane.DATABASE: ("database", "数据库"),
-            Lane.RELAY: ("relay", "中继"),
-            Lane.BROKER: ("broker", "消息代理"),
-            Lane.CONSUMER: ("consumer", "消费者"),
+            Actor.APPLICATION: ("application", "应用"),
+            Actor.DATABASE: ("database", "数据库"),
+            Actor.RELAY: ("relay", "中继"),
+            Actor.BROKER: ("broker", "消息代理"),
+            Actor.CONSUMER: ("consumer", "消费者"),
         }
     )
     what = Said("What", "事情")

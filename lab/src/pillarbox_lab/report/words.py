@@ -62,10 +62,10 @@ def trouble_line(cell: CellResult) -> str:
     """Why a cell was not finished: without its own name, which stands before it, and without the log's end.
 
     >>> from pillarbox_lab.model import CellKey, Impossible
-    >>> trouble_line(CellResult(CellKey("W1", "S1"), Impossible(""), trouble="W1-S1: it has ended. Log: a\\nb"))
+    >>> trouble_line(CellResult(CellKey("W1", "S1"), Impossible(""), error="W1-S1: it has ended. Log: a\\nb"))
     'it has ended.'
     """
-    return (cell.trouble or "").removeprefix(f"{cell.key}: ").partition(" Log: ")[0]
+    return (cell.error or "").removeprefix(f"{cell.key}: ").partition(" Log: ")[0]
 
 
 class ReportLine(NamedTuple):
@@ -94,7 +94,7 @@ def state_of(cell: CellResult) -> str:
     """One word for styles: ``good``, ``harm``, ``wire``, ``surprise``, ``trouble``, ``notrun`` or ``impossible``."""
     if not isinstance(cell.plan, Planned):
         return "notrun" if hasattr(cell.plan, "expected") else "impossible"
-    if cell.trouble is not None:
+    if cell.error is not None:
         return "trouble"
     if cell.surprises:
         return "surprise"

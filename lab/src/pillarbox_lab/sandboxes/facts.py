@@ -79,7 +79,7 @@ def read_facts(
             records=records if isinstance(records, NotVisible) else tuple(told[one]),
             outbox=_first(outbox[one]),
             history=tuple(sorted(chain.from_iterable(each[one] for each in histories), key=lambda row: row.at or 0.0)),
-            marks=_by_consumer(marks[one]),
+            inbox_records=_by_consumer(marks[one]),
             effects=_by_consumer(effects[one]),
         )
         for one in ids

@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import Literal, NamedTuple
 
-from pillarbox_lab.model import Value
+from pillarbox_lab.model import Model
 
 FindingKind = Literal["ghost", "loss", "not applied", "applied twice", "order", "unfinished", "tables"]
 
@@ -26,7 +26,7 @@ class KeyRecord(NamedTuple):
     place: str
 
 
-class ServerRows(Value, frozen=True):
+class ServerRows(Model, frozen=True):
     """What the servers hold. Ids as often as there are rows.
 
     ``business``: event id and key of each business row. ``outbox``: event id and row id of each event. ``waiting``:
@@ -43,7 +43,7 @@ class ServerRows(Value, frozen=True):
     applied: Sequence[str]
 
 
-class Finding(Value, frozen=True):
+class Finding(Model, frozen=True):
     """One thing that is wrong with one event, in a sentence."""
 
     kind: FindingKind
@@ -51,7 +51,7 @@ class Finding(Value, frozen=True):
     sentence: str
 
 
-class Balance(Value, frozen=True):
+class Balance(Model, frozen=True):
     """Counts, and what is wrong. ``findings`` is empty when every promise was kept.
 
     ``duplicates`` are records beyond the first of each event, ``repeated`` how many events had any, ``most`` how often

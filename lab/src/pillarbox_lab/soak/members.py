@@ -133,7 +133,7 @@ class Members:
                 member.process = self._launcher.start(member.role, task, log=self._folder / log, tells=False)
                 member.starts += 1
         elif process.exit is not None:
-            self._ended(member, process.exit.how, now)
+            self._ended(member, process.exit.cause, now)
         elif process.frozen and member.thaw_at is None:
             self._stopped(member, process, now)
         elif member.thaw_at is not None and now >= member.thaw_at:

@@ -18,7 +18,7 @@ from pillarbox.db.engines import BEGIN_OPTION, Timeouts, relay_engine
 from pillarbox.db.errors import translate_error
 from pillarbox.db.ranges import estimate_log_backlog
 from pillarbox.db.status_view import range_column
-from pillarbox_lab.model import Record, Value
+from pillarbox_lab.model import Model, Record
 from pillarbox_lab.soak.balance import KeyRecord, ServerRows
 from pillarbox_lab.soak.roles import KEY_HEADER, NUMBER_HEADER
 
@@ -51,7 +51,10 @@ def read_rows(shop_url: str, consumers_url: str, consumer: str, records: Sequenc
 def _told(record: Record) -> KeyRecord:
     """What the balance wants of a record; one without the soak's headers is nobody's, and shows as a ghost."""
     return KeyRecord(
-        record.event_id, record.headers.get(KEY_HEADER, ""), int(record.headers.get(NUMBER_HEADER, "0")), record.place
+        record.event_id,
+        record.headers.get(KEY_HEADER, ""),
+        int(record.headers.get(NUMBER_HEADER, "0")),
+        record.position,
     )
 
 
@@ -77,7 +80,7 @@ _LAST_WRITTEN = "SELECT COALESCE(MAX(id), 0) FROM outbox_event"
 _LAST_APPLIED = "SELECT COALESCE(MAX(id), 0) FROM lab_notification"
 
 
-class Sample(Value, frozen=True):
+class Sample(Model, frozen=True):
     """At a moment (seconds since 1970): events that wait in the outbox, the highest event row and effect row.
 
     The latter two count transactions that were rolled back on some servers: progress, not an account.

@@ -6,14 +6,14 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from pillarbox_lab.model import Facts, Value, Verdict
+from pillarbox_lab.model import Facts, Model, Verdict
 from pillarbox_lab.soak.balance import Balance, Finding
 from pillarbox_lab.soak.reading import Sample
 
 HappenedKind = Literal["kill", "freeze", "link", "disturb", "ended by itself", "missed", "stage"]
 
 
-class Happened(Value, frozen=True):
+class Happened(Model, frozen=True):
     """``at`` in seconds since 1970, ``who`` a process, link or command, ``what`` the fault point, fault or outcome.
 
     ``seconds`` is how long it lasted, where it lasts.
@@ -31,7 +31,7 @@ class Happened(Value, frozen=True):
         return self.who.partition("-")[0]
 
 
-class Evidence(Value, frozen=True):
+class Evidence(Model, frozen=True):
     """A finding with the chain of what every server holds of its event."""
 
     finding: Finding
@@ -39,7 +39,7 @@ class Evidence(Value, frozen=True):
     verdict: Verdict
 
 
-class SoakResult(Value, frozen=True):
+class SoakResult(Model, frozen=True):
     """Times in seconds, moments in seconds since 1970.
 
     ``drained`` False: not everything was sent and applied within the bound. ``drain_seconds`` is from the end of the

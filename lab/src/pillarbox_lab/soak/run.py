@@ -14,7 +14,7 @@ from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import LabError
 from pillarbox.masking import mask_whole_url
-from pillarbox_lab.model import EventId, Record, Value
+from pillarbox_lab.model import EventId, Model, Record
 from pillarbox_lab.processes import Launcher, modules_for
 from pillarbox_lab.sandboxes import (
     BrokerSandbox,
@@ -40,7 +40,7 @@ SHOWN_FINDINGS: Final = 10
 BEGIN_DEADLINE: Final = 60.0  # seconds until the first event has gone all the way
 
 
-class SoakProgress(Value, frozen=True):
+class SoakProgress(Model, frozen=True):
     """What is to be seen while it runs: ``stage`` is storm, drain, closing or balance."""
 
     stage: str

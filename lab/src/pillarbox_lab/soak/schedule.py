@@ -13,7 +13,7 @@ from random import Random
 from typing import Final, Literal
 
 from pillarbox.errors import ConfigError
-from pillarbox_lab.model import Value
+from pillarbox_lab.model import Model
 
 RoleName = Literal["relay", "consumer", "writer"]
 
@@ -112,7 +112,7 @@ PAST_TIMEOUTS: Final = 25.0
 _LULL: Final = 0.05  # of the time at either end: something has to be under way, and the last fault has to be over
 
 
-class HitProcess(Value, frozen=True):
+class HitProcess(Model, frozen=True):
     """SIGKILL, at the next passage of ``point``, or wherever the process is when ``point`` is None.
 
     With ``seconds`` likewise SIGSTOP, and SIGCONT after them: longer than a lease in about half of the cases.
@@ -129,7 +129,7 @@ class HitProcess(Value, frozen=True):
         return "kill" if self.seconds is None else "freeze"
 
 
-class BreakLink(Value, frozen=True):
+class BreakLink(Model, frozen=True):
     """A network fault on the way to a server, over after ``seconds`` (a cut is over at once)."""
 
     link: LinkName
@@ -137,7 +137,7 @@ class BreakLink(Value, frozen=True):
     seconds: float
 
 
-class RunCommand(Value, frozen=True):
+class RunCommand(Model, frozen=True):
     """Run the command with this number."""
 
     command: int
@@ -146,7 +146,7 @@ class RunCommand(Value, frozen=True):
 SoakFault = HitProcess | BreakLink | RunCommand
 
 
-class Due(Value, frozen=True):
+class Due(Model, frozen=True):
     """A fault and its moment, in seconds from the beginning of the load."""
 
     at: float

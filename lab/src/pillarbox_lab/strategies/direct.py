@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.faultpoints import reach
 from pillarbox_lab.alarms import Alarm, lab_alarm
-from pillarbox_lab.model import CommitFails, Fail, Impossible, Kill, LoseAnswer, Outcome, Plan
+from pillarbox_lab.model import CommitFails, Fail, Impossible, Kill, LoseResponse, Outcome, Plan
 from pillarbox_lab.plans import planned
 from pillarbox_lab.strategies.strategy import NO_RELAY, ONE_COMMIT, Shop, Strategy
 
@@ -99,7 +99,7 @@ DIRECT: Final = (
             ),
             "W2": Impossible("It sends before COMMIT: when the database has committed, the message is out."),
             "W3": planned(
-                LoseAnswer("s1.inserted", "broker"),
+                LoseResponse("s1.inserted", "broker"),
                 Outcome.GHOST,
                 why="The client reports an error, so the transaction rolls back; the message is in the broker.",
             ),
@@ -109,7 +109,7 @@ DIRECT: Final = (
                 why="The transaction ends with the process, the message does not.",
             ),
             "B2": planned(
-                LoseAnswer("s1.acknowledged", "database"),
+                LoseResponse("s1.acknowledged", "database"),
                 why="Both have it. Only the program believes that it failed, and its caller will try again.",
             ),
         },
@@ -127,12 +127,12 @@ DIRECT: Final = (
                 why="The row stands, and that it was to be told was only in the dead process's memory.",
             ),
             "W3": planned(
-                LoseAnswer("s2.committed", "broker"),
+                LoseResponse("s2.committed", "broker"),
                 why="Both have it, and the program does not know. If it sent again, it would be told twice.",
             ),
             "B1": planned(Kill("s2.inserted"), why="An open transaction ends with its process, and nothing was sent."),
             "B2": planned(
-                LoseAnswer("s2.inserted", "database"),
+                LoseResponse("s2.inserted", "database"),
                 Outcome.LOSS,
                 why="The commit raises an error although it stands, so the line that sends is never reached.",
             ),
@@ -149,7 +149,7 @@ DIRECT: Final = (
                 Kill("s3.committed"), Outcome.LOSS, why="Retries are in the memory of a process, and it is dead."
             ),
             "W3": planned(
-                LoseAnswer("s3.committed", "broker"),
+                LoseResponse("s3.committed", "broker"),
                 Outcome.DUPLICATE,
                 why="It takes the lost answer for a failure and sends again: for the broker, another message.",
             ),
@@ -157,7 +157,7 @@ DIRECT: Final = (
                 Kill("s3.inserted"), why="An open transaction ends with its process, and the hook was never called."
             ),
             "B2": planned(
-                LoseAnswer("s3.inserted", "database"),
+                LoseResponse("s3.inserted", "database"),
                 Outcome.LOSS,
                 why="The commit raises an error although it stands, so the hook after it is not called.",
             ),
@@ -182,12 +182,12 @@ DIRECT: Final = (
                 why="The row stands. Kafka's transaction was never committed, and is aborted when its time is up.",
             ),
             "W3": planned(
-                LoseAnswer("s4.database-committed", "broker"),
+                LoseResponse("s4.database-committed", "broker"),
                 why="Both have it: Kafka's commit stands, and only its answer is lost.",
             ),
             "B1": planned(Kill("s4.sent"), why="Neither was committed, and both end with the process."),
             "B2": planned(
-                LoseAnswer("s4.sent", "database"),
+                LoseResponse("s4.sent", "database"),
                 Outcome.LOSS,
                 why="The database's commit raises an error although it stands, so Kafka's transaction is aborted.",
             ),

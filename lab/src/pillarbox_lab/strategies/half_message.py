@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.faultpoints import reach
 from pillarbox_lab.alarms import Alarm, lab_alarm
-from pillarbox_lab.model import CommitFails, Fail, Freeze, Kill, LoseAnswer, Outcome
+from pillarbox_lab.model import CommitFails, Fail, Freeze, Kill, LoseResponse, Outcome
 from pillarbox_lab.plans import planned
 from pillarbox_lab.processes.child import about
 from pillarbox_lab.strategies.strategy import NO_RELAY, Shop, Strategy
@@ -65,14 +65,14 @@ HALF_MESSAGE: Final = Strategy(
             why="The broker asks the next process, which finds the row and commits the message.",
         ),
         "W3": planned(
-            LoseAnswer("s7.begun", "broker"),
+            LoseResponse("s7.begun", "broker"),
             Outcome.DUPLICATE,
             why="The client sends the half again and commits that one; the check-back commits the first, too.",
         ),
         "W3r": NO_RELAY,
         "B1": planned(Kill("s7.inserted"), why="No check-back finds a row, so the half message is never committed."),
         "B2": _asked(
-            LoseAnswer("s7.inserted", "database"),
+            LoseResponse("s7.inserted", "database"),
             why="The program cannot know and leaves the half message undecided; the check-back finds the row.",
         ),
         "B3": planned(

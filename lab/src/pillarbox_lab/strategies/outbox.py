@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.faultpoints import reach
 from pillarbox_lab.alarms import Alarm, lab_alarm
-from pillarbox_lab.model import Fail, Freeze, Kill, LoseAnswer, Outcome, Plan
+from pillarbox_lab.model import Fail, Freeze, Kill, LoseResponse, Outcome, Plan
 from pillarbox_lab.plans import planned
 from pillarbox_lab.strategies.strategy import ONE_COMMIT, Shop, Strategy
 
@@ -25,7 +25,7 @@ def _with_outbox(shop: Shop, alarm: Alarm) -> None:
 
 
 _SENT_AGAIN: Final = "The relay cannot know and sends again: twice on the wire, once in the inbox."
-_ANSWERS_LOST: Final = LoseAnswer("relay.after-claim", "broker")
+_ANSWERS_LOST: Final = LoseResponse("relay.after-claim", "broker")
 
 BY_POLLING: Final = Strategy(
     id="S5",
@@ -54,7 +54,7 @@ BY_POLLING: Final = Strategy(
         ),
         "B1": planned(Kill("s5.added"), why="Alarm and event end with the process, both."),
         "B2": planned(
-            LoseAnswer("outbox.before-commit", "database"),
+            LoseResponse("outbox.before-commit", "database"),
             why="The commit stands, whoever knows of it, and the relay reads what stands.",
         ),
         "B3": planned(
@@ -73,7 +73,7 @@ _FROM_THE_LOG: Final[dict[str, Plan]] = {
     "W1": planned(Fail("s5.added"), why=_ONLY_COMMITTED),
     "W2": planned(Kill("s5.committed"), why=_ALL_COMMITTED),
     "B1": planned(Kill("s5.added"), why=_ONLY_COMMITTED),
-    "B2": planned(LoseAnswer("outbox.before-commit", "database"), why=_ALL_COMMITTED),
+    "B2": planned(LoseResponse("outbox.before-commit", "database"), why=_ALL_COMMITTED),
     "B4": ONE_COMMIT,
 }
 
@@ -97,7 +97,7 @@ BY_DEBEZIUM: Final = Strategy(
     plans={
         **_FROM_THE_LOG,
         "W3": planned(
-            LoseAnswer("connector.sending", "broker"),
+            LoseResponse("connector.sending", "broker"),
             why="Its producer is idempotent and never gives up: the broker knows the repetition and drops it.",
         ),
         "W3r": planned(
