@@ -29,6 +29,8 @@ listeners.tcp.default = 127.0.0.1:{amqp}
 management.tcp.ip = 127.0.0.1
 management.tcp.port = {management}
 disk_free_limit.absolute = 50MB
+# The default of RabbitMQ 4. With version 3's 128 MiB, a test of an oversized message can run into its timeout.
+max_message_size = 16777216
 log.file.level = info
 """
 # The distribution port listens on all addresses unless told; idle schedulers are not to spin on a small machine.

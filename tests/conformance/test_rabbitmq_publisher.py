@@ -14,14 +14,14 @@ from tests.servers import unique
 
 
 class RabbitMQ:
-    def __init__(self, url: str, largest: int = 128 * 1024 * 1024) -> None:
+    def __init__(self, url: str) -> None:
         self.url = url
-        self.too_large = largest + 1  # max_message_size, by default that of RabbitMQ 3.10
+        self.too_large = 16 * 1024 * 1024 + 1  # see max_message_size in services/rabbitmq.py
         self.connection = pika.BlockingConnection(pika.URLParameters(url))
         self.channel = self.connection.channel()
 
     def publisher(self) -> Publisher:
-        return make_publisher(self.url, deadline=60)  # 128 MiB take a busy machine half a minute
+        return make_publisher(self.url, deadline=60)
 
     def new_destination(self) -> Destination:
         destination = Exchange(unique("exchange"), "things")
@@ -65,4 +65,4 @@ class TestRabbitMQ4(PublisherConformance):
 
     @pytest.fixture
     def under_test(self, rabbitmq4_url: str) -> RabbitMQ:
-        return RabbitMQ(rabbitmq4_url, 16 * 1024 * 1024)
+        return RabbitMQ(rabbitmq4_url)
