@@ -70,7 +70,7 @@ def relay(task: Task, lab: LabConnection) -> None:
     publisher = DicePublisher(broker, fate, odds_of(random), random)
     found = RelayLoop(store, publisher, settings, transaction_log=store)
     signal.signal(signal.SIGTERM, lambda *_: found.stop())
-    lab.tell("up")
+    lab.report("up")
     found.run()
 
 

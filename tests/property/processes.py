@@ -48,7 +48,7 @@ class Child:
 
     @property
     def works(self) -> bool:
-        return not self._process.is_over
+        return not self._process.has_exited
 
     def kill(self, after: int) -> None:
         self._later(after * MILLISECONDS, lambda: self._signal(signal.SIGKILL))

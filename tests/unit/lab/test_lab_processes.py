@@ -1,4 +1,4 @@
-"""Processes of the lab are real: forked, talked to, frozen, killed, and gone with the lab."""
+"""The lab's child processes can be paused, frozen and killed, and they exit together with the lab."""
 
 import os
 import signal
@@ -45,7 +45,7 @@ def task(sandboxes: tuple[DatabaseSandbox, BrokerSandbox]) -> dict[str, object]:
 
 @pytest.fixture
 def application(launcher: Launcher, task: dict[str, object], tmp_path: Path) -> Iterator[Process]:
-    process = launcher.start("application", task, waits_at={"s2.committed"}, log=tmp_path / "log")
+    process = launcher.start("application", task, pause_at={"s2.committed"}, log=tmp_path / "log")
     yield process
     if process.exit is None:
         process.kill()
@@ -58,8 +58,8 @@ def alarm(number: int) -> dict[str, object]:
     return {"event_id": f"00000000-0000-4000-8000-{os.getpid():06d}{number:06d}", **ALARM}
 
 
-def test_a_process_waits_at_its_point_and_is_killed_there(application: Process) -> None:
-    application.go(application.wait_for("application.ready"), alarm=alarm(1))
+def test_process_can_be_killed_while_paused_at_a_point(application: Process) -> None:
+    application.resume(application.wait_for("application.ready"), alarm=alarm(1))
     reached = application.wait_for("s2.committed")
     assert reached.event_id == alarm(1)["event_id"]
     assert application.kill().cause == "signal 9"
@@ -67,50 +67,50 @@ def test_a_process_waits_at_its_point_and_is_killed_there(application: Process) 
     assert application.next(5) is None
 
 
-def test_an_error_raised_at_a_point_ends_the_request_and_not_the_process(application: Process) -> None:
-    application.go(application.wait_for("application.ready"), alarm=alarm(2))
+def test_injected_error_fails_the_request_but_not_the_process(application: Process) -> None:
+    application.resume(application.wait_for("application.ready"), alarm=alarm(2))
     application.fail(application.wait_for("s2.committed"))
     application.wait_for("application.failed")
-    application.go(application.wait_for("application.ready"), alarm=None)
+    application.resume(application.wait_for("application.ready"), alarm=None)
     assert application.wait().cause == "status 0"
 
 
-def test_a_frozen_process_goes_on_where_it_was(application: Process) -> None:
-    application.go(application.wait_for("application.ready"), alarm=alarm(3))
+def test_frozen_process_continues_after_it_is_thawed(application: Process) -> None:
+    application.resume(application.wait_for("application.ready"), alarm=alarm(3))
     reached = application.wait_for("s2.committed")
     application.freeze()
-    application.go(reached)
+    application.resume(reached)
     assert application.next(0.3) is None
     application.thaw()
     application.wait_for("s2.acknowledged")
 
 
-def test_a_process_that_is_asked_to_end_ends_in_good_order(application: Process) -> None:
+def test_process_stops_gracefully_on_request(application: Process) -> None:
     application.wait_for("application.ready")
     assert application.stop().cause == "status 0"
 
 
-def test_waiting_for_a_point_that_does_not_come_says_which(application: Process) -> None:
+def test_timeout_error_names_the_point_that_was_not_reached(application: Process) -> None:
     with pytest.raises(LabError, match=r"did not reach no\.such-point"):
         application.wait_for("no.such-point", timeout=0.3)
 
 
-def test_what_broke_a_process_is_in_its_exit(launcher: Launcher, tmp_path: Path) -> None:
+def test_exit_reason_contains_the_exception(launcher: Launcher, tmp_path: Path) -> None:
     process = launcher.start("application", {"strategy": "S9"}, log=tmp_path / "log")
     assert process.wait().cause.startswith("exception KeyError")
     assert "Traceback" in (tmp_path / "log").read_text()
 
 
 def test_no_process_outlives_the_lab(tmp_path: Path) -> None:
-    """Even SIGKILL of the lab itself: nobody is left who could still send."""
+    """Children exit even if the lab is killed with SIGKILL, so none of them can keep sending."""
     script = (
         "import sys, time; from pathlib import Path; from pillarbox_lab.processes import Launcher\n"
         f"launcher = Launcher({ROLES!r})\n"
         "task = {'strategy': 'S2', 'shop_url': 'sqlite:///' + sys.argv[2] + '.db',"
         " 'broker_url': 'embedded:' + sys.argv[2],"
         " 'destination': ['t', None], 'transactional_id': ''}\n"
-        "q = launcher.start('application', task, log=Path(sys.argv[1]))\n"
-        "q.wait_for('application.ready'); print(q.pid, flush=True); time.sleep(60)"
+        "child = launcher.start('application', task, log=Path(sys.argv[1]))\n"
+        "child.wait_for('application.ready'); print(child.pid, flush=True); time.sleep(60)"
     )
     lab = subprocess.Popen(
         [sys.executable, "-c", script, str(tmp_path / "log"), str(tmp_path / "events.log")],
@@ -122,17 +122,17 @@ def test_no_process_outlives_the_lab(tmp_path: Path) -> None:
     lab.kill()
     lab.wait(10)
     lab.stdout.close()
-    _until_gone(pid)
+    _wait_for_exit(pid)
 
 
-def test_a_process_ends_with_the_one_that_it_was_forked_from(task: dict[str, object], tmp_path: Path) -> None:
+def test_process_exits_when_the_fork_server_is_killed(task: dict[str, object], tmp_path: Path) -> None:
     with Launcher(ROLES) as launcher:
         application = launcher.start("application", task, log=tmp_path / "log")
         application.wait_for("application.ready")
         parent = Path(f"/proc/{application.pid}/stat").read_text().rpartition(")")[2].split()[1]
         os.kill(int(parent), signal.SIGKILL)
         application.wait(10)
-        _until_gone(application.pid)
+        _wait_for_exit(application.pid)
 
 
 def test_the_next_run_removes_the_folder_of_a_run_that_was_killed(
@@ -147,35 +147,33 @@ def test_the_next_run_removes_the_folder_of_a_run_that_was_killed(
     lab = subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE, text=True)
     assert lab.stdout is not None
     assert lab.stdout.readline()
-    (left,) = tmp_path.glob("pillarbox_lab_*")
-    assert remove_left_folders() == []  # it lives
+    (leftover,) = tmp_path.glob("pillarbox_lab_*")
+    assert remove_left_folders() == []  # The lab is still running.
     lab.kill()
     lab.wait(10)
     lab.stdout.close()
-    assert remove_left_folders() == [str(left)]
-    assert not left.exists()
+    assert remove_left_folders() == [str(leftover)]
+    assert not leftover.exists()
 
 
-def test_a_temporary_folder_with_a_long_name_is_refused_with_what_helps(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_too_long_temporary_path_is_rejected_with_a_fix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     deep = tmp_path / ("x" * 120)
     deep.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(deep))
-    with pytest.raises(LabError, match="cannot meet") as refused:
+    with pytest.raises(LabError, match="Cannot create the lab's socket") as refused:
         Launcher(ROLES)
     assert "TMPDIR" in refused.value.how_to_fix
     assert list(deep.iterdir()) == []
 
 
-def _until_gone(pid: int) -> None:
+def _wait_for_exit(pid: int) -> None:
     deadline = time.monotonic() + 10
-    while _lives(pid):
+    while _is_running(pid):
         assert time.monotonic() < deadline
         time.sleep(0.02)
 
 
-def _lives(pid: int) -> bool:
+def _is_running(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

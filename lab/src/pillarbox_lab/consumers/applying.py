@@ -22,7 +22,7 @@ from pillarbox_lab.alarms import AlarmRaised, lab_notification, plain_engine
 from pillarbox_lab.consumers.way import Consuming, Way
 from pillarbox_lab.model import Freeze, Impossible, Kill, Outcome
 from pillarbox_lab.plans import planned
-from pillarbox_lab.processes.child import LabConnection, about, now_about
+from pillarbox_lab.processes.child import LabConnection, event_context, set_current_event
 
 Handle = Callable[[Engine, str, str], None]
 """Applies one event: the consumers' database, the consumer's name, the event's id."""
@@ -53,14 +53,14 @@ def _consume(what: Consuming, lab: LabConnection, *, way: str, handle: Handle, a
     source = None
 
     def work(delivery: IncomingMessage) -> None:
-        with about(delivery.headers["id"]):
+        with event_context(delivery.headers["id"]):
             if not automatic:
                 reach(f"{way}.received")
             handle(engine, what.name, delivery.headers["id"])
             reach(f"{way}.committed")
 
     with ThreadPoolExecutor(what.workers) as pool:
-        while lab.goes_on:
+        while lab.keep_running:
             if source is None:
                 source = make_source(what.reads_from, what.name, [what.source], what.options)
                 source.open()
@@ -73,7 +73,7 @@ def _consume(what: Consuming, lab: LabConnection, *, way: str, handle: Handle, a
                 source.close()  # which waits until the broker has it
                 source = None
                 for one in deliveries:
-                    with about(one.headers["id"]):
+                    with event_context(one.headers["id"]):
                         reach(f"{way}.acknowledged")
             list(pool.map(work, deliveries))
             if deliveries and source is not None:
@@ -90,10 +90,10 @@ def _consume_with_inbox(what: Consuming, lab: LabConnection) -> None:
 
     @consumer.on(AlarmRaised)
     def apply(event: Received[AlarmRaised], session: Session) -> None:
-        now_about(event.id)
+        set_current_event(event.id)
         session.execute(insert(lab_notification).values(consumer=what.name, event_id=event.id))
 
-    lab.when_told(consumer.stop)
+    lab.on_stop_request(consumer.stop)
     consumer.run()
 
 

@@ -18,7 +18,7 @@ from pillarbox_lab.consumers.applying import notify
 from pillarbox_lab.consumers.way import Consuming, Way
 from pillarbox_lab.model import Freeze, Kill, Outcome
 from pillarbox_lab.plans import planned
-from pillarbox_lab.processes.child import LabConnection, about, now_about
+from pillarbox_lab.processes.child import LabConnection, event_context, set_current_event
 
 CAUSE: Final = "cause"
 """The header by which an output names the event that it answers."""
@@ -34,7 +34,7 @@ def _in_kafka_transaction(what: Consuming, lab: LabConnection, *, side_effects: 
 
     engine, output = plain_engine(what.database), Destination(*what.output).name
     with processor(what.broker, what.name, what.source, what.options["config"]) as (consumer, producer):
-        while lab.goes_on:
+        while lab.keep_running:
             if not (messages := consumer.consume(what.limit, 1.0)):
                 continue
             while len(messages) < what.limit and (more := consumer.consume(what.limit - len(messages), 1.0)):
@@ -43,7 +43,7 @@ def _in_kafka_transaction(what: Consuming, lab: LabConnection, *, side_effects: 
             for message in messages:
                 if message.error():
                     raise RuntimeError(message.error())
-                with about(event_id := text_headers(message)["id"]):
+                with event_context(event_id := text_headers(message)["id"]):
                     producer.produce(output, message.value(), message.key(), headers={CAUSE: event_id})
                     producer.flush(SECONDS)
                     if side_effects:
@@ -62,11 +62,11 @@ def _with_inbox_and_outbox(what: Consuming, lab: LabConnection) -> None:
 
     @consumer.on(AlarmRaised)
     def forward(event: Received[AlarmRaised], session: Session) -> None:
-        now_about(event.id)
+        set_current_event(event.id)
         session.execute(insert(lab_notification).values(consumer=what.name, event_id=event.id))
         outbox.add(session, Event(event.payload, key=event.key, headers={CAUSE: event.id}), Destination(*what.output))
 
-    lab.when_told(consumer.stop)
+    lab.on_stop_request(consumer.stop)
     consumer.run()
 
 

@@ -166,7 +166,7 @@ class _Run:
     def stop(self) -> None:
         current = [processes[-1] for processes in self._processes.values()]
         for process in current:
-            process.ask_to_end()
+            process.request_stop()
         for process in current:
             process.wait_or_kill(10)
 
@@ -188,19 +188,19 @@ class _Run:
         orders_started = self._count_visits("shop", "shop.order-started")
         task = {**self._environment.task, "strategy": self._strategy, "orders_started": orders_started}
         launcher = self._environment.launcher
-        started.append(launcher.start(role, task, log=self._log, tells=role == "stock", kill_at=kill_at))
+        started.append(launcher.start(role, task, log=self._log, report_points=role == "stock", kill_at=kill_at))
 
     def _replace_killed_processes(self) -> None:
         for role, processes in self._processes.items():
             process = processes[-1]
-            if not process.is_over or (role == "shop" and self._has_finished(role)):
+            if not process.has_exited or (role == "shop" and self._has_finished(role)):
                 continue
-            if process.how_it_ended != "signal 9" or len(processes) > len(self._faults[role]):
-                raise self._failure(f"The {role} process exited unexpectedly: {process.how_it_ended}.")
+            if process.exit_reason != "signal 9" or len(processes) > len(self._faults[role]):
+                raise self._failure(f"The {role} process exited unexpectedly: {process.exit_reason}.")
             self._start(role)
 
     def _has_finished(self, role: str) -> bool:
-        return self._processes[role][-1].how_it_ended == "status 0"
+        return self._processes[role][-1].exit_reason == "status 0"
 
     def _count_visits(self, role: str, point: str) -> int:
         return sum(process.count(point) for process in self._processes[role])

@@ -106,7 +106,9 @@ class Shop:
     def start_relays(self) -> None:
         publisher_options = None if self.fixed else {"max_record_bytes": _MAX_RECORD_BYTES}
         task, launcher = {**self._environment.task, "publisher": publisher_options}, self._environment.launcher
-        self._relays = [launcher.start("relay", task, log=launcher.log_of("demo"), tells=False) for _ in range(2)]
+        self._relays = [
+            launcher.start("relay", task, log=launcher.log_of("demo"), report_points=False) for _ in range(2)
+        ]
 
     def kill_relays(self) -> None:
         for relay in self._relays:

@@ -68,7 +68,7 @@ def run_shop(task: Task, lab: LabConnection) -> None:
     failing = failing_orders(task["orders"], task["failing"], task["seed"])
     place = _order_placer(strategy, engine_for(task["shop_url"]), Destination(*task["destination"]), publisher, failing)
     for number in range(task["orders_started"] + 1, task["orders"] + 1):
-        lab.tell("shop.order-started")
+        lab.report("shop.order-started")
         try:
             place(number)
         except CardDeclined:
@@ -118,7 +118,7 @@ def run_relay(task: Task, lab: LabConnection) -> None:
     # A short lease lets a new relay take over within seconds. Small batches make a kill interrupt the work.
     settings = RelaySettings(lease=3.0, broker_deadline=1.4, batch=25)
     relay = relay_for(task["shop_url"], task["broker_url"], settings, options=task.get("publisher"))
-    lab.when_told(relay.stop)
+    lab.on_stop_request(relay.stop)
     relay.run()
 
 
@@ -157,7 +157,7 @@ def _consume_with_inbox(task: Task, lab: LabConnection, engine: Engine) -> None:
     def reserve_stock(event: Received[OrderPlaced], session: Session) -> None:
         session.execute(insert(Movement), [{"event_id": event.id, "number": event.payload.number}])
 
-    lab.when_told(consumer.stop)
+    lab.on_stop_request(consumer.stop)
     consumer.run()
 
 
@@ -165,7 +165,7 @@ def _consume_naively(task: Task, lab: LabConnection, engine: Engine) -> None:
     """Handle, commit and acknowledge each message, without deduplication."""
     source = make_source(task["broker_url"], task["consumer"], [task["source"]], task["source_options"])
     source.open()
-    while lab.goes_on:
+    while lab.keep_running:
         for incoming in source.poll(0.2, 20):
             faultpoints.reach("consumer.received")
             with engine.begin() as connection:

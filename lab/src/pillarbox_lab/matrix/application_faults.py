@@ -33,7 +33,7 @@ def break_applications(cell: RunningCell, strategy: str) -> None:
         process: Process | None = None
         for one in cell.alarms:
             if process is None:
-                process = cell.application(strategy, waits_at={fault.point}, **urls)
+                process = cell.application(strategy, pause_at={fault.point}, **urls)
             if _break(cell, process, one, link):
                 process = None
         if process is not None:
@@ -45,7 +45,7 @@ def serve(cell: RunningCell, strategy: str, alarms: Sequence[ScheduledAlarm]) ->
     """Let an application serve these without any fault."""
     process = cell.application(strategy)
     for one in alarms:
-        process.go(process.wait_for(READY), alarm=asdict(one.alarm))
+        process.resume(process.wait_for(READY), alarm=asdict(one.alarm))
     dismiss(process)
     if failed := process.count("application.failed"):
         raise LabError(f"{cell.key}: {failed} of {len(alarms)} events were not served, though there was no fault.")
@@ -54,7 +54,7 @@ def serve(cell: RunningCell, strategy: str, alarms: Sequence[ScheduledAlarm]) ->
 def _break(cell: RunningCell, process: Process, one: ScheduledAlarm, link: Link | None) -> bool:
     """One event, with the fault at its point. Returns True when the process is no more."""
     fault, event_id = cell.plan.fault, EventId(one.alarm.event_id)
-    process.go(process.wait_for(READY), alarm=asdict(one.alarm))
+    process.resume(process.wait_for(READY), alarm=asdict(one.alarm))
     reached = process.reach(fault.point, READY)
     if reached is None or reached.point == READY:
         raise LabError(f"{cell.key}: the request ended without reaching {fault.point}.")
@@ -77,7 +77,7 @@ def _break(cell: RunningCell, process: Process, one: ScheduledAlarm, link: Link 
 
             fence(cell.broker.url, cell.transactional_id)
             cell.timeline.note(Actor.BROKER, "another producer takes the transactional id", event_id)
-            process.go(reached)
+            process.resume(reached)
         case Freeze():
             raise LabError("Freeze is a fault of relays and consumers.")
         case _:
@@ -92,8 +92,8 @@ def _lose_the_answer(cell: RunningCell, process: Process, reached: Reached, link
     before = link.lost
     link.drop_responses()
     cell.timeline.note(lane, f"from here on the answers of the {server} are lost", event_id)
-    process.go(reached)
-    if not cell.comes_true(lambda: link.lost > before or process.is_over, ARRIVES):
+    process.resume(reached)
+    if not cell.comes_true(lambda: link.lost > before or process.has_exited, ARRIVES):
         raise LabError(f"{cell.key}: the {server} did not answer, so nothing can have been lost.")
     if cell.broker.name == "rocketmq" and event_id is not None:  # what was lost may be the answer to a check-back
         cell.until(lambda: cell.database.facts([event_id], ())[0].business is not None, "the commit", pause=0.1)
@@ -103,10 +103,10 @@ def _lose_the_answer(cell: RunningCell, process: Process, reached: Reached, link
     link.heal()
     cell.timeline.note(lane, f"the link to the {server} is whole again", event_id)
     if noticed is not None and noticed.point == READY:
-        process.go(noticed, alarm=None)
+        process.resume(noticed, alarm=None)
 
 
 def dismiss(process: Process) -> None:
     """Let it end by itself: there are no more requests."""
     while (ready := process.reach(READY)) is not None:
-        process.go(ready, alarm=None)
+        process.resume(ready, alarm=None)

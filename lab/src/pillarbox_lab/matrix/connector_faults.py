@@ -173,8 +173,8 @@ class _Workers:
         self._until(lambda: self._arrived() >= {one.alarm.event_id for one in alarms}, "the connector's records")
 
     def _until(self, condition: Callable[[], bool], what: str) -> None:
-        came = self._cell.comes_true(lambda: self.process.is_over or condition(), _PATIENCE, pause=0.3)
-        if self.process.is_over:
-            raise LabError(f"{self._cell.key}: the worker has ended: {self.process.how_it_ended}.")
+        came = self._cell.comes_true(lambda: self.process.has_exited or condition(), _PATIENCE, pause=0.3)
+        if self.process.has_exited:
+            raise LabError(f"{self._cell.key}: the worker has ended: {self.process.exit_reason}.")
         if not came:
             raise LabError(f"{self._cell.key}: {what} did not come within {_PATIENCE:g} s.")

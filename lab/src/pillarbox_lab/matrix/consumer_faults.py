@@ -82,7 +82,7 @@ def _finish(cell: RunningCell, way: str, process: Process) -> None:
         committed = cell.broker.committed(name)
         if "lag" in committed:
             return bool(committed["lag"] == 0)
-        last = process.reached[-1].at if process.reached else process.began
+        last = process.reached[-1].at if process.reached else process.started_at
         return committed["ready"] == 0 and time.time() - last > _QUIET
 
     while True:
@@ -95,8 +95,8 @@ def _finish(cell: RunningCell, way: str, process: Process) -> None:
 
 
 def _check_alive(cell: RunningCell, process: Process) -> None:
-    if process.is_over:
-        raise LabError(f"{cell.key}: the consumer has ended: {process.how_it_ended}.")
+    if process.has_exited:
+        raise LabError(f"{cell.key}: the consumer has ended: {process.exit_reason}.")
 
 
 def _kill(cell: RunningCell, way: str, group: Sequence[ScheduledAlarm], point: str) -> None:
@@ -114,14 +114,14 @@ def _fence(cell: RunningCell, way: str, group: Sequence[ScheduledAlarm], point: 
     _finish(cell, way, cell.consumer(way))
     first.thaw()
     cell.timeline.fault(first, "SIGCONT")
-    first.go(reached)
+    first.resume(reached)
     first.stop()
 
 
 def _at_the_last(cell: RunningCell, way: str, group: Sequence[ScheduledAlarm], point: str) -> tuple[Process, Reached]:
-    consumer = cell.consumer(way, limit=len(group), waits_at={point})
+    consumer = cell.consumer(way, limit=len(group), pause_at={point})
     for _ in group[1:]:
-        consumer.go(consumer.wait_for(point))
+        consumer.resume(consumer.wait_for(point))
     reached = consumer.wait_for(point)
     time.sleep(group[-1].pause)
     cell.hit.update(_unacknowledged(consumer, point))
@@ -147,7 +147,7 @@ def _race(cell: RunningCell, way: str, group: Sequence[ScheduledAlarm], point: s
         link, url = None, None
         if cell.broker.name == "rabbitmq":
             link, url = links.enter_context(cell.link_to("broker"))
-        first = cell.consumer(way, workers=len(group), limit=len(group), waits_at={point}, broker_url=url)
+        first = cell.consumer(way, workers=len(group), limit=len(group), pause_at={point}, broker_url=url)
         held = _gather(first, point, len(group))
         cell.hit.update(one.event_id for one in held if one.event_id is not None)
         time.sleep(group[0].pause)
@@ -166,7 +166,7 @@ def _race(cell: RunningCell, way: str, group: Sequence[ScheduledAlarm], point: s
         first.thaw()
         cell.timeline.fault(first, "SIGCONT")
         for one in held:
-            first.go(one)
+            first.resume(one)
         _let_finish(first, len(held))
         _finish(cell, way, second)
 
@@ -186,8 +186,8 @@ def _let_finish(consumer: Process, count: int) -> None:
     other consumer would wait for it until its patience ends.
     """
     done = ("c0.committed", "c1.committed", "consumer.after-commit")
-    consumer.let_pass(lambda: sum(consumer.count(point) for point in done) >= count, 10.0)
-    consumer.ask_to_end()
-    consumer.let_pass(lambda: False, 5.0)
-    if not consumer.is_over:
+    consumer.run_until(lambda: sum(consumer.count(point) for point in done) >= count, 10.0)
+    consumer.request_stop()
+    consumer.run_until(lambda: False, 5.0)
+    if not consumer.has_exited:
         consumer.kill()

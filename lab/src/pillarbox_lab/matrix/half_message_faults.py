@@ -78,13 +78,13 @@ def _lose_the_answer(cell: RunningCell, one: ScheduledAlarm) -> None:
     """The half message is stored, and the connection breaks before its answer: the client tries again by itself."""
     event_id, point = EventId(one.alarm.event_id), cell.plan.fault.point
     with cell.link_to("broker") as (link, url):
-        process = cell.application(cell.key.strategy, waits_at={point}, broker_url=url)
-        process.go(process.wait_for(READY), alarm=asdict(one.alarm))
+        process = cell.application(cell.key.strategy, pause_at={point}, broker_url=url)
+        process.resume(process.wait_for(READY), alarm=asdict(one.alarm))
         reached = process.wait_for(point)
         link.drop_responses()
         cell.hit.add(event_id)
         cell.timeline.note(Actor.BROKER, "from here on the answers of the broker are lost", event_id)
-        process.go(reached)
+        process.resume(reached)
         cell.until(lambda: event_id in {half.properties["id"] for half in _broker(cell).halves()}, "the half message")
         if not cell.comes_true(lambda: link.lost > 0, REST) or process.count("s7.inserted"):
             raise _passed_by(cell)
@@ -96,8 +96,8 @@ def _lose_the_answer(cell: RunningCell, one: ScheduledAlarm) -> None:
 def _all_at_the_point(cell: RunningCell, broker_url: str | None = None) -> Process:
     """One application with a request for each alarm, all waiting at the fault's point, as does any check-back."""
     point = cell.plan.fault.point
-    process = cell.application(cell.key.strategy, waits_at={point, _ASKED}, broker_url=broker_url)
-    process.go(process.wait_for(READY), together=[asdict(one.alarm) for one in cell.alarms])
+    process = cell.application(cell.key.strategy, pause_at={point, _ASKED}, broker_url=broker_url)
+    process.resume(process.wait_for(READY), together=[asdict(one.alarm) for one in cell.alarms])
     cell.until(lambda: process.count(point) == len(cell.alarms), f"the last request's {point}")
     cell.hit.update(EventId(one.alarm.event_id) for one in cell.alarms)
     return process
@@ -105,7 +105,7 @@ def _all_at_the_point(cell: RunningCell, broker_url: str | None = None) -> Proce
 
 def _finish(cell: RunningCell, process: Process) -> None:
     """Let its requests come to their end, either way."""
-    process.let_pass(lambda: process.count("s7.committed") + process.count("application.failed") == len(cell.alarms))
+    process.run_until(lambda: process.count("s7.committed") + process.count("application.failed") == len(cell.alarms))
 
 
 def _answer_check_backs(cell: RunningCell, meanwhile: Callable[[RunningCell], None] = lambda _: None) -> None:
@@ -113,7 +113,7 @@ def _answer_check_backs(cell: RunningCell, meanwhile: Callable[[RunningCell], No
     ready = process.wait_for(READY)
     meanwhile(cell)
     _settle(cell)
-    process.go(ready)
+    process.resume(ready)
     process.wait_or_kill()
 
 

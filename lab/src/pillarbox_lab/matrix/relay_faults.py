@@ -28,7 +28,7 @@ def break_relays(cell: RunningCell, strategy: str) -> None:
         return
     for group in waves(cell.seed, cell.key, cell.alarms, AT_ONCE):
         serve(cell, strategy, group)
-        relay = cell.relay(waits_at={fault.point})
+        relay = cell.relay(pause_at={fault.point})
         reached = relay.wait_for(fault.point)
         cell.hit.update(EventId(one.alarm.event_id) for one in group)
         time.sleep(group[0].pause)
@@ -57,7 +57,7 @@ def _freeze(cell: RunningCell, relay: Process, reached: Reached) -> None:
     cell.until(lambda: cell.database.waiting() == 0, "the second relay's end of the work")
     relay.thaw()
     cell.timeline.fault(relay, "SIGCONT")
-    relay.go(reached)
+    relay.resume(reached)
     # It sends what it had claimed, and finds that it may not settle it.
     confirmed = relay.count("relay.after-confirm")
     _let_pass(
@@ -76,10 +76,10 @@ def _lose_answers(cell: RunningCell, strategy: str) -> None:
         opening = schedule(cell.seed, cell.key, len(cell.alarms) + 1)[-1]
         cell.apart.add(EventId(opening.alarm.event_id))
         serve(cell, strategy, (opening,))
-        relay = cell.relay(waits_at={"relay.after-claim"}, broker_url=url)
+        relay = cell.relay(pause_at={"relay.after-claim"}, broker_url=url)
         unharmed = relay.wait_for("relay.after-claim")
         serve(cell, strategy, cell.alarms)
-        relay.go(unharmed)
+        relay.resume(unharmed)
         reached = relay.wait_for("relay.after-claim")
         # A relay that sends in another thread claims on before the first answer is there.
         cell.until(lambda: bool(cell.broker.records()), "the opening event")
@@ -89,7 +89,7 @@ def _lose_answers(cell: RunningCell, strategy: str) -> None:
         cell.timeline.note(Actor.BROKER, "from here on the answers of the broker are lost")
         cell.hit.update(EventId(one.alarm.event_id) for one in cell.alarms)
         claims = relay.count("relay.after-claim")
-        relay.go(reached)
+        relay.resume(reached)
         if not cell.comes_true(lambda: link.lost > before, 3.0):
             raise LabError(f"{cell.key}: the broker did not answer, so nothing can have been lost.")
         _let_pass(cell, relay, lambda: relay.count("relay.after-confirm") >= claims)
@@ -108,6 +108,6 @@ def rest(cell: RunningCell, relay: Process) -> None:
 
 def _let_pass(cell: RunningCell, relay: Process, condition: Callable[[], bool], seconds: float = 30.0) -> None:
     """Let it go on wherever it waits, until ``condition`` holds."""
-    relay.let_pass(condition, seconds)
-    if relay.is_over:
-        raise LabError(f"{cell.key}: the relay has ended: {relay.how_it_ended}.")
+    relay.run_until(condition, seconds)
+    if relay.has_exited:
+        raise LabError(f"{cell.key}: the relay has ended: {relay.exit_reason}.")

@@ -27,7 +27,7 @@ from pillarbox.retry import RetryPolicy
 from pillarbox_lab.alarms import Alarm, plain_engine
 from pillarbox_lab.clients import open_sender
 from pillarbox_lab.consumers import WAY, Consuming
-from pillarbox_lab.processes.child import InjectedError, LabConnection, Role, Task, about
+from pillarbox_lab.processes.child import InjectedError, LabConnection, Role, Task, event_context
 from pillarbox_lab.strategies import RUNNABLE
 from pillarbox_lab.strategies.strategy import Shop
 
@@ -52,14 +52,14 @@ def application(task: Task, lab: LabConnection) -> None:
 
     def serve(given: Mapping[str, Any]) -> None:
         alarm = Alarm(**given)
-        with about(alarm.event_id):
+        with event_context(alarm.event_id):
             try:
                 strategy.program(shop, alarm)
             except Exception as error:  # noqa: BLE001 - a request that fails is answered so, and the next one served
                 logging.warning("the request has failed: %r", error)  # shown if the cell cannot be finished
-                lab.tell("application.failed", error=f"{type(error).__name__}: {error}"[:300])
+                lab.report("application.failed", error=f"{type(error).__name__}: {error}"[:300])
 
-    while (order := lab.ask("application.ready")).get("alarm") is not None:
+    while (order := lab.pause("application.ready")).get("alarm") is not None:
         serve(order["alarm"])
     if together := order.get("together"):
         with ThreadPoolExecutor(len(together)) as pool:
@@ -81,7 +81,7 @@ def relay(task: Task, lab: LabConnection) -> None:
     kind = _CaughtUp if task["waits_at"] else ModeSwitchingStore
     store = kind(engine, relay_id=new_relay_id(), lease=settings.lease, host=host, version=__version__)
     working = RelayLoop(store, publisher, settings, transaction_log=store)
-    lab.when_told(working.stop)
+    lab.on_stop_request(working.stop)
     working.run()
 
 

@@ -88,7 +88,7 @@ class RunningCell:
         self,
         strategy: str,
         *,
-        waits_at: Collection[str] = (),
+        pause_at: Collection[str] = (),
         shop_url: str | None = None,
         broker_url: str | None = None,
     ) -> Process:
@@ -100,17 +100,17 @@ class RunningCell:
             "destination": list(self.broker.destination),
             "transactional_id": self.transactional_id,
         }
-        return self._start("application", task, {"application.ready", *waits_at})
+        return self._start("application", task, {"application.ready", *pause_at})
 
-    def relay(self, *, waits_at: Collection[str] = (), broker_url: str | None = None) -> Process:
+    def relay(self, *, pause_at: Collection[str] = (), broker_url: str | None = None) -> Process:
         """The product's relay. One that a fault will meet waits at a point, and has a short lease."""
-        lease, deadline = (self.lease, self.broker_deadline) if waits_at else CALM
+        lease, deadline = (self.lease, self.broker_deadline) if pause_at else CALM
         task = {
             "shop_url": self.database.shop_url,
             "broker_url": broker_url or self.broker.url,
             "settings": {"lease": lease, "broker_deadline": deadline, "batch": 500},
         }
-        return self._start("relay", task, waits_at)
+        return self._start("relay", task, pause_at)
 
     def worker(self, command: Sequence[str]) -> Process:
         """A worker of Kafka Connect, in the relay's lane. It tells of no points, and ends only by a signal."""
@@ -122,7 +122,7 @@ class RunningCell:
         *,
         workers: int = 1,
         limit: int = 50,
-        waits_at: Collection[str] = (),
+        pause_at: Collection[str] = (),
         broker_url: str | None = None,
     ) -> Process:
         """A consumer of this way; all of one way are one group, and one member of it after the other."""
@@ -140,11 +140,11 @@ class RunningCell:
             "options": options,
             "output": [] if self.output is None else list(self.output.destination),
         }
-        return self._start("consumer", {"way": way, "consuming": consuming}, waits_at)
+        return self._start("consumer", {"way": way, "consuming": consuming}, pause_at)
 
-    def _start(self, role: str, task: Task, waits_at: Collection[str]) -> Process:
+    def _start(self, role: str, task: Task, pause_at: Collection[str]) -> Process:
         self.check()
-        process = self.launcher.start(role, task, waits_at=waits_at, log=self.log, check=self.check)
+        process = self.launcher.start(role, task, pause_at=pause_at, log=self.log, check=self.check)
         self.timeline.processes.append(process)
         return process
 

@@ -1,4 +1,4 @@
-"""The lab's processes: forked from one, talked to at named points, frozen, killed."""
+"""Child processes that the lab can pause at named points, freeze and kill."""
 
 from pillarbox_lab.processes.launcher import Launcher, modules_for
 from pillarbox_lab.processes.process import Process, Reached

@@ -1,7 +1,8 @@
-"""A process of the lab from the inside: it does its role's work, and tells the lab of every point that it reaches.
+"""The code that runs inside a child process: its role, and its connection to the lab.
 
-At some points it waits until the lab says how it goes on: that is where it is killed or frozen, where a link is cut, or
-where an error is raised. Where nobody is to be waited for, the lab names a point and a signal beforehand.
+A child reports each named point that it reaches. At selected points it pauses until the lab replies, so that the lab
+can kill or freeze it, cut a network link, or make it raise an exception at an exact step. For tests that must not
+pause, the lab can instead tell the child in advance to send itself a signal at a point.
 """
 
 from __future__ import annotations
@@ -27,130 +28,136 @@ from pillarbox.testing.faults import PointFault, signal_at
 
 Task = Mapping[str, Any]
 
-LOG_BYTES: Final = 2_000_000
-"""A log is begun anew beyond this: a thousand deaths must not fill the disk."""
+MAX_LOG_BYTES: Final = 2_000_000
+"""A child truncates its log on start if it is larger than this, so that many restarts cannot fill the disk."""
 
-_event: ContextVar[str | None] = ContextVar("event", default=None)
+_current_event_id: ContextVar[str | None] = ContextVar("event", default=None)
 
 
 @contextmanager
-def about(event_id: str) -> Iterator[None]:
-    """Within the block, the points that this thread reaches belong to ``event_id``."""
-    before = _event.set(event_id)
+def event_context(event_id: str) -> Iterator[None]:
+    """Attribute the points that this thread reaches inside the block to ``event_id``."""
+    token = _current_event_id.set(event_id)
     try:
         yield
     finally:
-        _event.reset(before)
+        _current_event_id.reset(token)
 
 
-def now_about(event_id: str) -> None:
-    """From here on this thread's points belong to ``event_id``."""
-    _event.set(event_id)
+def set_current_event(event_id: str) -> None:
+    """Attribute the points that this thread reaches from now on to ``event_id``."""
+    _current_event_id.set(event_id)
 
 
 class InjectedError(Exception):
-    """The error that the lab raises at a point, in place of one that the program could meet there."""
+    """Raised at a point to simulate an error that the program could encounter there."""
 
 
 class LabConnection:
-    """The conversation with the lab, over a Unix socket. Any thread may use it."""
+    """A child's connection to the lab, over a Unix socket. It is thread-safe."""
 
     def __init__(
-        self, path: str, name: str, waits_at: frozenset[str], *, tells: bool, fault: PointFault | None
+        self, path: str, name: str, pause_at: frozenset[str], *, report_points: bool, fault: PointFault | None
     ) -> None:
-        self._waits_at = waits_at
-        self._tells = tells
+        self._pause_at = pause_at
+        self._report_points = report_points
         self._fault = fault
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._socket.connect(path)
-        self._writing = threading.Lock()
-        self._numbers = count(1)
-        self._waiting: dict[int, SimpleQueue[dict[str, Any]]] = {}
-        self._told_to_end = threading.Event()
-        self._when_told: Callable[[], None] = lambda: None
-        self._say({"name": name, "pid": os.getpid()})
-        threading.Thread(target=self._listen, name="lab", daemon=True).start()
+        self._write_lock = threading.Lock()
+        self._tickets = count(1)
+        self._pending_replies: dict[int, SimpleQueue[dict[str, Any]]] = {}
+        self._stop_requested = threading.Event()
+        self._stop_callback: Callable[[], None] = lambda: None
+        self._send({"name": name, "pid": os.getpid()})
+        threading.Thread(target=self._read_commands, name="lab", daemon=True).start()
 
     @property
-    def goes_on(self) -> bool:
-        """False once the lab has asked this process to end in good order."""
-        return not self._told_to_end.is_set()
+    def keep_running(self) -> bool:
+        """True until the lab asks this process to stop gracefully."""
+        return not self._stop_requested.is_set()
 
-    def when_told(self, end: Callable[[], None]) -> None:
-        """Call ``end``, from another thread, when the process is asked to end; at once if it was already."""
-        self._when_told = end
-        if self._told_to_end.is_set():
-            end()
+    def on_stop_request(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` from another thread when the lab requests a stop, or now if it already has."""
+        self._stop_callback = callback
+        if self._stop_requested.is_set():
+            callback()
 
     def reach(self, point: str) -> None:
-        """The fault hook: say it, and where the lab wants it, wait for the answer. May raise InjectedError."""
+        """Report a fault point, and pause there if the lab selected it. This is the fault point hook.
+
+        Raises:
+            InjectedError: The lab replied that the process must fail at this point.
+        """
         if self._fault is not None:
             self._fault(point)
-        if point in self._waits_at:
-            if self.ask(point).get("do") == "fail":
-                raise InjectedError(f"the lab's fault at {point}")
-        elif self._tells:
-            self.tell(point)
+        if point in self._pause_at:
+            if self.pause(point).get("do") == "fail":
+                raise InjectedError(f"fault injected by the lab at {point}")
+        elif self._report_points:
+            self.report(point)
 
-    def tell(self, point: str, **more: Any) -> None:
-        """Say that ``point`` is reached."""
-        self._say({"point": point, "event": _event.get(), "at": time.time(), **more})
+    def report(self, point: str, **fields: Any) -> None:
+        """Report that the process has reached ``point``."""
+        self._send({"point": point, "event": _current_event_id.get(), "at": time.time(), **fields})
 
-    def ask(self, point: str) -> dict[str, Any]:
-        """Say that ``point`` is reached, and wait for what the lab answers."""
-        number = next(self._numbers)
-        answer = self._waiting[number] = SimpleQueue()
-        self.tell(point, ticket=number)
+    def pause(self, point: str) -> dict[str, Any]:
+        """Report ``point``, wait for the lab's reply and return it."""
+        ticket = next(self._tickets)
+        replies = self._pending_replies[ticket] = SimpleQueue()
+        self.report(point, ticket=ticket)
         try:
-            return answer.get()
+            return replies.get()
         finally:
-            del self._waiting[number]
+            del self._pending_replies[ticket]
 
-    def _say(self, what: dict[str, Any]) -> None:
-        with self._writing:
-            self._socket.sendall(json.dumps(what).encode() + b"\n")
+    def _send(self, message: dict[str, Any]) -> None:
+        with self._write_lock:
+            self._socket.sendall(json.dumps(message).encode() + b"\n")
 
-    def _listen(self) -> None:
+    def _read_commands(self) -> None:
         with self._socket.makefile("rb") as lines:
             for line in lines:
-                order = json.loads(line)
-                match order["do"]:
+                command = json.loads(line)
+                match command["do"]:
                     case "signal":
-                        self._fault = signal_at(order["point"], order["signal"])
-                    case "end":
-                        self._told_to_end.set()
-                        self._when_told()
-                        for answer in list(self._waiting.values()):
-                            answer.put(order)
+                        self._fault = signal_at(command["point"], command["signal"])
+                    case "stop":
+                        self._stop_requested.set()
+                        self._stop_callback()
+                        for replies in list(self._pending_replies.values()):
+                            replies.put(command)
                     case _:
-                        self._waiting[order["ticket"]].put(order)
-        os._exit(70)  # the lab is gone
+                        self._pending_replies[command["ticket"]].put(command)
+        os._exit(70)  # The lab has exited.
 
 
 Role = Callable[[Task, LabConnection], None]
-"""What a process does, given its task; it ends when the lab says so, or by itself."""
+"""The main function of a child process. It returns when its task is done or the lab requests a stop."""
 
 
-def live(roles: Mapping[str, Role], role: str, task: Task, fork_server: int) -> int:
-    """Do the work of ``role`` until it ends or is ended; returns the exit status."""
-    if os.fstat(2).st_size > LOG_BYTES:
+def run_role(roles: Mapping[str, Role], role: str, task: Task, parent_pipe: int) -> int:
+    """Run ``role`` in this process and return the exit status."""
+    if os.fstat(2).st_size > MAX_LOG_BYTES:
         os.ftruncate(2, 0)
     logging.basicConfig(level=logging.WARNING, format=f"%(asctime)s {role} %(process)d %(name)s %(message)s")
-    threading.Thread(target=_end_with, args=(fork_server,), name="fork server", daemon=True).start()
+    threading.Thread(target=_exit_with_parent, args=(parent_pipe,), name="fork server", daemon=True).start()
     fault = signal_at(task["kill_at"][0], signal.SIGKILL, task["kill_at"][1]) if task["kill_at"] else None
-    lab = LabConnection(task["lab"], task["name"], frozenset(task["waits_at"]), tells=task["tells"], fault=fault)
+    lab = LabConnection(
+        task["lab"], task["name"], frozenset(task["pause_at"]), report_points=task["report_points"], fault=fault
+    )
     faultpoints.attach(lab.reach)
     try:
         roles[role](task, lab)
-    except BaseException as error:  # noqa: BLE001 - the status says it, the log keeps it
+    except BaseException as error:  # noqa: BLE001 - the error is logged and reported to the lab
         traceback.print_exc()
         sys.stderr.flush()
-        lab.tell("ended", error=f"exception {type(error).__name__}: {error}")
+        lab.report("ended", error=f"exception {type(error).__name__}: {error}")
         return 1
     return 0
 
 
-def _end_with(fork_server: int) -> None:
-    """However the process that forked this one has ended: its end of the pipe is closed."""
-    os.read(fork_server, 1)
+def _exit_with_parent(parent_pipe: int) -> None:
+    """Exit when the fork server does. The read returns as soon as its end of the pipe closes, even after SIGKILL."""
+    os.read(parent_pipe, 1)
     os._exit(70)

@@ -1,15 +1,17 @@
-"""A process that others are forked from, in milliseconds each: everything is imported in it, and nothing open.
+"""The fork server: a process that imports everything once and then forks a child within milliseconds.
 
-A new Python takes half a second of CPU; with a process killed twice a second that is the difference between testing the
-product and testing the interpreter's start. No thread runs where this forks. It reads orders, one JSON object a line,
-and reports what becomes of its children likewise:
+Starting a new interpreter takes half a second of CPU time, which would dominate a test that kills two processes per
+second. The server runs no threads and opens no connections, so forking it is safe. It reads commands from standard
+input and writes reports to standard output, one JSON object per line:
 
-* ``{"do": "start", "name": "relay-0", "role": "relay", "task": {…}, "log": "FILE"}`` → ``{"is": "started", "pid": …}``
-* ``{"do": "signal", "pid": …, "signal": 9}``: only to a child that was not waited for, so never to a stranger
-* → ``{"is": "stopped", "pid": …}``, ``{"is": "ended", "pid": …, "how": "signal 9"}``
+* ``{"do": "start", "name": "relay-0", "role": "relay", "task": {…}, "log": "FILE"}`` forks a child. The reply is
+  ``{"is": "started", "name": "relay-0", "pid": …}``.
+* ``{"do": "signal", "pid": …, "signal": 9}`` signals a child. It is ignored if the child has been reaped, because its
+  process ID may have been reused.
+* ``{"is": "stopped", "pid": …}`` and ``{"is": "ended", "pid": …, "how": "signal 9"}`` report a child's state changes.
 
-When the orders end, so do its children, and it. Its arguments are modules to import; the first has the table ``ROLES``
-of what children do.
+When standard input closes, the server kills its children and exits. Its arguments are the modules to import. The first
+module must define ``ROLES``, which maps each role name to the function that a child runs.
 """
 
 from __future__ import annotations
@@ -25,67 +27,68 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NoReturn
 
-from pillarbox_lab.processes.child import Role, live
+from pillarbox_lab.processes.child import Role, run_role
 
 
 class ForkServer:
-    """``orders`` and ``reports`` are file descriptors."""
+    """Forks and signals children on command. ``commands`` and ``reports`` are file descriptors."""
 
-    def __init__(self, orders: int, reports: int, roles: Mapping[str, Role]) -> None:
-        self._orders = orders
+    def __init__(self, commands: int, reports: int, roles: Mapping[str, Role]) -> None:
+        self._commands = commands
         self._reports = reports
         self._roles = roles
         self._children: set[int] = set()
-        self._theirs, self._ours = os.pipe()  # children read from it, and hear its end when this process is gone
-        self._wake, self._woken = os.pipe()
-        for end in (self._wake, self._woken):
-            os.set_blocking(end, False)
-        signal.set_wakeup_fd(self._woken, warn_on_full_buffer=False)
+        # Children read from this pipe. It reaches end-of-file when this process exits.
+        self._parent_pipe_read, self._parent_pipe_write = os.pipe()
+        self._wakeup_read, self._wakeup_write = os.pipe()
+        for descriptor in (self._wakeup_read, self._wakeup_write):
+            os.set_blocking(descriptor, False)
+        signal.set_wakeup_fd(self._wakeup_write, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
 
     def serve(self) -> None:
-        """Until the orders end."""
-        rest = b""
+        """Execute commands until the command pipe closes."""
+        partial_line = b""
         while True:
-            ready, _, _ = select.select([self._orders, self._wake], [], [])
-            if self._wake in ready:
+            ready, _, _ = select.select([self._commands, self._wakeup_read], [], [])
+            if self._wakeup_read in ready:
                 with suppress(BlockingIOError):
-                    os.read(self._wake, 65_536)
+                    os.read(self._wakeup_read, 65_536)
                 self._reap()
-            if self._orders in ready:
-                data = os.read(self._orders, 65_536)
+            if self._commands in ready:
+                data = os.read(self._commands, 65_536)
                 if not data:
-                    return self._end_all()
-                *lines, rest = (rest + data).split(b"\n")
+                    return self._kill_children()
+                *lines, partial_line = (partial_line + data).split(b"\n")
                 for line in lines:
-                    self._obey(json.loads(line))
+                    self._execute(json.loads(line))
 
-    def _obey(self, order: dict[str, Any]) -> None:
-        if order["do"] == "start":
+    def _execute(self, command: dict[str, Any]) -> None:
+        if command["do"] == "start":
             pid = os.fork()
             if pid == 0:
-                self._become(order)
+                self._run_child(command)
             self._children.add(pid)
-            self._report({"is": "started", "name": order["name"], "pid": pid})
+            self._report({"is": "started", "name": command["name"], "pid": pid})
             return
-        self._reap()  # a pid that was waited for may be another's by now
-        if order["pid"] in self._children:
-            os.kill(order["pid"], order["signal"])
+        self._reap()  # Never signal a child that has exited: its process ID may be reused.
+        if command["pid"] in self._children:
+            os.kill(command["pid"], command["signal"])
 
-    def _become(self, order: dict[str, Any]) -> NoReturn:
-        code = 70
+    def _run_child(self, command: dict[str, Any]) -> NoReturn:
+        status = 70
         try:
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            log = os.open(order["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+            log = os.open(command["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
             os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
             os.dup2(log, 1)
             os.dup2(log, 2)
-            for end in (self._ours, self._reports, self._wake, self._woken, log):
-                os.close(end)
-            code = live(self._roles, order["role"], order["task"], self._theirs)
+            for descriptor in (self._parent_pipe_write, self._reports, self._wakeup_read, self._wakeup_write, log):
+                os.close(descriptor)
+            status = run_role(self._roles, command["role"], command["task"], self._parent_pipe_read)
         finally:
-            os._exit(code)
+            os._exit(status)
 
     def _reap(self) -> None:
         while self._children:
@@ -96,29 +99,29 @@ class ForkServer:
                 self._report({"is": "stopped", "pid": pid})
                 continue
             self._children.discard(pid)
-            how = f"signal {os.WTERMSIG(status)}" if os.WIFSIGNALED(status) else f"status {os.WEXITSTATUS(status)}"
-            self._report({"is": "ended", "pid": pid, "how": how})
+            reason = f"signal {os.WTERMSIG(status)}" if os.WIFSIGNALED(status) else f"status {os.WEXITSTATUS(status)}"
+            self._report({"is": "ended", "pid": pid, "how": reason})
 
-    def _end_all(self) -> None:
+    def _kill_children(self) -> None:
         for pid in self._children:
             os.kill(pid, signal.SIGKILL)
         for pid in self._children:
             os.waitpid(pid, 0)
 
-    def _report(self, what: dict[str, Any]) -> None:
-        data = memoryview(json.dumps(what).encode() + b"\n")
+    def _report(self, report: dict[str, Any]) -> None:
+        data = memoryview(json.dumps(report).encode() + b"\n")
         while data:
             data = data[os.write(self._reports, data) :]
 
 
 def main(modules: list[str]) -> None:
-    """Import all of them, then fork as ordered until the orders end."""
+    """Import ``modules``, then serve commands until standard input closes."""
     reports = os.dup(1)
-    os.dup2(2, 1)  # what anything prints must not get among the reports
+    os.dup2(2, 1)  # Keep stray print() output out of the reports.
     roles, *_ = [importlib.import_module(name) for name in modules]
     gc.collect()
-    gc.freeze()  # what is shared stays shared: the collector of a child does not write into these pages
-    with suppress(BrokenPipeError):  # nobody reads the reports: the lab is gone
+    gc.freeze()  # Keep memory pages shared: a child's garbage collector does not write to frozen objects.
+    with suppress(BrokenPipeError):  # The lab has exited.
         ForkServer(0, reports, roles.ROLES).serve()
 
 

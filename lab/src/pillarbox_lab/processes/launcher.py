@@ -1,4 +1,4 @@
-"""Starts the lab's processes: all are forked from one, and all call back on one socket."""
+"""Starts the lab's child processes through a fork server, and receives their reports on a Unix socket."""
 
 from __future__ import annotations
 
@@ -22,26 +22,27 @@ from pillarbox_lab.sandboxes.claims import own_folder
 
 
 class Launcher:
-    """Any thread may ask it. Leaving the ``with`` block kills all that it has started.
+    """Starts child processes. It is thread-safe, and leaving its ``with`` block kills all of them.
 
-    ``roles`` is the module that has the table ``ROLES`` of what processes do; ``modules`` are imported before the first
-    one starts.
+    Args:
+        roles: The name of a module whose ``ROLES`` maps role names to the functions that children run.
+        modules: Other modules to import before the first child is forked.
     """
 
     def __init__(self, roles: str, modules: Collection[str] = ()) -> None:
-        self._place = ExitStack()
-        folder = self._place.enter_context(own_folder("processes"))
+        self._stack = ExitStack()
+        folder = self._stack.enter_context(own_folder("processes"))
         self._socket_path = str(folder / "call")
-        self._listening = self._place.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
+        self._listener = self._stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
         try:
-            self._listening.bind(self._socket_path)
+            self._listener.bind(self._socket_path)
         except OSError as error:
-            self._place.close()
+            self._stack.close()
             raise LabError(
-                f"The lab's processes cannot meet at {self._socket_path}: {error}.",
-                fix="Point TMPDIR at a folder with a short name: a socket's path has a hundred characters at most.",
+                f"Cannot create the lab's socket at {self._socket_path}: {error}.",
+                fix="Set TMPDIR to a directory with a shorter path. A socket path is limited to about 100 characters.",
             ) from error
-        self._listening.listen(100)
+        self._listener.listen(100)
         self._processes: dict[str, Process] = {}
         self._by_pid: dict[int, Process] = {}
         self._lock = threading.Lock()
@@ -53,13 +54,16 @@ class Launcher:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
-                start_new_session=True,  # a Ctrl-C at the terminal is for the lab alone
+                start_new_session=True,  # Ctrl-C in the terminal must interrupt only the lab.
             )
         assert self._fork_server.stdin is not None
         assert self._fork_server.stdout is not None
-        self._orders: IO[bytes] = self._fork_server.stdin
+        self._commands: IO[bytes] = self._fork_server.stdin
         self._reports: IO[bytes] = self._fork_server.stdout
-        self._threads = [threading.Thread(target=work, daemon=True) for work in (self._hear, self._answer_calls)]
+        self._threads = [
+            threading.Thread(target=reader, daemon=True)
+            for reader in (self._read_server_reports, self._accept_connections)
+        ]
         for thread in self._threads:
             thread.start()
 
@@ -67,21 +71,21 @@ class Launcher:
         return self
 
     def __exit__(self, *_: object) -> None:
-        with suppress(BrokenPipeError):  # it is gone already
-            self._orders.close()  # the fork server kills its children and ends
+        with suppress(BrokenPipeError):  # The fork server has already exited.
+            self._commands.close()  # This makes the fork server kill its children and exit.
         try:
             self._fork_server.wait(10)
         except subprocess.TimeoutExpired:
             self._fork_server.kill()
             self._fork_server.wait(10)
-        self._listening.shutdown(socket.SHUT_RDWR)
+        self._listener.shutdown(socket.SHUT_RDWR)
         for thread in self._threads:
             thread.join(5)
         self._reports.close()
-        self._place.close()
+        self._stack.close()
 
     def log_of(self, name: str) -> Path:
-        """Where processes may write what they print; gone with the launcher."""
+        """Return the path of a temporary log file, which is deleted when the launcher closes."""
         return self._log_path.with_name(f"{name}.log")
 
     def start(
@@ -90,93 +94,98 @@ class Launcher:
         task: Task,
         *,
         log: Path,
-        waits_at: Collection[str] = (),
-        tells: bool = True,
+        pause_at: Collection[str] = (),
+        report_points: bool = True,
         kill_at: tuple[str, int] | None = None,
         check: Callable[[], None] = lambda: None,
     ) -> Process:
-        """Fork a process that does the work of ``role``; it waits at these points until it is answered.
+        """Fork a child process.
 
-        If ``tells`` is true, the process also reports the other points that it reaches. With ``kill_at=(point, n)``, it
-        sends itself SIGKILL when it reaches that point for the nth time. Its output goes to the file ``log``. For
-        ``check``, see :class:`Process`.
+        Args:
+            role: The key in ``ROLES`` of the function to run.
+            task: The JSON-serializable argument of that function.
+            log: The file that receives the child's output.
+            pause_at: The points at which the child waits until the lab resumes it.
+            report_points: Whether the child also reports the points at which it does not pause.
+            kill_at: With ``(point, n)``, the child kills itself with SIGKILL the nth time it reaches the point.
+            check: Called regularly while the lab waits for the child. It can raise an exception to stop waiting.
         """
         name = f"{role}-{next(self._numbers)}"
         process = Process(role, name, self._signal, check)
         with self._lock:
             self._processes[name] = process
-        told = {
+        child_task = {
             **task,
             "lab": self._socket_path,
             "name": name,
-            "waits_at": sorted(waits_at),
-            "tells": tells,
+            "pause_at": sorted(pause_at),
+            "report_points": report_points,
             "kill_at": kill_at,
         }
-        self._order(do="start", name=name, role=role, task=told, log=str(log))
+        self._send_command(do="start", name=name, role=role, task=child_task, log=str(log))
         return process
 
-    def _signal(self, pid: int, number: int) -> None:
-        self._order(do="signal", pid=pid, signal=int(number))
+    def _signal(self, pid: int, signal_number: int) -> None:
+        self._send_command(do="signal", pid=pid, signal=int(signal_number))
 
-    def _order(self, **order: Any) -> None:
+    def _send_command(self, **command: Any) -> None:
         with self._lock:
             try:
-                self._orders.write(json.dumps(order).encode() + b"\n")
-                self._orders.flush()
+                self._commands.write(json.dumps(command).encode() + b"\n")
+                self._commands.flush()
             except (OSError, ValueError) as error:
                 text = self._log_path.read_text(errors="replace")[-1000:]
-                raise LabError(f"The process that starts the others has ended: {text}") from error
+                raise LabError(f"The lab's fork server has exited: {text}") from error
 
-    def _hear(self) -> None:
+    def _read_server_reports(self) -> None:
         for line in self._reports:
             report = json.loads(line)
             if report["is"] == "started":
                 process = self._by_pid[report["pid"]] = self._processes[report["name"]]
-                process.hear(pid=report["pid"])
+                process.update(pid=report["pid"])
             elif report["is"] == "stopped":
-                self._by_pid[report["pid"]].hear(frozen=True)
+                self._by_pid[report["pid"]].update(frozen=True)
             else:
-                self._by_pid.pop(report["pid"]).ended(report["how"])
-        for process in list(self._by_pid.values()):  # the fork server is gone, and its children with it
-            process.ended("signal 9")
+                self._by_pid.pop(report["pid"]).on_exit(report["how"])
+        for process in list(self._by_pid.values()):  # The fork server has exited, and its children exit with it.
+            process.on_exit("signal 9")
 
-    def _answer_calls(self) -> None:
+    def _accept_connections(self) -> None:
         while True:
             try:
-                connection, _ = self._listening.accept()
-            except OSError:  # closed: the run is over
+                connection, _ = self._listener.accept()
+            except OSError:  # The launcher has closed the socket.
                 return
-            threading.Thread(target=self._follow, args=(connection,), daemon=True).start()
+            threading.Thread(target=self._read_child_reports, args=(connection,), daemon=True).start()
 
-    def _follow(self, connection: socket.socket) -> None:
+    def _read_child_reports(self, connection: socket.socket) -> None:
         process: Process | None = None
         try:
-            with connection, connection.makefile("rb") as said:
-                for text in said:
-                    what = json.loads(text)
+            with connection, connection.makefile("rb") as lines:
+                for line in lines:
+                    report = json.loads(line)
                     if process is None:
-                        process = self._processes[what["name"]]
-                        process.hear(connection=connection)
+                        process = self._processes[report["name"]]
+                        process.update(connection=connection)
                     else:
-                        process.said(what)
-        except (OSError, ValueError):  # killed in the middle of a word
+                        process.on_report(report)
+        except (OSError, ValueError):  # The child was killed while it was writing a report.
             pass
         finally:
             if process is not None:
-                process.hear(silent=True)
+                process.update(disconnected=True)
 
 
 def modules_for(database: str | None, broker: str | None) -> list[str]:
-    """What is imported before processes are forked, so that none has to: driver, dialect, publisher, source.
+    """Return the modules to import before forking: the dialect, the driver, the publisher and the source.
 
     >>> modules_for(None, None)[2:]
     ['pillarbox.brokers.embedded.publisher', 'pillarbox.brokers.embedded.source']
     """
     dialect = relay_engine(database or "sqlite:///unused.db").dialect
     scheme = "embedded" if broker is None else broker.partition(":")[0].lower()
-    found = [type(dialect).__module__, dialect.import_dbapi().__name__]
+    modules = [type(dialect).__module__, dialect.import_dbapi().__name__]
     if is_registered(scheme):
         adapter = get_adapter(scheme)
-        found += [path.partition(":")[0] for path in (adapter.publisher, adapter.source) if isinstance(path, str)]
-    return found
+        modules += [path.partition(":")[0] for path in (adapter.publisher, adapter.source) if isinstance(path, str)]
+    return modules

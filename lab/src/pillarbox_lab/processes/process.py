@@ -1,4 +1,4 @@
-"""One process of the lab, seen from outside: what it says, what it is told, how it ends."""
+"""The lab's handle on one child process: read its reports, resume it, signal it and wait for it to exit."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from typing import Any, Final
 from pillarbox.errors import LabError
 from pillarbox_lab.model import EventId, Exit, Model
 
-DEADLINE: Final = 30.0
-"""Seconds for a process to start, to reach its next point, or to end."""
+TIMEOUT: Final = 30.0
+"""Seconds allowed for a process to start, to reach its next point, or to exit."""
 
-_LAST_WORDS: Final = 0.5
-"""Seconds in which a process that was gone before its call was answered may still be heard."""
+_LATE_CONNECTION_TIMEOUT: Final = 0.5
+"""Seconds to wait for the reports of a process that exited before the launcher accepted its connection."""
 
 
 class Reached(Model, frozen=True):
-    """A process has reached a point; with a ``ticket`` it waits there until it is answered."""
+    """A report that a process has reached a point. If ``ticket`` is set, the process is paused there."""
 
     at: float
     point: str
@@ -31,196 +31,200 @@ class Reached(Model, frozen=True):
 
 
 class Process:
-    """One process. Its reports come in order from :meth:`next`; its end is the last of them.
+    """A child process. :meth:`next` returns its reports in order, and ``exit`` is set after the last one arrives.
 
-    ``check`` is called while it is waited for, and may raise to give that up.
+    ``check`` is called regularly while the lab waits for the process. It can raise an exception to stop waiting.
     """
 
     def __init__(
-        self, role: str, name: str, signal_: Callable[[int, int], None], check: Callable[[], None] = lambda: None
+        self, role: str, name: str, send_signal: Callable[[int, int], None], check: Callable[[], None] = lambda: None
     ) -> None:
         self.role = role
         self.name = name
-        self.pid = 0  # not forked yet
-        self.began = time.time()
+        self.pid = 0  # Not forked yet.
+        self.started_at = time.time()
         self.exit: Exit | None = None
         self.frozen = False
         self.reached: list[Reached] = []
-        self._signal = signal_
+        self._signal = send_signal
         self._check = check
-        self._news = threading.Condition()
-        self._fresh: deque[Reached] = deque()
+        self._changed = threading.Condition()
+        self._unread: deque[Reached] = deque()
         self._connection: socket.socket | None = None
         self._error: str | None = None
-        self._ended: tuple[str, float] | None = None
-        self._silent = False  # its connection has ended: everything that it said has been read
+        self._exit_info: tuple[str, float] | None = None
+        self._disconnected = False  # If true, all reports have been read.
 
-    # Asking -------------------------------------------------------------------------------------------------------
+    # Reading reports ----------------------------------------------------------------------------------------------
 
     def next(self, timeout: float) -> Reached | None:
-        """Its next report; None when it has ended, or when nothing came within ``timeout`` seconds."""
-        with self._news:
-            self._news.wait_for(lambda: self._fresh or self.is_over, timeout)
-            return self._fresh.popleft() if self._fresh else None
+        """Return the next report, or None if the process has exited or ``timeout`` seconds pass without one."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._unread or self.has_exited, timeout)
+            return self._unread.popleft() if self._unread else None
 
-    def reach(self, *points: str, timeout: float = DEADLINE) -> Reached | None:
-        """Its next report of one of ``points``. Where it waits before, it is let go on. None when it has ended.
+    def reach(self, *points: str, timeout: float = TIMEOUT) -> Reached | None:
+        """Run the process until it reports one of ``points``, resuming it at any other point.
 
-        LabError when it does not come there within ``timeout`` seconds.
+        Returns:
+            The report, or None if the process has exited.
+
+        Raises:
+            LabError: The process did not reach any of the points within ``timeout`` seconds.
         """
-        end = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         while True:
             self._check()
-            found = self.next(min(0.5, max(0.0, end - time.monotonic())))
-            if found is None and self.is_over and not self._fresh:
+            report = self.next(min(0.5, max(0.0, deadline - time.monotonic())))
+            if report is None and self.has_exited and not self._unread:
                 return None
-            if found is None and time.monotonic() > end:
+            if report is None and time.monotonic() > deadline:
                 last = self.reached[-1].point if self.reached else "its start"
                 raise LabError(
                     f"The {self.role} process {self.pid} did not reach {' or '.join(points)} within {timeout:g} s"
                     f" after {last}."
                 )
-            if found is not None:
-                if found.point in points:
-                    return found
-                self.go(found)
+            if report is not None:
+                if report.point in points:
+                    return report
+                self.resume(report)
 
-    def wait_for(self, point: str, timeout: float = DEADLINE) -> Reached:
-        """The same for one point; LabError also when it has ended."""
-        if (found := self.reach(point, timeout=timeout)) is None:
-            raise LabError(f"The {self.role} process did not reach {point}, it has ended: {self.how_it_ended}.")
-        return found
+    def wait_for(self, point: str, timeout: float = TIMEOUT) -> Reached:
+        """Like :meth:`reach` with a single point, but also raise ``LabError`` if the process has exited."""
+        if (report := self.reach(point, timeout=timeout)) is None:
+            raise LabError(f"The {self.role} process exited before it reached {point}: {self.exit_reason}.")
+        return report
 
-    def let_pass(self, condition: Callable[[], bool], seconds: float = DEADLINE) -> None:
-        """Let it go on wherever it waits, until ``condition`` holds, it has ended, or the time is over."""
-        end = time.monotonic() + seconds
-        while not condition() and not self.is_over and time.monotonic() < end:
+    def run_until(self, condition: Callable[[], bool], seconds: float = TIMEOUT) -> None:
+        """Resume the process at every point until ``condition`` is true, it exits, or ``seconds`` have passed."""
+        deadline = time.monotonic() + seconds
+        while not condition() and not self.has_exited and time.monotonic() < deadline:
             self._check()
-            if (found := self.next(0.05)) is not None:
-                self.go(found)
+            if (report := self.next(0.05)) is not None:
+                self.resume(report)
 
     def count(self, point: str) -> int:
-        """How often it has reached ``point``."""
-        return sum(one.point == point for one in list(self.reached))
+        """Return how often the process has reached ``point``."""
+        return sum(report.point == point for report in list(self.reached))
 
     @property
-    def is_over(self) -> bool:
-        """It has ended, and all that it said is known."""
+    def has_exited(self) -> bool:
+        """True once the process has exited and all its reports have arrived."""
         return self.exit is not None
 
     @property
-    def how_it_ended(self) -> str:
-        """For a sentence."""
-        return self.exit.cause.rstrip(".") if self.exit else "not yet"
+    def exit_reason(self) -> str:
+        """How the process exited, such as ``signal 9``, without a final period."""
+        return self.exit.cause.rstrip(".") if self.exit else "still running"
 
-    # Telling ------------------------------------------------------------------------------------------------------
+    # Controlling the process --------------------------------------------------------------------------------------
 
-    def go(self, reached: Reached, **more: Any) -> None:
-        """Let it go on from a point, if it waits there."""
+    def resume(self, reached: Reached, **fields: Any) -> None:
+        """Resume the process if it is paused at ``reached``. ``fields`` are added to the reply."""
         if reached.ticket is not None:
-            self._tell({"do": "go", "ticket": reached.ticket, **more})
+            self._send({"do": "resume", "ticket": reached.ticket, **fields})
 
     def fail(self, reached: Reached) -> None:
-        """Let it go on with an exception."""
-        self._tell({"do": "fail", "ticket": reached.ticket})
+        """Resume the process by making it raise ``InjectedError``."""
+        self._send({"do": "fail", "ticket": reached.ticket})
 
-    def signal(self, number: int) -> None:
-        """Send it a signal, and do not wait for what it does."""
-        if number == signal.SIGCONT:
+    def signal(self, signal_number: int) -> None:
+        """Send a signal without waiting for its effect."""
+        if signal_number == signal.SIGCONT:
             self.frozen = False
-        self._signal(self.pid, number)
+        self._signal(self.pid, signal_number)
 
-    def signal_at(self, point: str, number: int) -> None:
-        """It sends itself the signal in the very statement that passes ``point`` next."""
-        self._tell({"do": "signal", "point": point, "signal": int(number)})
+    def signal_at(self, point: str, signal_number: int) -> None:
+        """Make the process send itself a signal the next time it reaches ``point``."""
+        self._send({"do": "signal", "point": point, "signal": int(signal_number)})
 
     def kill(self) -> Exit:
-        """SIGKILL; returns when it was waited for."""
-        with self._news:
-            self._news.wait_for(lambda: self.pid or self.is_over, DEADLINE)
+        """Send SIGKILL and wait for the process to exit."""
+        with self._changed:
+            self._changed.wait_for(lambda: self.pid or self.has_exited, TIMEOUT)
         if self.exit is None:
             self.signal(signal.SIGKILL)
         return self.wait()
 
     def freeze(self) -> None:
-        """SIGSTOP; returns when it stands still."""
+        """Send SIGSTOP and wait for the process to stop."""
         self.signal(signal.SIGSTOP)
-        with self._news:
-            if not self._news.wait_for(lambda: self.frozen or self.is_over, DEADLINE):
+        with self._changed:
+            if not self._changed.wait_for(lambda: self.frozen or self.has_exited, TIMEOUT):
                 raise LabError(f"The {self.role} process {self.pid} could not be stopped.")
 
     def thaw(self) -> None:
-        """SIGCONT."""
+        """Send SIGCONT."""
         self.signal(signal.SIGCONT)
 
-    def ask_to_end(self) -> None:
-        """Ask it to end in good order, and do not wait for that."""
-        self._tell({"do": "end"})
+    def request_stop(self) -> None:
+        """Ask the process to stop gracefully, without waiting for it."""
+        self._send({"do": "stop"})
 
-    def stop(self, timeout: float = DEADLINE) -> Exit:
-        """Ask it to end in good order; SIGKILL when it does not within ``timeout`` seconds."""
-        self.ask_to_end()
+    def stop(self, timeout: float = TIMEOUT) -> Exit:
+        """Ask the process to stop gracefully, and kill it if it still runs after ``timeout`` seconds."""
+        self.request_stop()
         return self.wait_or_kill(timeout)
 
-    def wait_or_kill(self, timeout: float = DEADLINE) -> Exit:
-        """Its end, by SIGKILL when it does not come within ``timeout`` seconds."""
-        with self._news:
-            self._news.wait_for(lambda: self.is_over, timeout)
+    def wait_or_kill(self, timeout: float = TIMEOUT) -> Exit:
+        """Wait for the process to exit, and kill it if it still runs after ``timeout`` seconds."""
+        with self._changed:
+            self._changed.wait_for(lambda: self.has_exited, timeout)
         return self.exit or self.kill()
 
-    def wait(self, timeout: float = DEADLINE) -> Exit:
-        """Its end; LabError when it does not come."""
-        with self._news:
-            self._news.wait_for(lambda: self.is_over, timeout)
+    def wait(self, timeout: float = TIMEOUT) -> Exit:
+        """Wait for the process to exit, and raise ``LabError`` if it still runs after ``timeout`` seconds."""
+        with self._changed:
+            self._changed.wait_for(lambda: self.has_exited, timeout)
         if self.exit is None:
-            raise LabError(f"The {self.role} process {self.pid} did not end within {timeout:g} s.")
+            raise LabError(f"The {self.role} process {self.pid} did not exit within {timeout:g} s.")
         return self.exit
 
-    def _tell(self, order: Mapping[str, Any]) -> None:
-        with self._news:
-            self._news.wait_for(lambda: self._connection is not None or self.is_over, DEADLINE)
+    def _send(self, command: Mapping[str, Any]) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: self._connection is not None or self.has_exited, TIMEOUT)
             connection = self._connection
         if connection is not None:
             try:
-                connection.sendall(json.dumps(order).encode() + b"\n")
-            except OSError:  # it has just ended: its exit says how
+                connection.sendall(json.dumps(command).encode() + b"\n")
+            except OSError:  # The process has just exited; `exit` will hold the reason.
                 return
 
-    # What the launcher hears --------------------------------------------------------------------------------------
+    # Callbacks for the launcher -----------------------------------------------------------------------------------
 
-    def hear(
-        self, *, pid: int = 0, connection: socket.socket | None = None, frozen: bool = False, silent: bool = False
+    def update(
+        self, *, pid: int = 0, connection: socket.socket | None = None, frozen: bool = False, disconnected: bool = False
     ) -> None:
-        """It was forked, has called, stands still; or its connection has ended, and no more will be heard of it."""
-        with self._news:
+        """Record that the process was forked, has connected, was frozen or has disconnected."""
+        with self._changed:
             self.pid = pid or self.pid
             self._connection = connection or self._connection
             self.frozen = frozen or self.frozen
-            self._silent = silent or self._silent
-            self._settle()
+            self._disconnected = disconnected or self._disconnected
+            self._notify()
 
-    def said(self, what: Mapping[str, Any]) -> None:
-        """A report."""
-        with self._news:
-            if what["point"] == "ended":
-                self._error = what["error"]
+    def on_report(self, report: Mapping[str, Any]) -> None:
+        """Record a report from the process."""
+        with self._changed:
+            if report["point"] == "ended":
+                self._error = report["error"]
             else:
-                event_id = EventId(what["event"]) if what["event"] else None
-                one = Reached(what["at"], what["point"], event_id, what.get("ticket"))
-                self.reached.append(one)
-                self._fresh.append(one)
-            self._news.notify_all()
+                event_id = EventId(report["event"]) if report["event"] else None
+                reached = Reached(report["at"], report["point"], event_id, report.get("ticket"))
+                self.reached.append(reached)
+                self._unread.append(reached)
+            self._changed.notify_all()
 
-    def ended(self, how: str) -> None:
-        """It was waited for and is gone. What it said last may still be on its way."""
-        with self._news:
-            self._ended = how, time.time()
-            if self._connection is None:  # it did not call, or its call is not answered yet
-                threading.Timer(_LAST_WORDS, self.hear, kwargs={"silent": True}).start()
-            self._settle()
+    def on_exit(self, how: str) -> None:
+        """Record that the process has exited. Its last reports may still be unread."""
+        with self._changed:
+            self._exit_info = how, time.time()
+            if self._connection is None:  # It never connected, or its connection has not been accepted yet.
+                threading.Timer(_LATE_CONNECTION_TIMEOUT, self.update, kwargs={"disconnected": True}).start()
+            self._notify()
 
-    def _settle(self) -> None:
-        if self._ended is not None and self._silent and self.exit is None:
-            how, at = self._ended
+    def _notify(self) -> None:
+        if self._exit_info is not None and self._disconnected and self.exit is None:
+            how, at = self._exit_info
             self.exit = Exit(self.role, self.pid, self._error or how, at)
-        self._news.notify_all()
+        self._changed.notify_all()

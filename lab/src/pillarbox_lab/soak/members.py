@@ -49,7 +49,7 @@ class Member:
     @property
     def runs(self) -> bool:
         """It runs, and nothing is planned for it."""
-        return self.process is not None and self.process.pid > 0 and not self.process.is_over and self.fault is None
+        return self.process is not None and self.process.pid > 0 and not self.process.has_exited and self.fault is None
 
 
 class Members:
@@ -112,7 +112,7 @@ class Members:
         for process in processes:
             process.thaw()
             if not kill:
-                process.ask_to_end()
+                process.request_stop()
         for process in processes:
             process.wait_or_kill(0.0 if kill else STOP_DEADLINE)
         for member in self.all:
@@ -130,7 +130,7 @@ class Members:
         if process is None:
             if member.due is not None and now >= member.due:
                 task, log = self._task_of(member.role, member.index, member.starts), f"{member.name}.log"
-                member.process = self._launcher.start(member.role, task, log=self._folder / log, tells=False)
+                member.process = self._launcher.start(member.role, task, log=self._folder / log, report_points=False)
                 member.starts += 1
         elif process.exit is not None:
             self._ended(member, process.exit.cause, now)

@@ -73,7 +73,7 @@ def make_devices(engine: Engine, keys: int) -> None:
 def writer(task: Task, lab: LabConnection) -> None:
     """Write transactions of one to five events at a pace, until told to end: business rows and events together."""
     ended = threading.Event()
-    lab.when_told(ended.set)
+    lab.on_stop_request(ended.set)
     engine = engine_for(task["shop_url"])
     dice = Random(task["seed"])
     devices = device_names(task["keys"])
@@ -144,7 +144,7 @@ def relay(task: Task, lab: LabConnection) -> None:
     retry = RetryPolicy(base=0.5, cap=5.0, max_attempts=100)
     settings = RelaySettings(lease=3.0, broker_deadline=1.4, batch=200, retry=retry)
     working = relay_for(task["shop_url"], task["broker_url"], settings)
-    lab.when_told(working.stop)
+    lab.on_stop_request(working.stop)
     working.run()
 
 
@@ -166,7 +166,7 @@ def consumer(task: Task, lab: LabConnection) -> None:
     def notify(event: Received[NumberedAlarm], connection: Connection) -> None:
         connection.execute(insert(lab_notification), [{"consumer": name, "event_id": event.id}])
 
-    lab.when_told(consuming.stop)
+    lab.on_stop_request(consuming.stop)
     consuming.run()
 
 

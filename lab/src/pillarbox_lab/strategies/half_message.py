@@ -12,7 +12,7 @@ from pillarbox.faultpoints import reach
 from pillarbox_lab.alarms import Alarm, lab_alarm
 from pillarbox_lab.model import CommitFails, Fail, Freeze, Kill, LoseResponse, Outcome
 from pillarbox_lab.plans import planned
-from pillarbox_lab.processes.child import about
+from pillarbox_lab.processes.child import event_context
 from pillarbox_lab.strategies.strategy import NO_RELAY, Shop, Strategy
 
 LONGEST_REQUEST: Final = 10.0
@@ -39,7 +39,7 @@ def _half_message(shop: Shop, alarm: Alarm) -> None:
 
 def _check_back(shop: Shop, event_id: str, age: float) -> bool | None:
     """Has it happened? Only the database knows: the process that sent the half may be dead."""
-    with about(event_id):
+    with event_context(event_id):
         reach("s7.asked")
     with shop.engine.connect() as connection:
         if connection.scalar(select(exists().where(lab_alarm.c.event_id == event_id))):
