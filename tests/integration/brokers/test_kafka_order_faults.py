@@ -122,7 +122,7 @@ def test_events_that_a_topic_finds_invalid_are_found_among_a_thousand(broker: Ka
         assert [at for at, outcome in enumerate(outcomes) if not isinstance(outcome, Confirmed)] == bad
         assert all(isinstance(outcomes[at], Rejected) and outcomes[at].permanent for at in bad)  # type: ignore[union-attr]
         assert set(map(type, publisher.publish(messages(there, 1_000, keys=100)))) == {Confirmed}
-        assert publisher._client._most is None, "record batches are no longer kept small"
+        assert publisher._client._max_batch_messages is None, "record batches are no longer kept small"
     good = [one for at, one in enumerate(sent) if at not in bad]
     assert_delivered_in_order(good, [one for one in arrived(broker, there.name) if one.headers["id"] in ids(good)])
 
