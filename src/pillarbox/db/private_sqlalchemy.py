@@ -61,6 +61,7 @@ def copy_engine_with_new_pool(engine: Engine) -> Engine:
     options = dict(engine.get_execution_options())
     copy = Engine(engine.pool.recreate(), engine.dialect, engine.url, execution_options=options, echo=engine.echo)
     copy.dispatch = copy.dispatch._join(engine.dispatch)  # Engine.execution_options() does the same.
+    copy._has_events = engine._has_events  # Connections skip all listeners unless this is set.
     return copy
 
 

@@ -10,7 +10,14 @@ from pillarbox import Received, RetryPolicy
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, crash_at, write_effect
+from tests.integration.consumer import test_database_trouble
 from tests.integration.consumer.test_database_trouble import BehindProxy, write_effect_row
+
+# Shared fixtures
+database_name = test_database_trouble.database_name
+direct = test_database_trouble.direct
+behind = test_database_trouble.behind
+_no_long_pauses = test_database_trouble._no_long_pauses
 
 
 def test_a_pooled_connection_that_broke_before_its_first_use_is_an_outage_and_no_crash(behind: BehindProxy) -> None:
