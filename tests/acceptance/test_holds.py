@@ -123,7 +123,7 @@ def test_skipped_or_buried_the_head_is_kept_for_the_record_and_the_others_go(
     assert held.states() == ["DISCARDED", "SENT", "SENT"]
     audit = held.shop.rows("SELECT replayed_by, reason, attempts, error FROM outbox_replay")
     assert audit == [("anna", "discarded: order was cancelled", 3, "unroutable: [no] such exchange")]
-    assert "given up for good" in inline.run("status", env=held.env).out
+    assert "will never be published" in inline.run("status", env=held.env).out
     assert inline.run("dead-letters", "replay", held.ids[0], env=held.env).code == 1
     shown = inline.run("dead-letters", "show", held.ids[0], "--json", env=held.env).json
     assert [one["state"] for one in shown["dead_letters"]] == ["DISCARDED"]

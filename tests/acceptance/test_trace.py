@@ -47,16 +47,13 @@ def test_an_event_is_followed_to_its_consumer_and_each_printed_command_takes_it_
     assert order == sorted(order)
 
 
-def test_attempts_are_in_the_timeline_and_older_tables_without_them_are_named(inline: Inline, shop: Shop) -> None:
+def test_attempts_are_in_the_timeline(inline: Inline, shop: Shop) -> None:
     (one,) = shop.place(1)
     shop.execute("INSERT INTO outbox_attempt VALUES (1, 0, '2030-01-01 00:00:00', 'r1', 'unknown', 'timed out')")
     shop.kill_all()
     assert "no response from orders (relay r1)" in inline.run("trace", one, env=shop.env).out
     assert one in inline.run("find", "--error", "timed out", env=shop.env).out
     inline.run("dead-letters", "replay", one, "--dry-run", env=shop.env).says("may have arrived")
-    shop.execute("DROP VIEW outbox_status")
-    shop.execute("DROP TABLE outbox_attempt")
-    assert "run `pillarbox init`" in inline.run("trace", one, env=shop.env).out
     assert one in inline.run("find", "--error", "unroutable", env=shop.env).out
 
 

@@ -55,7 +55,7 @@ def test_a_relay_says_why_it_waits_and_since_when(outbox: SqlOutbox, monitor: Mo
     assert (second.since, second.evidence[0][-2:], second.ack.reported_by) == (first.since, "拒绝", "ada")
     writes.record_state(WORKING)
     assert "broker-unavailable" not in found(monitor)
-    with pytest.raises(ConfigError, match="by itself"):
+    with pytest.raises(ConfigError, match="cannot be closed manually"):
         Transactions(outbox.engine).write(lambda c: acknowledge(c, "orphans", by="ada", reason="", resolved=True))
 
 
