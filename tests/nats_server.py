@@ -15,7 +15,7 @@ from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.brokers.nats.connection import Connection, connect
 from pillarbox.brokers.nats.headers import unescape_headers
 from pillarbox.brokers.nats.url import DEAD_STREAM, RETRY_STREAM, parse_nats_url
-from pillarbox_lab.conformance.publisher_world import Arrived
+from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.ports import free_port
 from services.nats import PORT, Nats, answers, program
 from services.place import PORTS_IN_A_BLOCK, Place

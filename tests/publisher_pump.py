@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Withheld
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.publisher_world import Arrived, message
+from pillarbox_lab.conformance.publisher_harness import Arrived, message
 
 
 def copies(arrived: Sequence[Arrived]) -> int:

@@ -12,7 +12,7 @@ from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange
 from pillarbox.testing.proxy import FaultProxy
-from pillarbox_lab.conformance.publisher_world import Arrived
+from pillarbox_lab.conformance.publisher_harness import Arrived
 
 QUEUE = Exchange("", "events")
 

@@ -17,7 +17,7 @@ from pillarbox.relay.polling.leases import Claim, acquire
 from pillarbox.relay.polling.statements import LeaseTerms
 from pillarbox.relay.polling.store import PollingStore, statements_for
 from pillarbox.relay.store import Delivery, DeliveryKey, OrderingKey
-from pillarbox_lab.conformance.store_world import Owner, StoreCapabilities, StoredReceipt
+from pillarbox_lab.conformance.store_harness import Owner, StoreCapabilities, StoredReceipt
 
 EARLIER = {
     "postgresql": "{column} - {seconds} * interval '1 second'",

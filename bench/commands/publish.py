@@ -23,7 +23,7 @@ from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_harness import message
 
 WARM_UP = 2_000
 

@@ -12,7 +12,7 @@ from sqlalchemy import text
 from pillarbox import Event, Outbox, install
 from pillarbox.db.engines import relay_engine
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox_lab.conformance.store_world import Owner, park
+from pillarbox_lab.conformance.store_harness import Owner, park
 
 
 @dataclass(frozen=True)

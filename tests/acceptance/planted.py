@@ -15,7 +15,7 @@ from pillarbox.db import clock
 from pillarbox.events.ids import EventIds
 from pillarbox.inbox import Effects
 from pillarbox.outbox.sql import insert
-from pillarbox_lab.conformance.store_world import event
+from pillarbox_lab.conformance.store_harness import event
 from tests.acceptance.events import Shop
 from tests.acceptance.processes import Finished, Inline
 from tests.nats_server import Streams

@@ -14,7 +14,7 @@ from pillarbox import Received
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox_lab.conformance.consumer_world import BrokerUnderTest, ConsumerWorld, Thing, write_effect
+from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest, ConsumerHarness, Thing, write_effect
 from tests.acceptance.processes import COMMAND, Inline, environment
 from tests.conformance.test_consumer_embedded import Embedded
 from tests.conformance.test_consumer_kafka import Kafka
@@ -44,15 +44,15 @@ def under_test(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Broke
 
 
 @pytest.fixture
-def world(under_test: BrokerUnderTest, tmp_path: Path) -> Iterator[ConsumerWorld]:
+def world(under_test: BrokerUnderTest, tmp_path: Path) -> Iterator[ConsumerHarness]:
     engine: Engine = consumer_engine(f"sqlite:///{tmp_path / 'inbox.db'}")
     install(engine, ["inbox"])
-    yield ConsumerWorld(under_test, engine)
+    yield ConsumerHarness(under_test, engine)
     engine.dispose()
 
 
 def test_a_replayed_dead_letter_is_applied_once_by_the_consumer_that_gave_it_up_and_by_no_other(
-    world: ConsumerWorld, inline: Inline
+    world: ConsumerHarness, inline: Inline
 ) -> None:
     consumer, mended = world.consumer(), list[bool]()
     healthy = world.consumer_of_things() if world.under_test.capabilities.broadcast else None
@@ -110,7 +110,7 @@ main()
 
 
 def test_a_replay_killed_in_the_middle_and_run_again_applies_each_event_once(
-    world: ConsumerWorld, inline: Inline
+    world: ConsumerHarness, inline: Inline
 ) -> None:
     consumer, mended = world.consumer(), list[bool]()
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.message import RESERVED_HEADERS, Message, from_wire
-from pillarbox_lab.conformance.publisher_world import PublisherUnderTest, PublisherWorld, message
+from pillarbox_lab.conformance.publisher_harness import PublisherHarness, PublisherUnderTest, message
 from tests.conformance.test_embedded_and_memory_publishers import Embedded
 from tests.conformance.test_kafka_publisher import Kafka
 from tests.conformance.test_nats_publisher import NatsBroker
@@ -91,7 +91,7 @@ def check(under_test: PublisherUnderTest) -> None:
         assert all(isinstance(outcome, Confirmed) for outcome in outcomes), outcomes
         sent.update(made)
 
-    with PublisherWorld(under_test).publisher() as publisher:
+    with PublisherHarness(under_test).publisher() as publisher:
         publish()
     arrived = under_test.arrived(there, len(sent))
     assert len(arrived) == len(sent)

@@ -14,9 +14,9 @@ from pillarbox.db.consumer_engine import consumer_async_engine
 from pillarbox.errors import InvalidHandlerError, TablesMissingError
 from pillarbox_lab.conformance.consumer import DeliveryConformance, TransactionConformance
 from pillarbox_lab.conformance.consumer_batches import BatchConformance, BatchTransactionConformance
+from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, effect, group_consumer_arguments
 from pillarbox_lab.conformance.consumer_policies import PolicyConformance
-from pillarbox_lab.conformance.consumer_world import WAIT, Thing, effect, group_consumer_arguments
-from tests.conformance.async_face import AsyncWorld
+from tests.conformance.async_harness import AsyncConsumerHarness
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.conformance.test_consumer_nats import NatsBroker
@@ -47,8 +47,8 @@ class OnAsyncpg:
         return async_engine(database, "postgresql+asyncpg")
 
     @pytest.fixture
-    def world(self, under_test: InMemory, database: Engine, engine: AsyncEngine) -> AsyncWorld:
-        return AsyncWorld(under_test, database, engine)
+    def harness(self, under_test: InMemory, database: Engine, engine: AsyncEngine) -> AsyncConsumerHarness:
+        return AsyncConsumerHarness(under_test, database, engine)
 
 
 def async_engine(database: Engine, drivername: str) -> AsyncEngine:
@@ -91,20 +91,22 @@ class TestTransactions(InMemoryBroker, TransactionConformance, BatchTransactionC
             yield engine
 
     @pytest.fixture
-    def world(self, under_test: InMemory, database: Engine, driver: str) -> AsyncWorld:
-        return AsyncWorld(under_test, database, async_engine(database, DRIVERS[driver]))
+    def harness(self, under_test: InMemory, database: Engine, driver: str) -> AsyncConsumerHarness:
+        return AsyncConsumerHarness(under_test, database, async_engine(database, DRIVERS[driver]))
 
 
 class TestInOneLoop(InMemoryBroker, OnAsyncpg):
     """What only async handlers do."""
 
     @staticmethod
-    def consumer(world: AsyncWorld, **changes: object) -> Consumer:
-        arguments = {"database": world.engine, "broker": world.under_test.broker, "sources": [world.source]}
+    def consumer(harness: AsyncConsumerHarness, **changes: object) -> Consumer:
+        arguments = {"database": harness.engine, "broker": harness.under_test.broker, "sources": [harness.source]}
         return Consumer("one-loop", **group_consumer_arguments(arguments | changes))
 
-    def test_handlers_of_different_keys_wait_at_the_same_time_in_one_thread(self, world: AsyncWorld) -> None:
-        consumer, inside, threads = self.consumer(world, workers=3), [0], set[int]()
+    def test_handlers_of_different_keys_wait_at_the_same_time_in_one_thread(
+        self, harness: AsyncConsumerHarness
+    ) -> None:
+        consumer, inside, threads = self.consumer(harness, workers=3), [0], set[int]()
         meet = asyncio.Event()
 
         @consumer.on("thing.happened")
@@ -116,13 +118,13 @@ class TestInOneLoop(InMemoryBroker, OnAsyncpg):
             await asyncio.wait_for(meet.wait(), WAIT)
             await session.execute(insert(effect).values(event_id=event.id, note=""))
 
-        world.send(*[world.message(n, key=f"k{n}") for n in range(3)])
+        harness.send(*[harness.message(n, key=f"k{n}") for n in range(3)])
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 3, WAIT)
-        assert (len(world.effects()), len(threads)) == (3, 1)
+        assert (len(harness.effects()), len(threads)) == (3, 1)
 
-    def test_events_of_one_key_keep_their_order_while_others_go_on(self, world: AsyncWorld) -> None:
-        consumer, seen, failed = self.consumer(world, workers=8), list[tuple[str | None, int]](), list[int]()
+    def test_events_of_one_key_keep_their_order_while_others_go_on(self, harness: AsyncConsumerHarness) -> None:
+        consumer, seen, failed = self.consumer(harness, workers=8), list[tuple[str | None, int]](), list[int]()
 
         @consumer.on("thing.happened")
         async def handle(event: Received[Thing], connection: AsyncConnection) -> None:
@@ -133,16 +135,16 @@ class TestInOneLoop(InMemoryBroker, OnAsyncpg):
             await connection.execute(insert(effect).values(event_id=event.id, note=""))
             seen.append((event.key, event.payload.n))
 
-        world.send(*[world.message(n, key=f"k{n % 4}") for n in range(60)])
+        harness.send(*[harness.message(n, key=f"k{n % 4}") for n in range(60)])
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 60, WAIT)
         for k in range(4):
             assert [n for key, n in seen if key == f"k{k}"] == list(range(k, 60, 4))
 
     def test_a_handler_that_hangs_is_cancelled_reported_where_it_waits_and_tried_again(
-        self, world: AsyncWorld, caplog: pytest.LogCaptureFixture
+        self, harness: AsyncConsumerHarness, caplog: pytest.LogCaptureFixture
     ) -> None:
-        consumer, tries = self.consumer(world, handler_timeout=0.3), list[int]()
+        consumer, tries = self.consumer(harness, handler_timeout=0.3), list[int]()
 
         async def wait_for_nothing() -> None:
             await asyncio.Event().wait()
@@ -154,14 +156,14 @@ class TestInOneLoop(InMemoryBroker, OnAsyncpg):
             if len(tries) == 1:
                 await wait_for_nothing()
 
-        world.send(world.message())
+        harness.send(harness.message())
         with caplog.at_level(logging.ERROR, "pillarbox.consumer"), consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-        assert (len(tries), len(world.effects()), consumer.stats.timeouts) == (2, 1, 1)
+        assert (len(tries), len(harness.effects()), consumer.stats.timeouts) == (2, 1, 1)
         assert "in wait_for_nothing" in next(r.getMessage() for r in caplog.records if "timed out" in r.getMessage())
 
-    def test_a_stop_waits_for_handlers_and_cancels_them_at_the_deadline(self, world: AsyncWorld) -> None:
-        consumer, entered = self.consumer(world, workers=2, shutdown_timeout=0.3), threading.Event()
+    def test_a_stop_waits_for_handlers_and_cancels_them_at_the_deadline(self, harness: AsyncConsumerHarness) -> None:
+        consumer, entered = self.consumer(harness, workers=2, shutdown_timeout=0.3), threading.Event()
 
         @consumer.on("thing.happened")
         async def handle(event: Received[Thing], session: AsyncSession) -> None:
@@ -169,26 +171,28 @@ class TestInOneLoop(InMemoryBroker, OnAsyncpg):
             entered.set()
             await asyncio.Event().wait()
 
-        world.send(world.message())
+        harness.send(harness.message())
         running = consumer.start()
         assert entered.wait(WAIT)
         with pytest.raises(TimeoutError, match="is still running"):
             running.stop()
         running._thread.join(WAIT)
-        assert (world.effects(), consumer.stats.acknowledged) == ([], 0)
+        assert (harness.effects(), consumer.stats.acknowledged) == ([], 0)
 
-    def test_sync_handlers_and_sync_sessions_are_refused_where_they_are_written(self, world: AsyncWorld) -> None:
-        consumer = self.consumer(world)
+    def test_sync_handlers_and_sync_sessions_are_refused_where_they_are_written(
+        self, harness: AsyncConsumerHarness
+    ) -> None:
+        consumer = self.consumer(harness)
         with pytest.raises(InvalidHandlerError, match="not async"):
 
             @consumer.on("thing.happened")
             def handle(event: Received[Thing], session: AsyncSession) -> None: ...
 
     def test_a_url_of_an_async_driver_makes_an_async_consumer_and_names_a_missing_inbox(
-        self, world: AsyncWorld, postgres_url: str
+        self, harness: AsyncConsumerHarness, postgres_url: str
     ) -> None:
         url = postgres_url.replace("postgresql+psycopg", "postgresql+asyncpg")
-        consumer = self.consumer(world, database=url)
+        consumer = self.consumer(harness, database=url)
         assert consumer.asynchronous
 
         @consumer.on("thing.happened")

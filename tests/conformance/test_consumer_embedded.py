@@ -13,7 +13,7 @@ from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, ConsumerConformance, DeadCopy
-from pillarbox_lab.conformance.consumer_world import ConsumerWorld
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 
 
 class Embedded:
@@ -58,10 +58,10 @@ class TestEmbedded(ConsumerConformance):
         engine.dispose()
 
     def test_a_source_that_does_not_exist_is_named_at_the_start(
-        self, world: ConsumerWorld, under_test: Embedded
+        self, harness: ConsumerHarness, under_test: Embedded
     ) -> None:
         """The embedded log creates it instead."""
-        consumer = world.consumer_of_things(sources=["not-there-yet"])
+        consumer = harness.consumer_of_things(sources=["not-there-yet"])
         with consumer.start() as running:
-            world.send(world.message(destination="not-there-yet"))
+            harness.send(harness.message(destination="not-there-yet"))
             running.wait_until(lambda: consumer.stats.applied == 1)

@@ -11,7 +11,7 @@ from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import KEY, Message
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance
-from pillarbox_lab.conformance.publisher_world import Arrived
+from pillarbox_lab.conformance.publisher_harness import Arrived
 from tests.conformance.shared_database import shared_database
 from tests.nats_server import Streams
 

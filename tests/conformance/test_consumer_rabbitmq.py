@@ -12,7 +12,7 @@ from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance
-from pillarbox_lab.conformance.consumer_world import ConsumerWorld
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from tests.conformance.shared_database import shared_database
 
 
@@ -69,16 +69,16 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 
 
 class TestRabbitMQ(DeliveryConformance):
-    def test_each_consumer_name_applies_every_event(self, world: ConsumerWorld, under_test: Rabbit) -> None:
+    def test_each_consumer_name_applies_every_event(self, harness: ConsumerHarness, under_test: Rabbit) -> None:
         """On RabbitMQ each consumer has a queue of its own, bound to the same exchange."""
-        first, second = world.consumer_of_things(), world.consumer_of_things(sources=[f"{world.source}-2"])
-        under_test.channel.queue_declare(f"{world.source}-2", durable=True)
-        under_test.channel.queue_bind(f"{world.source}-2", world.source)
-        message = world.message()
-        world.send(message)
+        first, second = harness.consumer_of_things(), harness.consumer_of_things(sources=[f"{harness.source}-2"])
+        under_test.channel.queue_declare(f"{harness.source}-2", durable=True)
+        under_test.channel.queue_bind(f"{harness.source}-2", harness.source)
+        message = harness.message()
+        harness.send(message)
         with first.start(), second.start() as running:
             running.wait_until(lambda: first.stats.applied == second.stats.applied == 1, 30)
-        assert world.effects() == [message.event_id] * 2
+        assert harness.effects() == [message.event_id] * 2
 
 
 class TestRabbitMQ4(TestRabbitMQ):

@@ -11,7 +11,7 @@ from pillarbox.brokers.publishing import Outcome, Rejected
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message, to_headers
 from pillarbox_lab.conformance.publisher import PublisherConformance
-from pillarbox_lab.conformance.publisher_world import Arrived
+from pillarbox_lab.conformance.publisher_harness import Arrived
 from tests.servers import unique
 
 

@@ -12,7 +12,7 @@ from sqlalchemy import create_engine
 from pillarbox import Consumer, Received, event_type, install
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.message import from_wire
-from pillarbox_lab.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_harness import message
 from tests.conformance.test_kafka_publisher import Kafka
 from tests.servers import unique
 

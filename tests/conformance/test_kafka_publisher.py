@@ -12,7 +12,7 @@ from pillarbox.brokers.publishing import Confirmed, Publisher, Rejected
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.events.destination import Destination, Topic
 from pillarbox_lab.conformance.publisher import PublisherConformance
-from pillarbox_lab.conformance.publisher_world import Arrived, messages
+from pillarbox_lab.conformance.publisher_harness import Arrived, messages
 from tests.servers import bootstrap_of, unique
 
 

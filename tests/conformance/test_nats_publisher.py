@@ -13,7 +13,7 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher import PublisherConformance
-from pillarbox_lab.conformance.publisher_world import Arrived
+from pillarbox_lab.conformance.publisher_harness import Arrived
 from tests.nats_server import Streams
 from tests.servers import unique
 

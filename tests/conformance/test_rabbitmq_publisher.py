@@ -9,7 +9,7 @@ from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox_lab.conformance.publisher import PublisherConformance
-from pillarbox_lab.conformance.publisher_world import Arrived
+from pillarbox_lab.conformance.publisher_harness import Arrived
 from tests.servers import unique
 
 

@@ -12,7 +12,7 @@ from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.relay.store import Delivery, DeliveryKey, OrderingKey
 from pillarbox_lab.conformance.store import StoreConformance
-from pillarbox_lab.conformance.store_world import StoreCapabilities, StoredReceipt
+from pillarbox_lab.conformance.store_harness import StoreCapabilities, StoredReceipt
 from pillarbox_lab.memory_store.outbox import MemoryOutbox, MemoryTransaction, ReadyRow
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.servers import DATABASES, fresh_database

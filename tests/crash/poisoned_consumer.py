@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, faultpoints
-from pillarbox_lab.conformance.consumer_world import group_consumer_arguments
+from pillarbox_lab.conformance.consumer_harness import group_consumer_arguments
 
 INSERT = text("INSERT INTO conformance_effect (event_id, note) VALUES (:id, '')")
 

@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine, text
 
-from pillarbox_lab.conformance.consumer_world import ConsumerWorld
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import Rabbit
@@ -48,7 +48,7 @@ def mysql(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 
 def killed_and_followed(
-    world: ConsumerWorld, program: Program, point: str, follow: Callable[[], subprocess.Popen[str]]
+    world: ConsumerHarness, program: Program, point: str, follow: Callable[[], subprocess.Popen[str]]
 ) -> None:
     """``follow`` starts the next process, and returns when that has had everything, or will end by itself then."""
     with world.database.begin() as connection:
@@ -68,7 +68,7 @@ def killed_and_followed(
 
 def on_rabbitmq(engine: Engine, url: str, folder: Path, *, point: str, mode: str, driver: str) -> None:
     rabbit = Rabbit(url)
-    world = ConsumerWorld(rabbit, engine)
+    world = ConsumerHarness(rabbit, engine)
     database = engine.url.set(drivername=driver).render_as_string(hide_password=False)
 
     program = Program(folder, database, url, world.source, mode)
@@ -110,7 +110,7 @@ def test_a_kafka_consumer_killed_there_loses_nothing_and_applies_nothing_twice(
 ) -> None:
     """The follower is the same static member, so that the group need not find out first that the other one is dead."""
     kafka = Kafka(kafka_url, kafka_admin, make_topic)
-    world = ConsumerWorld(kafka, mysql)
+    world = ConsumerHarness(kafka, mysql)
     program = Program(
         tmp_path,
         mysql.url.render_as_string(hide_password=False),

@@ -14,7 +14,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine, text
 
-from pillarbox_lab.conformance.consumer_world import ConsumerWorld
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import Rabbit
@@ -32,14 +32,16 @@ def engine(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 @pytest.fixture
-def world(engine: Engine, rabbitmq_url: str) -> Iterator[ConsumerWorld]:
+def world(engine: Engine, rabbitmq_url: str) -> Iterator[ConsumerHarness]:
     rabbit = Rabbit(rabbitmq_url)
-    yield ConsumerWorld(rabbit, engine)
+    yield ConsumerHarness(rabbit, engine)
     rabbit.connection.close()
 
 
 @contextmanager
-def supervised(world: ConsumerWorld, log: Path, poison: list[str], lifetime: float = 0, **more: Any) -> Iterator[None]:
+def supervised(
+    world: ConsumerHarness, log: Path, poison: list[str], lifetime: float = 0, **more: Any
+) -> Iterator[None]:
     database = world.database.url.render_as_string(hide_password=False)
     arguments = {"name": "stock", "database": database, "broker": world.under_test.broker, "sources": [world.source]}
     told = json.dumps({"arguments": arguments | more, "poison": poison, "lifetime": lifetime})
@@ -52,12 +54,12 @@ def supervised(world: ConsumerWorld, log: Path, poison: list[str], lifetime: flo
             print(log.read_text())
 
 
-def given_up(world: ConsumerWorld) -> set[str]:
+def given_up(world: ConsumerHarness) -> set[str]:
     with world.database.connect() as connection:
         return set(connection.scalars(text("SELECT event_id FROM inbox_effect WHERE state = 'dead'")))
 
 
-def only_the_poison_is_set_aside(world: ConsumerWorld, folder: Path, places: list[int], **more: Any) -> None:
+def only_the_poison_is_set_aside(world: ConsumerHarness, folder: Path, places: list[int], **more: Any) -> None:
     sent = [world.message(n, key=f"k{n % 4}") for n in range(30)]
     poison, name = [sent[place].event_id for place in places], unique("stock")
     world.send(*sent)
@@ -71,13 +73,13 @@ def only_the_poison_is_set_aside(world: ConsumerWorld, folder: Path, places: lis
 
 
 def test_it_is_found_among_batches_and_workers_and_its_neighbours_are_applied(
-    world: ConsumerWorld, tmp_path: Path
+    world: ConsumerHarness, tmp_path: Path
 ) -> None:
     only_the_poison_is_set_aside(world, tmp_path, [9], batch=5, workers=3)
 
 
 @pytest.mark.long
-def test_two_are_found_by_an_async_consumer(world: ConsumerWorld, tmp_path: Path) -> None:
+def test_two_are_found_by_an_async_consumer(world: ConsumerHarness, tmp_path: Path) -> None:
     database = world.database.url.set(drivername="postgresql+asyncpg").render_as_string(hide_password=False)
     only_the_poison_is_set_aside(world, tmp_path, [9, 10], workers=3, database=database)
 
@@ -89,11 +91,11 @@ def test_it_is_found_on_kafka_which_tells_of_no_redelivery(
 ) -> None:
     kafka = Kafka(kafka_url, kafka_admin, make_topic)
     options = {"config": {"group.instance.id": "stock-1"}}
-    only_the_poison_is_set_aside(ConsumerWorld(kafka, engine), tmp_path, [9], broker_options=options)
+    only_the_poison_is_set_aside(ConsumerHarness(kafka, engine), tmp_path, [9], broker_options=options)
     kafka.clean_up()
 
 
-def test_a_slow_event_is_not_blamed_for_deaths_from_outside(world: ConsumerWorld, tmp_path: Path) -> None:
+def test_a_slow_event_is_not_blamed_for_deaths_from_outside(world: ConsumerHarness, tmp_path: Path) -> None:
     slow, log = world.message(1), tmp_path / "log"
     world.send(slow)
     with supervised(world, log, [slow.event_id], lifetime=0.7):

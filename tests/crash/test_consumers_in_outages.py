@@ -13,7 +13,7 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Received
-from pillarbox_lab.conformance.consumer_world import BrokerUnderTest, ConsumerWorld, Thing, write_effect
+from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest, ConsumerHarness, Thing, write_effect
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import Rabbit
@@ -64,7 +64,7 @@ def test_a_consumer_waits_a_minute_for_its_broker_and_goes_on(
     """M12: what was in hand is finished, what was not acknowledged comes again and is found by its mark."""
     ran: dict[str | None, list[int]] = defaultdict(list)
     with broker() as own:
-        world = ConsumerWorld(own.world(), engine)
+        world = ConsumerHarness(own.world(), engine)
         consumer = world.consumer(**mode)
 
         @consumer.on("thing.happened")

@@ -14,8 +14,8 @@ from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
+from pillarbox_lab.conformance.publisher_harness import message
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
-from pillarbox_lab.conformance.publisher_world import message
 from services.faults import ended, killed
 from tests.crash.test_order_in_outages import disturbing, in_topic, leader, settled
 from tests.publisher_pump import OrderedPump, copies

@@ -15,8 +15,8 @@ from confluent_kafka.admin import AdminClient
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
+from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
-from pillarbox_lab.conformance.publisher_world import Arrived
 from services.faults import killed, stopped
 from services.process import ServiceError
 from tests.publisher_pump import OrderedPump, copies

@@ -16,7 +16,7 @@ from confluent_kafka.admin import AdminClient
 from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Rejected, Unknown
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Destination, Exchange, Topic
-from pillarbox_lab.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_harness import message, messages
 from services.faults import killed, stopped
 from services.process import ServiceError
 from tests.rabbitmq_broker import queue_that_survives

@@ -3,8 +3,8 @@
 import pytest
 
 from pillarbox.events.destination import Topic
+from pillarbox_lab.conformance.publisher_harness import Arrived, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
-from pillarbox_lab.conformance.publisher_world import Arrived, messages
 
 MESSAGES = messages(Topic("orders"), 5, keys=2)  # even indexes share one key, odd indexes the other
 SENT = MESSAGES[:4]

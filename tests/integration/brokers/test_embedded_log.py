@@ -19,7 +19,7 @@ from pillarbox.brokers.publishing import Confirmed, Unavailable
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic
-from pillarbox_lab.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_harness import message, messages
 
 
 class Now:

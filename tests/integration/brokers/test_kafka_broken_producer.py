@@ -10,8 +10,8 @@ from confluent_kafka import Consumer, TopicPartition
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.destination import Topic
+from pillarbox_lab.conformance.publisher_harness import Arrived, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
-from pillarbox_lab.conformance.publisher_world import Arrived, messages
 from tests.kafka_broker import KafkaBroker
 from tests.servers import unique
 

@@ -13,7 +13,7 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_harness import message, messages
 from tests.deadlines import FOREVER
 from tests.kafka_broker import KafkaBroker
 from tests.kafka_java import java_quota

@@ -10,8 +10,8 @@ from pillarbox.brokers.publishing import Confirmed, Rejected, Unknown, Withheld
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
+from pillarbox_lab.conformance.publisher_harness import Arrived, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, assert_stopped_at, resend
-from pillarbox_lab.conformance.publisher_world import Arrived, messages
 from tests.deadlines import FOREVER
 from tests.kafka_broker import KafkaBroker
 from tests.matrix import in_rounds

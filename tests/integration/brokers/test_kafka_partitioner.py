@@ -9,7 +9,7 @@ from pillarbox.brokers.ordering import partition_of_key
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
-from pillarbox_lab.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_harness import message
 from tests.kafka_java import java_produce
 from tests.servers import bootstrap_of
 

@@ -17,7 +17,7 @@ from pillarbox.brokers.publishing import Confirmed
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Topic
 from pillarbox.relay_factory import relay_for
-from pillarbox_lab.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_harness import message
 from tests.kafka_broker import KafkaBroker
 from tests.servers import bootstrap_of, create_topic, unique
 from tests.waiting import wait_until

@@ -16,7 +16,7 @@ from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailab
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Topic
-from pillarbox_lab.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_harness import message, messages
 from tests.certificates import Authority
 from tests.deadlines import FOREVER
 from tests.kafka_broker import PASSWORD, KafkaBroker

@@ -9,7 +9,7 @@ from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import InvalidUrlError
 from pillarbox.events.destination import Topic
-from pillarbox_lab.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_harness import message
 from tests.kafka_broker import KafkaBroker
 from tests.servers import unique
 

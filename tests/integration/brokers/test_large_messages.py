@@ -10,7 +10,7 @@ SCRIPT = """
 import resource, sys
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox.brokers.registry import open_publisher
-from pillarbox_lab.conformance.publisher_world import messages
+from pillarbox_lab.conformance.publisher_harness import messages
 
 url, name = sys.argv[1:]
 there = Exchange("", name) if url.startswith("amqp") else Topic(name)

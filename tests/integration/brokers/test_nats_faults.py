@@ -19,8 +19,8 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox.testing.proxy import FaultProxy
+from pillarbox_lab.conformance.publisher_harness import message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
-from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.certificates import Authority
 from tests.deadlines import FOREVER
 from tests.nats_server import OwnNats, Streams, own_nats

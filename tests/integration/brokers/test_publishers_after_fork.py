@@ -13,7 +13,7 @@ from pillarbox.brokers.publishing import Confirmed, Publisher
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.events.destination import Destination, Exchange, Topic
-from pillarbox_lab.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_harness import message
 from tests.nats_server import Streams
 
 pytestmark = [
@@ -40,7 +40,7 @@ def test_a_child_of_a_process_that_publishes_to_kafka_ends_as_any_other(
 import os, sys, threading, time
 from pillarbox.events.destination import Topic
 from pillarbox.brokers.registry import open_publisher
-from pillarbox_lab.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_harness import message
 publisher = open_publisher({kafka_url!r}, deadline=10)
 publisher.publish([message(Topic({make_topic(1)!r}))])
 deadline = time.monotonic() + 20

@@ -10,7 +10,7 @@ import pytest
 
 from pillarbox.brokers.publishing import Confirmed, Unavailable
 from pillarbox.brokers.registry import make_publisher, open_publisher
-from pillarbox_lab.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_harness import message
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
 from tests.waiting import wait_until
 

@@ -15,7 +15,7 @@ from pillarbox.brokers.registry import make_publisher, open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_harness import message, messages
 from tests.deadlines import FOREVER
 from tests.management import Management
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker

@@ -12,8 +12,8 @@ from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailab
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox.events.message import Message
+from pillarbox_lab.conformance.publisher_harness import message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, assert_stopped_at, resend
-from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.management import Management
 from tests.matrix import in_rounds
 from tests.publisher_pump import OrderedPump

@@ -16,8 +16,8 @@ import pytest
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import BrokerUnavailableError
+from pillarbox_lab.conformance.publisher_harness import Arrived, message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
-from pillarbox_lab.conformance.publisher_world import Arrived, message, messages
 from tests.certificates import Authority
 from tests.deadlines import FOREVER
 from tests.own_rabbitmq import OwnRabbitMQ, own_rabbitmq

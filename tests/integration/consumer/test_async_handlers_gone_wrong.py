@@ -12,8 +12,8 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from pillarbox import Consumer, ConsumerSettings, FailurePolicy, Received
 from pillarbox.db.consumer_engine import consumer_async_engine
-from pillarbox_lab.conformance.consumer_world import QUICK_RETRY, WAIT, Thing, effect
-from tests.conformance.async_face import AsyncWorld
+from pillarbox_lab.conformance.consumer_harness import QUICK_RETRY, WAIT, Thing, effect
+from tests.conformance.async_harness import AsyncConsumerHarness
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.deadlines import FOREVER
@@ -26,33 +26,33 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 
 
 @pytest.fixture
-def world(database: Engine) -> AsyncWorld:
+def harness(database: Engine) -> AsyncConsumerHarness:
     url = database.url.set(drivername="postgresql+asyncpg").render_as_string(hide_password=False)
-    return AsyncWorld(InMemory(), database, consumer_async_engine(url, connections=2))
+    return AsyncConsumerHarness(InMemory(), database, consumer_async_engine(url, connections=2))
 
 
-def a_consumer(world: AsyncWorld, drain: float = 10.0) -> Consumer:
-    broker = world.under_test.broker
+def a_consumer(harness: AsyncConsumerHarness, drain: float = 10.0) -> Consumer:
+    broker = harness.under_test.broker
     return Consumer(
         "gone-wrong",
-        database=world.engine,
+        database=harness.engine,
         broker=broker,
-        sources=[world.source],
+        sources=[harness.source],
         settings=ConsumerSettings(shutdown_timeout=drain),
         failures=FailurePolicy(retry=QUICK_RETRY),
     )
 
 
 def test_a_handler_that_exits_ends_the_consumer_instead_of_its_loop_alone_and_the_log_says_so(
-    world: AsyncWorld, caplog: pytest.LogCaptureFixture
+    harness: AsyncConsumerHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    consumer = a_consumer(world)
+    consumer = a_consumer(harness)
 
     @consumer.on("thing.happened")
     async def handle(event: Received[Thing]) -> None:
         sys.exit(3)
 
-    world.send(world.message())
+    harness.send(harness.message())
     running = consumer.start()
     with pytest.raises(SystemExit):
         running.wait_until(lambda: False, WAIT)
@@ -61,9 +61,9 @@ def test_a_handler_that_exits_ends_the_consumer_instead_of_its_loop_alone_and_th
 
 
 def test_a_forgotten_task_that_exits_leaves_the_loop_to_the_others(
-    world: AsyncWorld, caplog: pytest.LogCaptureFixture
+    harness: AsyncConsumerHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    consumer, forgotten = a_consumer(world), list[asyncio.Future[None]]()
+    consumer, forgotten = a_consumer(harness), list[asyncio.Future[None]]()
 
     async def leave() -> None:
         sys.exit(3)
@@ -73,15 +73,17 @@ def test_a_forgotten_task_that_exits_leaves_the_loop_to_the_others(
         forgotten.append(asyncio.ensure_future(leave()))
         await session.execute(insert(effect).values(event_id=event.id, note=""))
 
-    world.send(world.message(1), world.message(2))
+    harness.send(harness.message(1), harness.message(2))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
     assert "SystemExit(3)" in caplog.text
     assert all(isinstance(one.exception(), SystemExit) for one in forgotten)
 
 
-def test_a_handler_whose_own_task_was_cancelled_has_failed_and_its_consumer_goes_on(world: AsyncWorld) -> None:
-    consumer = a_consumer(world)
+def test_a_handler_whose_own_task_was_cancelled_has_failed_and_its_consumer_goes_on(
+    harness: AsyncConsumerHarness,
+) -> None:
+    consumer = a_consumer(harness)
 
     @consumer.on("thing.happened")
     async def handle(event: Received[Thing], session: AsyncSession) -> None:
@@ -91,21 +93,23 @@ def test_a_handler_whose_own_task_was_cancelled_has_failed_and_its_consumer_goes
             await inner
         await session.execute(insert(effect).values(event_id=event.id, note=""))
 
-    world.send(world.message(1), world.message(2))
+    harness.send(harness.message(1), harness.message(2))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
     assert (consumer.stats.dead, consumer.stats.applied) == (1, 1)
 
 
-def test_a_handler_that_blocks_the_loop_does_not_keep_the_consumer_long_after_its_drain(world: AsyncWorld) -> None:
-    consumer, entered, let_go = a_consumer(world, drain=0.2), threading.Event(), threading.Event()
+def test_a_handler_that_blocks_the_loop_does_not_keep_the_consumer_long_after_its_drain(
+    harness: AsyncConsumerHarness,
+) -> None:
+    consumer, entered, let_go = a_consumer(harness, drain=0.2), threading.Event(), threading.Event()
 
     @consumer.on("thing.happened")
     async def handle(event: Received[Thing]) -> None:
         entered.set()
         let_go.wait(FOREVER)
 
-    world.send(world.message())
+    harness.send(harness.message())
     running = consumer.start()
     assert entered.wait(WAIT)
     consumer.stop()
@@ -115,8 +119,8 @@ def test_a_handler_that_blocks_the_loop_does_not_keep_the_consumer_long_after_it
     assert stopped_while_blocked
 
 
-def test_a_forgotten_task_cannot_write_into_the_next_events_transaction(world: AsyncWorld) -> None:
-    consumer, errors = a_consumer(world), list[BaseException | None]()
+def test_a_forgotten_task_cannot_write_into_the_next_events_transaction(harness: AsyncConsumerHarness) -> None:
+    consumer, errors = a_consumer(harness), list[BaseException | None]()
     first_ended, tried = asyncio.Event(), asyncio.Event()
 
     async def write_late(session: AsyncSession) -> None:
@@ -139,8 +143,8 @@ def test_a_forgotten_task_cannot_write_into_the_next_events_transaction(world: A
             first_ended.set()
             await asyncio.wait_for(tried.wait(), WAIT)
 
-    world.send(world.message(1), world.message(2))
+    harness.send(harness.message(1), harness.message(2))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
     assert errors[0] is not None
-    assert "late" not in world.effects()
+    assert "late" not in harness.effects()

@@ -20,7 +20,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, InvalidConsumerError, TablesMissingError
 from pillarbox.inbox.deduplication_sql import insert_record, insert_records_nowait
 from pillarbox.testing.proxy import FaultProxy
-from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, crash_at, write_effect
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, crash_at, write_effect
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 
@@ -31,12 +31,12 @@ QUICK = RetryPolicy(base=0.01, cap=0.02, max_attempts=3)
 class BehindProxy:
     """The consumer reaches its database through a proxy, the test reaches it directly."""
 
-    world: ConsumerWorld
+    harness: ConsumerHarness
     proxy: FaultProxy
     engine: Engine
 
     def consumer(self, **changes: Any) -> Consumer:
-        return self.world.consumer_of_things(database=self.engine, **changes)
+        return self.harness.consumer_of_things(database=self.engine, **changes)
 
 
 @pytest.fixture(scope="module", params=["postgres", "mysql"])
@@ -59,7 +59,7 @@ def behind(direct: Engine) -> Iterator[BehindProxy]:
         engine = create_engine(
             direct.url.set(host="127.0.0.1", port=proxy.port), connect_args={"connect_timeout": 1}, pool_size=1
         )
-        yield BehindProxy(ConsumerWorld(InMemory(), direct), proxy, engine)
+        yield BehindProxy(ConsumerHarness(InMemory(), direct), proxy, engine)
         engine.dispose()
 
 
@@ -75,20 +75,20 @@ def _no_long_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_an_outage_between_events_is_waited_out_and_charged_to_nobody(behind: BehindProxy) -> None:
     consumer = behind.consumer(retry=RetryPolicy(max_attempts=1))
-    behind.world.send(behind.world.message(1))
+    behind.harness.send(behind.harness.message(1))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied == 1)
         behind.proxy.refuse()
-        behind.world.send(behind.world.message(2), behind.world.message(3))
+        behind.harness.send(behind.harness.message(2), behind.harness.message(3))
         running.wait_until(lambda: consumer.stats.database_unavailable > 3)
         behind.proxy.heal()
         running.wait_until(lambda: consumer.stats.acknowledged == 3)
-    assert behind.world.notes() == ["1", "2", "3"]
+    assert behind.harness.notes() == ["1", "2", "3"]
     assert (consumer.stats.retried, consumer.stats.dead) == (0, 0)
 
 
 def test_a_connection_that_breaks_while_a_handler_works_is_not_the_handlers_fault(behind: BehindProxy) -> None:
-    consumer = behind.world.consumer(database=behind.engine, retry=RetryPolicy(max_attempts=1))
+    consumer = behind.harness.consumer(database=behind.engine, retry=RetryPolicy(max_attempts=1))
     tries = list[int]()
 
     @consumer.on("thing.happened")
@@ -98,10 +98,10 @@ def test_a_connection_that_breaks_while_a_handler_works_is_not_the_handlers_faul
             behind.proxy.cut()
         write_effect(session, event.id)
 
-    behind.world.send(behind.world.message())
+    behind.harness.send(behind.harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    assert (len(tries), len(behind.world.effects()), consumer.stats.dead) == (2, 1, 0)
+    assert (len(tries), len(behind.harness.effects()), consumer.stats.dead) == (2, 1, 0)
     assert consumer.stats.database_unavailable >= 1
 
 
@@ -110,7 +110,7 @@ def test_a_server_that_stops_taking_writes_while_a_handler_works_is_not_the_hand
     behind: BehindProxy, mysql: int, postgres: str
 ) -> None:
     """The mark was written just before."""
-    consumer = behind.world.consumer(database=behind.engine, retry=RetryPolicy(max_attempts=1))
+    consumer = behind.harness.consumer(database=behind.engine, retry=RetryPolicy(max_attempts=1))
     refusals = {
         "mysql": f"SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = {mysql}",
         "postgresql": f"DO $$ BEGIN RAISE 'refused' USING ERRCODE = '{postgres}'; END $$",
@@ -124,10 +124,10 @@ def test_a_server_that_stops_taking_writes_while_a_handler_works_is_not_the_hand
             session.connection().exec_driver_sql(refusals[behind.engine.dialect.name])
         write_effect(session, event.id)
 
-    behind.world.send(behind.world.message())
+    behind.harness.send(behind.harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    assert (len(tries), len(behind.world.effects()), consumer.stats.dead) == (2, 1, 0)
+    assert (len(tries), len(behind.harness.effects()), consumer.stats.dead) == (2, 1, 0)
 
 
 @pytest.mark.parametrize("write", [write_effect, write_and_swallow])
@@ -135,7 +135,7 @@ def test_an_event_whose_handler_loses_the_database_each_time_is_set_aside(
     behind: BehindProxy, write: Callable[[Session, str, str], None]
 ) -> None:
     """A statement larger than the server's packet ends the connection; the events behind it must not wait for ever."""
-    consumer = behind.world.consumer(database=behind.engine)
+    consumer = behind.harness.consumer(database=behind.engine)
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -143,10 +143,10 @@ def test_an_event_whose_handler_loses_the_database_each_time_is_set_aside(
             behind.proxy.cut()
         write(session, event.id, str(event.payload.n))
 
-    behind.world.send(behind.world.message(1), behind.world.message(2))
+    behind.harness.send(behind.harness.message(1), behind.harness.message(2))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 2)
-    assert behind.world.notes() == ["2"]
+    assert behind.harness.notes() == ["2"]
     assert (consumer.stats.dead, consumer.stats.retried) == (1, 0)
     assert consumer.stats.database_unavailable >= 9  # more where the server keeps the mark for a moment after the cut
 
@@ -158,8 +158,8 @@ def test_a_postgresql_connection_that_is_stuck_in_a_statement_is_not_the_handler
     """If a connection breaks while psycopg sends a statement, libpq can go on reporting it as busy, not as closed."""
     engine = consumer_engine(postgres_url)
     install(engine, ["inbox"])
-    world = ConsumerWorld(InMemory(), engine)
-    consumer, tries = world.consumer(retry=RetryPolicy(max_attempts=1)), list[int]()
+    harness = ConsumerHarness(InMemory(), engine)
+    consumer, tries = harness.consumer(retry=RetryPolicy(max_attempts=1)), list[int]()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -168,17 +168,17 @@ def test_a_postgresql_connection_that_is_stuck_in_a_statement_is_not_the_handler
             session.connection().connection.driver_connection.pgconn.send_query(b"SELECT 1")
         write(session, event.id, "written")
 
-    world.send(world.message())
+    harness.send(harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    assert (world.notes(), consumer.stats.dead) == (["written"], 0)
+    assert (harness.notes(), consumer.stats.dead) == (["written"], 0)
     engine.dispose()
 
 
 @pytest.mark.parametrize("statement", ["ROLLBACK", "SELECT nothing FROM no_such_table"])
 def test_a_transaction_that_the_server_undid_is_never_taken_for_applied(behind: BehindProxy, statement: str) -> None:
     """MySQL undoes it at a deadlock and goes on in a new one, PostgreSQL at any error; past SQLAlchemy, too."""
-    consumer, tries = behind.world.consumer(), list[int]()
+    consumer, tries = behind.harness.consumer(), list[int]()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -192,16 +192,16 @@ def test_a_transaction_that_the_server_undid_is_never_taken_for_applied(behind: 
                     session.execute(text("SELECT nothing FROM no_such_table"))
         write_effect(session, event.id, "second")
 
-    behind.world.send(behind.world.message())
+    behind.harness.send(behind.harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    assert behind.world.notes() == ["first", "second"]
-    assert behind.world.marks(consumer) == consumer.stats.applied == 1
+    assert behind.harness.notes() == ["first", "second"]
+    assert behind.harness.marks(consumer) == consumer.stats.applied == 1
 
 
 def test_a_commit_whose_answer_was_lost_is_found_done_by_its_mark(behind: BehindProxy) -> None:
     consumer = behind.consumer(retry=RetryPolicy(max_attempts=1))
-    behind.world.send(behind.world.message())
+    behind.harness.send(behind.harness.message())
 
     def lose_it() -> bool:
         behind.proxy.drop_responses()
@@ -211,22 +211,22 @@ def test_a_commit_whose_answer_was_lost_is_found_done_by_its_mark(behind: Behind
     with crash_at("consumer.after-handler", when=lose_it), consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
     assert (consumer.stats.applied, consumer.stats.duplicates, consumer.stats.database_unavailable) == (0, 1, 1)
-    assert len(behind.world.effects()) == 1
+    assert len(behind.harness.effects()) == 1
 
 
 def test_a_stop_during_an_outage_is_prompt_and_acknowledges_nothing(behind: BehindProxy) -> None:
     consumer = behind.consumer()
     with consumer.start() as running:
         behind.proxy.refuse()
-        behind.world.send(behind.world.message())
+        behind.harness.send(behind.harness.message())
         running.wait_until(lambda: consumer.stats.database_unavailable > 0)
     assert consumer.stats.acknowledged == 0
-    assert behind.world.under_test.unacknowledged(behind.world.source, consumer.name) == 1
+    assert behind.harness.under_test.unacknowledged(behind.harness.source, consumer.name) == 1
 
 
 def test_two_copies_of_one_event_never_run_their_handlers_at_the_same_time(behind: BehindProxy) -> None:
     """C030: the mark is taken before the handler, so the second copy waits for the first, and then skips."""
-    first, second = (behind.world.consumer("same") for _ in range(2))
+    first, second = (behind.harness.consumer("same") for _ in range(2))
     mails, entered, both_in = list[str](), threading.Event(), threading.Barrier(2)
 
     def mail(event: Received[Thing], session: Session) -> None:
@@ -238,34 +238,34 @@ def test_two_copies_of_one_event_never_run_their_handlers_at_the_same_time(behin
 
     for consumer in (first, second):
         consumer.on("thing.happened")(mail)
-    message = behind.world.message()
+    message = behind.harness.message()
     with first.start() as running, second.start():
-        behind.world.send(message, message)
+        behind.harness.send(message, message)
         running.wait_until(lambda: first.stats.acknowledged + second.stats.acknowledged == 2)
-    assert mails == behind.world.effects() == [message.event_id]
+    assert mails == behind.harness.effects() == [message.event_id]
     assert first.stats.duplicates + second.stats.duplicates == 1
 
 
 def test_a_duplicate_leaves_the_connection_usable(behind: BehindProxy) -> None:
     """C031: on PostgreSQL a violated key would abort the transaction, and whatever follows in it."""
     consumer = behind.consumer(retry=RetryPolicy(max_attempts=1))
-    message = behind.world.message(1)
-    behind.world.send(message, message, behind.world.message(2))
+    message = behind.harness.message(1)
+    behind.harness.send(message, message, behind.harness.message(2))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 3)
-    assert behind.world.notes() == ["1", "2"]
+    assert behind.harness.notes() == ["1", "2"]
     assert (consumer.stats.database_unavailable, consumer.stats.dead) == (0, 0)
 
 
 @pytest.mark.matrix("each_case_and_database")
 def test_a_deadlock_is_tried_again(behind: BehindProxy) -> None:
     """The victim of a deadlock is rolled back by the server; the next attempt goes through."""
-    world = behind.world
-    one, other = world.message(1), world.message(2)
-    with world.database.begin() as connection:
+    harness = behind.harness
+    one, other = harness.message(1), harness.message(2)
+    with harness.database.begin() as connection:
         write_effect_row(connection, "row-a")
         write_effect_row(connection, "row-b")
-    consumers, meet = [world.consumer("a"), world.consumer("b")], threading.Barrier(2)
+    consumers, meet = [harness.consumer("a"), harness.consumer("b")], threading.Barrier(2)
     first_try = {"a": True, "b": True}
 
     def update_both(name: str, order: tuple[str, str]) -> Any:
@@ -285,7 +285,7 @@ def test_a_deadlock_is_tried_again(behind: BehindProxy) -> None:
     consumers[0].on("thing.happened")(update_both("a", ("row-a", "row-b")))
     consumers[1].on("thing.happened")(update_both("b", ("row-b", "row-a")))
     with consumers[0].start() as running, consumers[1].start():
-        world.send(one, other._replace(event_id=one.event_id))
+        harness.send(one, other._replace(event_id=one.event_id))
         running.wait_until(lambda: sum(c.stats.applied for c in consumers) >= 2, 20)
     assert sum(c.stats.retried for c in consumers) >= 1
     assert sum(c.stats.dead for c in consumers) == 0
@@ -329,8 +329,8 @@ def test_a_handler_that_would_end_the_transaction_takes_no_neighbour_of_its_batc
     direct: Engine, statement: str
 ) -> None:
     """DDL commits implicitly on MySQL, even when it fails."""
-    world = ConsumerWorld(InMemory(), direct)
-    consumer = world.consumer(batch=3, retry=QUICK)
+    harness = ConsumerHarness(InMemory(), direct)
+    consumer = harness.consumer(batch=3, retry=QUICK)
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -340,16 +340,16 @@ def test_a_handler_that_would_end_the_transaction_takes_no_neighbour_of_its_batc
         elif event.payload.n == 1:
             session.execute(text(statement))
 
-    world.send(*[world.message(n) for n in range(3)])
+    harness.send(*[harness.message(n) for n in range(3)])
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 3)
-    assert (sorted(world.notes()), world.marks(consumer), len(world.dead(consumer))) == (["0", "2"], 2, 1)
+    assert (sorted(harness.notes()), harness.marks(consumer), len(harness.dead(consumer))) == (["0", "2"], 2, 1)
 
 
 def test_a_commit_that_could_not_be_refused_is_noticed(direct: Engine) -> None:
     """The event is set aside at once, and its mark does not stay behind."""
-    world = ConsumerWorld(InMemory(), direct)
-    consumer = world.consumer()
+    harness = ConsumerHarness(InMemory(), direct)
+    consumer = harness.consumer()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -357,29 +357,29 @@ def test_a_commit_that_could_not_be_refused_is_noticed(direct: Engine) -> None:
         session.execute(text("/*! COMMIT */" if direct.dialect.name == "mysql" else "SELECT 1; COMMIT"))
         write_effect(session, event.id, "after")
 
-    world.send(world.message())
+    harness.send(harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    (dead,) = world.dead(consumer)
+    (dead,) = harness.dead(consumer)
     assert "PB-043" in dead.headers["deadLetterReason"]
     assert "may have been committed" in dead.headers["deadLetterReason"]
-    assert (dead.headers["deadLetterAttempts"], world.notes(), world.marks(consumer)) == ("1", ["before"], 0)
+    assert (dead.headers["deadLetterAttempts"], harness.notes(), harness.marks(consumer)) == ("1", ["before"], 0)
 
 
 def test_an_engine_in_autocommit_is_used_in_transactions_or_refused(direct: Engine, sqlite_url: str) -> None:
     engine = create_engine(direct.url, isolation_level="AUTOCOMMIT")
-    world = ConsumerWorld(InMemory(), engine)
-    consumer = world.consumer()
+    harness = ConsumerHarness(InMemory(), engine)
+    consumer = harness.consumer()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         write_effect(session, event.id)
         raise ValueError("nothing of this may stay")
 
-    world.send(world.message())
+    harness.send(harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 1)
-    assert world.effects() == []
+    assert harness.effects() == []
     engine.dispose()
     sqlite = create_engine(sqlite_url, isolation_level="AUTOCOMMIT")
     install(consumer_engine(sqlite_url), ["inbox"])
@@ -398,11 +398,11 @@ def test_a_copy_of_an_event_in_a_frozen_process_holds_up_no_other_event(
     """Its transaction keeps the mark; the one worker of the healthy consumer does not wait for it."""
     if batch > 1 and direct.dialect.name == "mysql":
         pytest.skip("a batch waits there for as long as innodb_lock_wait_timeout says")
-    consumer = behind.world.consumer_of_things(workers=1, batch=batch)
-    messages = [behind.world.message(n, key=str(n)) for n in range(1, 9)]
+    consumer = behind.harness.consumer_of_things(workers=1, batch=batch)
+    messages = [behind.harness.message(n, key=str(n)) for n in range(1, 9)]
     with direct.connect() as frozen:
         insert_record(frozen, consumer.name, messages[2].event_id)
-        behind.world.send(*messages)
+        behind.harness.send(*messages)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.applied == 7)
             running.wait_until(lambda: "is delayed because its inbox record is locked by" in caplog.text)
@@ -414,12 +414,12 @@ def test_a_copy_of_an_event_in_a_frozen_process_holds_up_no_other_event(
 def test_the_server_ends_the_transaction_of_a_frozen_consumer(direct: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     """And a consumer that had nothing to do for as long goes on without an error."""
     monkeypatch.setattr(inbox_connection, "IDLE_TIMEOUT_SECONDS", 2.0)
-    world = ConsumerWorld(InMemory(), direct)
-    consumer, message = world.consumer_of_things(), world.message()
+    harness = ConsumerHarness(InMemory(), direct)
+    consumer, message = harness.consumer_of_things(), harness.message()
     frozen, idle = InboxConnection(direct), InboxConnection(direct)
     assert idle.write(lambda connection: insert_record(connection, consumer.name, "before"))
     insert_records_nowait(frozen.begin().connection(), consumer.name, [message.event_id], frozen.idle_timeout)
-    world.send(message)
+    harness.send(message)
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied == 1)
     assert idle.write(lambda connection: insert_record(connection, consumer.name, "after"))

@@ -13,34 +13,34 @@ from pillarbox.brokers.embedded.source import EmbeddedSource
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
-from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from tests.conformance.test_consumer_embedded import Embedded
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[ConsumerWorld]:
+def harness(tmp_path: Path) -> Iterator[ConsumerHarness]:
     engine = consumer_engine(f"sqlite:///{tmp_path / 'inbox.db'}")
     install(engine, ["inbox"])
     under_test = Embedded(tmp_path / "events.log")
-    yield ConsumerWorld(under_test, engine)
+    yield ConsumerHarness(under_test, engine)
     under_test.log.close()
     engine.dispose()
 
 
-def test_two_members_share_the_partitions_and_apply_everything_once(world: ConsumerWorld) -> None:
-    first, second = (world.consumer_of_things("shared", broker_options={"lease": 1.0}) for _ in range(2))
+def test_two_members_share_the_partitions_and_apply_everything_once(harness: ConsumerHarness) -> None:
+    first, second = (harness.consumer_of_things("shared", broker_options={"lease": 1.0}) for _ in range(2))
     with first.start(), second.start() as running:
-        running.wait_until(lambda: world.send(world.message(key=str(time.monotonic()))) or second.stats.applied > 0)
-        sent = len(world.under_test.log.records(world.source))  # type: ignore[attr-defined]
-        running.wait_until(lambda: len(world.effects()) == sent)
+        running.wait_until(lambda: harness.send(harness.message(key=str(time.monotonic()))) or second.stats.applied > 0)
+        sent = len(harness.under_test.log.records(harness.source))  # type: ignore[attr-defined]
+        running.wait_until(lambda: len(harness.effects()) == sent)
     assert first.stats.applied + second.stats.applied == sent
     assert first.stats.applied > 0
-    world.assert_all_acknowledged(first)
+    harness.assert_all_acknowledged(first)
 
 
-def test_a_handler_may_take_longer_than_the_lease(world: ConsumerWorld) -> None:
+def test_a_handler_may_take_longer_than_the_lease(harness: ConsumerHarness) -> None:
     entered, runs = threading.Event(), list[int]()
-    first, second = (world.consumer("shared", broker_options={"lease": 0.4}) for _ in range(2))
+    first, second = (harness.consumer("shared", broker_options={"lease": 0.4}) for _ in range(2))
 
     def slow(event: Received[Thing], session: Session) -> None:
         runs.append(event.payload.n)
@@ -50,7 +50,7 @@ def test_a_handler_may_take_longer_than_the_lease(world: ConsumerWorld) -> None:
 
     for consumer in (first, second):
         consumer.on("thing.happened")(slow)
-    world.send(world.message(1))
+    harness.send(harness.message(1))
     with first.start() as running:
         assert entered.wait(5)
         with second.start():

@@ -21,8 +21,8 @@ from pillarbox.brokers.kafka.reader import readable_headers
 from pillarbox.brokers.nats.headers import parse_header_block
 from pillarbox.brokers.registry import open_dead_letters
 from pillarbox_lab.conformance.consumer_dead_letters import look, send_again
-from pillarbox_lab.conformance.consumer_world import WAIT, ConsumerWorld
-from pillarbox_lab.conformance.source_world import SourceWorld, fetch
+from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness
+from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_nats import Nats
@@ -134,13 +134,13 @@ def test_distinct_events_are_each_applied_once(broker: Any, database: Engine) ->
     events = [event(event_id) for event_id in ids]
     for source in (b"/eu", b"/us", b"/\xe4", b"/\xfc"):
         events += [cloudevent(source, b"1001"), cloudevent(source, uuid)]
-    world = ConsumerWorld(broker, database)
-    broker.send_raw(world.source, [(headers, BODY) for headers in events * 2])
-    consumer = world.consumer_of_things()
+    harness = ConsumerHarness(broker, database)
+    broker.send_raw(harness.source, [(headers, BODY) for headers in events * 2])
+    consumer = harness.consumer_of_things()
     stats = consumer.stats
     with consumer.start() as running:
         running.wait_until(lambda: stats.applied + stats.duplicates + stats.dead == 2 * len(events), WAIT)
-    assert (len(set(world.effects())), stats.applied, stats.duplicates) == (len(events),) * 3
+    assert (len(set(harness.effects())), stats.applied, stats.duplicates) == (len(events),) * 3
 
 
 def random_headers(rng: random.Random, broker: Any) -> Headers:
@@ -159,12 +159,12 @@ def test_random_headers_reach_the_dead_letters_unchanged(broker: Any, database: 
     rng = random.Random(seed)
     sent = {f"e-{n}": event(b"e-%d" % n) | random_headers(rng, broker) for n in range(count)}
     sent["e-1"][b"deadLetterReplayed"] = b"0/0"
-    world = ConsumerWorld(broker, database)
-    broker.send_raw(world.source, [*((headers, b"not JSON") for headers in sent.values()), (event(b"last"), BODY)])
-    consumer = world.consumer_of_things()
+    harness = ConsumerHarness(broker, database)
+    broker.send_raw(harness.source, [*((headers, b"not JSON") for headers in sent.values()), (event(b"last"), BODY)])
+    consumer = harness.consumer_of_things()
     with consumer.start() as running:
         running.wait_until(lambda: (consumer.stats.applied, consumer.stats.dead) == (1, count), 4 * WAIT)
-    with open_dead_letters(broker.broker, consumer.name, world.source) as queue:
+    with open_dead_letters(broker.broker, consumer.name, harness.source) as queue:
         dead = {message.event_id: message for message in queue.messages()}
     assert dead.keys() == sent.keys()
     for event_id, headers in sent.items():
@@ -174,12 +174,12 @@ def test_random_headers_reach_the_dead_letters_unchanged(broker: Any, database: 
 @pytest.mark.parametrize("broker", ["nats"], indirect=True)
 @pytest.mark.parametrize("first", [b"one", b"\xff"], ids=["plain", "escaped"])
 def test_a_nats_dead_letter_keeps_every_value_of_a_repeated_header(broker: RawNats, first: bytes) -> None:
-    world = SourceWorld(broker)
-    broker.send_raw(world.source, [({b"tag": first + b"\r\ntag: two"}, BODY)])
-    with world.member() as member:
+    harness = SourceHarness(broker)
+    broker.send_raw(harness.source, [({b"tag": first + b"\r\ntag: two"}, BODY)])
+    with harness.member() as member:
         (message,) = fetch(member, 1)
         member.dead_letter(message, "failed", 1)
-    (dead,) = look(world)
+    (dead,) = look(harness)
     assert message.headers == {"tag": "two"}
     values = [value.encode(errors="surrogateescape") for name, value in dead.handle[0].items() if str(name) == "tag"]
     assert values == [first, b"two"]
@@ -196,17 +196,17 @@ def test_a_kafka_header_name_that_is_not_utf8_does_not_crash_the_consumer(
     async def send() -> None:
         async with AIOKafkaProducer(bootstrap_servers=bootstrap_of(broker.broker)) as producer:
             headers = [("id", b"1"), (InvalidName("x"), b"x"), ("tenant", b"a"), (InvalidName("y"), b"y")]
-            await producer.send_and_wait(world.source, BODY, partition=0, headers=headers)
+            await producer.send_and_wait(harness.source, BODY, partition=0, headers=headers)
 
     # Only the pure Python encoder lets a name choose its own bytes.
     for module in ("producer", "message_accumulator"):
         monkeypatch.setattr(f"aiokafka.producer.{module}.DefaultRecordBatchBuilder", _DefaultRecordBatchBuilderPy)
-    world = SourceWorld(broker)
-    broker.send_raw(world.source, [(event(b"0"), BODY)] * 50)  # CPython behaves differently after many calls
+    harness = SourceHarness(broker)
+    broker.send_raw(harness.source, [(event(b"0"), BODY)] * 50)  # CPython behaves differently after many calls
     asyncio.run(send())
-    with world.member() as member:
+    with harness.member() as member:
         member.dead_letter(fetch(member, 51)[-1], "unreadable", 1)
-    (dead,) = look(world)
+    (dead,) = look(harness)
     assert readable_headers(dead.handle)[:4] == [("id", b"1"), ("\ufffd", b"x"), ("tenant", b"a"), ("\ufffd", b"y")]
 
 
@@ -225,12 +225,12 @@ def random_amqp_value(rng: random.Random, depth: int = 0) -> bytes:
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "rabbitmq4"], indirect=True)
 def test_amqp_values_of_every_type_survive_retry_dead_letter_and_replay(broker: RawRabbit) -> None:
-    world, rng, nested = SourceWorld(broker), random.Random(1), b"V"
+    harness, rng, nested = SourceHarness(broker), random.Random(1), b"V"
     for _ in range(1_200):
         nested = sized(b"A", nested)
     # RabbitMQ drops a message on its way into a queue that x-death already names.
     death = {
-        b"queue": sized(b"S", f"{world.source}.{world.consumer}.retry".encode()),
+        b"queue": sized(b"S", f"{harness.source}.{harness.consumer}.retry".encode()),
         b"reason": sized(b"S", b"expired"),
     }
     death |= {b"count": b"l" + struct.pack(">q", 1)}
@@ -243,8 +243,8 @@ def test_amqp_values_of_every_type_survive_retry_dead_letter_and_replay(broker: 
     ]
     for number, table in enumerate(tables):
         # The lowest flag announces more flags, which RabbitMQ ignores.
-        broker.channel.basic_publish("", world.source, b"%d" % number, RawProperties(table, flags=number % 2))
-    with world.member() as member:
+        broker.channel.basic_publish("", harness.source, b"%d" % number, RawProperties(table, flags=number % 2))
+    with harness.member() as member:
         first = fetch(member, len(tables))
         for message in first:
             member.retry_later(message, 0.1, "failed", 1)
@@ -253,7 +253,7 @@ def test_amqp_values_of_every_type_survive_retry_dead_letter_and_replay(broker: 
         for message in retried:
             member.dead_letter(message, "failed again", 2)
         member.acknowledge(retried)
-        send_again(world, DeadLetterFilter())
+        send_again(harness, DeadLetterFilter())
         replayed = fetch(member, len(tables))
     assert first[2].headers == {"large": "1e+30", "fraction": "3.75"}
     assert sorted(int(message.body) for message in replayed) == [*range(len(tables))]

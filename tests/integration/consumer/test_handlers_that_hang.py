@@ -10,7 +10,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Received
-from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 
@@ -24,34 +24,34 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 
 
 @pytest.fixture
-def world(database: Engine) -> ConsumerWorld:
-    return ConsumerWorld(InMemory(), database)
+def harness(database: Engine) -> ConsumerHarness:
+    return ConsumerHarness(InMemory(), database)
 
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_a_statement_that_takes_too_long_is_cancelled_and_the_event_tried_again(
-    world: ConsumerWorld, workers: int
+    harness: ConsumerHarness, workers: int
 ) -> None:
-    consumer, tries = world.consumer(workers=workers, handler_timeout=0.3), list[float]()
+    consumer, tries = harness.consumer(workers=workers, handler_timeout=0.3), list[float]()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         tries.append(time.monotonic())
         write_effect(session, event.id)
         if len(tries) == 1:
-            session.execute(text(SLEEP[world.database.dialect.name]))
+            session.execute(text(SLEEP[harness.database.dialect.name]))
 
-    world.send(world.message())
+    harness.send(harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
     assert tries[1] - tries[0] < 10
-    assert (len(world.effects()), world.marks(consumer)) == (1, 1)
+    assert (len(harness.effects()), harness.marks(consumer)) == (1, 1)
     assert (consumer.stats.timeouts, consumer.stats.retried, consumer.stats.database_unavailable) == (1, 1, 0)
 
 
-def test_a_wait_for_a_lock_ends_with_the_handlers_time(world: ConsumerWorld) -> None:
-    consumer, message = world.consumer(handler_timeout=0.3), world.message()
-    with world.database.begin() as connection:
+def test_a_wait_for_a_lock_ends_with_the_handlers_time(harness: ConsumerHarness) -> None:
+    consumer, message = harness.consumer(handler_timeout=0.3), harness.message()
+    with harness.database.begin() as connection:
         connection.execute(text("INSERT INTO conformance_only_once (name) VALUES ('locked')"))
 
     @consumer.on("thing.happened")
@@ -59,17 +59,17 @@ def test_a_wait_for_a_lock_ends_with_the_handlers_time(world: ConsumerWorld) -> 
         session.execute(text("UPDATE conformance_only_once SET name = 'mine' WHERE name = 'locked'"))
         write_effect(session, event.id)
 
-    with world.database.connect() as other, other.begin():
+    with harness.database.connect() as other, other.begin():
         other.execute(text("SELECT name FROM conformance_only_once FOR UPDATE"))
-        world.send(message)
+        harness.send(message)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
-    assert (consumer.stats.dead, consumer.stats.timeouts, world.effects()) == (1, 3, [])
+    assert (consumer.stats.dead, consumer.stats.timeouts, harness.effects()) == (1, 3, [])
 
 
-def test_a_handler_that_cannot_be_interrupted_keeps_its_event_to_itself_until_it_ends(world: ConsumerWorld) -> None:
+def test_a_handler_that_cannot_be_interrupted_keeps_its_event_to_itself_until_it_ends(harness: ConsumerHarness) -> None:
     """Two handlers of one event at once would be worse than one that is late."""
-    consumer, inside, most, tries = world.consumer(workers=3, handler_timeout=0.1), [0], [0], list[int]()
+    consumer, inside, most, tries = harness.consumer(workers=3, handler_timeout=0.1), [0], [0], list[int]()
     lock = threading.Lock()
 
     @consumer.on("thing.happened")
@@ -85,16 +85,16 @@ def test_a_handler_that_cannot_be_interrupted_keeps_its_event_to_itself_until_it
         finally:
             inside[0] -= 1
 
-    message = world.message(key=None)
-    world.send(message, message, message)
+    message = harness.message(key=None)
+    harness.send(message, message, message)
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 3, 20)
-    assert (most[0], len(world.effects()), world.marks(consumer)) == (1, 1, 1)
+    assert (most[0], len(harness.effects()), harness.marks(consumer)) == (1, 1, 1)
     assert consumer.stats.timeouts == 1
 
 
-def test_a_handler_that_swallows_its_interruption_has_failed_all_the_same(world: ConsumerWorld) -> None:
-    consumer, tries = world.consumer(handler_timeout=0.1), list[int]()
+def test_a_handler_that_swallows_its_interruption_has_failed_all_the_same(harness: ConsumerHarness) -> None:
+    consumer, tries = harness.consumer(handler_timeout=0.1), list[int]()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -106,19 +106,19 @@ def test_a_handler_that_swallows_its_interruption_has_failed_all_the_same(world:
                 while time.monotonic() < until:
                     time.sleep(0.001)
 
-    world.send(world.message())
+    harness.send(harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
-    assert (world.notes(), consumer.stats.timeouts) == (["second"], 1)
+    assert (harness.notes(), consumer.stats.timeouts) == (["second"], 1)
 
 
 def test_an_interruption_that_python_drops_in_a_finalizer_is_repeated(
-    world: ConsumerWorld, monkeypatch: pytest.MonkeyPatch
+    harness: ConsumerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pillarbox.consumer.handler_timeout.MIN_REPORT_INTERVAL_SECONDS", 0.5)
     dropped: list[str] = []
     monkeypatch.setattr("sys.unraisablehook", lambda one: dropped.append(one.exc_type.__name__))
-    consumer, until = world.consumer(handler_timeout=0.3), time.monotonic() + 20
+    consumer, until = harness.consumer(handler_timeout=0.3), time.monotonic() + 20
 
     def hang(*_: object) -> None:
         while time.monotonic() < until:
@@ -133,7 +133,7 @@ def test_an_interruption_that_python_drops_in_a_finalizer_is_repeated(
             Slow()
             hang()
 
-    world.send(world.message())
+    harness.send(harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 15)
     assert "HandlerInterrupted" in dropped

@@ -18,7 +18,7 @@ from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, InvalidUrlError
-from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic
@@ -27,11 +27,13 @@ QUICK_GROUP = {"config": {"session.timeout.ms": 6000, "heartbeat.interval.ms": 5
 
 
 @pytest.fixture
-def world(kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic, tmp_path: Path) -> Iterator[ConsumerWorld]:
+def harness(
+    kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic, tmp_path: Path
+) -> Iterator[ConsumerHarness]:
     engine = consumer_engine(f"sqlite:///{tmp_path / 'inbox.db'}")
     install(engine, ["inbox"])
     under_test = Kafka(kafka_url, kafka_admin, make_topic)
-    yield ConsumerWorld(under_test, engine)
+    yield ConsumerHarness(under_test, engine)
     under_test.clean_up()
     engine.dispose()
 
@@ -44,18 +46,20 @@ def things_in_order(consumer: Consumer, seen: dict[str | None, list[int]], pause
         seen[event.key].append(event.payload.n)
 
 
-def test_a_second_member_takes_over_partitions_and_nothing_is_lost_doubled_or_reordered(world: ConsumerWorld) -> None:
+def test_a_second_member_takes_over_partitions_and_nothing_is_lost_doubled_or_reordered(
+    harness: ConsumerHarness,
+) -> None:
     seen: dict[str | None, list[int]] = defaultdict(list)
     first, second = (
-        world.consumer("shared", broker_options=QUICK_GROUP),
-        world.consumer("shared", broker_options=QUICK_GROUP),
+        harness.consumer("shared", broker_options=QUICK_GROUP),
+        harness.consumer("shared", broker_options=QUICK_GROUP),
     )
     for consumer in (first, second):
         things_in_order(consumer, seen, pause=0.002)
     numbers = count()
 
     def send(number: int) -> None:
-        world.send(*[world.message(n, key=f"k{n % 12}") for n in islice(numbers, number)])
+        harness.send(*[harness.message(n, key=f"k{n % 12}") for n in islice(numbers, number)])
 
     send(300)
     with first.start() as running:
@@ -63,23 +67,23 @@ def test_a_second_member_takes_over_partitions_and_nothing_is_lost_doubled_or_re
         with second.start():
             running.wait_until(lambda: send(6) or second.stats.applied > 20, 30)
             sent = next(numbers)
-            running.wait_until(lambda: len(world.effects()) == sent, 40)
-    world.assert_all_acknowledged(first)
-    assert sorted(map(int, world.notes())) == list(range(sent))
+            running.wait_until(lambda: len(harness.effects()) == sent, 40)
+    harness.assert_all_acknowledged(first)
+    assert sorted(map(int, harness.notes())) == list(range(sent))
     for ran in seen.values():
         firsts = list(dict.fromkeys(ran))
         assert firsts == sorted(firsts)
 
 
 def test_waiting_for_a_retry_keeps_the_partitions_and_a_handler_that_is_too_slow_loses_them(
-    world: ConsumerWorld,
+    harness: ConsumerHarness,
 ) -> None:
     """Both beyond max.poll.interval.ms: a waiting member polls paused partitions, a working one cannot.
 
     What the slow one did stands, and is recognised when it comes again.
     """
-    waiting = world.consumer(broker_options=QUICK_GROUP, retry=RetryPolicy(base=7.5, cap=7.5, jitter=False))
-    slow = world.consumer(broker_options=QUICK_GROUP)
+    waiting = harness.consumer(broker_options=QUICK_GROUP, retry=RetryPolicy(base=7.5, cap=7.5, jitter=False))
+    slow = harness.consumer(broker_options=QUICK_GROUP)
     tries, runs = list[float](), list[int]()
 
     @waiting.on("thing.happened")
@@ -96,29 +100,29 @@ def test_waiting_for_a_retry_keeps_the_partitions_and_a_handler_that_is_too_slow
             time.sleep(7.5)
         write_effect(session, event.id, "slow")
 
-    world.send(world.message(1), world.message(2))
+    harness.send(harness.message(1), harness.message(2))
     with waiting.start() as running, slow.start():
         running.wait_until(lambda: waiting.stats.acknowledged == 2 and slow.stats.duplicates >= 1, 40)
     assert tries[1] - tries[0] >= 7.5
     assert (waiting.stats.revoked, waiting.stats.received, waiting.stats.duplicates) == (0, 2, 0)
     assert runs == [1, 2]
-    assert sorted(world.notes()) == ["slow", "slow", "waiting", "waiting"]
-    world.assert_all_acknowledged(waiting)
-    world.assert_all_acknowledged(slow)
+    assert sorted(harness.notes()) == ["slow", "slow", "waiting", "waiting"]
+    harness.assert_all_acknowledged(waiting)
+    harness.assert_all_acknowledged(slow)
 
 
 def test_foreign_bytes_in_keys_and_headers_reach_the_dead_letter_topic_as_they_were(
-    world: ConsumerWorld, kafka_url: str
+    harness: ConsumerHarness, kafka_url: str
 ) -> None:
     producer = Producer({"bootstrap.servers": bootstrap_of(kafka_url)})
     headers: Any = [("raw", b"\xff\x00"), ("none", None), ("twice", b"1"), ("twice", b"2")]
-    producer.produce(world.source, None, b"\xfekey", headers=headers)
+    producer.produce(harness.source, None, b"\xfekey", headers=headers)
     assert producer.flush(20) == 0
-    consumer = world.consumer_of_things()
+    consumer = harness.consumer_of_things()
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 1, 30)
     client = Client({"bootstrap.servers": bootstrap_of(kafka_url), "group.id": "nobody", "log_level": 0})
-    client.assign([TopicPartition(f"{world.source}.{consumer.name}.dead", 0, 0)])
+    client.assign([TopicPartition(f"{harness.source}.{consumer.name}.dead", 0, 0)])
     message = client.poll(20)
     assert message is not None
     assert (message.key(), message.value(), (message.headers() or [])[:4]) == (b"\xfekey", None, headers)
@@ -147,8 +151,8 @@ def test_settings_that_would_break_the_promise_are_refused() -> None:
     source.close()
 
 
-def test_a_dead_letter_topic_with_too_long_a_name_is_refused(world: ConsumerWorld, kafka_url: str) -> None:
-    source = KafkaSource(kafka_url, "c" * 240, [world.source])
+def test_a_dead_letter_topic_with_too_long_a_name_is_refused(harness: ConsumerHarness, kafka_url: str) -> None:
+    source = KafkaSource(kafka_url, "c" * 240, [harness.source])
     with pytest.raises(InvalidConsumerError, match="Shorten"):
         source.open()
     source.close()

@@ -6,7 +6,7 @@ from confluent_kafka.admin import AdminClient
 
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.brokers.retries import DelayedMessages
-from pillarbox_lab.conformance.source_world import SourceWorld
+from pillarbox_lab.conformance.source_harness import SourceHarness
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.services_fixtures import MakeTopic
 from tests.waiting import wait_until
@@ -17,16 +17,16 @@ def test_a_partition_that_left_while_it_was_paused_and_came_back_is_read_again(
 ) -> None:
     """The client keeps a pause beyond the assignment in which it was asked for."""
     under_test = Kafka(kafka_url, kafka_admin, make_topic)
-    world = SourceWorld(under_test)
+    harness = SourceHarness(under_test)
 
     def member() -> KafkaSource:
-        source = KafkaSource(kafka_url, world.consumer, [world.source])
+        source = KafkaSource(kafka_url, harness.consumer, [harness.source])
         source._buffered = DelayedMessages(max_messages=1)
         source.open()
         return source
 
     first = member()
-    world.send(*[world.message(n, key=f"k{n}") for n in range(30)])
+    harness.send(*[harness.message(n, key=f"k{n}") for n in range(30)])
     wait_until(lambda: (first.poll(0.1, 0), first._buffered.full and first._paused)[1])
     everything = set(first._partitions.assignment)
     second = member()

@@ -13,7 +13,7 @@ from sqlalchemy import text
 
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox_lab.conformance.consumer_world import ConsumerWorld
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 from tests.waiting import wait_until
 
@@ -54,19 +54,19 @@ def test_a_consumer_killed_with_a_large_prefetch_loses_nothing(
     """C002: what a killed process had fetched comes again to the other one; acknowledged was only what is committed."""
     engine, rabbit = consumer_engine(postgres_url), Rabbit(rabbitmq_url)
     install(engine, ["inbox"])
-    world = ConsumerWorld(rabbit, engine)
-    module = MODULE.format(database=postgres_url, broker=rabbitmq_url, source=world.source)
+    harness = ConsumerHarness(rabbit, engine)
+    module = MODULE.format(database=postgres_url, broker=rabbitmq_url, source=harness.source)
     (tmp_path / "stock.py").write_text(textwrap.dedent(module))
-    sent = [world.message(n) for n in range(40)]
+    sent = [harness.message(n) for n in range(40)]
     with ExitStack() as processes:
         victim, other = (processes.enter_context(consumer_process(tmp_path)) for _ in range(2))
-        wait_until(lambda: rabbit.channel.queue_declare(world.source, passive=True).method.consumer_count == 2)
-        world.send(*sent)
-        wait_until(lambda: set(world.notes()) == {str(victim.pid), str(other.pid)})
+        wait_until(lambda: rabbit.channel.queue_declare(harness.source, passive=True).method.consumer_count == 2)
+        harness.send(*sent)
+        wait_until(lambda: set(harness.notes()) == {str(victim.pid), str(other.pid)})
         os.kill(victim.pid, signal.SIGKILL)
-        wait_until(lambda: len(world.effects()) >= len(sent))
-    assert sorted(world.effects()) == sorted(message.event_id for message in sent)
-    assert world.notes().count(str(victim.pid)) < len(sent) / 2
+        wait_until(lambda: len(harness.effects()) >= len(sent))
+    assert sorted(harness.effects()) == sorted(message.event_id for message in sent)
+    assert harness.notes().count(str(victim.pid)) < len(sent) / 2
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT count(*) FROM inbox_event")) == len(sent)
     engine.dispose()

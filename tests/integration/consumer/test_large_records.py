@@ -8,7 +8,7 @@ from confluent_kafka.admin import AdminClient
 
 from pillarbox.brokers.dead_letters import DeadLetterFilter
 from pillarbox_lab.conformance.consumer_dead_letters import look, send_again
-from pillarbox_lab.conformance.source_world import SourceWorld, fetch
+from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 from tests.services_fixtures import MakeTopic
@@ -17,10 +17,10 @@ LARGE = bytes(range(256)) * 40 * 1024  # 10 MiB
 
 
 @pytest.fixture(params=["kafka", "rabbitmq"])
-def source_world(request: pytest.FixtureRequest) -> Iterator[SourceWorld]:
+def source_harness(request: pytest.FixtureRequest) -> Iterator[SourceHarness]:
     if request.param == "rabbitmq":
         rabbit = Rabbit(request.getfixturevalue("rabbitmq_url"))
-        yield SourceWorld(rabbit)
+        yield SourceHarness(rabbit)
         rabbit.connection.close()
         return
     make: MakeTopic = request.getfixturevalue("make_topic")
@@ -30,14 +30,16 @@ def source_world(request: pytest.FixtureRequest) -> Iterator[SourceWorld]:
         return make(partitions, max_message_bytes="12582912", **config)
 
     kafka = Kafka(request.getfixturevalue("kafka_url"), admin, make_topic)
-    yield SourceWorld(kafka)
+    yield SourceHarness(kafka)
     kafka.clean_up()
 
 
-def test_ten_mebibytes_are_delivered_put_back_given_up_and_replayed_byte_for_byte(source_world: SourceWorld) -> None:
-    (event_id,) = source_world.send(source_world.message(payload=LARGE, content_type="application/octet-stream"))
-    small = source_world.send(*[source_world.message(n) for n in range(3)])
-    with source_world.member() as member:
+def test_ten_mebibytes_are_delivered_put_back_given_up_and_replayed_byte_for_byte(
+    source_harness: SourceHarness,
+) -> None:
+    (event_id,) = source_harness.send(source_harness.message(payload=LARGE, content_type="application/octet-stream"))
+    small = source_harness.send(*[source_harness.message(n) for n in range(3)])
+    with source_harness.member() as member:
         got = {one.headers["id"]: one for one in fetch(member, 4)}
         assert set(got) == {event_id, *small}
         member.retry_later(got[event_id], 0.2, "once more", 1)
@@ -46,9 +48,9 @@ def test_ten_mebibytes_are_delivered_put_back_given_up_and_replayed_byte_for_byt
         assert (sha256(again.body).digest(), again.attempts) == (sha256(LARGE).digest(), 1)
         member.dead_letter(again, "too much", 2)
         member.acknowledge([again])
-        (dead,) = look(source_world)
+        (dead,) = look(source_harness)
         assert dead.size == len(LARGE)
-        assert send_again(source_world, DeadLetterFilter()).replayed == 1
+        assert send_again(source_harness, DeadLetterFilter()).replayed == 1
         (last,) = fetch(member, 1)
         assert sha256(last.body).digest() == sha256(LARGE).digest()
         member.acknowledge([last])

@@ -23,8 +23,8 @@ from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
 from pillarbox_lab.conformance.consumer_dead_letters import REQUEST
-from pillarbox_lab.conformance.consumer_world import QUICK_RETRY, ConsumerWorld, Thing, a_message, write_effect
-from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
+from pillarbox_lab.conformance.consumer_harness import QUICK_RETRY, ConsumerHarness, Thing, a_message, write_effect
+from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, nothing_comes
 from tests.conformance.test_consumer_nats import Nats
 from tests.nats_server import OwnNats, own_nats
 
@@ -54,29 +54,29 @@ def engine(tmp_path: Path) -> Iterator[Engine]:
 
 
 @pytest.fixture
-def world(nats: Nats, engine: Engine) -> ConsumerWorld:
-    return ConsumerWorld(nats, engine)
+def harness(nats: Nats, engine: Engine) -> ConsumerHarness:
+    return ConsumerHarness(nats, engine)
 
 
 # The server -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_server_that_is_killed_costs_a_pause_and_nothing_else(world: ConsumerWorld, server: OwnNats) -> None:
-    consumer = world.consumer_of_things(broker_options={"ack_wait": 2.0})
-    world.send(*[world.message(n) for n in range(20)])
+def test_a_server_that_is_killed_costs_a_pause_and_nothing_else(harness: ConsumerHarness, server: OwnNats) -> None:
+    consumer = harness.consumer_of_things(broker_options={"ack_wait": 2.0})
+    harness.send(*[harness.message(n) for n in range(20)])
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied >= 20, WAIT)
         server.kill()
         server.start()
-        world.send(*[world.message(n) for n in range(20, 40)])
+        harness.send(*[harness.message(n) for n in range(20, 40)])
         running.wait_until(lambda: consumer.stats.applied >= 40, WAIT)
-    assert sorted(map(int, world.notes())) == list(range(40))
+    assert sorted(map(int, harness.notes())) == list(range(40))
 
 
 @pytest.mark.long
-def test_a_server_that_freezes_is_waited_for(world: ConsumerWorld, server: OwnNats) -> None:
-    consumer = world.consumer_of_things(broker_options={"ack_wait": 1.0, "deadline": 1.0})
-    world.send(world.message(1))
+def test_a_server_that_freezes_is_waited_for(harness: ConsumerHarness, server: OwnNats) -> None:
+    consumer = harness.consumer_of_things(broker_options={"ack_wait": 1.0, "deadline": 1.0})
+    harness.send(harness.message(1))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
         server.send(signal.SIGSTOP)
@@ -86,14 +86,14 @@ def test_a_server_that_freezes_is_waited_for(world: ConsumerWorld, server: OwnNa
             assert running.alive
         finally:
             server.send(signal.SIGCONT)
-        world.send(world.message(2))
+        harness.send(harness.message(2))
         running.wait_until(lambda: consumer.stats.applied == 2, WAIT)
-    assert world.notes() == ["1", "2"]
+    assert harness.notes() == ["1", "2"]
 
 
 @pytest.mark.long
-def test_a_consumer_that_is_stopped_while_the_server_is_frozen_ends(world: ConsumerWorld, server: OwnNats) -> None:
-    consumer = world.consumer_of_things(broker_options={"deadline": 1.0})
+def test_a_consumer_that_is_stopped_while_the_server_is_frozen_ends(harness: ConsumerHarness, server: OwnNats) -> None:
+    consumer = harness.consumer_of_things(broker_options={"deadline": 1.0})
     with consumer.start() as running:
         running.wait_until(lambda: running.alive, WAIT)
         server.send(signal.SIGSTOP)
@@ -104,15 +104,15 @@ def test_a_consumer_that_is_stopped_while_the_server_is_frozen_ends(world: Consu
             server.send(signal.SIGCONT)
 
 
-def test_a_consumer_deleted_at_the_server_is_made_again(world: ConsumerWorld, nats: Nats) -> None:
-    consumer = world.consumer_of_things()
-    world.send(world.message(1))
+def test_a_consumer_deleted_at_the_server_is_made_again(harness: ConsumerHarness, nats: Nats) -> None:
+    consumer = harness.consumer_of_things()
+    harness.send(harness.message(1))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-        nats.streams.api(f"CONSUMER.DELETE.{world.source}.{durable_name(consumer.name, world.source)}")
-        world.send(world.message(2))
+        nats.streams.api(f"CONSUMER.DELETE.{harness.source}.{durable_name(consumer.name, harness.source)}")
+        harness.send(harness.message(2))
         running.wait_until(lambda: consumer.stats.applied == 2, WAIT)
-    assert world.notes() == ["1", "2"]  # the first came again, and its mark was found
+    assert harness.notes() == ["1", "2"]  # the first came again, and its mark was found
 
 
 @pytest.mark.parametrize("prefetch", [3, 500], ids=["full-and-not-told", "told"])
@@ -121,26 +121,26 @@ def test_what_was_in_hand_of_a_deleted_stream_acknowledges_nothing_of_the_new_on
 ) -> None:
     """An acknowledgement names a sequence, and those begin again."""
     monkeypatch.setattr("pillarbox.brokers.nats.source.DURABLE_CHECK_SECONDS", 0.0)
-    world = SourceWorld(nats)
-    world.send(*[world.message(n) for n in range(3)])
-    with world.member(prefetch=prefetch) as member:
+    harness = SourceHarness(nats)
+    harness.send(*[harness.message(n) for n in range(3)])
+    with harness.member(prefetch=prefetch) as member:
         old = fetch(member, 3)
-        nats.streams.delete(world.source)
-        nats.streams.make(name=world.source)
-        new = world.send(*[world.message(n) for n in range(3)])
-        with world.member() if prefetch == 3 else nullcontext(member) as reader:
+        nats.streams.delete(harness.source)
+        nats.streams.make(name=harness.source)
+        new = harness.send(*[harness.message(n) for n in range(3)])
+        with harness.member() if prefetch == 3 else nullcontext(member) as reader:
             assert ids(fetch(reader, 3)) == new
             assert all(member.owns(one) for one in old)  # nobody else will get them
             member.acknowledge(old)
-    with world.member() as successor:
+    with harness.member() as successor:
         assert sorted(ids(fetch(successor, 3, within=5))) == sorted(new)
 
 
 # Time -----------------------------------------------------------------------------------------------------------------
 
 
-def test_a_handler_may_take_longer_than_the_server_waits(world: ConsumerWorld) -> None:
-    consumer, calls = world.consumer(broker_options={"ack_wait": 0.6}, prefetch=5), list[int]()
+def test_a_handler_may_take_longer_than_the_server_waits(harness: ConsumerHarness) -> None:
+    consumer, calls = harness.consumer(broker_options={"ack_wait": 0.6}, prefetch=5), list[int]()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -149,7 +149,7 @@ def test_a_handler_may_take_longer_than_the_server_waits(world: ConsumerWorld) -
             time.sleep(2.0)
         write_effect(session, event.id, str(event.payload.n))
 
-    world.send(world.message(0), world.message(1))
+    harness.send(harness.message(0), harness.message(1))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
     assert (calls, consumer.stats.received) == ([0, 1], 2)
@@ -157,12 +157,12 @@ def test_a_handler_may_take_longer_than_the_server_waits(world: ConsumerWorld) -
 
 @pytest.mark.long
 def test_what_a_killed_process_held_comes_to_another_after_the_ack_wait(nats: Nats) -> None:
-    source_world = SourceWorld(nats)
-    sent = source_world.send(*[source_world.message(n) for n in range(3)])
+    source_harness = SourceHarness(nats)
+    sent = source_harness.send(*[source_harness.message(n) for n in range(3)])
     script = f"""
         import os, signal
         from pillarbox.brokers.registry import make_source
-        member = make_source({nats.broker!r}, {source_world.consumer!r}, [{source_world.source!r}], {{"ack_wait": 1.0}})
+        member = make_source({nats.broker!r}, {source_harness.consumer!r}, [{source_harness.source!r}], {{"ack_wait": 1.0}})
         member.open()
         found = []
         while len(found) < 3:
@@ -171,7 +171,7 @@ def test_what_a_killed_process_held_comes_to_another_after_the_ack_wait(nats: Na
         os.kill(os.getpid(), signal.SIGKILL)
     """
     assert subprocess.run([sys.executable, "-c", textwrap.dedent(script)], timeout=30, check=False).returncode == -9
-    with source_world.member() as member:
+    with source_harness.member() as member:
         again = fetch(member, 2)
         assert ids(again) == sent[1:]
         assert all(one.redelivered for one in again)
@@ -182,14 +182,14 @@ def test_what_a_killed_process_held_comes_to_another_after_the_ack_wait(nats: Na
 @pytest.mark.long
 def test_many_retries_that_wait_do_not_hold_up_others(nats: Nats) -> None:
     """The server counts what waits as delivered and not acknowledged, which is bounded by default."""
-    source_world = SourceWorld(nats)
-    source_world.send(*[source_world.message(n) for n in range(300)])
-    with source_world.member(prefetch=50) as member:
+    source_harness = SourceHarness(nats)
+    source_harness.send(*[source_harness.message(n) for n in range(300)])
+    with source_harness.member(prefetch=50) as member:
         for _ in range(6):
             for incoming in fetch(member, 50):
                 member.retry_later(incoming, 60.0, "later", 1)
                 member.acknowledge([incoming])
-        (more,) = source_world.send(source_world.message(9))
+        (more,) = source_harness.send(source_harness.message(9))
         assert ids(fetch(member, 1)) == [more]
 
 
@@ -283,43 +283,43 @@ def test_nobody_there_is_said_at_the_start() -> None:
 
 
 def test_a_dead_letter_near_the_limit_keeps_the_original_headers(nats: Nats) -> None:
-    source_world = SourceWorld(nats)
+    source_harness = SourceHarness(nats)
     headers = '{"small":"s","large":"%s"}' % ("y" * 2_000)
-    source_world.send(source_world.message(payload=b"x" * (1024 * 1024 - 2_400), headers=headers))
-    with source_world.member() as member:
+    source_harness.send(source_harness.message(payload=b"x" * (1024 * 1024 - 2_400), headers=headers))
+    with source_harness.member() as member:
         (incoming,) = fetch(member, 1)
         member.dead_letter(incoming, "ValueError: no", 1)
         member.acknowledge([incoming])
-    with open_dead_letters(nats.broker, source_world.consumer, source_world.source) as queue:
+    with open_dead_letters(nats.broker, source_harness.consumer, source_harness.source) as queue:
         (dead,) = queue.messages()
     assert dead.headers["large"] == "y" * 2_000
     assert (dead.headers["small"], dead.size) == ("s", 1024 * 1024 - 2_400)
 
 
 def test_a_dead_letter_without_room_for_its_reason_stays_an_event(nats: Nats) -> None:
-    world = SourceWorld(nats)
-    sent = world.send(world.message(payload=b"x" * (1024 * 1024 - 350)))
-    with world.member() as member:
+    harness = SourceHarness(nats)
+    sent = harness.send(harness.message(payload=b"x" * (1024 * 1024 - 350)))
+    with harness.member() as member:
         (incoming,) = fetch(member, 1)
         member.dead_letter(incoming, "ValueError: " + "no " * 300, 1)
         member.acknowledge([incoming])
-        with open_dead_letters(nats.broker, world.consumer, world.source) as queue:
+        with open_dead_letters(nats.broker, harness.consumer, harness.source) as queue:
             assert replay(queue, DeadLetterFilter(), REQUEST).replayed == 1
         assert ids(fetch(member, 1)) == sent
 
 
 def test_two_consumers_that_fail_at_one_event_have_a_retry_and_a_dead_letter_each(nats: Nats) -> None:
     """Their copies share a stream, which drops what it takes for a repetition."""
-    world = SourceWorld(nats)
-    sent = world.send(world.message())
+    harness = SourceHarness(nats)
+    sent = harness.send(harness.message())
     for consumer in ("stock", "billing"):
-        with world.member(consumer) as member:
+        with harness.member(consumer) as member:
             (incoming,) = fetch(member, 1)
             for _ in range(2):  # as after a crash before the acknowledgement
                 member.dead_letter(incoming, "ValueError: no", 1)
             member.retry_later(incoming, 0.0, "again", 1)
             assert ids(fetch(member, 1, within=5)) == sent
-        with open_dead_letters(nats.broker, consumer, world.source) as queue:
+        with open_dead_letters(nats.broker, consumer, harness.source) as queue:
             assert len(list(queue.messages())) == 1
 
 

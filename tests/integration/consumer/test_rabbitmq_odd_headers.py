@@ -6,7 +6,7 @@ import pytest
 from pika import BasicProperties
 
 from pillarbox.brokers.rabbitmq.source import RabbitSource
-from pillarbox_lab.conformance.source_world import SourceWorld, fetch
+from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 
 NO_UTF8 = b"\xff\xfe"
@@ -20,10 +20,10 @@ def test_it_arrives_can_be_set_aside_and_lets_those_behind_it_pass(
     rabbitmq_url: str, odd: dict[Any, Any], queue: str
 ) -> None:
     rabbit = Rabbit(rabbitmq_url)
-    world = SourceWorld(rabbit)
-    source = RabbitSource(rabbitmq_url, world.consumer, [world.source], prefetch=1)
+    harness = SourceHarness(rabbit)
+    source = RabbitSource(rabbitmq_url, harness.consumer, [harness.source], prefetch=1)
     source.open()
-    name = world.source if queue == "source" else f"{world.source}.{world.consumer}.retry"
+    name = harness.source if queue == "source" else f"{harness.source}.{harness.consumer}.retry"
     for headers in (odd, {"n": "2"}):
         rabbit.channel.basic_publish("", name, b"{}", BasicProperties(headers=headers))
     (first,) = fetch(source, 1)

@@ -14,7 +14,7 @@ from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
 from pillarbox.retry import RetryPolicy
 from pillarbox.testing.proxy import FaultProxy
-from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
+from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, nothing_comes
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 
 
@@ -22,19 +22,19 @@ from tests.conformance.test_consumer_rabbitmq import Rabbit
 class Behind:
     """The consumer's broker behind a proxy, and the same one for the test."""
 
-    world: SourceWorld
+    harness: SourceHarness
     proxy: FaultProxy
     url: str
     rabbit: Rabbit
 
     def member(self, **options: Any) -> RabbitSource:
-        source = RabbitSource(self.url, self.world.consumer, [self.world.source], **options)
+        source = RabbitSource(self.url, self.harness.consumer, [self.harness.source], **options)
         source.open()
         return source
 
     @property
     def retry_queue(self) -> str:
-        return f"{self.world.source}.{self.world.consumer}.retry"
+        return f"{self.harness.source}.{self.harness.consumer}.retry"
 
 
 @pytest.fixture
@@ -45,13 +45,13 @@ def behind(rabbitmq_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Behin
     rabbit = Rabbit(rabbitmq_url)
     with FaultProxy(url.host or "", url.port or 0) as proxy:
         through = url.set(host="127.0.0.1", port=proxy.port).render_as_string(hide_password=False)
-        yield Behind(SourceWorld(rabbit), proxy, through, rabbit)
+        yield Behind(SourceHarness(rabbit), proxy, through, rabbit)
     rabbit.connection.close()
 
 
 def test_a_message_is_not_put_back_while_the_broker_is_away_and_comes_again_afterwards(behind: Behind) -> None:
     member = behind.member(deadline=2.0)
-    (event_id,) = behind.world.send(behind.world.message())
+    (event_id,) = behind.harness.send(behind.harness.message())
     (incoming,) = fetch(member, 1)
     behind.proxy.refuse()
     with pytest.raises(BrokerUnavailableError):
@@ -68,7 +68,7 @@ def test_a_message_is_not_put_back_while_the_broker_is_away_and_comes_again_afte
 
 def test_a_lost_answer_puts_a_message_back_twice_rather_than_not_at_all(behind: Behind) -> None:
     member = behind.member(deadline=2.0)
-    (event_id,) = behind.world.send(behind.world.message())
+    (event_id,) = behind.harness.send(behind.harness.message())
     (incoming,) = fetch(member, 1)
     member.retry_later(incoming, 0.0, "opens the connection", 1)
     behind.proxy.drop_responses()
@@ -88,7 +88,7 @@ def test_a_lost_answer_puts_a_message_back_twice_rather_than_not_at_all(behind: 
 
 def test_what_waits_is_in_the_brokers_hands_while_the_consumer_is_gone(behind: Behind) -> None:
     member = behind.member()
-    (event_id,) = behind.world.send(behind.world.message())
+    (event_id,) = behind.harness.send(behind.harness.message())
     (incoming,) = fetch(member, 1)
     member.retry_later(incoming, 0.4, "later", 3)
     member.acknowledge([incoming])
@@ -106,7 +106,7 @@ def test_what_waits_is_in_the_brokers_hands_while_the_consumer_is_gone(behind: B
 def test_a_retry_queue_that_was_deleted_is_made_again(behind: Behind) -> None:
     member = behind.member()
     behind.rabbit.channel.queue_delete(behind.retry_queue)
-    (event_id,) = behind.world.send(behind.world.message())
+    (event_id,) = behind.harness.send(behind.harness.message())
     (incoming,) = fetch(member, 1)
     deadline = time.monotonic() + 20
     while not is_there(behind, behind.retry_queue):  # the broker cancels the subscription, and another one is made
@@ -132,7 +132,7 @@ def is_there(behind: Behind, queue: str) -> bool:
 
 def test_a_deleted_waiting_queue_is_made_again_at_the_second_try(behind: Behind) -> None:
     member = behind.member()
-    behind.world.send(behind.world.message())
+    behind.harness.send(behind.harness.message())
     (incoming,) = fetch(member, 1)
     member.retry_later(incoming, 60.0, "much later", 1)
     behind.rabbit.channel.queue_delete(f"{behind.retry_queue}.60000")
@@ -150,13 +150,13 @@ def test_the_queues_are_of_the_kind_that_was_asked_for_and_somebody_elses_are_us
     member = behind.member(
         dead_queue_arguments={"x-queue-type": "quorum"}, delay_queue_arguments={"x-queue-type": "classic"}
     )
-    behind.world.send(behind.world.message())
+    behind.harness.send(behind.harness.message())
     (incoming,) = fetch(member, 1)
     member.retry_later(incoming, 0.2, "later", 1)
     member.acknowledge([incoming])
     member.acknowledge(fetch(member, 1))
     with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="inequivalent"):
-        channel.queue_declare(f"{behind.world.source}.{behind.world.consumer}.dead", durable=True)
+        channel.queue_declare(f"{behind.harness.source}.{behind.harness.consumer}.dead", durable=True)
     member.close()
 
 

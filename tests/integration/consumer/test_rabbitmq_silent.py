@@ -5,7 +5,7 @@ import time
 import pytest
 
 from pillarbox.errors import BrokerUnavailableError
-from pillarbox_lab.conformance.source_world import fetch
+from pillarbox_lab.conformance.source_harness import fetch
 from tests.integration.consumer.test_rabbitmq_retries import Behind, behind
 from tests.integration.consumer.test_rabbitmq_trouble import BehindProxy, engine
 from tests.integration.consumer.test_rabbitmq_trouble import behind as behind_consumer
@@ -14,14 +14,14 @@ __all__ = ["behind", "behind_consumer", "engine"]
 
 
 def test_a_stop_does_not_wait_for_every_message_that_a_silent_broker_cannot_take(behind_consumer: BehindProxy) -> None:
-    world, proxy = behind_consumer.world, behind_consumer.proxy
-    consumer = world.consumer_of_things(
+    harness, proxy = behind_consumer.harness, behind_consumer.proxy
+    consumer = harness.consumer_of_things(
         broker=behind_consumer.url, batch=10, broker_options={"deadline": 1.0}, shutdown_timeout=1.0
     )
     consumer.pause()
     running = consumer.start()
     for _ in range(6):
-        world.under_test.send_foreign(world.source, b"no event")
+        harness.under_test.send_foreign(harness.source, b"no event")
     time.sleep(0.5)  # they are with the client, but not handed out
     proxy.freeze()
     consumer.resume()
@@ -37,7 +37,7 @@ def test_a_stop_does_not_wait_for_every_message_that_a_silent_broker_cannot_take
 def test_an_attempt_that_its_caller_gave_up_ends_with_it(behind: Behind) -> None:
     """Else its confirm could be taken for that of the next copy, which nobody has confirmed."""
     member = behind.member(deadline=0.5)
-    behind.world.send(behind.world.message())
+    behind.harness.send(behind.harness.message())
     (incoming,) = fetch(member, 1)
     behind.proxy.freeze()
     with pytest.raises(BrokerUnavailableError):

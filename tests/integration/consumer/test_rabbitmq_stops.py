@@ -14,7 +14,7 @@ import pytest
 from pillarbox import Consumer, Received
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 
 KEYS, EVENTS = 5, 200
@@ -31,12 +31,12 @@ def test_the_successor_of_a_stopped_consumer_keeps_the_order_of_each_key(
         connection.channel().queue_declare("things", durable=True, arguments=arguments)
     engine = consumer_engine(f"sqlite:///{tmp_path / 'inbox.db'}")
     install(engine, ["inbox"])
-    world = ConsumerWorld(Rabbit(each_rabbitmq_url), engine)
+    harness = ConsumerHarness(Rabbit(each_rabbitmq_url), engine)
     applied: list[tuple[int, str]] = []
     sent, some = threading.Event(), threading.Event()
 
     def consumer(name: str) -> Consumer:
-        made = world.consumer("stock", sources=["things"])
+        made = harness.consumer("stock", sources=["things"])
 
         @made.on("thing.happened")
         def handle(event: Received[Thing]) -> None:
@@ -51,7 +51,9 @@ def test_the_successor_of_a_stopped_consumer_keeps_the_order_of_each_key(
     first, second = consumer("first"), consumer("second")
     with first.start() as stopping, second.start() as successor:
         # Not before: each notes its start, and on SQLite the second would wait for the first to finish.
-        world.send(*[world.message(n, key=str(n % KEYS), destination="", routing_key="things") for n in range(EVENTS)])
+        harness.send(
+            *[harness.message(n, key=str(n % KEYS), destination="", routing_key="things") for n in range(EVENTS)]
+        )
         sent.set()
         assert some.wait(10)
         stopping.stop()

@@ -18,7 +18,7 @@ from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError
 from pillarbox.testing.proxy import FaultProxy
-from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 
 
@@ -26,13 +26,13 @@ from tests.conformance.test_consumer_rabbitmq import Rabbit
 class BehindProxy:
     """The consumer reaches RabbitMQ through a proxy, the test reaches it directly."""
 
-    world: ConsumerWorld
+    harness: ConsumerHarness
     proxy: FaultProxy
     url: str
     rabbit: Rabbit
 
     def consumer(self, options: str = "", **changes: Any) -> Consumer:
-        return self.world.consumer_of_things(broker=self.url + options, **changes)
+        return self.harness.consumer_of_things(broker=self.url + options, **changes)
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def behind(rabbitmq_url: str, engine: Engine) -> Iterator[BehindProxy]:
     rabbit = Rabbit(rabbitmq_url)
     with FaultProxy(url.host or "", url.port or 0) as proxy:
         through = url.set(host="127.0.0.1", port=proxy.port).render_as_string(hide_password=False)
-        yield BehindProxy(ConsumerWorld(rabbit, engine), proxy, through, rabbit)
+        yield BehindProxy(ConsumerHarness(rabbit, engine), proxy, through, rabbit)
     rabbit.connection.close()
 
 
@@ -61,7 +61,7 @@ def _no_long_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_lost_connection_is_opened_again_and_old_deliveries_are_never_acknowledged_on_it(behind: BehindProxy) -> None:
-    consumer, entered, go_on = behind.world.consumer(broker=behind.url), threading.Event(), threading.Event()
+    consumer, entered, go_on = behind.harness.consumer(broker=behind.url), threading.Event(), threading.Event()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -70,30 +70,30 @@ def test_a_lost_connection_is_opened_again_and_old_deliveries_are_never_acknowle
             entered.set()
             assert go_on.wait(10)
 
-    behind.world.send(*[behind.world.message(n) for n in range(5)])
+    behind.harness.send(*[behind.harness.message(n) for n in range(5)])
     with consumer.start() as running:
         assert entered.wait(10)
         behind.proxy.cut()  # what was fetched, and what is being handled, goes back to the queue
         time.sleep(0.1)
         go_on.set()
-        running.wait_until(lambda: len(behind.world.notes()) == 5, 20)
-    behind.world.assert_all_acknowledged(consumer)
-    assert behind.world.notes() == ["0", "1", "2", "3", "4"]
+        running.wait_until(lambda: len(behind.harness.notes()) == 5, 20)
+    behind.harness.assert_all_acknowledged(consumer)
+    assert behind.harness.notes() == ["0", "1", "2", "3", "4"]
     assert consumer.stats.duplicates >= 1
 
 
 def test_heartbeats_go_on_while_a_handler_takes_longer_than_they_allow(behind: BehindProxy) -> None:
-    consumer = behind.world.consumer(broker=f"{behind.url}?heartbeat=1")
+    consumer = behind.harness.consumer(broker=f"{behind.url}?heartbeat=1")
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         time.sleep(3.5)  # the broker drops a silent client after 2 s
         write_effect(session, event.id)
 
-    behind.world.send(behind.world.message())
+    behind.harness.send(behind.harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
-    behind.world.assert_all_acknowledged(consumer)
+    behind.harness.assert_all_acknowledged(consumer)
     assert (consumer.stats.duplicates, consumer.stats.applied) == (0, 1)
 
 
@@ -101,33 +101,33 @@ def test_an_outage_of_the_broker_is_waited_out(behind: BehindProxy) -> None:
     consumer = behind.consumer()
     with consumer.start() as running:
         behind.proxy.refuse()
-        behind.world.send(behind.world.message(1))
+        behind.harness.send(behind.harness.message(1))
         time.sleep(0.3)
         behind.proxy.heal()
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
-    assert behind.world.notes() == ["1"]
+    assert behind.harness.notes() == ["1"]
 
 
 def test_a_queue_that_is_deleted_and_made_again_is_read_again(behind: BehindProxy) -> None:
-    consumer, source = behind.consumer(), behind.world.source
+    consumer, source = behind.consumer(), behind.harness.source
     with consumer.start() as running:
         behind.rabbit.channel.queue_delete(source)
         time.sleep(0.2)
         behind.rabbit.channel.queue_declare(source, durable=True)
         behind.rabbit.channel.queue_bind(source, source)
-        behind.world.send(behind.world.message(1))
+        behind.harness.send(behind.harness.message(1))
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
 
 
 def test_a_dead_letter_is_not_acknowledged_before_its_queue_has_it(behind: BehindProxy) -> None:
     """The queue refuses (length limit 1, reject-publish) until somebody makes room."""
     consumer = behind.consumer()
-    dead = f"{behind.world.source}.{consumer.name}.dead"
+    dead = f"{behind.harness.source}.{consumer.name}.dead"
     limits = {"x-max-length": 1, "x-overflow": "reject-publish"}
     behind.rabbit.channel.queue_declare(dead, durable=True, arguments=limits)
     behind.rabbit.channel.basic_publish("", dead, b"in the way")
     time.sleep(0.1)
-    behind.world.send(behind.world.message(payload=b"{"))
+    behind.harness.send(behind.harness.message(payload=b"{"))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.broker_errors >= 2, 20)
         assert (consumer.stats.dead, consumer.stats.acknowledged) == (0, 0)
@@ -139,12 +139,12 @@ def test_a_dead_letter_is_not_acknowledged_before_its_queue_has_it(behind: Behin
 
 def test_a_dead_letter_queue_that_was_deleted_is_made_again(behind: BehindProxy) -> None:
     consumer = behind.consumer()
-    dead = f"{behind.world.source}.{consumer.name}.dead"
+    dead = f"{behind.harness.source}.{consumer.name}.dead"
     with consumer.start() as running:
-        behind.world.send(behind.world.message(payload=b"{"))
+        behind.harness.send(behind.harness.message(payload=b"{"))
         running.wait_until(lambda: consumer.stats.dead == 1, 20)
         behind.rabbit.channel.queue_delete(dead)
-        behind.world.send(behind.world.message(payload=b"["))
+        behind.harness.send(behind.harness.message(payload=b"["))
         running.wait_until(lambda: consumer.stats.dead == 2, 20)
     (letter,) = behind.rabbit.dead_letters(dead, 1)
     assert letter.body == b"["
@@ -154,17 +154,17 @@ def test_dead_letters_keep_their_properties_and_the_queue_has_the_arguments_that
     behind: BehindProxy,
 ) -> None:
     quorum = {"dead_queue_arguments": {"x-queue-type": "quorum"}}
-    consumer = behind.world.consumer_of_things(broker=behind.url, broker_options=quorum)
+    consumer = behind.harness.consumer_of_things(broker=behind.url, broker_options=quorum)
     properties = pika.BasicProperties(
         content_type="text/x-strange",
         message_id="m-1",
         expiration="60000",
         headers={"n": 5, "raw": b"\xff", "none": None},
     )
-    behind.rabbit.channel.basic_publish("", behind.world.source, b"foreign", properties)
+    behind.rabbit.channel.basic_publish("", behind.harness.source, b"foreign", properties)
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 1, 20)
-    dead = f"{behind.world.source}.{consumer.name}.dead"
+    dead = f"{behind.harness.source}.{consumer.name}.dead"
     behind.rabbit.channel.queue_declare(dead, durable=True, arguments={"x-queue-type": "quorum"})
     _, kept, body = behind.rabbit.channel.basic_get(dead, auto_ack=True)
     assert (body, kept.content_type, kept.message_id, kept.expiration) == (b"foreign", "text/x-strange", "m-1", None)
@@ -185,7 +185,7 @@ def test_a_broker_that_is_away_at_the_start_is_a_clear_error(behind: BehindProxy
 def test_refused_access_is_a_clear_error(behind: BehindProxy, change: dict[str, str]) -> None:
     url = make_url(behind.url).set(**change).render_as_string(hide_password=False)
     with pytest.raises(AccessDeniedError, match="PB-008") as caught:
-        behind.world.consumer_of_things(broker=url).start()
+        behind.harness.consumer_of_things(broker=url).start()
     assert "s3cr3t" not in str(caught.value)
 
 

@@ -18,7 +18,7 @@ from pillarbox.consumer.settings import MessageAction
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import NewerSchemaVersionError
-from pillarbox_lab.conformance.consumer_world import group_consumer_arguments
+from pillarbox_lab.conformance.consumer_harness import group_consumer_arguments
 from tests.services_fixtures import MakeTopic
 
 WAIT = 60.0

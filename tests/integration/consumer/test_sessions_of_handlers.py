@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Received
-from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 
@@ -43,8 +43,8 @@ def application_function(session: Session, event_id: str, then: Exception | None
 
 
 def test_a_handler_gets_a_session_of_the_class_that_it_names(direct: Engine) -> None:
-    world = ConsumerWorld(InMemory(), direct)
-    consumer = world.consumer()
+    harness = ConsumerHarness(InMemory(), direct)
+    consumer = harness.consumer()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: OwnSession) -> None:
@@ -54,41 +54,41 @@ def test_a_handler_gets_a_session_of_the_class_that_it_names(direct: Engine) -> 
     def beside(event: Received[Thing], session: Session) -> None:
         assert isinstance(session, OwnSession)
 
-    world.send(world.message())
+    harness.send(harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    assert (consumer.stats.applied, len(world.effects()), world.marks(consumer)) == (1, 1, 1)
+    assert (consumer.stats.applied, len(harness.effects()), harness.marks(consumer)) == (1, 1, 1)
 
 
 @pytest.mark.parametrize("direct", ["postgres"], indirect=True)
 def test_an_async_handler_does_too(direct: Engine) -> None:
-    world = ConsumerWorld(InMemory(), direct)
-    consumer = world.consumer(database=create_async_engine(direct.url))
+    harness = ConsumerHarness(InMemory(), direct)
+    consumer = harness.consumer(database=create_async_engine(direct.url))
 
     @consumer.on("thing.happened")
     async def handle(event: Received[Thing], session: OwnAsyncSession) -> None:
         await session.run_sync(lambda sync: sync.note(event.id))  # type: ignore[attr-defined]
 
-    world.send(world.message())
+    harness.send(harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    assert (consumer.stats.applied, len(world.effects())) == (1, 1)
+    assert (consumer.stats.applied, len(harness.effects())) == (1, 1)
 
 
 @pytest.mark.parametrize("fails", [False, True], ids=["succeeds", "fails"])
 def test_a_function_that_commits_by_itself_works_in_a_savepoint_and_leaves_the_last_word_to_the_consumer(
     direct: Engine, fails: bool
 ) -> None:
-    world = ConsumerWorld(InMemory(), direct)
-    consumer = world.consumer()
+    harness = ConsumerHarness(InMemory(), direct)
+    consumer = harness.consumer()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         with Session(session.connection(), join_transaction_mode="create_savepoint") as own:
             application_function(own, event.id, ValueError("after its commits") if fails else None)
 
-    world.send(world.message())
+    harness.send(harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    assert world.notes() == ([] if fails else ["first", "second"])
+    assert harness.notes() == ([] if fails else ["first", "second"])
     assert (consumer.stats.applied, consumer.stats.dead) == ((0, 1) if fails else (1, 0))

@@ -12,7 +12,7 @@ from sqlalchemy import text
 
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox_lab.conformance.consumer_world import ConsumerWorld
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from tests.conformance.test_consumer_embedded import Embedded
 from tests.deadlines import FOREVER
 
@@ -44,22 +44,22 @@ SCRIPT = """
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> ConsumerWorld:
+def harness(tmp_path: Path) -> ConsumerHarness:
     engine = consumer_engine(f"sqlite:///{tmp_path / 'inbox.db'}")
     install(engine, ["inbox"])
-    return ConsumerWorld(Embedded(tmp_path / "events.log"), engine)
+    return ConsumerHarness(Embedded(tmp_path / "events.log"), engine)
 
 
-def start(world: ConsumerWorld, folder: Path, *, seconds: float, drain: float) -> subprocess.Popen[str]:
+def start(harness: ConsumerHarness, folder: Path, *, seconds: float, drain: float) -> subprocess.Popen[str]:
     script = SCRIPT.format(
         database=f"sqlite:///{folder / 'inbox.db'}",
-        broker=world.under_test.broker,
-        source=world.source,
+        broker=harness.under_test.broker,
+        source=harness.source,
         seconds=seconds,
         drain=drain,
     )
     (folder / "stock.py").write_text(textwrap.dedent(script))
-    world.send(*[world.message(n) for n in range(3)])
+    harness.send(*[harness.message(n) for n in range(3)])
     process = subprocess.Popen(
         [sys.executable, "stock.py"], cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     )
@@ -70,33 +70,33 @@ def start(world: ConsumerWorld, folder: Path, *, seconds: float, drain: float) -
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_lets_the_handler_finish_and_acknowledges_it(
-    world: ConsumerWorld, tmp_path: Path, number: signal.Signals
+    harness: ConsumerHarness, tmp_path: Path, number: signal.Signals
 ) -> None:
-    process = start(world, tmp_path, seconds=0.5, drain=10)
+    process = start(harness, tmp_path, seconds=0.5, drain=10)
     process.send_signal(number)
     out, err = process.communicate(timeout=10)
     assert (process.returncode, out) == (0, "ended 1\n"), err
-    assert len(world.effects()) == 1
+    assert len(harness.effects()) == 1
 
 
 def test_a_handler_that_outlasts_the_drain_time_is_interrupted_in_its_system_call_and_rolled_back(
-    world: ConsumerWorld, tmp_path: Path
+    harness: ConsumerHarness, tmp_path: Path
 ) -> None:
-    process = start(world, tmp_path, seconds=FOREVER, drain=0.5)
+    process = start(harness, tmp_path, seconds=FOREVER, drain=0.5)
     process.terminate()
     out, err = process.communicate(timeout=30)
     assert (out, process.returncode != 0) == ("", True)
     assert "ShutdownInterrupted" in err
-    assert world.effects() == []
-    with world.database.connect() as connection:
+    assert harness.effects() == []
+    with harness.database.connect() as connection:
         assert connection.scalar(text("SELECT count(*) FROM inbox_event")) == 0
 
 
-def test_a_second_signal_does_not_wait_for_the_deadline(world: ConsumerWorld, tmp_path: Path) -> None:
-    process = start(world, tmp_path, seconds=30, drain=30)
+def test_a_second_signal_does_not_wait_for_the_deadline(harness: ConsumerHarness, tmp_path: Path) -> None:
+    process = start(harness, tmp_path, seconds=30, drain=30)
     process.send_signal(signal.SIGINT)
     time.sleep(0.2)  # two at once would be one
     process.send_signal(signal.SIGINT)
     _, err = process.communicate(timeout=10)
     assert "ShutdownInterrupted" in err
-    assert world.effects() == []
+    assert harness.effects() == []

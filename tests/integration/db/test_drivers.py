@@ -11,7 +11,7 @@ from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.ops.sql.repair import replay
 from pillarbox.relay.store import SettleResult
-from pillarbox_lab.conformance.store_world import event, park
+from pillarbox_lab.conformance.store_harness import event, park
 from tests.sql_outbox import SqlOutbox
 
 pytestmark = pytest.mark.services

@@ -22,7 +22,7 @@ from pillarbox.errors import (
     UsedAfterForkError,
 )
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox_lab.conformance.store_world import event, park
+from pillarbox_lab.conformance.store_harness import event, park
 from tests.deadlines import FOREVER
 from tests.sql_outbox import SqlOutbox
 

@@ -14,8 +14,8 @@ from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.errors import DatabaseBusyError
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Delivery, Settlement, SettleResult, Span
-from pillarbox_lab.conformance.store_world import Owner, hold_on, park
-from pillarbox_lab.conformance.store_world import event as message
+from pillarbox_lab.conformance.store_harness import Owner, hold_on, park
+from pillarbox_lab.conformance.store_harness import event as message
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
 

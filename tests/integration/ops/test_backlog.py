@@ -2,7 +2,7 @@
 
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.sql.facts import read_backlog
-from pillarbox_lab.conformance.store_world import event, park
+from pillarbox_lab.conformance.store_harness import event, park
 from tests.sql_outbox import SqlOutbox
 
 

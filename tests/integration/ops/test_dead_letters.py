@@ -15,7 +15,7 @@ from pillarbox.ops.sql.repair import discard, replay
 from pillarbox.relay.store import Delivery, Settlement
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings, run
-from pillarbox_lab.conformance.store_world import event, hold_on, park
+from pillarbox_lab.conformance.store_harness import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
 
 

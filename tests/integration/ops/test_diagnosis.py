@@ -21,7 +21,7 @@ from pillarbox.ops.status import MONITOR_TIMEOUTS, Monitor, acknowledge
 from pillarbox.relay.journal import RelayState
 from pillarbox.relay.polling import journal
 from pillarbox.relay.store import Attempt, DeliveryKey
-from pillarbox_lab.conformance.store_world import event, park
+from pillarbox_lab.conformance.store_harness import event, park
 from tests.sql_outbox import SqlOutbox
 from tests.waiting import wait_until
 

@@ -22,7 +22,7 @@ from pillarbox.ops.sql.events import EventFilter
 from pillarbox.ops.sql.repair import replay_rows
 from pillarbox.ops.systems import InboxAccess, OutboxAccess, Systems
 from pillarbox.ops.trace import trace
-from pillarbox_lab.conformance.store_world import event, hold_on, park
+from pillarbox_lab.conformance.store_harness import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
 
 WHO = {"by": "ann", "reason": "mended"}

@@ -20,7 +20,7 @@ from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.ops.sql.repair import discard, replay, skip_heads
 from pillarbox.relay.store import EVERY_KEY, OrderingKey
-from pillarbox_lab.conformance.store_world import event
+from pillarbox_lab.conformance.store_harness import event
 from tests.sql_outbox import SqlOutbox
 
 Parked = dict[str, tuple[str, int, int]]

@@ -12,7 +12,7 @@ from pillarbox.outbox.sql import insert
 from pillarbox.relay import RelaySettings
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox_lab.conformance.store_world import Owner, event, hold_on, park
+from pillarbox_lab.conformance.store_harness import Owner, event, hold_on, park
 from tests.deadlines import FOREVER
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox

@@ -4,7 +4,7 @@ import pytest
 
 from pillarbox.ops.sql.repair import skip_heads
 from pillarbox.relay.store import SettleResult
-from pillarbox_lab.conformance.store_world import event, hold_on, ordering_key_of, park
+from pillarbox_lab.conformance.store_harness import event, hold_on, ordering_key_of, park
 from tests.sql_outbox import SqlOutbox
 
 

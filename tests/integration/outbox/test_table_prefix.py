@@ -34,7 +34,7 @@ from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retention.lock import create_prune_lock
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import ARCHIVE_TO_TABLE, Pruner, PruneSettings, run
-from pillarbox_lab.conformance.store_world import Owner
+from pillarbox_lab.conformance.store_harness import Owner
 from tests.integration.db.migrations.revisions import (
     add_second_revision,
     run_script,

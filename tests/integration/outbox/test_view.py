@@ -15,7 +15,7 @@ from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.outbox import Outbox
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Settlement
-from pillarbox_lab.conformance.store_world import Owner
+from pillarbox_lab.conformance.store_harness import Owner
 from tests.integration.shop import installed
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")

@@ -14,7 +14,7 @@ from pillarbox.relay import Relay
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.sender import Sender
 from pillarbox.testing.proxy import FaultProxy
-from pillarbox_lab.conformance.store_world import event
+from pillarbox_lab.conformance.store_harness import event
 from services.process import ServiceError
 from tests.crash.relay_lab import Lab
 from tests.crash.relay_order import in_topic

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from pillarbox.events.destination import Topic
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox_lab.conformance.store_world import event
+from pillarbox_lab.conformance.store_harness import event
 from tests.sql_outbox import EARLIER, SqlOutbox
 
 DAY = 86_400

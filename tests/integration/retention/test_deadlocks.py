@@ -21,7 +21,7 @@ from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings
-from pillarbox_lab.conformance.store_world import event
+from pillarbox_lab.conformance.store_harness import event
 from tests.integration.retention.mixture import event_ids, receipt_ids
 from tests.sql_outbox import SqlOutbox
 

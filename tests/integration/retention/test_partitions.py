@@ -11,7 +11,7 @@ from pillarbox.errors import DatabaseBusyError, UnsupportedPartitioningError
 from pillarbox.retention.partitions import drop_partitions
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings, run
-from pillarbox_lab.conformance.store_world import event
+from pillarbox_lab.conformance.store_harness import event
 from tests.integration.retention.mixture import DAY, Planned, event_ids, put, receipt_ids
 from tests.paths import ROOT
 from tests.sql_outbox import SqlOutbox

@@ -13,7 +13,7 @@ from pillarbox.relay import RelaySettings
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.immediate_pruning import delete_sent_events
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox_lab.conformance.store_world import event
+from pillarbox_lab.conformance.store_harness import event
 from tests.integration.retention.mixture import event_ids, receipt_ids
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox

@@ -12,7 +12,7 @@ from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.publishing import Confirmed, InFlightBatch, Outcome, Rejected, Unknown, Withheld
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.publisher_world import messages
+from pillarbox_lab.conformance.publisher_harness import messages
 from tests.unit.brokers.test_kafka_epochs import ByKind, Gapless, kinds
 from tests.unit.brokers.test_kafka_verdicts import THERE, fails
 

@@ -16,7 +16,7 @@ from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_harness import message, messages
 
 THERE = Topic("things")
 Answer = Callable[[bytes], KafkaError | None]

@@ -24,7 +24,7 @@ from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unkno
 from pillarbox.brokers.registry import may_reach
 from pillarbox.errors import InvalidUrlError
 from pillarbox.events.destination import Topic
-from pillarbox_lab.conformance.publisher_world import messages
+from pillarbox_lab.conformance.publisher_harness import messages
 
 THERE = Topic("there")
 text = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)

@@ -8,7 +8,7 @@ from pillarbox.brokers.ordering import BlockedKeys, ChainedBatch, MessageBatch
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_harness import message, messages
 
 THERE, ELSEWHERE = Topic("there"), Topic("elsewhere")
 

@@ -23,7 +23,7 @@ from pillarbox.brokers.rabbitmq.errors import describe_error
 from pillarbox.brokers.rabbitmq.private_pika import CorkedConnection
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import KEY, PROPERTIES, AmqpProperties, from_wire, to_headers
-from pillarbox_lab.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_harness import message, messages
 
 text = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), max_size=60)
 

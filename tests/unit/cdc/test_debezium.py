@@ -11,7 +11,7 @@ from pillarbox.cdc.debezium.databases import ConnectorLog, parse_offset
 from pillarbox.cdc.debezium.settings import RECORD_FORMAT
 from pillarbox.errors import DeserializationError
 from pillarbox.events.message import ID, PACKED, from_wire, to_headers
-from pillarbox_lab.conformance.consumer_world import a_message
+from pillarbox_lab.conformance.consumer_harness import a_message
 
 WELL = ConnectorStatus("shop", "cdc", ConnectorState("RUNNING", "RUNNING"), None, ConnectorLog(), 0, {}, False, "")
 PLAIN = a_message("orders")

@@ -15,7 +15,7 @@ from pillarbox.consumer.handlers import HandlerRegistry
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, MissingDependencyError
-from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.deadlines import FOREVER
 
@@ -26,10 +26,10 @@ def under_test() -> InMemory:
 
 
 @pytest.fixture
-def world(under_test: InMemory, tmp_path: Path) -> Iterator[ConsumerWorld]:
+def harness(under_test: InMemory, tmp_path: Path) -> Iterator[ConsumerHarness]:
     engine = consumer_engine(f"sqlite:///{tmp_path / 'inbox.db'}")
     install(engine, ["inbox"])
-    yield ConsumerWorld(under_test, engine)
+    yield ConsumerHarness(under_test, engine)
     engine.dispose()
 
 
@@ -38,58 +38,58 @@ def _no_long_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pillarbox.brokers.retries.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31))
 
 
-def test_a_consumer_without_handlers_does_not_run(world: ConsumerWorld) -> None:
+def test_a_consumer_without_handlers_does_not_run(harness: ConsumerHarness) -> None:
     with pytest.raises(InvalidConsumerError, match=r"PB-041.*no handlers"):
-        world.consumer().run()
+        harness.consumer().run()
 
 
-def test_a_consumer_runs_once_at_a_time_and_may_be_started_again(world: ConsumerWorld) -> None:
-    consumer = world.consumer_of_things()
+def test_a_consumer_runs_once_at_a_time_and_may_be_started_again(harness: ConsumerHarness) -> None:
+    consumer = harness.consumer_of_things()
     for number in (1, 2):
         with consumer.start() as running:
             with pytest.raises(InvalidConsumerError, match="is already running"):
                 consumer.run()
-            world.send(world.message(number))
+            harness.send(harness.message(number))
             running.wait_until(lambda expected=number: consumer.stats.applied == expected)
-    assert world.notes() == ["1", "2"]
+    assert harness.notes() == ["1", "2"]
 
 
-def test_a_stop_before_the_run_ends_it_at_once(world: ConsumerWorld) -> None:
-    consumer = world.consumer_of_things()
-    world.send(world.message())
+def test_a_stop_before_the_run_ends_it_at_once(harness: ConsumerHarness) -> None:
+    consumer = harness.consumer_of_things()
+    harness.send(harness.message())
     consumer.stop()
     consumer.run()
-    assert world.effects() == []
+    assert harness.effects() == []
 
 
-def test_waiting_in_vain_shows_the_counters(world: ConsumerWorld) -> None:
-    with world.consumer_of_things().start() as running, pytest.raises(TimeoutError, match="applied=0"):
+def test_waiting_in_vain_shows_the_counters(harness: ConsumerHarness) -> None:
+    with harness.consumer_of_things().start() as running, pytest.raises(TimeoutError, match="applied=0"):
         running.wait_until(lambda: False, timeout=0.05)
 
 
-def test_an_error_of_the_test_itself_is_not_hidden_by_the_consumers(world: ConsumerWorld) -> None:
-    consumer, entered, go_on = world.consumer(shutdown_timeout=0.1), threading.Event(), threading.Event()
+def test_an_error_of_the_test_itself_is_not_hidden_by_the_consumers(harness: ConsumerHarness) -> None:
+    consumer, entered, go_on = harness.consumer(shutdown_timeout=0.1), threading.Event(), threading.Event()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing]) -> None:
         entered.set()
         go_on.wait(10)
 
-    world.send(world.message())
+    harness.send(harness.message())
     with pytest.raises(ZeroDivisionError), consumer.start():
         _ = 1 / (0 if entered.wait(5) else 1)
     go_on.set()
 
 
-def test_a_handler_that_outlasts_the_drain_time_is_reported_by_stop(world: ConsumerWorld) -> None:
-    consumer, entered, go_on = world.consumer(shutdown_timeout=0.1), threading.Event(), threading.Event()
+def test_a_handler_that_outlasts_the_drain_time_is_reported_by_stop(harness: ConsumerHarness) -> None:
+    consumer, entered, go_on = harness.consumer(shutdown_timeout=0.1), threading.Event(), threading.Event()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing]) -> None:
         entered.set()
         go_on.wait(10)
 
-    world.send(world.message())
+    harness.send(harness.message())
     running = consumer.start()
     assert entered.wait(5)
     with pytest.raises(TimeoutError, match="is still running"):
@@ -101,23 +101,23 @@ def test_a_handler_that_outlasts_the_drain_time_is_reported_by_stop(world: Consu
     assert not running.alive
 
 
-def test_a_stop_does_not_wait_for_a_retry_that_is_due_later(world: ConsumerWorld) -> None:
-    consumer = world.consumer(retry=RetryPolicy(base=FOREVER, cap=FOREVER, jitter=False), shutdown_timeout=FOREVER)
+def test_a_stop_does_not_wait_for_a_retry_that_is_due_later(harness: ConsumerHarness) -> None:
+    consumer = harness.consumer(retry=RetryPolicy(base=FOREVER, cap=FOREVER, jitter=False), shutdown_timeout=FOREVER)
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         write_effect(session, event.id)
         raise ValueError("later")
 
-    world.send(world.message())
+    harness.send(harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.retried == 1)
-    assert (consumer.stats.acknowledged, consumer.stats.dead, world.effects()) == (0, 0, [])
+    assert (consumer.stats.acknowledged, consumer.stats.dead, harness.effects()) == (0, 0, [])
 
 
-def test_an_unknown_event_type_is_logged_once(world: ConsumerWorld, caplog: pytest.LogCaptureFixture) -> None:
-    consumer = world.consumer_of_things()
-    world.send(*[world.message(event_type="something.else") for _ in range(5)])
+def test_an_unknown_event_type_is_logged_once(harness: ConsumerHarness, caplog: pytest.LogCaptureFixture) -> None:
+    consumer = harness.consumer_of_things()
+    harness.send(*[harness.message(event_type="something.else") for _ in range(5)])
     with caplog.at_level(logging.INFO, "pillarbox.consumer"), consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 5)
     (told,) = [record for record in caplog.records if "something.else" in record.getMessage()]
@@ -127,62 +127,64 @@ def test_an_unknown_event_type_is_logged_once(world: ConsumerWorld, caplog: pyte
 
 @pytest.mark.parametrize("foreign", ["dead_letter", "skip"])
 def test_the_log_names_the_event_that_was_given_up(
-    world: ConsumerWorld, caplog: pytest.LogCaptureFixture, foreign: str
+    harness: ConsumerHarness, caplog: pytest.LogCaptureFixture, foreign: str
 ) -> None:
-    consumer = world.consumer_of_things(on_malformed=foreign)
-    broken = world.message(payload=b"{")
-    world.send(broken)
+    consumer = harness.consumer_of_things(on_malformed=foreign)
+    broken = harness.message(payload=b"{")
+    harness.send(broken)
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    assert f"event {broken.event_id} (thing.happened) of '{world.source}'" in caplog.text
+    assert f"event {broken.event_id} (thing.happened) of '{harness.source}'" in caplog.text
 
 
-def test_a_dead_letter_that_cannot_be_written_stays_with_the_broker(world: ConsumerWorld, under_test: InMemory) -> None:
-    consumer = world.consumer_of_things()
+def test_a_dead_letter_that_cannot_be_written_stays_with_the_broker(
+    harness: ConsumerHarness, under_test: InMemory
+) -> None:
+    consumer = harness.consumer_of_things()
     under_test.broker.dead_letters_unavailable = True
-    world.send(world.message(payload=b"{"), world.message(2))
+    harness.send(harness.message(payload=b"{"), harness.message(2))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.broker_errors >= 3)
     assert (consumer.stats.dead, consumer.stats.acknowledged) == (0, 0)
     under_test.broker.dead_letters_unavailable = False
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 2)
-    assert (consumer.stats.dead, world.notes()) == (1, ["2"])
+    assert (consumer.stats.dead, harness.notes()) == (1, ["2"])
 
 
 def test_a_broker_that_goes_away_before_the_acknowledgement_delivers_again(
-    world: ConsumerWorld, under_test: InMemory
+    harness: ConsumerHarness, under_test: InMemory
 ) -> None:
-    consumer = world.consumer()
+    consumer = harness.consumer()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         write_effect(session, event.id)
         under_test.broker.unavailable = event.payload.n == 1 and consumer.stats.received == 1
 
-    world.send(world.message(1))
+    harness.send(harness.message(1))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.broker_errors == 1)
         under_test.broker.unavailable = False
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    assert (consumer.stats.applied, consumer.stats.duplicates, len(world.effects())) == (1, 1, 1)
+    assert (consumer.stats.applied, consumer.stats.duplicates, len(harness.effects())) == (1, 1, 1)
 
 
-def test_a_broker_that_is_away_at_the_start_is_a_clear_error(world: ConsumerWorld, under_test: InMemory) -> None:
+def test_a_broker_that_is_away_at_the_start_is_a_clear_error(harness: ConsumerHarness, under_test: InMemory) -> None:
     under_test.broker.unavailable = True
     with pytest.raises(BrokerUnavailableError, match="PB-005"):
-        world.consumer_of_things().start()
+        harness.consumer_of_things().start()
 
 
 def test_a_consumer_that_need_not_be_there_at_once_waits_for_its_broker(
-    world: ConsumerWorld, under_test: InMemory, caplog: pytest.LogCaptureFixture
+    harness: ConsumerHarness, under_test: InMemory, caplog: pytest.LogCaptureFixture
 ) -> None:
     under_test.broker.unavailable = True
-    with (consumer := world.consumer_of_things()).start(timeout=0) as running:
+    with (consumer := harness.consumer_of_things()).start(timeout=0) as running:
         running.wait_until(lambda: "PB-005" in caplog.text)
         under_test.broker.unavailable = False
-        world.send(world.message())
+        harness.send(harness.message())
         running.wait_until(lambda: consumer.stats.applied == 1)
 
 
@@ -195,7 +197,7 @@ def test_a_consumer_that_need_not_be_there_at_once_waits_for_its_broker(
     ],
 )
 def test_a_missing_client_names_the_line_that_installs_it(
-    world: ConsumerWorld, url: str, client: str, extra: str, monkeypatch: pytest.MonkeyPatch
+    harness: ConsumerHarness, url: str, client: str, extra: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in [
         name
@@ -204,7 +206,7 @@ def test_a_missing_client_names_the_line_that_installs_it(
     ]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, client, None)
-    consumer = world.consumer_of_things(broker=url)
+    consumer = harness.consumer_of_things(broker=url)
     with pytest.raises((MissingDependencyError, ModuleNotFoundError)) as caught:
         consumer.run()
     assert f"pip install 'pillarbox[{extra}]'" in str(caught.value)

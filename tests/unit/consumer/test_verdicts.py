@@ -20,7 +20,7 @@ from pillarbox.errors import (
     EffectRefusedError,
     InvalidConsumerError,
 )
-from pillarbox_lab.conformance.consumer_world import group_consumer_arguments
+from pillarbox_lab.conformance.consumer_harness import group_consumer_arguments
 
 ONCE = RetryPolicy(base=1, cap=1, max_attempts=2, jitter=False)
 

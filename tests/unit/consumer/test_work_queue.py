@@ -49,99 +49,99 @@ class World:
 
 @pytest.mark.parametrize("step", [Acknowledge(), Drop("no matter")])
 def test_what_is_finished_is_acknowledged_once(step: NextStep) -> None:
-    world = World()
-    world.put("a", "a")
-    world.settle(step)
-    assert (world.finished(), world.finished()) == ([0], [])
+    harness = World()
+    harness.put("a", "a")
+    harness.settle(step)
+    assert (harness.finished(), harness.finished()) == ([0], [])
 
 
 def test_what_the_broker_took_back_while_it_was_handled_is_never_acknowledged() -> None:
-    world = World()
-    world.put("a", "a", "b")
-    world.settle(Revoked())
-    world.queue.remove_revoked(lambda incoming: incoming.key == "b")
-    assert (world.stats.revoked, world.finished()) == (2, [])
-    assert world.queue.take()[0].incoming.key == "b"
+    harness = World()
+    harness.put("a", "a", "b")
+    harness.settle(Revoked())
+    harness.queue.remove_revoked(lambda incoming: incoming.key == "b")
+    assert (harness.stats.revoked, harness.finished()) == (2, [])
+    assert harness.queue.take()[0].incoming.key == "b"
 
 
 def test_what_is_to_be_forwarded_is_not_acknowledged_before_it_is_and_its_key_waits() -> None:
-    world = World()
-    world.put("a", "a")
-    world.settle(MoveToDeadLetters("bad", 3))
-    (forward,) = world.queue.take_due_forwards()
-    assert (world.queue.take(), world.finished(), world.queue.take_due_forwards()) == ([], [], [])
-    world.queue.postpone_forward(forward, 60.0)
-    assert (world.queue.take_due_forwards(), world.queue.take()) == ([], [])
-    world.queue.complete_forward(forward)
-    assert (world.finished(), world.stats.dead) == ([0], 1)
-    assert len(world.queue.take()) == 1
+    harness = World()
+    harness.put("a", "a")
+    harness.settle(MoveToDeadLetters("bad", 3))
+    (forward,) = harness.queue.take_due_forwards()
+    assert (harness.queue.take(), harness.finished(), harness.queue.take_due_forwards()) == ([], [], [])
+    harness.queue.postpone_forward(forward, 60.0)
+    assert (harness.queue.take_due_forwards(), harness.queue.take()) == ([], [])
+    harness.queue.complete_forward(forward)
+    assert (harness.finished(), harness.stats.dead) == ([0], 1)
+    assert len(harness.queue.take()) == 1
 
 
 def test_an_event_that_was_put_back_is_acknowledged_and_counted_as_a_retry() -> None:
-    world = World()
-    world.put("a")
-    world.settle(MoveToRetryQueue(5.0, "later", 1))
-    (forward,) = world.queue.take_due_forwards()
-    world.queue.complete_forward(forward)
-    assert (world.finished(), world.stats.retried, world.stats.dead) == ([0], 1, 0)
+    harness = World()
+    harness.put("a")
+    harness.settle(MoveToRetryQueue(5.0, "later", 1))
+    (forward,) = harness.queue.take_due_forwards()
+    harness.queue.complete_forward(forward)
+    assert (harness.finished(), harness.stats.retried, harness.stats.dead) == ([0], 1, 0)
 
 
 def test_a_message_that_went_back_and_was_to_be_forwarded_is_dropped() -> None:
-    world = World()
-    world.put("a")
-    world.settle(MoveToDeadLetters("bad", 3))
-    (forward,) = world.queue.take_due_forwards()
-    world.queue.complete_forward(forward, revoked=True)
-    assert (world.finished(), world.stats.revoked, world.stats.dead) == ([], 1, 0)
+    harness = World()
+    harness.put("a")
+    harness.settle(MoveToDeadLetters("bad", 3))
+    (forward,) = harness.queue.take_due_forwards()
+    harness.queue.complete_forward(forward, revoked=True)
+    assert (harness.finished(), harness.stats.revoked, harness.stats.dead) == ([], 1, 0)
 
 
 def test_while_the_database_is_away_nobody_is_sent_there_and_after_a_busy_mark_only_its_key_waits() -> None:
-    world = World()
-    world.put("a", "b")
-    world.settle(WaitForDatabase(60.0, blocks_all=False))
-    assert [job.incoming.key for job in world.queue.take()] == ["b"]
-    world = World()
-    world.put("a", "b")
-    world.settle(WaitForDatabase(60.0, blocks_all=True))
-    assert world.queue.take() == []
+    harness = World()
+    harness.put("a", "b")
+    harness.settle(WaitForDatabase(60.0, blocks_all=False))
+    assert [job.incoming.key for job in harness.queue.take()] == ["b"]
+    harness = World()
+    harness.put("a", "b")
+    harness.settle(WaitForDatabase(60.0, blocks_all=True))
+    assert harness.queue.take() == []
 
 
 def test_nothing_is_handed_out_after_a_stop_or_during_a_pause() -> None:
-    world = World()
-    world.put("a")
-    world.pause.set()
-    assert (world.queue.take(), world.queue.free_slots) == ([], 0)
-    world.pause.clear()
-    assert world.queue.free_slots > 0
-    world.stop.set()
-    assert (world.queue.take(), world.queue.closed) == ([], True)
+    harness = World()
+    harness.put("a")
+    harness.pause.set()
+    assert (harness.queue.take(), harness.queue.free_slots) == ([], 0)
+    harness.pause.clear()
+    assert harness.queue.free_slots > 0
+    harness.stop.set()
+    assert (harness.queue.take(), harness.queue.closed) == ([], True)
 
 
 def test_a_nearly_full_queue_asks_for_more_only_when_its_workers_run_dry() -> None:
-    world = World(most=8)
-    world.put(*"abcdefg")
-    assert world.queue.free_slots == 0  # one place is free, and there is enough to do
-    while world.queue.take():
+    harness = World(most=8)
+    harness.put(*"abcdefg")
+    assert harness.queue.free_slots == 0  # one place is free, and there is enough to do
+    while harness.queue.take():
         pass
-    assert world.queue.free_slots == 1
+    assert harness.queue.free_slots == 1
 
 
 def test_untouched_events_are_handed_out_again_at_once() -> None:
-    world = World(limit=5)
-    world.put("a", "a", "b")
-    jobs = world.queue.take()
-    world.queue.settle([(jobs[0], RetryLater(60.0, 1)), (jobs[1], NotAttempted()), (jobs[2], NotAttempted())])
-    assert [job.incoming.key for job in world.queue.take()] == ["b"]
-    assert jobs[0].failures == world.stats.retried == 1
+    harness = World(limit=5)
+    harness.put("a", "a", "b")
+    jobs = harness.queue.take()
+    harness.queue.settle([(jobs[0], RetryLater(60.0, 1)), (jobs[1], NotAttempted()), (jobs[2], NotAttempted())])
+    assert [job.incoming.key for job in harness.queue.take()] == ["b"]
+    assert jobs[0].failures == harness.stats.retried == 1
 
 
 def test_an_error_of_a_worker_reaches_the_polling_thread() -> None:
-    world = World()
-    world.put("a")
-    world.queue.report_worker_error(ZeroDivisionError())
-    assert world.queue.take() == []
+    harness = World()
+    harness.put("a")
+    harness.queue.report_worker_error(ZeroDivisionError())
+    assert harness.queue.take() == []
     with pytest.raises(ZeroDivisionError):
-        world.queue.raise_worker_error()
+        harness.queue.raise_worker_error()
 
 
 def test_a_pool_that_is_too_small_for_the_workers_is_refused_at_the_start(postgres_url: str) -> None:

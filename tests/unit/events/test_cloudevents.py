@@ -12,7 +12,7 @@ from pillarbox.errors import DeserializationError, InvalidUrlError
 from pillarbox.events.cloudevents import NAMES, to_binary, to_plain
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import KEY, PACKED, RESERVED_HEADERS, from_wire, to_headers
-from pillarbox_lab.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_harness import message
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 text = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), min_size=1, max_size=20)

@@ -13,7 +13,7 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.ops.dead_letters import BATCH_SIZE, replay, take_snapshot
 from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox_lab.conformance.store_world import Owner, park
+from pillarbox_lab.conformance.store_harness import Owner, park
 
 
 class StillClock:

@@ -16,7 +16,7 @@ from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.retry import RetryPolicy
-from pillarbox_lab.conformance.store_world import event
+from pillarbox_lab.conformance.store_harness import event
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.waiting import wait_until

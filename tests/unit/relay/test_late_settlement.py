@@ -14,7 +14,7 @@ from pillarbox.ops.sql.repair import replay
 from pillarbox.outbox.sql import insert
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Store
-from pillarbox_lab.conformance.store_world import Owner, hold_on, ordering_key_of, park
+from pillarbox_lab.conformance.store_harness import Owner, hold_on, ordering_key_of, park
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 

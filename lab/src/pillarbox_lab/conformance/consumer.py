@@ -16,8 +16,8 @@ can be run alone: ``DeliveryConformance`` for another broker, ``TransactionConfo
 from __future__ import annotations
 
 from pillarbox_lab.conformance.consumer_deliveries import DeliveryConformance
+from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest, ConsumerCapabilities, DeadCopy
 from pillarbox_lab.conformance.consumer_transactions import TransactionConformance
-from pillarbox_lab.conformance.consumer_world import BrokerUnderTest, ConsumerCapabilities, DeadCopy
 
 
 class ConsumerConformance(DeliveryConformance, TransactionConformance):

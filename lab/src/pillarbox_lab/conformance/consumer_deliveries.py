@@ -13,10 +13,10 @@ from sqlalchemy.orm import Session
 from pillarbox.brokers import dead_letters
 from pillarbox.consumer import Received
 from pillarbox.errors import SourceMissingError
-from pillarbox_lab.conformance.consumer_world import (
+from pillarbox_lab.conformance.consumer_harness import (
     WAIT,
     BrokerUnderTest,
-    ConsumerWorld,
+    ConsumerHarness,
     Crash,
     Thing,
     crash_at,
@@ -28,22 +28,22 @@ class DeliveryConformance:
     """Needs the fixtures ``under_test`` and ``database`` of :class:`~.consumer.ConsumerConformance`."""
 
     @pytest.fixture
-    def world(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerWorld:
+    def harness(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerHarness:
         """The broker, the database and a source of this test's own."""
-        return ConsumerWorld(under_test, database)
+        return ConsumerHarness(under_test, database)
 
     # Once ------------------------------------------------------------------------------------------------------------
 
-    def test_an_event_is_applied_and_everything_it_carries_arrives(self, world: ConsumerWorld) -> None:
-        consumer, seen = world.consumer(), list[Received[Thing]]()
+    def test_an_event_is_applied_and_everything_it_carries_arrives(self, harness: ConsumerHarness) -> None:
+        consumer, seen = harness.consumer(), list[Received[Thing]]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
             seen.append(event)
             write_effect(session, event.id)
 
-        message = world.message(headers='{"trace":"ünï-☃","empty":""}', key="k-1", schema_version=3)
-        world.send(message)
+        message = harness.message(headers='{"trace":"ünï-☃","empty":""}', key="k-1", schema_version=3)
+        harness.send(message)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
         (event,) = seen
@@ -51,43 +51,45 @@ class DeliveryConformance:
         assert (event.aggregate, event.key, event.payload) == (("thing", "7"), "k-1", Thing(1))
         assert event.occurred_at == datetime(2026, 1, 2, 3, 4, 5, 678901, tzinfo=UTC)
         assert event.headers == {"trace": "ünï-☃", "empty": ""}
-        assert (event.content_type, event.source) == ("application/json", world.source)
-        assert world.effects() == [message.event_id]
-        assert world.marks(consumer) == 1
+        assert (event.content_type, event.source) == ("application/json", harness.source)
+        assert harness.effects() == [message.event_id]
+        assert harness.marks(consumer) == 1
 
-    def test_raw_bytes_arrive_untouched(self, world: ConsumerWorld) -> None:
-        consumer, seen = world.consumer(), list[bytes]()
+    def test_raw_bytes_arrive_untouched(self, harness: ConsumerHarness) -> None:
+        consumer, seen = harness.consumer(), list[bytes]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[bytes]) -> None:
             seen.append(event.payload)
 
         body = bytes(range(256)) * 40
-        world.send(world.message(payload=body, content_type="application/octet-stream"), world.message(payload=b""))
+        harness.send(
+            harness.message(payload=body, content_type="application/octet-stream"), harness.message(payload=b"")
+        )
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
         assert sorted(seen) == [b"", body]
 
-    def test_an_event_delivered_again_is_not_applied_again(self, world: ConsumerWorld) -> None:
-        consumer, message = world.consumer_of_things(), world.message(1)
-        world.send(message, message, world.message(2), message)
+    def test_an_event_delivered_again_is_not_applied_again(self, harness: ConsumerHarness) -> None:
+        consumer, message = harness.consumer_of_things(), harness.message(1)
+        harness.send(message, message, harness.message(2), message)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 4, WAIT)
-        world.assert_all_acknowledged(consumer)
-        assert world.notes() == ["1", "2"]
+        harness.assert_all_acknowledged(consumer)
+        assert harness.notes() == ["1", "2"]
         assert (consumer.stats.applied, consumer.stats.duplicates) == (2, 2)
 
-    def test_each_consumer_name_applies_every_event(self, world: ConsumerWorld) -> None:
-        world.need("broadcast")
-        first, second = world.consumer_of_things(), world.consumer_of_things()
-        message = world.message()
-        world.send(message)
+    def test_each_consumer_name_applies_every_event(self, harness: ConsumerHarness) -> None:
+        harness.need("broadcast")
+        first, second = harness.consumer_of_things(), harness.consumer_of_things()
+        message = harness.message()
+        harness.send(message)
         with first.start(), second.start() as running:
             running.wait_until(lambda: first.stats.applied == second.stats.applied == 1, WAIT)
-        assert world.effects() == [message.event_id] * 2
+        assert harness.effects() == [message.event_id] * 2
 
-    def test_events_of_one_key_are_applied_in_order(self, world: ConsumerWorld) -> None:
-        consumer, applied = world.consumer(), defaultdict[str | None, list[int]](list)
+    def test_events_of_one_key_are_applied_in_order(self, harness: ConsumerHarness) -> None:
+        consumer, applied = harness.consumer(), defaultdict[str | None, list[int]](list)
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing]) -> None:
@@ -95,7 +97,7 @@ class DeliveryConformance:
             if event.payload.n == 3 and len(applied[event.key]) == 4:
                 raise ConnectionError("a passing failure must not let the next one overtake")
 
-        world.send(*[world.message(n, key=f"k{n % 3}") for n in range(30)])
+        harness.send(*[harness.message(n, key=f"k{n % 3}") for n in range(30)])
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 30, WAIT)
         firsts = {key: list(dict.fromkeys(seen)) for key, seen in applied.items()}
@@ -104,8 +106,8 @@ class DeliveryConformance:
 
     # Setting aside ---------------------------------------------------------------------------------------------------
 
-    def test_a_poison_message_is_set_aside_with_its_reason_and_the_rest_goes_on(self, world: ConsumerWorld) -> None:
-        consumer = world.consumer()
+    def test_a_poison_message_is_set_aside_with_its_reason_and_the_rest_goes_on(self, harness: ConsumerHarness) -> None:
+        consumer = harness.consumer()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -113,83 +115,85 @@ class DeliveryConformance:
             if event.payload.n == 2:
                 raise ValueError("no such\norder ☃")
 
-        poison = world.message(2, headers='{"trace":"t-1"}')
-        world.send(world.message(1), poison, world.message(3))
+        poison = harness.message(2, headers='{"trace":"t-1"}')
+        harness.send(harness.message(1), poison, harness.message(3))
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 3, WAIT)
-        world.assert_all_acknowledged(consumer)
-        assert world.notes() == ["1", "3"]
-        (dead,) = world.dead(consumer)
+        harness.assert_all_acknowledged(consumer)
+        assert harness.notes() == ["1", "3"]
+        (dead,) = harness.dead(consumer)
         assert (dead.body, dead.key) == (poison.payload, poison.key)
         assert (dead.headers["id"], dead.headers["eventType"]) == (poison.event_id, poison.event_type)
         assert dead.headers["trace"] == "t-1"
         assert dead.headers[dead_letters.REASON] == "ValueError: no such order ☃"
         assert dead.headers[dead_letters.ATTEMPTS] == "3"
-        assert dead.headers[dead_letters.SOURCE] == world.source
+        assert dead.headers[dead_letters.SOURCE] == harness.source
         assert dead.headers[dead_letters.CONSUMER] == consumer.name
         assert dead.headers[dead_letters.POSITION]
         assert datetime.fromisoformat(dead.headers[dead_letters.AT]).utcoffset() is not None
         assert (consumer.stats.applied, consumer.stats.dead, consumer.stats.retried) == (2, 1, 2)
 
-    def test_what_cannot_be_decoded_is_set_aside_at_once(self, world: ConsumerWorld) -> None:
-        consumer = world.consumer_of_things()
-        world.under_test.send_foreign(world.source, b"\x00\xffhello")
-        world.send(
-            world.message(payload=b'{"n":"many"}'),
-            world.message(payload=b"{"),
-            world.message(payload=b"[]"),
-            world.message(7),
+    def test_what_cannot_be_decoded_is_set_aside_at_once(self, harness: ConsumerHarness) -> None:
+        consumer = harness.consumer_of_things()
+        harness.under_test.send_foreign(harness.source, b"\x00\xffhello")
+        harness.send(
+            harness.message(payload=b'{"n":"many"}'),
+            harness.message(payload=b"{"),
+            harness.message(payload=b"[]"),
+            harness.message(7),
         )
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
-        world.assert_all_acknowledged(consumer)
-        dead = world.dead(consumer, at_least=4)
+        harness.assert_all_acknowledged(consumer)
+        dead = harness.dead(consumer, at_least=4)
         assert len(dead) == 4
         assert {letter.headers[dead_letters.ATTEMPTS] for letter in dead} == {"1"}
         assert all("PB-016" in letter.headers[dead_letters.REASON] for letter in dead)
         assert b"\x00\xffhello" in {one.body for one in dead}
-        assert world.notes() == ["7"]
+        assert harness.notes() == ["7"]
         assert consumer.stats.retried == 0
 
-    def test_an_event_without_handler_can_be_skipped_and_is_counted(self, world: ConsumerWorld) -> None:
-        consumer = world.consumer_of_things(on_unknown_type="skip")
-        world.send(world.message(event_type="something.else"), world.message())
+    def test_an_event_without_handler_can_be_skipped_and_is_counted(self, harness: ConsumerHarness) -> None:
+        consumer = harness.consumer_of_things(on_unknown_type="skip")
+        harness.send(harness.message(event_type="something.else"), harness.message())
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
-        world.assert_all_acknowledged(consumer)
+        harness.assert_all_acknowledged(consumer)
         assert (consumer.stats.unhandled, consumer.stats.applied, consumer.stats.dead) == (1, 1, 0)
-        assert world.marks(consumer) == 1
+        assert harness.marks(consumer) == 1
 
     # Crashes and stops -----------------------------------------------------------------------------------------------
 
     def test_a_crash_between_commit_and_acknowledgement_delivers_again_and_applies_once(
-        self, world: ConsumerWorld
+        self, harness: ConsumerHarness
     ) -> None:
-        consumer, message = world.consumer_of_things(), world.message()
-        world.send(message)
+        consumer, message = harness.consumer_of_things(), harness.message()
+        harness.send(message)
         with crash_at("consumer.after-commit"), pytest.raises(Crash), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
-        assert world.effects() == [message.event_id]
+        assert harness.effects() == [message.event_id]
         assert consumer.stats.acknowledged == 0
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-        world.assert_all_acknowledged(consumer)
+        harness.assert_all_acknowledged(consumer)
         assert (consumer.stats.applied, consumer.stats.duplicates) == (1, 1)
-        assert world.effects() == [message.event_id]
+        assert harness.effects() == [message.event_id]
 
-    def test_a_crash_before_the_commit_leaves_nothing_and_the_event_comes_again(self, world: ConsumerWorld) -> None:
-        consumer, message = world.consumer_of_things(), world.message()
-        world.send(message)
+    def test_a_crash_before_the_commit_leaves_nothing_and_the_event_comes_again(self, harness: ConsumerHarness) -> None:
+        consumer, message = harness.consumer_of_things(), harness.message()
+        harness.send(message)
         with crash_at("consumer.after-handler"), pytest.raises(Crash), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
-        assert (world.effects(), world.marks(consumer)) == ([], 0)
+        assert (harness.effects(), harness.marks(consumer)) == ([], 0)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-        assert world.effects() == [message.event_id]
+        assert harness.effects() == [message.event_id]
 
-    def test_a_stop_finishes_the_event_in_progress_and_acknowledges_nothing_else(self, world: ConsumerWorld) -> None:
+    def test_a_stop_finishes_the_event_in_progress_and_acknowledges_nothing_else(
+        self, harness: ConsumerHarness
+    ) -> None:
         """C001: what was fetched and not handled is delivered again at once, in order."""
-        consumer, entered, go_on = world.consumer(), threading.Event(), threading.Event()
+        consumer, entered, go_on = harness.consumer(), threading.Event(), threading.Event()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -198,23 +202,23 @@ class DeliveryConformance:
                 entered.set()
                 assert go_on.wait(WAIT)
 
-        world.send(*[world.message(n) for n in range(6)])
+        harness.send(*[harness.message(n) for n in range(6)])
         with consumer.start():
             assert entered.wait(WAIT)
             consumer.stop()
             go_on.set()
-        assert world.notes() == ["0", "1", "2"]
+        assert harness.notes() == ["0", "1", "2"]
         assert consumer.stats.acknowledged == 3
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 6, WAIT)
-        assert world.notes() == ["0", "1", "2", "3", "4", "5"]
+        assert harness.notes() == ["0", "1", "2", "3", "4", "5"]
         assert consumer.stats.duplicates == 0
 
     # Starting --------------------------------------------------------------------------------------------------------
 
-    def test_a_source_that_does_not_exist_is_named_at_the_start(self, world: ConsumerWorld) -> None:
-        world.need("missing_sources")
-        consumer = world.consumer(sources=["no-such-source-here"])
+    def test_a_source_that_does_not_exist_is_named_at_the_start(self, harness: ConsumerHarness) -> None:
+        harness.need("missing_sources")
+        consumer = harness.consumer(sources=["no-such-source-here"])
         consumer.on("thing.happened")(_ignore)
         with pytest.raises(SourceMissingError, match=r"PB-042.*no-such-source-here"):
             consumer.start()

@@ -14,7 +14,7 @@ from pillarbox.brokers.registry import open_dead_letters
 from pillarbox.consumer import Consumer, Received
 from pillarbox.errors import DeserializationError, UnknownEventTypeError
 from pillarbox.retry import RetryPolicy
-from pillarbox_lab.conformance.consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Thing, write_effect
+from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Thing, write_effect
 
 
 class NoSuchOrder(LookupError):
@@ -29,12 +29,12 @@ class PolicyConformance:
     """Needs the fixtures of :class:`~.consumer.ConsumerConformance`."""
 
     @pytest.fixture
-    def world(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerWorld:
+    def harness(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerHarness:
         """The broker, the database and a source of this test's own."""
-        return ConsumerWorld(under_test, database)
+        return ConsumerHarness(under_test, database)
 
-    def test_errors_are_classed_by_their_most_specific_type(self, world: ConsumerWorld) -> None:
-        consumer = world.consumer(on_error={LookupError: "retry", NoSuchOrder: "dead_letter", OldNews: "drop"})
+    def test_errors_are_classed_by_their_most_specific_type(self, harness: ConsumerHarness) -> None:
+        consumer = harness.consumer(on_error={LookupError: "retry", NoSuchOrder: "dead_letter", OldNews: "drop"})
         errors = {1: KeyError("x"), 2: NoSuchOrder("y"), 3: OldNews("z"), 4: ValueError("w")}
 
         @consumer.on("thing.happened")
@@ -43,24 +43,24 @@ class PolicyConformance:
             if event.payload.n in errors:
                 raise errors[event.payload.n]
 
-        sent = [world.message(n, key=f"k{n}") for n in range(6)]
-        world.send(*sent)
+        sent = [harness.message(n, key=f"k{n}") for n in range(6)]
+        harness.send(*sent)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 6, WAIT)
-        world.assert_all_acknowledged(consumer)
-        assert sorted(world.notes()) == ["0", "5"]
-        assert world.marks(consumer) == 2
+        harness.assert_all_acknowledged(consumer)
+        assert sorted(harness.notes()) == ["0", "5"]
+        assert harness.marks(consumer) == 2
         attempts = {
-            letter.headers["id"]: letter.headers[dead_letters.ATTEMPTS] for letter in world.dead(consumer, at_least=3)
+            letter.headers["id"]: letter.headers[dead_letters.ATTEMPTS] for letter in harness.dead(consumer, at_least=3)
         }
         assert attempts == {sent[1].event_id: "3", sent[2].event_id: "1", sent[4].event_id: "3"}
         assert (consumer.stats.dropped, consumer.stats.dead, consumer.stats.retried) == (1, 3, 4)
 
-    def test_attempts_are_counted_over_restarts_and_begin_again_with_a_replay(self, world: ConsumerWorld) -> None:
+    def test_attempts_are_counted_over_restarts_and_begin_again_with_a_replay(self, harness: ConsumerHarness) -> None:
         calls: list[str] = []
 
         def consumer() -> Consumer:
-            made = world.consumer("fails", retry=RetryPolicy(base=0.3, cap=0.3, max_attempts=4, jitter=False))
+            made = harness.consumer("fails", retry=RetryPolicy(base=0.3, cap=0.3, max_attempts=4, jitter=False))
 
             @made.on("thing.happened")
             def handle(event: Received[Thing]) -> None:
@@ -70,7 +70,7 @@ class PolicyConformance:
 
             return made
 
-        world.send(world.message())
+        harness.send(harness.message())
         for restart in range(2):
             with consumer().start() as running:
                 running.wait_until(lambda seen=restart: len(calls) > seen, WAIT)  # type: ignore[misc]
@@ -78,7 +78,7 @@ class PolicyConformance:
         with last.start() as running:
             running.wait_until(lambda: last.stats.dead == 1, WAIT)
             assert len(calls) == 4
-            with open_dead_letters(world.under_test.broker, "fails", world.source) as queue:
+            with open_dead_letters(harness.under_test.broker, "fails", harness.source) as queue:
                 noted: list[str] = []
                 request = ReplayRequest("ann", "mended", datetime.now(UTC))
                 replay(queue, DeadLetterFilter(), request, on_message=lambda dead: noted.append(dead.attempts))
@@ -87,53 +87,57 @@ class PolicyConformance:
         assert len(calls) == 8
 
     def test_foreign_messages_can_be_skipped_and_are_counted_but_not_an_event_that_does_not_fit(
-        self, world: ConsumerWorld
+        self, harness: ConsumerHarness
     ) -> None:
-        consumer = world.consumer_of_things(on_malformed="skip")
-        world.under_test.send_foreign(world.source, b"\x00\xffhello")
-        world.send(
-            world.message(payload=b"{"),
-            world.message(content_type="text/csv"),
-            world.message(payload=b'{"n":"many"}'),
-            world.message(7),
+        consumer = harness.consumer_of_things(on_malformed="skip")
+        harness.under_test.send_foreign(harness.source, b"\x00\xffhello")
+        harness.send(
+            harness.message(payload=b"{"),
+            harness.message(content_type="text/csv"),
+            harness.message(payload=b'{"n":"many"}'),
+            harness.message(7),
         )
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
-        world.assert_all_acknowledged(consumer)
-        (dead,) = world.dead(consumer)
+        harness.assert_all_acknowledged(consumer)
+        (dead,) = harness.dead(consumer)
         assert dead.body == b'{"n":"many"}'
-        assert (consumer.stats.skipped, consumer.stats.dead, world.notes()) == (3, 1, ["7"])
+        assert (consumer.stats.skipped, consumer.stats.dead, harness.notes()) == (3, 1, ["7"])
 
     @pytest.mark.parametrize("workers", [1, 2])
     def test_a_foreign_message_can_end_the_consumer_and_stays_with_the_broker(
-        self, world: ConsumerWorld, workers: int
+        self, harness: ConsumerHarness, workers: int
     ) -> None:
-        world.under_test.send_foreign(world.source, b"hello")
-        consumer = world.consumer_of_things("strict", on_malformed="raise", workers=workers)
+        harness.under_test.send_foreign(harness.source, b"hello")
+        consumer = harness.consumer_of_things("strict", on_malformed="raise", workers=workers)
         with pytest.raises(DeserializationError, match="PB-016"), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
         assert consumer.stats.acknowledged == 0
-        lenient = world.consumer_of_things("strict", on_malformed="skip")
+        lenient = harness.consumer_of_things("strict", on_malformed="skip")
         with lenient.start() as running:
             running.wait_until(lambda: lenient.stats.skipped == lenient.stats.acknowledged == 1, WAIT)
 
-    def test_events_of_an_unknown_type_are_set_aside_unless_the_user_says_otherwise(self, world: ConsumerWorld) -> None:
-        consumer = world.consumer_of_things()
-        world.send(world.message(event_type="something.else"), world.message(2))
+    def test_events_of_an_unknown_type_are_set_aside_unless_the_user_says_otherwise(
+        self, harness: ConsumerHarness
+    ) -> None:
+        consumer = harness.consumer_of_things()
+        harness.send(harness.message(event_type="something.else"), harness.message(2))
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
-        (dead,) = world.dead(consumer)
+        (dead,) = harness.dead(consumer)
         assert "PB-048" in dead.headers[dead_letters.REASON]
-        assert (consumer.stats.unhandled, consumer.stats.dead, world.notes()) == (0, 1, ["2"])
+        assert (consumer.stats.unhandled, consumer.stats.dead, harness.notes()) == (0, 1, ["2"])
 
     def test_an_event_of_an_unknown_type_can_end_the_consumer_and_stays_with_the_broker(
-        self, world: ConsumerWorld
+        self, harness: ConsumerHarness
     ) -> None:
-        world.send(world.message(event_type="something.else"))
-        consumer = world.consumer_of_things("strict", on_unknown_type="raise")
+        harness.send(harness.message(event_type="something.else"))
+        consumer = harness.consumer_of_things("strict", on_unknown_type="raise")
         with pytest.raises(UnknownEventTypeError, match=r"PB-048.*something\.else"), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
-        later = Consumer("strict", database=world.database, broker=world.under_test.broker, sources=[world.source])
+        later = Consumer(
+            "strict", database=harness.database, broker=harness.under_test.broker, sources=[harness.source]
+        )
 
         @later.on("something.else")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -141,4 +145,4 @@ class PolicyConformance:
 
         with later.start() as running:
             running.wait_until(lambda: later.stats.acknowledged == 1, WAIT)
-        assert world.notes() == ["now there is one"]
+        assert harness.notes() == ["now there is one"]

@@ -11,10 +11,10 @@ from sqlalchemy.orm import Session
 
 from pillarbox.brokers import dead_letters
 from pillarbox.consumer import Received
-from pillarbox_lab.conformance.consumer_world import (
+from pillarbox_lab.conformance.consumer_harness import (
     WAIT,
     BrokerUnderTest,
-    ConsumerWorld,
+    ConsumerHarness,
     Thing,
     only_once,
     write_effect,
@@ -25,31 +25,31 @@ class TransactionConformance:
     """Needs the fixtures ``under_test`` and ``database`` of :class:`~.consumer.ConsumerConformance`."""
 
     @pytest.fixture
-    def world(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerWorld:
+    def harness(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerHarness:
         """The broker, the database and a source of this test's own."""
-        return ConsumerWorld(under_test, database)
+        return ConsumerHarness(under_test, database)
 
-    def test_a_failing_handler_leaves_nothing_behind_and_is_tried_again(self, world: ConsumerWorld) -> None:
-        consumer, tries = world.consumer(), list[int]()
+    def test_a_failing_handler_leaves_nothing_behind_and_is_tried_again(self, harness: ConsumerHarness) -> None:
+        consumer, tries = harness.consumer(), list[int]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
-            tries.append(world.marks(consumer))
+            tries.append(harness.marks(consumer))
             write_effect(session, event.id)
             if len(tries) < 3:
                 raise ValueError("not yet")
 
-        message = world.message()
-        world.send(message)
+        message = harness.message()
+        harness.send(message)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
         assert tries == [0, 0, 0]
         assert (consumer.stats.retried, consumer.stats.applied) == (2, 1)
-        assert world.effects() == [message.event_id]
+        assert harness.effects() == [message.event_id]
 
-    def test_a_handler_that_swallows_the_error_of_a_statement_loses_no_event(self, world: ConsumerWorld) -> None:
+    def test_a_handler_that_swallows_the_error_of_a_statement_loses_no_event(self, harness: ConsumerHarness) -> None:
         """PostgreSQL has undone the transaction by then, and answers COMMIT by a rollback without a word."""
-        consumer = world.consumer()
+        consumer = harness.consumer()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -57,14 +57,14 @@ class TransactionConformance:
             with suppress(SQLAlchemyError):
                 session.execute(text("SELECT nothing FROM no_such_table"))
 
-        world.send(world.message())
+        harness.send(harness.message())
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
         assert (consumer.stats.applied, consumer.stats.dead) in {(1, 0), (0, 1)}
-        assert len(world.effects()) == world.marks(consumer) == consumer.stats.applied
+        assert len(harness.effects()) == harness.marks(consumer) == consumer.stats.applied
 
-    def test_what_may_fail_can_be_tried_in_a_savepoint(self, world: ConsumerWorld) -> None:
-        consumer = world.consumer()
+    def test_what_may_fail_can_be_tried_in_a_savepoint(self, harness: ConsumerHarness) -> None:
+        consumer = harness.consumer()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -72,13 +72,13 @@ class TransactionConformance:
             with suppress(SQLAlchemyError), session.begin_nested():
                 session.execute(text("SELECT nothing FROM no_such_table"))
 
-        world.send(world.message())
+        harness.send(harness.message())
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-        assert len(world.effects()) == world.marks(consumer) == consumer.stats.applied == 1
+        assert len(harness.effects()) == harness.marks(consumer) == consumer.stats.applied == 1
 
-    def test_handlers_of_one_type_share_one_mark_and_one_transaction(self, world: ConsumerWorld) -> None:
-        consumer, tries = world.consumer(), list[int]()
+    def test_handlers_of_one_type_share_one_mark_and_one_transaction(self, harness: ConsumerHarness) -> None:
+        consumer, tries = harness.consumer(), list[int]()
 
         @consumer.on("thing.happened")
         def first(event: Received[Thing], session: Session) -> None:
@@ -91,33 +91,35 @@ class TransactionConformance:
                 raise ValueError("the first handler's row must go, too")
             connection.execute(insert(only_once).values(name="second"))
 
-        world.send(world.message())
+        harness.send(harness.message())
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-        assert world.notes() == ["first"]
-        assert world.marks(consumer) == 1
+        assert harness.notes() == ["first"]
+        assert harness.marks(consumer) == 1
 
-    def test_a_unique_violation_in_the_handler_is_a_failure_and_not_already_done(self, world: ConsumerWorld) -> None:
-        consumer = world.consumer()
+    def test_a_unique_violation_in_the_handler_is_a_failure_and_not_already_done(
+        self, harness: ConsumerHarness
+    ) -> None:
+        consumer = harness.consumer()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
             write_effect(session, event.id)
             session.execute(insert(only_once).values(name="the same"))
 
-        one, two = world.message(1), world.message(2)
-        world.send(one, two)
+        one, two = harness.message(1), harness.message(2)
+        harness.send(one, two)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
-        (dead,) = world.dead(consumer)
+        (dead,) = harness.dead(consumer)
         assert "IntegrityError" in dead.headers[dead_letters.REASON]
-        assert len(world.effects()) == world.marks(consumer) == 1
-        assert {*world.effects(), dead.headers["id"]} == {one.event_id, two.event_id}
+        assert len(harness.effects()) == harness.marks(consumer) == 1
+        assert {*harness.effects(), dead.headers["id"]} == {one.event_id, two.event_id}
         assert consumer.stats.duplicates == 0
 
     @pytest.mark.parametrize("ending", ["commit", "rollback", "close", "swallowed commit", "connection commit"])
-    def test_a_handler_that_ends_the_transaction_itself_is_refused(self, world: ConsumerWorld, ending: str) -> None:
-        consumer = world.consumer()
+    def test_a_handler_that_ends_the_transaction_itself_is_refused(self, harness: ConsumerHarness, ending: str) -> None:
+        consumer = harness.consumer()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -129,16 +131,16 @@ class TransactionConformance:
                 if "swallowed" not in ending:
                     raise
 
-        world.send(world.message())
+        harness.send(harness.message())
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-        (dead,) = world.dead(consumer)
+        (dead,) = harness.dead(consumer)
         assert "HandlerEndedTransactionError: [PB-043]" in dead.headers[dead_letters.REASON]
-        assert world.effects() == []
-        assert world.marks(consumer) == 0
+        assert harness.effects() == []
+        assert harness.marks(consumer) == 0
 
-    def test_savepoints_are_the_handlers_own(self, world: ConsumerWorld) -> None:
-        consumer = world.consumer()
+    def test_savepoints_are_the_handlers_own(self, harness: ConsumerHarness) -> None:
+        consumer = harness.consumer()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -149,8 +151,8 @@ class TransactionConformance:
             write_effect(session, event.id, "undone")
             savepoint.rollback()
 
-        world.send(world.message())
+        harness.send(harness.message())
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-        assert world.notes() == ["kept", "released"]
+        assert harness.notes() == ["kept", "released"]
         assert consumer.stats.applied == 1

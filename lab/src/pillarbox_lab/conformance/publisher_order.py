@@ -23,10 +23,10 @@ from pillarbox.brokers.publishing import (
 )
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.publisher_world import (
+from pillarbox_lab.conformance.publisher_harness import (
     Arrived,
+    PublisherHarness,
     PublisherUnderTest,
-    PublisherWorld,
     kinds,
     message,
     messages,
@@ -38,9 +38,9 @@ class PublisherOrderConformance:
     """Nothing overtakes what is not confirmed of its ordering key, and nothing else waits for it."""
 
     @pytest.fixture
-    def world(self, under_test: PublisherUnderTest) -> PublisherWorld:
+    def harness(self, under_test: PublisherUnderTest) -> PublisherHarness:
         """The broker and messages for it."""
-        return PublisherWorld(under_test)
+        return PublisherHarness(under_test)
 
     @pytest.fixture
     def too_large(self, under_test: PublisherUnderTest) -> int:
@@ -60,34 +60,34 @@ class PublisherOrderConformance:
     # All is well ------------------------------------------------------------------------------------------------------
 
     @pytest.mark.parametrize("keys", [1, 7, 600])
-    def test_all_arrive_once_and_each_key_in_the_order_of_the_list(self, world: PublisherWorld, keys: int) -> None:
-        there = world.under_test.new_destination()
+    def test_all_arrive_once_and_each_key_in_the_order_of_the_list(self, harness: PublisherHarness, keys: int) -> None:
+        there = harness.under_test.new_destination()
         sent = messages(there, 600, keys=keys)
-        with world.publisher() as publisher:
+        with harness.publisher() as publisher:
             for start in range(0, 600, 200):
                 assert kinds(publisher.publish(sent[start : start + 200])) == {"Confirmed": 200}
-        arrived = world.under_test.arrived(there, 600)
+        arrived = harness.under_test.arrived(there, 600)
         assert same(sent, arrived)
         assert_delivered_in_order(sent, arrived)
 
-    def test_a_batch_larger_than_any_window_keeps_its_order(self, world: PublisherWorld) -> None:
-        there = world.under_test.new_destination()
+    def test_a_batch_larger_than_any_window_keeps_its_order(self, harness: PublisherHarness) -> None:
+        there = harness.under_test.new_destination()
         sent = messages(there, 5_000, keys=40)
-        with world.publisher() as publisher:
+        with harness.publisher() as publisher:
             assert kinds(publisher.publish(sent)) == {"Confirmed": 5_000}
-        arrived = world.under_test.arrived(there, 5_000)
+        arrived = harness.under_test.arrived(there, 5_000)
         assert same(sent, arrived)
         assert_delivered_in_order(sent, arrived)
 
-    def test_an_empty_batch_is_no_work(self, world: PublisherWorld) -> None:
-        with world.publisher() as publisher:
+    def test_an_empty_batch_is_no_work(self, harness: PublisherHarness) -> None:
+        with harness.publisher() as publisher:
             assert publisher.publish([]) == []
 
-    def test_threads_may_share_a_publisher(self, world: PublisherWorld) -> None:
-        there = world.under_test.new_destination()
+    def test_threads_may_share_a_publisher(self, harness: PublisherHarness) -> None:
+        there = harness.under_test.new_destination()
         batches = [[message(there, key=f"t-{n}", payload=str(i).encode()) for i in range(100)] for n in range(4)]
         outcomes: list[Outcome] = []
-        with world.publisher() as publisher:
+        with harness.publisher() as publisher:
             threads = [
                 threading.Thread(target=lambda batch=batch: outcomes.extend(publisher.publish(batch)))
                 for batch in batches
@@ -97,22 +97,22 @@ class PublisherOrderConformance:
             for thread in threads:
                 thread.join(30)
         assert kinds(outcomes) == {"Confirmed": 400}
-        assert_delivered_in_order([one for batch in batches for one in batch], world.under_test.arrived(there, 400))
+        assert_delivered_in_order([one for batch in batches for one in batch], harness.under_test.arrived(there, 400))
 
     # One is refused ---------------------------------------------------------------------------------------------------
 
     @pytest.mark.parametrize("at", [0, 6, 19], ids=["the-first", "in-the-middle", "the-last"])
     def test_behind_a_refused_message_its_key_waits_and_no_other(
-        self, world: PublisherWorld, too_large: int, at: int
+        self, harness: PublisherHarness, too_large: int, at: int
     ) -> None:
-        there = world.under_test.new_destination()
+        there = harness.under_test.new_destination()
         sent = messages(there, 60, keys=3)  # 20 of each
         bad = 3 * at + 1
         sent[bad] = sent[bad]._replace(payload=b"x" * too_large)
-        with world.publisher() as publisher:
+        with harness.publisher() as publisher:
             outcomes = publisher.publish(sent)
             assert_stopped_at(sent, outcomes, bad)
-            arrived = world.under_test.arrived(there, 40 + at)
+            arrived = harness.under_test.arrived(there, 40 + at)
             assert {one.headers["id"] for one in arrived} == confirmed_ids(sent, outcomes)
             # The caller gives that one up, and the rest may go.
             rest = [one for one, outcome in zip(sent, outcomes, strict=True) if isinstance(outcome, Withheld)]
@@ -120,14 +120,14 @@ class PublisherOrderConformance:
             assert set(kinds(publisher.publish(rest))) <= {"Confirmed"}
         good = sent[:bad] + sent[bad + 1 :]
         if at != 19:
-            assert_delivered_in_order(good, arrived + world.under_test.arrived(there, 19 - at))
+            assert_delivered_in_order(good, arrived + harness.under_test.arrived(there, 19 - at))
 
-    def test_two_refused_messages_stop_their_own_keys_each(self, world: PublisherWorld, too_large: int) -> None:
-        there = world.under_test.new_destination()
+    def test_two_refused_messages_stop_their_own_keys_each(self, harness: PublisherHarness, too_large: int) -> None:
+        there = harness.under_test.new_destination()
         sent = messages(there, 80, keys=4)
         for at in (9, 14):  # the third of key k-1, the fourth of key k-2
             sent[at] = sent[at]._replace(payload=b"x" * (too_large + at))
-        with world.publisher() as publisher:
+        with harness.publisher() as publisher:
             outcomes = publisher.publish(sent)
         assert kinds_of_key(sent, outcomes, "k-1") == {"Confirmed": 2, "Rejected": 1, "Withheld": 17}
         assert kinds_of_key(sent, outcomes, "k-2") == {"Confirmed": 3, "Rejected": 1, "Withheld": 16}
@@ -136,81 +136,81 @@ class PublisherOrderConformance:
         assert Counter(sent[9].event_id in one.reason for one in waits) == {True: 17, False: 16}
         assert Counter(sent[14].event_id in one.reason for one in waits) == {True: 16, False: 17}
 
-    def test_a_key_is_held_back_for_the_one_destination_only(self, world: PublisherWorld, too_large: int) -> None:
-        here, there = world.under_test.new_destination(), world.under_test.new_destination()
+    def test_a_key_is_held_back_for_the_one_destination_only(self, harness: PublisherHarness, too_large: int) -> None:
+        here, there = harness.under_test.new_destination(), harness.under_test.new_destination()
         sent = [*messages(here, 10, keys=1), *messages(there, 10, keys=1)]
         sent[4] = sent[4]._replace(payload=b"x" * too_large)
-        with world.publisher() as publisher:
+        with harness.publisher() as publisher:
             outcomes = publisher.publish(sent)
         assert_stopped_at(sent, outcomes, 4)
-        assert_delivered_in_order(sent[10:], world.under_test.arrived(there, 10))
+        assert_delivered_in_order(sent[10:], harness.under_test.arrived(there, 10))
 
-    def test_messages_without_a_key_wait_for_nobody(self, world: PublisherWorld, too_large: int) -> None:
-        there = world.under_test.new_destination()
+    def test_messages_without_a_key_wait_for_nobody(self, harness: PublisherHarness, too_large: int) -> None:
+        there = harness.under_test.new_destination()
         sent = [one._replace(key=None) for one in messages(there, 40)]
         sent[17] = sent[17]._replace(payload=b"x" * too_large)
-        with world.publisher() as publisher:
+        with harness.publisher() as publisher:
             outcomes = publisher.publish(sent)
         refused = outcomes.pop(17)
         assert isinstance(refused, Rejected)
         assert kinds(outcomes) == {"Confirmed": 39}
 
     def test_unordered_messages_of_a_key_wait_for_none_and_hold_up_none(
-        self, world: PublisherWorld, too_large: int
+        self, harness: PublisherHarness, too_large: int
     ) -> None:
-        there = world.under_test.new_destination()
+        there = harness.under_test.new_destination()
         sent, unordered = messages(there, 40, keys=1), range(1, 40, 2)
         for bad in (5, 12):  # an unordered one, and an ordered one
             sent[bad] = sent[bad]._replace(payload=b"x" * (too_large + bad))
-        with world.publisher() as publisher:
+        with harness.publisher() as publisher:
             outcomes = publisher.publish(sent, unordered)
             assert kinds(publisher.publish(sent[14::2])) == {"Confirmed": 13}, "the caller has given the bad one up"
         refused, others = outcomes[5], [outcomes[at] for at in unordered if at != 5]
         assert isinstance(refused, Rejected)
         assert kinds(others) == {"Confirmed": 19}
         assert_stopped_at(sent[::2], outcomes[::2], 6)
-        arrived = world.under_test.arrived(there, 38)
+        arrived = harness.under_test.arrived(there, 38)
         assert {one.key for one in arrived} == {"k-0"}, "the key travels with all of them"
         ordered = {one.event_id for one in sent[::2]} - {sent[12].event_id}
         assert_delivered_in_order(sent[:12:2] + sent[14::2], [one for one in arrived if one.headers["id"] in ordered])
 
     # The next batch is begun while the one before is under way -------------------------------------------------------
 
-    def test_batches_that_are_begun_ahead_arrive_once_and_in_order(self, world: PublisherWorld) -> None:
-        there = world.under_test.new_destination()
+    def test_batches_that_are_begun_ahead_arrive_once_and_in_order(self, harness: PublisherHarness) -> None:
+        there = harness.under_test.new_destination()
         sent = messages(there, 2_000, keys=12)
-        with world.publisher() as publisher:
+        with harness.publisher() as publisher:
             for some in begun_ahead(publisher, [sent[at : at + 200] for at in range(0, 2_000, 200)]):
                 assert kinds(some) == {"Confirmed": 200}
-        arrived = world.under_test.arrived(there, 2_000)
+        arrived = harness.under_test.arrived(there, 2_000)
         assert same(sent, arrived)
         assert_delivered_in_order(sent, arrived)
 
     @pytest.mark.parametrize("at", [0, 1, 2, 3, 4], ids="batch-{}".format)
     def test_behind_a_refused_message_its_key_waits_in_the_batches_begun_ahead_as_well(
-        self, world: PublisherWorld, too_large: int, at: int
+        self, harness: PublisherHarness, too_large: int, at: int
     ) -> None:
-        there = world.under_test.new_destination()
+        there = harness.under_test.new_destination()
         sent = messages(there, 300, keys=12)
         bad = 60 * at + 13
         sent[bad] = sent[bad]._replace(payload=b"x" * too_large)
-        with world.publisher() as publisher:
+        with harness.publisher() as publisher:
             ended = begun_ahead(publisher, [sent[start : start + 60] for start in range(0, 300, 60)])
         outcomes = [outcome for some in ended for outcome in some]
         overlap = 60 * min(at + 2, 5)  # what is begun later was begun knowing of the refusal
         assert_stopped_at(sent[:overlap], outcomes[:overlap], bad)
-        arrived = world.under_test.arrived(there, len(confirmed_ids(sent, outcomes)))
+        arrived = harness.under_test.arrived(there, len(confirmed_ids(sent, outcomes)))
         assert {one.headers["id"] for one in arrived} == confirmed_ids(sent, outcomes)
         others = [one for one in sent if one.key != sent[bad].key]
         assert_delivered_in_order(others, [one for one in arrived if one.key != sent[bad].key])
 
     def test_unordered_messages_begun_ahead_arrive_behind_a_refused_one_of_their_key(
-        self, world: PublisherWorld, too_large: int
+        self, harness: PublisherHarness, too_large: int
     ) -> None:
-        there = world.under_test.new_destination()
+        there = harness.under_test.new_destination()
         sent = messages(there, 40, keys=1)
         sent[4] = sent[4]._replace(payload=b"x" * too_large)
-        with world.publisher() as publisher:
+        with harness.publisher() as publisher:
             one, two = begun_ahead(publisher, [sent[:20], sent[20:]], unordered=range(1, 20, 2))
         assert kinds(one[1::2] + two[1::2]) == {"Confirmed": 20}
         assert_stopped_at(sent[::2], one[::2] + two[::2], 2)
@@ -218,20 +218,20 @@ class PublisherOrderConformance:
     # The destination is missing ---------------------------------------------------------------------------------------
 
     def test_a_missing_destination_stops_no_other_and_catches_up_in_order(
-        self, world: PublisherWorld, missing: Destination
+        self, harness: PublisherHarness, missing: Destination
     ) -> None:
-        there = world.under_test.new_destination()
+        there = harness.under_test.new_destination()
         good, late = messages(there, 60, keys=3), messages(missing, 60, keys=3)
         mixed = [one for pair in zip(good, late, strict=True) for one in pair]
-        with world.publisher() as publisher:
+        with harness.publisher() as publisher:
             outcomes = publisher.publish(mixed)
             assert kinds(outcomes[::2]) == {"Confirmed": 60}
             assert all(is_missing(outcome) for outcome in outcomes[1:7:2]), "the first of each key says why"
             assert all(is_missing(one) or isinstance(one, Withheld) for one in outcomes[1::2])
-            world.under_test.create(missing)
+            harness.under_test.create(missing)
             resend(publisher.publish, late)
-        assert_delivered_in_order(good, world.under_test.arrived(there, 60))
-        assert_delivered_in_order(late, world.under_test.arrived(missing, 60))
+        assert_delivered_in_order(good, harness.under_test.arrived(there, 60))
+        assert_delivered_in_order(late, harness.under_test.arrived(missing, 60))
 
 
 # Helpers --------------------------------------------------------------------------------------------------------------

@@ -11,17 +11,17 @@ from __future__ import annotations
 
 import pytest
 
+from pillarbox_lab.conformance.store_harness import StoreHarness, StoreUnderTest
 from pillarbox_lab.conformance.store_holding import HoldingConformance
 from pillarbox_lab.conformance.store_owning import OwningConformance
 from pillarbox_lab.conformance.store_reading import ReadingConformance
 from pillarbox_lab.conformance.store_settling import SettlingConformance
-from pillarbox_lab.conformance.store_world import StoreUnderTest, StoreWorld
 
 
 class StoreConformance(OwningConformance, ReadingConformance, SettlingConformance, HoldingConformance):
     """What every store must do. A skip names the capability that it does not declare."""
 
     @pytest.fixture
-    def world(self, under_test: StoreUnderTest) -> StoreWorld:
+    def harness(self, under_test: StoreUnderTest) -> StoreHarness:
         """The outbox, events and relays for it."""
-        return StoreWorld(under_test)
+        return StoreHarness(under_test)

@@ -21,7 +21,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql.insert import build_row, insert
 from pillarbox_lab.conformance.consumer import DeliveryConformance
-from pillarbox_lab.conformance.consumer_world import a_message
+from pillarbox_lab.conformance.consumer_harness import a_message
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_kafka import database as database
 from tests.integration.cdc.debezium.shop import captured, event_id_of, records

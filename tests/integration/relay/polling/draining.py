@@ -7,7 +7,7 @@ from unittest.mock import patch
 from pillarbox.db.engines import relay_engine
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Span
-from pillarbox_lab.conformance.store_world import PARTITIONS, Owner
+from pillarbox_lab.conformance.store_harness import PARTITIONS, Owner
 
 EVERYTHING = [Span(number, 0) for number in range(PARTITIONS)]
 

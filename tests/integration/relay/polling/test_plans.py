@@ -14,8 +14,8 @@ from pillarbox.events.partitions import hash_of
 from pillarbox.relay.polling.parked import SCAN_PAGE_SIZE
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Span
-from pillarbox_lab.conformance.store_world import Owner, hold_on, ordering_key_of, park
-from pillarbox_lab.conformance.store_world import event as message
+from pillarbox_lab.conformance.store_harness import Owner, hold_on, ordering_key_of, park
+from pillarbox_lab.conformance.store_harness import event as message
 from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import _need
 from tests.sql_outbox import SqlOutbox

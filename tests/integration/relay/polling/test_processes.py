@@ -7,7 +7,7 @@ from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 
-from pillarbox_lab.conformance.store_world import event
+from pillarbox_lab.conformance.store_harness import event
 from tests.integration.relay.polling.draining import drain, ready
 from tests.sql_outbox import SqlOutbox
 

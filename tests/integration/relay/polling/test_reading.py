@@ -9,7 +9,7 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay.store import Span
-from pillarbox_lab.conformance.store_world import PARTITIONS, Owner, event
+from pillarbox_lab.conformance.store_harness import PARTITIONS, Owner, event
 from tests.sql_outbox import SqlOutbox
 
 EVERYTHING = [Span(number, 0) for number in range(PARTITIONS)]

@@ -12,7 +12,7 @@ from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusyError, DatabaseUnavailableError
 from pillarbox.relay.store import SettleResult
-from pillarbox_lab.conformance.store_world import event, park
+from pillarbox_lab.conformance.store_harness import event, park
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
 

@@ -108,7 +108,7 @@ def group_consumer_arguments(flat: dict[str, Any]) -> dict[str, Any]:
 
 
 @dataclass(slots=True)
-class ConsumerWorld:
+class ConsumerHarness:
     """One test's broker, database and source."""
 
     under_test: BrokerUnderTest

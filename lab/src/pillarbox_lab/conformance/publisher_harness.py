@@ -56,7 +56,7 @@ class PublisherUnderTest(Protocol):
 
 
 @dataclass(slots=True)
-class PublisherWorld:
+class PublisherHarness:
     """One test's broker, with messages to send."""
 
     under_test: PublisherUnderTest

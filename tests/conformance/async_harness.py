@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer
-from pillarbox_lab.conformance.consumer_world import QUICK_RETRY, ConsumerWorld, group_consumer_arguments
+from pillarbox_lab.conformance.consumer_harness import QUICK_RETRY, ConsumerHarness, group_consumer_arguments
 
 H = TypeVar("H", bound=Callable[..., object])
 
@@ -51,7 +51,7 @@ def async_face_of(function: Callable[..., object]) -> Callable[..., object]:
 
 
 @dataclass(slots=True)
-class AsyncWorld(ConsumerWorld):
+class AsyncConsumerHarness(ConsumerHarness):
     """Reads through the synchronous engine; the consumers have the asynchronous one."""
 
     engine: AsyncEngine

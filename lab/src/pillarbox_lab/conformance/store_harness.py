@@ -143,7 +143,7 @@ class StoreUnderTest(Protocol):
 
 
 @dataclass(slots=True)
-class StoreWorld:
+class StoreHarness:
     """One test's outbox."""
 
     under_test: StoreUnderTest

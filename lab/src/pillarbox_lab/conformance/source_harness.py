@@ -12,11 +12,11 @@ from uuid import uuid4
 from pillarbox.brokers.consuming import IncomingMessage, Source
 from pillarbox.brokers.registry import make_source
 from pillarbox.events.message import ID, Message
-from pillarbox_lab.conformance.consumer_world import WAIT, BrokerUnderTest, a_message
+from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, a_message
 
 
 @dataclass(slots=True)
-class SourceWorld:
+class SourceHarness:
     """A broker, a source of this test's own and the name of a consumer."""
 
     under_test: BrokerUnderTest
