@@ -75,10 +75,10 @@ def relay(task: Task, lab: LabConnection) -> None:
         os.execvp(task["command"][0], task["command"])
     settings = RelaySettings(**task["settings"], poll_max=0.05, due_interval=0.1, probe_interval=0.2, retry=RETRY)
     publisher = make_publisher(task["broker_url"], deadline=settings.broker_deadline)
-    if "relay.stored" in task["waits_at"]:
+    if "relay.stored" in task["pause_at"]:
         publisher = _LosesAcknowledgements(publisher)
     engine, host = relay_engine(task["shop_url"]), socket.gethostname()
-    kind = _CaughtUp if task["waits_at"] else ModeSwitchingStore
+    kind = _CaughtUp if task["pause_at"] else ModeSwitchingStore
     store = kind(engine, relay_id=new_relay_id(), lease=settings.lease, host=host, version=__version__)
     working = RelayLoop(store, publisher, settings, transaction_log=store)
     lab.on_stop_request(working.stop)
