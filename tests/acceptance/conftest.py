@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance.events import Shop
 from tests.acceptance.planted import World, open_world
 from tests.acceptance.processes import Cli, Inline
+from tests.acceptance.shop import Shop
 
 
 @pytest.fixture

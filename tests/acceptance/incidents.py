@@ -24,8 +24,8 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.testing.proxy import FaultProxy
 from services.place import Place
 from services.postgres import BINARIES
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Started
+from tests.acceptance.shop import Shop
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres
 from tests.waiting import wait_until

@@ -16,8 +16,8 @@ from pillarbox.events.ids import EventIds
 from pillarbox.inbox import Effects
 from pillarbox.outbox.sql import insert
 from pillarbox_lab.conformance.store_harness import event
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Finished, Inline
+from tests.acceptance.shop import Shop
 from tests.nats_server import Streams
 from tests.waiting import wait_until
 

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Inline
+from tests.acceptance.shop import Shop
 
 
 @pytest.mark.parametrize(

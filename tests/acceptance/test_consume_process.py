@@ -3,8 +3,8 @@
 import signal
 import textwrap
 
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli
+from tests.acceptance.shop import Shop
 
 MODULE = """
     import time

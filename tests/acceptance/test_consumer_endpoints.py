@@ -6,8 +6,8 @@ import socket
 
 from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.telemetry.metrics import CONSUMER_COUNTERS, metric_names
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Inline
+from tests.acceptance.shop import Shop
 from tests.acceptance.test_consume_process import module
 from tests.acceptance.test_relay_endpoints import ANYWHERE, get, metric
 

@@ -12,8 +12,8 @@ from pillarbox.doctor.checks.operations import BACKLOG_ALERT, DEAD_LETTER_ALERT
 from pillarbox.doctor.runner import CHECKS
 from pillarbox.telemetry.metrics import metric_names
 from pillarbox_lab.results import save_run
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Inline
+from tests.acceptance.shop import Shop
 from tests.paths import ROOT
 from tests.unit.lab.samples import ghosts, sample_run, surprise
 

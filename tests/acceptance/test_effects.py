@@ -4,8 +4,8 @@ import pytest
 
 from pillarbox.db.engines import relay_engine
 from pillarbox.inbox import Effects, idempotency_key
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Inline
+from tests.acceptance.shop import Shop
 
 
 def in_doubt(shop: Shop) -> str:

@@ -9,8 +9,8 @@ import pytest
 from pillarbox import Event, Outbox
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Inline
+from tests.acceptance.shop import Shop
 
 
 class HeldShop(NamedTuple):

@@ -2,8 +2,8 @@
 
 from pillarbox.db.engines import relay_engine
 from pillarbox.inbox.deduplication_sql import insert_records
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Inline
+from tests.acceptance.shop import Shop
 
 
 def marks(shop: Shop, count: int) -> None:

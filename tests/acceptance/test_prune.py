@@ -10,8 +10,8 @@ import pytest
 from pillarbox import relay_for
 from pillarbox.brokers.publishing import Outcome, PublisherCapabilities, Rejected
 from pillarbox.events.message import Message
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Inline
+from tests.acceptance.shop import Shop
 
 pytestmark = pytest.mark.matrix("each_case")
 

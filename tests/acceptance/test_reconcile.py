@@ -17,9 +17,9 @@ from pillarbox.ops.reconcile import Scope, reconcile
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql import inbox as inbox_sql
 from pillarbox.ops_factory import open_systems
-from tests.acceptance.events import Shop
 from tests.acceptance.planted import KAFKA, PAIRS, QUERIES, RABBITMQ, World
 from tests.acceptance.processes import COMMAND, Cli, environment
+from tests.acceptance.shop import Shop
 
 ALL = ("reconcile", *QUERIES, "--grace", "0", "--since", "1d", "--out", "found")
 MEASURED = """

@@ -11,8 +11,8 @@ from sqlalchemy import make_url
 
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.schema import SCHEMA_VERSION
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Inline
+from tests.acceptance.shop import Shop
 
 NOBODY = "127.0.0.1:1"
 NEEDS_TABLES = (["status"], ["relay", "--until-empty"], ["dead-letters", "list"], ["dead-letters", "replay", "--all"])

@@ -9,8 +9,8 @@ import urllib.request
 
 import pytest
 
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Started
+from tests.acceptance.shop import Shop
 
 pytestmark = pytest.mark.matrix("each_case")
 

@@ -10,8 +10,8 @@ from sqlalchemy import create_engine
 from pillarbox import Event, Outbox, Topic
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.db.engines import relay_engine
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli
+from tests.acceptance.shop import Shop
 from tests.acceptance.test_relay_endpoints import ANYWHERE, get, metric
 
 pytestmark = pytest.mark.matrix("each_case")

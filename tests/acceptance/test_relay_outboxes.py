@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from sqlalchemy import create_engine, make_url, text
 
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Started
+from tests.acceptance.shop import Shop
 from tests.acceptance.test_relay_endpoints import ANYWHERE, get
 
 pytestmark = pytest.mark.matrix("each_case")

@@ -9,8 +9,8 @@ import pytest
 from pillarbox import Event, Outbox
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.db.engines import relay_engine
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Inline
+from tests.acceptance.shop import Shop
 from tests.acceptance.test_relay_endpoints import get
 from tests.acceptance.test_relay_outboxes import by_outbox, sent, served, write_settings
 

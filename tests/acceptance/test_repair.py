@@ -5,8 +5,8 @@ import re
 import pytest
 
 from pillarbox import Event, Outbox, relay_for, sqlite_engine
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Inline
+from tests.acceptance.shop import Shop
 
 
 def states(shop: Shop) -> dict[object, object]:

@@ -16,8 +16,8 @@ from pillarbox.dashboard import DashboardOptions
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import InvalidUrlError
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Inline
+from tests.acceptance.shop import Shop
 from tests.waiting import wait_until
 
 SECRET = "Zq9SECRET"

@@ -8,8 +8,8 @@ import pytest
 
 from pillarbox import Event, Outbox
 from pillarbox.db.engines import relay_engine
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli
+from tests.acceptance.shop import Shop
 
 pytestmark = pytest.mark.matrix("each_case")
 

@@ -3,8 +3,8 @@
 import json
 
 from pillarbox.db.engines import relay_engine
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Inline
+from tests.acceptance.shop import Shop
 
 
 def test_status_counts_by_state_and_tells_the_age_of_the_oldest(inline: Inline, shop: Shop) -> None:

@@ -7,9 +7,9 @@ from uuid import uuid4
 import pytest
 from sqlalchemy import make_url
 
-from tests.acceptance.events import Shop
 from tests.acceptance.planted import PAIRS, World
 from tests.acceptance.processes import Inline
+from tests.acceptance.shop import Shop
 from tests.waiting import wait_until
 
 

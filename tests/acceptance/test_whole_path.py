@@ -6,8 +6,8 @@ from contextlib import closing
 import pika
 import pytest
 
-from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli
+from tests.acceptance.shop import Shop
 from tests.nats_server import Streams
 from tests.services_fixtures import MakeTopic
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from confluent_kafka import Consumer, TopicPartition
 
 from pillarbox.events.partitions import hash_of, partition_of
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 
 
 class Arrived(NamedTuple):

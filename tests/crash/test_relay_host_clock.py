@@ -9,7 +9,7 @@ import pytest
 from pillarbox.events.partitions import PARTITIONS
 from services.apt import unpack
 from services.place import Place
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")

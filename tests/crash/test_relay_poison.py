@@ -10,7 +10,7 @@ import pytest
 
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from tests.crash.poisoned_relay import relay
-from tests.crash.relay_lab import KEYS, Lab
+from tests.crash.relay_harness import KEYS, Lab
 from tests.servers import unique
 from tests.waiting import wait_until
 

@@ -13,7 +13,7 @@ import pytest
 from pillarbox.db.engines import MYSQL_IDLE_MARGIN, Timeouts
 from pillarbox.events.partitions import PARTITIONS, hash_of, partition_of
 from tests.acceptance.processes import Started
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 from tests.crash.relay_order import in_topic, wrong
 from tests.servers import bootstrap_of
 from tests.waiting import wait_until

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox.events.partitions import PARTITIONS
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 from tests.deadlines import FOREVER
 from tests.waiting import wait_until
 

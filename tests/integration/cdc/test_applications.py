@@ -15,7 +15,7 @@ from pillarbox.retention.partitions import drop_partitions
 from pillarbox.retention.policy import RetentionPeriods
 from tests.integration.cdc.world import World, findings, world_at
 from tests.integration.dashboard.conftest import office  # noqa: F401 - a fixture
-from tests.integration.dashboard.office import SCREENS, Office
+from tests.integration.dashboard.harness import SCREENS, Office
 from tests.integration.frameworks.serving import count
 from tests.integration.frameworks.test_django import MANAGE, PLACE_THREE, Project
 from tests.integration.retention.test_partitions import documented

@@ -4,7 +4,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine
 
 from tests.integration.cdc.world import World
-from tests.integration.doctor.patient import Patient
+from tests.integration.doctor.harness import Patient
 from tests.waiting import wait_until
 
 

@@ -19,7 +19,7 @@ from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.errors import LogMisconfiguredError, MigrationLockedError
 from tests.integration.cdc.test_postgres import configure, world  # noqa: F401 - a fixture
 from tests.integration.cdc.world import World, findings, world_at
-from tests.integration.doctor.patient import Patient
+from tests.integration.doctor.harness import Patient
 from tests.own_postgres import OwnPostgres, own_postgres
 from tests.waiting import wait_until
 

@@ -15,7 +15,7 @@ from pillarbox.consumer import monitoring
 from pillarbox.consumer.consumer import runtime_of
 from pillarbox.telemetry.server import ListenAddress
 from pillarbox.testing.proxy import FaultProxy
-from tests.acceptance.events import Shop
+from tests.acceptance.shop import Shop
 from tests.kafka_broker import KafkaBroker
 from tests.nats_server import Streams
 from tests.servers import unique

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from tests.acceptance.conftest import cli, inline  # noqa: F401 - fixtures
-from tests.acceptance.events import Shop
-from tests.integration.dashboard.office import Office
+from tests.acceptance.shop import Shop
+from tests.integration.dashboard.harness import Office
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.acceptance.processes import Inline
-from tests.integration.dashboard.office import Office, on_servers
+from tests.integration.dashboard.harness import Office, on_servers
 from tests.waiting import wait_until
 
 

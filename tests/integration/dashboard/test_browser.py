@@ -15,7 +15,7 @@ from tests.acceptance.incidents import INCIDENTS, Incident, Scene, until
 from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import ANYWHERE
 from tests.integration.dashboard.chromium import DESK, PHONE, ZOOMED, chromium, faults, settled
-from tests.integration.dashboard.office import HOSTILE, SCREENS, Office
+from tests.integration.dashboard.harness import HOSTILE, SCREENS, Office
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -15,7 +15,7 @@ from pillarbox.consumer.failure_handling import format_reason
 from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode
 from pillarbox.inbox import Effects
-from tests.integration.dashboard.office import Office, Seen
+from tests.integration.dashboard.harness import Office, Seen
 
 PRIVATE = "Zq9private"
 

@@ -15,7 +15,7 @@ from pillarbox.errors import AuthenticationRequiredError, ConfigError
 from pillarbox.relay_factory import config_for
 from pillarbox.telemetry.server import ListenAddress
 from tests.acceptance.processes import Inline
-from tests.integration.dashboard.office import HOSTILE, SCREENS, SECRET, Office
+from tests.integration.dashboard.harness import HOSTILE, SCREENS, SECRET, Office
 
 
 def test_strangers_see_nothing_and_viewers_do_nothing(office: Office) -> None:

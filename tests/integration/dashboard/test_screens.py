@@ -20,7 +20,7 @@ from pillarbox.ops.status import Status
 from tests.acceptance.incidents import APPLICATION, until
 from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import ANYWHERE, address
-from tests.integration.dashboard.office import SCREENS, SECRET, Office, Seen
+from tests.integration.dashboard.harness import SCREENS, SECRET, Office, Seen
 
 AWAY = "postgresql://nobody:hush@127.0.0.1:1/away"
 

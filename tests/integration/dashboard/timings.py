@@ -15,7 +15,7 @@ from pillarbox.dashboard import DashboardOptions, User, cache, screens
 from pillarbox.dashboard.http import Request
 from pillarbox.dashboard.site import Site
 from pillarbox.relay_factory import config_for
-from tests.integration.dashboard.office import SCREENS
+from tests.integration.dashboard.harness import SCREENS
 
 
 def timed(site: Site, link: str) -> tuple[float, str]:

@@ -2,7 +2,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.doctor.patient import Patient
+from tests.integration.doctor.harness import Patient
 
 
 @pytest.fixture

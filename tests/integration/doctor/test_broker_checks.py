@@ -5,7 +5,7 @@ import pytest
 from confluent_kafka import Producer
 
 from pillarbox import relay_for
-from tests.integration.doctor.patient import Patient, on, said
+from tests.integration.doctor.harness import Patient, on, said
 from tests.kafka_broker import PASSWORD, KafkaBroker
 from tests.management import Management, with_api
 from tests.servers import bootstrap_of, unique

@@ -10,8 +10,8 @@ from pillarbox import Consumer, Event, Received, relay_for
 from pillarbox.config import Config
 from pillarbox.doctor import Options, Verdict, examine
 from pillarbox.inbox.deduplication_sql import insert_record
-from tests.acceptance.events import Shop
-from tests.integration.doctor.patient import OTHERS, Patient, on, on_servers, said
+from tests.acceptance.shop import Shop
+from tests.integration.doctor.harness import OTHERS, Patient, on, on_servers, said
 
 LONG_AGO = "'2020-01-01 00:00:00'"
 

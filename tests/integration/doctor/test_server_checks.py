@@ -15,7 +15,7 @@ from services.apt import unpack
 from services.place import Place
 from services.postgres import BINARIES
 from tests.acceptance.processes import COMMAND as PILLARBOX
-from tests.integration.doctor.patient import Patient, on
+from tests.integration.doctor.harness import Patient, on
 from tests.own_mysql import own_mysql
 from tests.own_postgres import OPTIONS, own_postgres
 from tests.paths import ROOT

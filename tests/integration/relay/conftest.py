@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 
 
 @pytest.fixture(params=["mysql", "postgres"])

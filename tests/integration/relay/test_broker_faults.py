@@ -16,7 +16,7 @@ from pillarbox.relay.sender import Sender
 from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.store_harness import event
 from services.process import ServiceError
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 from tests.crash.relay_order import in_topic
 from tests.integration.relay.working import relay, wrong
 from tests.kafka_broker import kafka_broker

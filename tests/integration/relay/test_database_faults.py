@@ -16,7 +16,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.db.schema import SCHEMA_VERSION
 from pillarbox.events.partitions import PARTITIONS
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 from tests.integration.relay.working import relay, wrong
 from tests.waiting import wait_until
 

@@ -10,7 +10,7 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.ops.status import Monitor
 from pillarbox.outbox.sql import insert
 from pillarbox_lab.conformance.store_harness import event
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 from tests.crash.relay_order import in_topic
 from tests.integration.relay.working import relay, wrong
 from tests.kafka_broker import PASSWORD, KafkaBroker

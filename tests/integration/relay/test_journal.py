@@ -7,7 +7,7 @@ import pytest
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unknown
 from pillarbox.events.message import Message
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 from tests.integration.relay.working import relay
 from tests.waiting import wait_until
 

@@ -19,7 +19,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 from tests.integration.relay.working import running, settings, wrong
 from tests.waiting import wait_until
 

@@ -12,7 +12,7 @@ from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox.sql import insert
 from pillarbox.relay import Relay, housekeeping
 from pillarbox_lab.conformance.store_harness import event
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 from tests.integration.relay.working import out_of_order, relay, wrong
 from tests.waiting import wait_until
 

@@ -18,7 +18,7 @@ from pillarbox.outbox.sql import insert
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_harness import event
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 from tests.integration.relay.working import relay, settings, wrong
 from tests.waiting import wait_until
 

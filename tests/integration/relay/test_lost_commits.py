@@ -8,7 +8,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome
 from pillarbox.events.message import Message
 from pillarbox.testing.proxy import FaultProxy
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 from tests.integration.relay.working import relay
 from tests.waiting import wait_until
 

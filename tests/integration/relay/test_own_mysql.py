@@ -18,7 +18,7 @@ from pillarbox.inbox import deduplication_sql as inbox
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings, run
 from services.process import ServiceError
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 from tests.integration.db.migrations.revisions import add_second_revision
 from tests.integration.relay.test_late_commits import prepared
 from tests.integration.relay.working import relay, wrong

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 from tests.integration.relay.test_late_commits import prepared
 from tests.integration.relay.working import relay, wrong
 from tests.own_postgres import OwnPostgres, own_postgres

@@ -12,7 +12,7 @@ from pillarbox.events.partitions import PARTITIONS
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_harness import Owner
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 from tests.integration.relay.working import relay, settings
 from tests.waiting import wait_until
 

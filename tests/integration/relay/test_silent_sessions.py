@@ -12,7 +12,7 @@ from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox.sql import insert
 from pillarbox_lab.conformance.store_harness import event
-from tests.crash.relay_lab import KEYS, Lab
+from tests.crash.relay_harness import KEYS, Lab
 from tests.integration.relay.working import relay, wrong
 from tests.waiting import wait_until
 

@@ -16,7 +16,7 @@ from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retry import RetryPolicy
-from tests.crash.relay_lab import Lab
+from tests.crash.relay_harness import Lab
 
 RETRY = RetryPolicy(0.05, 0.2, 50)
 

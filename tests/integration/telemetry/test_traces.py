@@ -38,7 +38,7 @@ from pillarbox.brokers.retries import retry_name
 from pillarbox.events.limits import MAX_HEADERS_BYTES
 from pillarbox.tracing.spans import MAX_BATCH_SPANS, MAX_EVENT_SPANS, SendSpans
 from pillarbox_lab.conformance.publisher_harness import message
-from tests.acceptance.events import Shop
+from tests.acceptance.shop import Shop
 
 THEIRS = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 

@@ -18,7 +18,7 @@ from pillarbox import Consumer, Event, FailurePolicy, Outbox, Received, Relay, R
 from pillarbox.dashboard import Dashboard, DashboardOptions, User
 from pillarbox.db.engines import relay_engine
 from pillarbox.inbox import Effects
-from tests.acceptance.events import Shop
+from tests.acceptance.shop import Shop
 
 SECRET = "the same in all processes"
 SCREENS = ("now", "events", "dead", "waiting", "consumers", "doctor", "log")
