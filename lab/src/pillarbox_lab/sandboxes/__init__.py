@@ -1,4 +1,6 @@
-"""A place of its own on each server for one cell: made, read, and removed.
+"""Sandboxes: temporary databases and broker destinations that isolate one experiment from all others.
+
+Each cell (one combination of a fault and a strategy) gets its own sandboxes, which are deleted afterwards.
 
 >>> with database_sandbox(None, "W2-S5") as database, broker_sandbox(None, "W2-S5") as broker:
 ...     database.name, broker.name, database.facts([], broker.records())
@@ -38,88 +40,106 @@ log = get_logger("pillarbox_lab")
 
 
 BROKERS: Final = {"kafka": "kafka", "amqp": "rabbitmq", "amqps": "rabbitmq"}
-"""Brokers on servers: the URL's scheme, and what their names are claimed as. Each has a module of that name, with the
-sandbox, and one for its names."""
+"""The broker for each URL scheme. ``<broker>.py`` has its sandbox, and ``<broker>_admin.py`` lists and deletes names."""
 
-_PASSING_SECONDS: Final = 3.0
+_RECHECK_TIMEOUT: Final = 3.0
 
 
 def database_sandbox(url: str | None, cell: str) -> AbstractContextManager[DatabaseSandbox]:
-    """Two databases for one cell, on the server at ``url``; None: SQLite files in a temporary folder.
+    """Create the two databases of a cell, and delete them on exit.
 
-    They are gone when the block ends, also after an error. Raises InvalidUrlError (PB-002), DatabaseUnavailableError (PB-004),
-    AccessDeniedError (PB-008) where the user may not create databases, or LabError (PB-100).
+    Args:
+        url: The database server. With None, the sandbox uses SQLite files in a temporary folder.
+        cell: The name of the cell, recorded in the journal of claimed names.
+
+    Raises:
+        InvalidUrlError: The URL is invalid or refers to SQLite (PB-002).
+        DatabaseUnavailableError: The server is unreachable (PB-004).
+        AccessDeniedError: The user may not create databases (PB-008).
+        LabError: The temporary folder cannot be created (PB-100).
     """
     return sandbox_in_files(cell) if url is None else sandbox_on_server(url, cell)
 
 
 @contextmanager
 def broker_sandbox(url: str | None, cell: str) -> Iterator[BrokerSandbox]:
-    """A destination for one cell, on the broker at ``url``; None: the embedded log in a temporary folder.
+    """Create the topic or exchange of a cell, and delete it on exit.
 
-    It is gone when the block ends, also after an error. Raises InvalidUrlError (PB-002), BrokerUnavailableError (PB-005) or LabError
-    (PB-100).
+    Args:
+        url: The broker. With None, the sandbox uses the embedded broker in a temporary folder.
+        cell: The name of the cell, recorded in the journal of claimed names.
+
+    Raises:
+        InvalidUrlError: The lab does not support this kind of broker (PB-002).
+        BrokerUnavailableError: The broker is unreachable (PB-005).
+        LabError: The temporary folder cannot be created (PB-100).
     """
     if url is None:
         from pillarbox_lab.sandboxes.embedded import embedded_sandbox
 
-        with embedded_sandbox(cell) as file:
-            yield file
+        with embedded_sandbox(cell) as embedded:
+            yield embedded
         return
-    broker = _broker_of(url)
-    make: Callable[[str, Claim], AbstractContextManager[BrokerSandbox]] = _module(broker).sandbox
-    with claim(broker, cell) as claimed, make(url, claimed) as sandbox:
+    broker = _broker_name(url)
+    open_sandbox: Callable[[str, Claim], AbstractContextManager[BrokerSandbox]] = _import_broker_module(broker).sandbox
+    with claim(broker, cell) as claimed, open_sandbox(url, claimed) as sandbox:
         yield sandbox
 
 
 def refuse_foreign(database_url: str | None, broker_url: str | None, *, prefix: str = PREFIX) -> None:
-    """Raise LabError (PB-100) where names that begin with ``prefix`` exist and no run of the lab has made them.
+    """Check that only the lab uses names that start with ``prefix`` on these servers.
 
-    Runs of the lab that go on at the same time, also from other machines, and what killed ones have left are no reason.
+    Names created by other lab runs are accepted, including runs on other machines and runs that were killed.
+
+    Raises:
+        LabError: Another application uses such a name (PB-100).
     """
-    looks: list[tuple[str, str, Callable[[str, str], list[str]]]] = []
+    checks: list[tuple[str, str, Callable[[str, str], list[str]]]] = []
     if database_url is not None:
-        looks.append(("database", database_url, foreign_databases))
+        checks.append(("database", database_url, foreign_databases))
     if broker_url is not None:
-        looks.append(("broker", broker_url, _module(f"{_broker_of(broker_url)}_names").foreign_names))
-    for server, url, look in looks:
-        # What is seen twice: another run of the lab may be about to mark a name, or to remove it.
-        until = time.monotonic() + _PASSING_SECONDS
-        while (names := look(url, prefix)) and time.monotonic() < until:
+        checks.append(("broker", broker_url, _import_broker_module(f"{_broker_name(broker_url)}_admin").foreign_names))
+    for server, url, find_conflicts in checks:
+        # Check again before failing, because another lab run may be about to mark or delete the name.
+        deadline = time.monotonic() + _RECHECK_TIMEOUT
+        while (names := find_conflicts(url, prefix)) and time.monotonic() < deadline:
             time.sleep(0.1)
         if names:
-            shown = ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
+            examples = ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
             raise LabError(
-                f"The {server} has names that begin with {prefix} and are not the lab's: {shown}.",
-                fix=f"Rename or remove them, or give the lab another {server}.",
+                f"The {server} has names that start with {prefix} but were not created by the lab: {examples}.",
+                fix=f"Rename or delete them, or run the lab against another {server}.",
             )
 
 
 def remove_leftovers(database_url: str | None, broker_url: str | None) -> list[str]:
-    """Remove what killed runs of the lab on this machine have left on these servers, and in temporary folders.
+    """Delete the databases, topics, queues and temporary folders that killed lab runs left behind.
 
-    Returns the names. A run that lives is left alone, and so is what runs on other machines have left.
+    Only the leftovers of runs on this machine are deleted. Active runs are not affected.
+
+    Returns:
+        The deleted names.
     """
     removed = remove_left_folders()
     if database_url is not None:
         removed += remove_left_databases(database_url)
     if broker_url is not None:
-        removed += _module(f"{_broker_of(broker_url)}_names").remove_left_names(broker_url)
+        removed += _import_broker_module(f"{_broker_name(broker_url)}_admin").remove_left_names(broker_url)
     for name in removed:
-        log.info("removed %s, which a killed run of the lab had left", name)
+        log.info("Removed %s, a leftover of a killed lab run", name)
     return removed
 
 
-def _broker_of(url: str) -> str:
+def _broker_name(url: str) -> str:
     scheme = url.partition(":")[0].lower()
     if scheme == "embedded":
-        raise InvalidUrlError("The lab makes its own embedded log.", fix="Leave --broker out, or name a server.")
-    if scheme == "rocketmq":  # for half messages alone, so no choice of --broker
+        raise InvalidUrlError("The lab creates its own embedded broker.", fix="Omit --broker, or give a server's URL.")
+    if scheme == "rocketmq":  # not in BROKERS: it is only used for half messages, and --broker does not accept it
         return scheme
     if scheme not in BROKERS:
-        raise InvalidUrlError(f"The lab knows kafka:// and amqp:// brokers, got {scheme!r}.")
+        raise InvalidUrlError(f"The lab supports kafka:// and amqp:// brokers, got {scheme!r}.")
     return BROKERS[scheme]
 
 
-def _module(name: str) -> Any:
+def _import_broker_module(name: str) -> Any:
     return import_module(f".{name}", __package__)

@@ -1,10 +1,10 @@
-"""What the sandbox on every broker offers: one destination for a cell, and all that the broker tells of it."""
+"""The interface that the sandboxes of all brokers implement."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
 from pillarbox.events.destination import Destination
 from pillarbox.testing.proxy import Address
@@ -12,16 +12,16 @@ from pillarbox_lab.model import NotVisible, Record
 
 
 class BrokerSandbox(Protocol):
-    """One broker, and in it the destination of one cell."""
+    """The temporary topic or exchange of one cell, with methods to inspect it."""
 
     @property
     def name(self) -> str:
-        """kafka, rabbitmq, embedded."""
+        """The kind of broker: ``kafka``, ``rabbitmq``, ``rocketmq`` or ``embedded``."""
         ...
 
     @property
     def address(self) -> Address | None:
-        """Of the node that a proxy can stand before. None: :meth:`through` says why there can be none."""
+        """The address that a fault proxy forwards to. If it is None, :meth:`url_through_proxy` gives the reason."""
         ...
 
     @property
@@ -31,57 +31,56 @@ class BrokerSandbox(Protocol):
     def destination(self) -> Destination: ...
 
     def source(self, consumer: str) -> str:
-        """What this consumer reads: the topic, or a queue of its own bound to the exchange. Made when asked for."""
+        """Return the topic or queue that a consumer reads from, creating the queue if necessary."""
         ...
 
     def source_options(self, member: str = "") -> Mapping[str, Any]:
-        """Options of the consumer's source, so that a killed consumer's share goes on elsewhere within seconds.
+        """Return consumer options with which another process takes over from a killed consumer within seconds.
 
-        On Kafka, who comes back as the same ``member`` has its share at once.
+        On Kafka, a consumer that restarts with the same ``member`` name gets its partitions back immediately.
         """
         ...
 
-    def through(self, port: int) -> str | NotVisible:
-        """The broker's URL through a proxy on 127.0.0.1, or why there is none (Kafka brokers advertise themselves)."""
+    def url_through_proxy(self, port: int) -> str | NotVisible:
+        """Return the broker's URL through a proxy on this local port, or the reason why a proxy cannot be used."""
         ...
 
     def records(self) -> tuple[Record, ...]:
-        """Everything that the destination holds, in order; nothing is taken out."""
+        """Return all messages in the destination, in order, without consuming them."""
         ...
 
     def state(self) -> Mapping[str, Any]:
-        """Replicas, minimum and current in-sync replicas by partition; or type, length and members of the queues."""
+        """Return the replication state of the partitions, or the type, length and members of the queues."""
         ...
 
-    def committed(self, consumer: str) -> Mapping[str, Any]:
-        """The group's committed offsets and the ends, or the queue's ready and unacknowledged messages."""
+    def consumer_position(self, consumer: str) -> Mapping[str, Any]:
+        """Return the group's committed and end offsets, or the queue's ready and unacknowledged message counts."""
         ...
 
     def settings(self) -> Mapping[str, Any]:
-        """Its version, and what matters of how the destination is made."""
+        """Return the broker's version and the relevant settings of the destination."""
         ...
 
     def clock_offset(self) -> float | NotVisible:
-        """The broker's clock minus this process's, in seconds."""
+        """Return the broker's clock minus the local clock, in seconds."""
         ...
 
 
-ASKED: Final = 9
+def measure_clock_offset(
+    read_clock: Callable[[], float], *, samples: int = 9, now: Callable[[], float] = time.time
+) -> float:
+    """Return a server's clock minus the local clock, in seconds, using the sample with the shortest round trip.
 
-
-def offset(ask: Callable[[], float], *, times: int = ASKED, now: Callable[[], float] = time.time) -> float:
-    """The server's clock minus ours, in seconds: of ``times`` answers the one that came back soonest counts.
-
-    Its error is half that answer's round trip at most, plus the resolution of what ``ask`` returns.
+    The error is at most half of that round trip, plus the resolution of ``read_clock``.
 
     >>> ticks = iter([10.0, 10.2, 20.0, 20.02])
-    >>> round(offset(lambda: 25.01, times=2, now=lambda: next(ticks)), 3)
+    >>> round(measure_clock_offset(lambda: 25.01, samples=2, now=lambda: next(ticks)), 3)
     5.0
     """
     best = (float("inf"), 0.0)
-    for _ in range(times):
+    for _ in range(samples):
         before = now()
-        theirs = ask()
+        server_time = read_clock()
         after = now()
-        best = min(best, (after - before, theirs - (before + after) / 2))
+        best = min(best, (after - before, server_time - (before + after) / 2))
     return best[1]

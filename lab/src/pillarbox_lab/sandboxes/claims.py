@@ -1,13 +1,13 @@
-"""Names for what the lab makes on a server, and the proof that it was the lab.
+"""Unique names for the resources that the lab creates, and the records that show that the lab owns them.
 
-Two marks say that a thing is the lab's, and both are there before anything is put into it:
+Before the lab puts data into a resource, it records its ownership in two places:
 
-* on the server, beside the name: a comment (PostgreSQL), a marker table (MySQL, MariaDB), a signature in the topic's
-  configuration (Kafka), an argument (RabbitMQ). So laboratories on several machines know one another's names.
-* on this machine, a journal: one small file per name, written before the thing is made, locked while its process
-  lives, and gone when the thing is removed. What is in a journal that nobody holds locked was left by a killed run.
+* A marker on the server: a comment (PostgreSQL), a marker table (MySQL, MariaDB), a topic setting (Kafka) or an
+  argument (RabbitMQ). This lets labs on different machines recognize each other's resources.
+* A journal on this machine: one small file per name. It is written before the resource is created, stays locked while
+  the process runs, and is deleted with the resource. An unlocked journal therefore belongs to a killed run.
 
-A name with the lab's prefix and without either mark is somebody else's.
+A name that has the lab's prefix but neither a marker nor a journal belongs to another application.
 """
 
 from __future__ import annotations
@@ -32,189 +32,203 @@ from pillarbox.logs import get_logger
 log = get_logger("pillarbox_lab")
 
 PREFIX: Final = "pillarbox_lab_"
-"""Every name that the lab makes on a server begins so; it removes what it made, and nothing else."""
+"""The prefix of every name that the lab creates on a server."""
 
-MARK: Final = "Made by Pillarbox's fault lab, which removes it"
-"""What stands beside each name on a server."""
+MARKER: Final = "Made by Pillarbox's fault lab, which removes it"
+"""The text that marks a resource on a server as the lab's."""
 
-_KEPT_SECONDS: Final = 30 * 86_400.0
-_RANDOM: Final = "[0-9a-f]{12}"
-_NAME: Final = re.compile(f"{PREFIX}{_RANDOM}")
+_JOURNAL_RETENTION: Final = 30 * 86_400.0
+_RANDOM_SUFFIX: Final = "[0-9a-f]{12}"
+_NAME_PATTERN: Final = re.compile(f"{PREFIX}{_RANDOM_SUFFIX}")
 
 
 @dataclass(slots=True, eq=False)
 class Claim:
-    """A name that the lab has taken, for ``cell``. ``kind`` is what it is for: ``database``, ``kafka``, ``rabbitmq``,
-    ``folder``. ``folder`` is a temporary folder of that name, which is not made yet."""
+    """A name that the lab has reserved for a resource.
+
+    Attributes:
+        kind: The kind of resource: ``database``, ``folder``, or the name of a broker.
+        name: The reserved name.
+        cell: The cell that uses the resource.
+        folder: The path of a temporary folder with this name. It is not created automatically.
+        cleanup_failed: Whether the resource could not be deleted and is still on the server.
+    """
 
     kind: str
     name: str
     cell: str
     folder: Path
-    left: bool = False
+    cleanup_failed: bool = False
 
     @contextmanager
-    def removing(self) -> Iterator[None]:
-        """The block removes what was made of the name. A server that does not let it is no reason to lose the result of
-        a run: that is said, and the next run on this machine removes it."""
+    def cleanup(self) -> Iterator[None]:
+        """Wrap the code that deletes the resource.
+
+        A failure is only logged, so that the results of the run are not lost. The next run on this machine tries again.
+        """
         try:
             yield
         except PillarboxError as error:
-            self.left = True
-            log.warning("%s is still on the server, and goes with the next run of the lab: %s", self.name, error)
+            self.cleanup_failed = True
+            log.warning("Could not delete %s from the server; the next lab run will try again: %s", self.name, error)
         else:
-            forget(self.name)
+            delete_journal(self.name)
 
 
-def journals() -> Path:
-    """The folder of the journals: ``$XDG_STATE_HOME/pillarbox/lab``, by default below ``~/.local/state``."""
-    given = os.environ.get("XDG_STATE_HOME", "")
-    base = Path(given) if Path(given).is_absolute() else Path("~/.local/state").expanduser()
+def journal_folder() -> Path:
+    """Return ``$XDG_STATE_HOME/pillarbox/lab``, by default ``~/.local/state/pillarbox/lab``."""
+    state_home = os.environ.get("XDG_STATE_HOME", "")
+    base = Path(state_home) if Path(state_home).is_absolute() else Path("~/.local/state").expanduser()
     return base / "pillarbox" / "lab"
 
 
 @contextmanager
 def claim(kind: str, cell: str) -> Iterator[Claim]:
-    """Take a new name. Whoever has removed what was made of it says :func:`forget`; a block that ends well does, too,
-    unless something is ``left``.
+    """Reserve a new name and write its journal.
 
-    Otherwise the journal stays, as after a kill. Where none can be written the lab runs all the same, and says what
-    that means.
+    The journal is deleted when the block ends normally, unless the cleanup failed. After an exception it is kept, as
+    after a kill, unless :func:`delete_journal` was called. If the journal cannot be written, the lab logs a warning and
+    continues.
     """
     name = PREFIX + secrets.token_hex(6)
-    taken = Claim(kind, name, cell, Path(tempfile.gettempdir()) / name)
-    file = _write(taken)
+    claimed = Claim(kind, name, cell, Path(tempfile.gettempdir()) / name)
+    descriptor = _write_journal(claimed)
     try:
-        yield taken
-        if not taken.left:
-            forget(name)
+        yield claimed
+        if not claimed.cleanup_failed:
+            delete_journal(name)
     finally:
-        if file is not None:
-            os.close(file)
+        if descriptor is not None:
+            os.close(descriptor)
 
 
 @contextmanager
-def abandoned(kind: str) -> Iterator[tuple[Claim, ...]]:
-    """What killed runs on this machine have claimed of this kind, held for the caller alone as long as the block lasts.
+def abandoned_claims(kind: str) -> Iterator[tuple[Claim, ...]]:
+    """Lock and yield the claims of this kind that killed runs on this machine left behind.
 
-    A run that lives keeps its journals locked, so that its names are not among them. Journals of a month ago are
-    deleted: what they name was on another server.
+    Active runs keep their journals locked, so their claims are skipped. Journals older than 30 days are deleted.
     """
-    found: list[Claim] = []
-    held: list[int] = []
+    claims: list[Claim] = []
+    locks: list[int] = []
     try:
-        for path in sorted(journals().glob(f"{PREFIX}*.json")):
-            file = _lock_if_free(path)
-            if file is None:
+        for path in sorted(journal_folder().glob(f"{PREFIX}*.json")):
+            descriptor = _lock_if_free(path)
+            if descriptor is None:
                 continue
-            claimed = _read(path)
-            if time.time() - os.fstat(file).st_mtime > _KEPT_SECONDS:
-                path.unlink(missing_ok=True)  # its server is long gone, or somebody has tidied up
-                os.close(file)
+            claimed = _read_journal(path)
+            if time.time() - os.fstat(descriptor).st_mtime > _JOURNAL_RETENTION:
+                path.unlink(missing_ok=True)  # the server no longer exists, or the resource was deleted manually
+                os.close(descriptor)
             elif claimed is not None and claimed.kind == kind:
-                found.append(claimed)
-                held.append(file)
+                claims.append(claimed)
+                locks.append(descriptor)
             else:
-                os.close(file)
-        yield tuple(found)
+                os.close(descriptor)
+        yield tuple(claims)
     finally:
-        for file in held:
-            os.close(file)
+        for descriptor in locks:
+            os.close(descriptor)
 
 
 def claimed_here() -> frozenset[str]:
-    """The names that runs on this machine have taken, those of killed runs among them."""
-    return frozenset(path.stem for path in journals().glob(f"{PREFIX}*.json"))
+    """Return the names claimed by active and killed runs on this machine."""
+    return frozenset(path.stem for path in journal_folder().glob(f"{PREFIX}*.json"))
 
 
-def forget(name: str) -> None:
-    """Delete the journal of a name: nothing of it is left."""
-    if _path(name).exists():  # there may be none, and then perhaps no way to write
-        _path(name).unlink(missing_ok=True)
+def delete_journal(name: str) -> None:
+    """Delete the journal of a name whose resources no longer exist."""
+    if _journal_path(name).exists():  # without this check, unlink() fails on a read-only file system
+        _journal_path(name).unlink(missing_ok=True)
 
 
 def base_of(name: str) -> str | None:
-    """The name that was claimed, of a name that was made from it (``…_shop``, ``….audit``); None: not of that form."""
-    found = _NAME.match(name)
-    rest = name[found.end() :] if found else ""
-    return found.group() if found and (not rest or rest[0] in "_.") else None
+    """Return the claimed name from which a name such as ``<claimed>_shop`` or ``<claimed>.audit`` derives, if any."""
+    match = _NAME_PATTERN.match(name)
+    suffix = name[match.end() :] if match else ""
+    return match.group() if match and (not suffix or suffix[0] in "_.") else None
 
 
-def belongs(name: str, bases: Collection[str]) -> bool:
-    """Whether it is one of these names, or was named after one (``….audit``, ``….retry``)."""
+def belongs_to(name: str, bases: Collection[str]) -> bool:
+    """Return whether a name is one of ``bases`` or derives from one, such as ``<base>.retry``."""
     return any(name == base or name.startswith(f"{base}.") for base in bases)
 
 
 @contextmanager
 def own_folder(cell: str) -> Iterator[Path]:
-    """A new temporary folder, which only this user may look into; gone at the end, also after an error."""
+    """Create a temporary folder that only this user can access, and delete it on exit."""
     with claim("folder", cell) as claimed:
         try:
             claimed.folder.mkdir(mode=0o700)
         except OSError as error:
             raise LabError(
-                f"The lab cannot make the temporary folder {claimed.folder}: {error.strerror}.",
-                fix="Point TMPDIR at a folder that it may write.",
+                f"Cannot create the temporary folder {claimed.folder}: {error.strerror}.",
+                fix="Set TMPDIR to a writable folder.",
             ) from error
         try:
             yield claimed.folder
         finally:
             shutil.rmtree(claimed.folder, ignore_errors=True)
-            forget(claimed.name)
+            delete_journal(claimed.name)
 
 
 def remove_left_folders() -> list[str]:
-    """Remove the folders that killed runs on this machine have left; returns their paths."""
+    """Delete the folders that killed runs on this machine left behind, and return their paths."""
     removed: list[str] = []
-    with abandoned("folder") as claims:
-        for one in claims:
-            if one.folder.name == one.name and one.folder.is_dir():
-                shutil.rmtree(one.folder, ignore_errors=True)
-                removed.append(str(one.folder))
-            forget(one.name)
+    with abandoned_claims("folder") as claims:
+        for claimed in claims:
+            if claimed.folder.name == claimed.name and claimed.folder.is_dir():
+                shutil.rmtree(claimed.folder, ignore_errors=True)
+                removed.append(str(claimed.folder))
+            delete_journal(claimed.name)
     return removed
 
 
-def _write(taken: Claim) -> int | None:
+def _write_journal(claimed: Claim) -> int | None:
     try:
-        journals().mkdir(parents=True, exist_ok=True, mode=0o700)
-        file = os.open(_path(taken.name), os.O_CREAT | os.O_EXCL | os.O_RDWR | os.O_CLOEXEC, 0o600)
+        journal_folder().mkdir(parents=True, exist_ok=True, mode=0o700)
+        descriptor = os.open(_journal_path(claimed.name), os.O_CREAT | os.O_EXCL | os.O_RDWR | os.O_CLOEXEC, 0o600)
     except OSError as error:
         log.warning(
-            "no journal can be written in %s (%s): if this run is killed, what it leaves on a server is recognised"
-            " as the lab's all the same, and has to be removed by hand",
-            journals(),
+            "Cannot write a journal in %s (%s). If this run is killed, you will have to delete its leftovers"
+            " from the servers manually",
+            journal_folder(),
             error.strerror,
         )
         return None
-    fcntl.flock(file, fcntl.LOCK_EX)
-    text = {"kind": taken.kind, "name": taken.name, "cell": taken.cell, "folder": str(taken.folder), "pid": os.getpid()}
-    os.write(file, json.dumps(text).encode())
-    os.fsync(file)
-    return file
+    fcntl.flock(descriptor, fcntl.LOCK_EX)
+    entry = {
+        "kind": claimed.kind,
+        "name": claimed.name,
+        "cell": claimed.cell,
+        "folder": str(claimed.folder),
+        "pid": os.getpid(),
+    }
+    os.write(descriptor, json.dumps(entry).encode())
+    os.fsync(descriptor)
+    return descriptor
 
 
-def _path(name: str) -> Path:
-    return journals() / f"{name}.json"
+def _journal_path(name: str) -> Path:
+    return journal_folder() / f"{name}.json"
 
 
 def _lock_if_free(path: Path) -> int | None:
     try:
-        file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-    except FileNotFoundError:  # its run has just ended
+        descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    except FileNotFoundError:  # the run has just finished
         return None
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        os.close(file)
+        os.close(descriptor)
         return None
-    return file
+    return descriptor
 
 
-def _read(path: Path) -> Claim | None:
+def _read_journal(path: Path) -> Claim | None:
     try:
-        text = json.loads(path.read_bytes())
-        claimed = Claim(text["kind"], text["name"], text["cell"], Path(text["folder"]))
-    except (OSError, ValueError, KeyError, TypeError):  # killed while it was written: before anything was made
+        entry = json.loads(path.read_bytes())
+        claimed = Claim(entry["kind"], entry["name"], entry["cell"], Path(entry["folder"]))
+    except (OSError, ValueError, KeyError, TypeError):  # killed while writing, so no resource was created yet
         return None
     return claimed if claimed.name == path.stem and base_of(claimed.name) == claimed.name else None

@@ -1,4 +1,4 @@
-"""The sandbox on the embedded log: a file in a temporary folder, read without a server."""
+"""The sandbox for the embedded broker: a file in a temporary folder."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from pillarbox_lab.model import EventId, NotVisible, Record
 from pillarbox_lab.sandboxes.claims import own_folder
 
 PARTITIONS: Final = 4
-_LEASE: Final = 3.0  # seconds until a killed consumer's partitions go on elsewhere
+_LEASE: Final = 3.0  # seconds until another consumer takes over the partitions of a killed one
 
-_COMMITTED: Final = (
+_POSITIONS_SQL: Final = (
     "SELECT p.number, p.next_offset, g.committed FROM topic_partition p"
     " LEFT JOIN group_partition g ON g.partition_id = p.id AND g.group_name = ? WHERE p.topic = ? ORDER BY p.number"
 )
@@ -26,16 +26,16 @@ _COMMITTED: Final = (
 
 @dataclass(slots=True)
 class EmbeddedSandbox:
-    """A :class:`~.broker.BrokerSandbox` on one file."""
+    """A :class:`~.broker.BrokerSandbox` backed by one file."""
 
     path: Path
     topic: str
     name: str = "embedded"
-    address: Address | None = None  # no network in between
+    address: Address | None = None  # a file has no network address
 
     @property
     def url(self) -> str:
-        """As an application would write it."""
+        """The broker's URL."""
         return f"embedded:///{self.path.as_posix().lstrip('/')}?partitions={PARTITIONS}"
 
     @property
@@ -44,76 +44,76 @@ class EmbeddedSandbox:
         return Topic(self.topic)
 
     def source(self, consumer: str) -> str:
-        """The topic: every group reads all of it."""
+        """Return the topic, which all consumer groups share."""
         return self.topic
 
     def source_options(self, member: str = "") -> Mapping[str, Any]:
-        """A killed consumer's partitions are free after three seconds."""
+        """Return a short lease, so that a killed consumer's partitions are reassigned after three seconds."""
         return {"lease": _LEASE}
 
-    def through(self, port: int) -> str | NotVisible:
-        """There is no network that a proxy could stand in."""
-        return NotVisible("the embedded log is a file: there is no network between it and the application")
+    def url_through_proxy(self, port: int) -> str | NotVisible:
+        """Return the reason why a proxy cannot be used."""
+        return NotVisible("the embedded broker is a file, so there is no network connection to intercept")
 
     def records(self) -> tuple[Record, ...]:
-        """All records by partition and offset. The log keeps no moments."""
+        """Return all records by partition and offset. The embedded broker stores no timestamps."""
         with EmbeddedLog(self.path) as log:
-            found = log.records(self.topic)
+            records = log.records(self.topic)
         return tuple(
             Record(
-                EventId(one.headers.get("id", f"{one.topic}[{one.partition}]@{one.offset}")),
-                f"{one.topic}[{one.partition}]@{one.offset}",
-                dict(one.headers),
+                EventId(record.headers.get("id", f"{record.topic}[{record.partition}]@{record.offset}")),
+                f"{record.topic}[{record.partition}]@{record.offset}",
+                dict(record.headers),
             )
-            for one in found
+            for record in records
         )
 
     def state(self) -> Mapping[str, Any]:
-        """Partitions and their ends. One file has no replicas."""
+        """Return the partitions and their end offsets."""
         ends = {number: end for number, end, _ in self._positions("")}
         return {
             "topic": self.topic,
             "partitions": len(ends),
             "replication_factor": 1,
-            "min_insync_replicas": NotVisible("one file has no replicas"),
-            "in_sync_replicas": NotVisible("one file has no replicas"),
+            "min_insync_replicas": NotVisible("the embedded broker has no replicas"),
+            "in_sync_replicas": NotVisible("the embedded broker has no replicas"),
             "end_offsets": ends,
             "records": sum(ends.values()),
         }
 
-    def committed(self, consumer: str) -> Mapping[str, Any]:
-        """The group's committed offset and the end, by partition, and how many records are in between."""
+    def consumer_position(self, consumer: str) -> Mapping[str, Any]:
+        """Return the group's committed offset and the end offset of each partition, and the total lag."""
         rows = self._positions(consumer)
         return {
             "group": consumer,
-            "committed": {number: at for number, _, at in rows},
+            "committed": {number: committed for number, _, committed in rows},
             "ends": {number: end for number, end, _ in rows},
-            "lag": sum(end - (at or 0) for _, end, at in rows),
+            "lag": sum(end - (committed or 0) for _, end, committed in rows),
         }
 
     def settings(self) -> Mapping[str, Any]:
-        """One append is one SQLite transaction that waits for the disk; there is nothing to choose."""
+        """Return the fixed settings: each append is one SQLite transaction that is synced to disk."""
         return {
             "broker": self.name,
             "server_version": f"SQLite {sqlite3.sqlite_version}",
-            "acknowledged": "when the append's transaction is on the disk (synchronous=FULL)",
+            "acknowledged": "after the transaction is synced to disk (synchronous=FULL)",
             "transactions": False,
         }
 
     def clock_offset(self) -> float | NotVisible:
-        """The file's clock is this machine's own."""
+        """Return 0, because the embedded broker uses the local clock."""
         return 0.0
 
     def _positions(self, group: str) -> list[tuple[int, int, int | None]]:
-        # Straight from the file, in a transaction that only reads: a member of the group would take its partitions.
+        # Read the file directly. Joining the group would take partitions away from its consumers.
         with closing(sqlite3.connect(self.path, timeout=5.0)) as connection:
             connection.execute("PRAGMA query_only = ON")
-            return connection.execute(_COMMITTED, (group, self.topic)).fetchall()
+            return connection.execute(_POSITIONS_SQL, (group, self.topic)).fetchall()
 
 
 @contextmanager
 def embedded_sandbox(cell: str) -> Iterator[EmbeddedSandbox]:
-    """A log in a temporary folder, which is removed at the end, also after an error."""
+    """Create an embedded broker in a temporary folder, and delete it on exit."""
     with own_folder(cell) as folder:
         sandbox = EmbeddedSandbox(folder / "events.log", folder.name)
         with EmbeddedLog(sandbox.path, partitions=PARTITIONS) as log:

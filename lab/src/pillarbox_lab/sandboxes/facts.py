@@ -1,4 +1,4 @@
-"""Reading all that the two databases of a cell hold of some events: a handful of statements, joined in memory."""
+"""Read all rows that a cell's two databases have for a set of events, and group them by event."""
 
 from __future__ import annotations
 
@@ -12,93 +12,99 @@ from sqlalchemy import Connection, bindparam, text
 
 from pillarbox_lab.model import EventId, Facts, NotVisible, Record, Row
 
-_AT_ONCE: Final = 400  # ids in one statement: SQLite once took 999 parameters at most
+_IDS_PER_QUERY: Final = 400  # old SQLite versions accept at most 999 parameters
 
 _ALARMS: Final = "SELECT event_id, device, raised_at FROM lab_alarm WHERE event_id IN :ids"
 _NOTIFICATIONS: Final = (
     "SELECT event_id, id, consumer, made_at FROM lab_notification WHERE event_id IN :ids ORDER BY id"
 )
-_MARKS: Final = "SELECT event_id, consumer, applied_at FROM inbox_event WHERE event_id IN :ids ORDER BY applied_at"
-# The view that people look at, too: it knows best what state an event is in.
+_INBOX_RECORDS: Final = (
+    "SELECT event_id, consumer, applied_at FROM inbox_event WHERE event_id IN :ids ORDER BY applied_at"
+)
+# The status view is the authoritative source for an event's state, and operators use it too.
 _STATUS: Final = (
     "SELECT event_id, status, event_type, event_key, destination, routing_key, retry_count, next_retry_at, locked_by,"
     " locked_until, sent_at, sent_by, broker_partition, broker_offset, last_error, last_error_at, occurred_at,"
     " recorded_at, id, destination_no FROM outbox_status WHERE event_id IN :ids ORDER BY id, destination_no"
 )
 _RECEIPTS: Final = (
-    "SELECT e.event_id, r.destination_no, r.sent_at, r.relay, r.token, r.broker_partition, r.broker_offset FROM outbox_receipt r"
-    " JOIN outbox_event e ON e.id = r.id WHERE e.event_id IN :ids ORDER BY r.sent_at"
+    "SELECT e.event_id, r.destination_no, r.sent_at, r.relay, r.token, r.broker_partition, r.broker_offset"
+    " FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id WHERE e.event_id IN :ids ORDER BY r.sent_at"
 )
 _FAILURES: Final = (
     "SELECT e.event_id, p.destination_no, p.state, p.attempts, p.due_at, p.error, p.error_at FROM outbox_parked p"
     " JOIN outbox_event e ON e.id = p.id WHERE e.event_id IN :ids AND p.error <> '' ORDER BY p.error_at"
 )
 _REPLAYS: Final = (
-    "SELECT e.event_id, p.destination_no, p.replayed_at, p.replayed_by, p.reason, p.attempts, p.error FROM outbox_replay p"
-    " JOIN outbox_event e ON e.id = p.id WHERE e.event_id IN :ids ORDER BY p.seq"
+    "SELECT e.event_id, p.destination_no, p.replayed_at, p.replayed_by, p.reason, p.attempts, p.error"
+    " FROM outbox_replay p JOIN outbox_event e ON e.id = p.id WHERE e.event_id IN :ids ORDER BY p.seq"
 )
 
 
-class _Look(NamedTuple):
-    """A statement, the table that its rows are shown under, and the column that says when."""
+class _Query(NamedTuple):
+    """An SQL query, the table name that reports show for its rows, and the column with each row's timestamp."""
 
     sql: str
     table: str
-    moment: str
+    time_column: str
 
 
-_ALARM: Final = _Look(_ALARMS, "lab_alarm", "raised_at")
-_OUTBOX: Final = _Look(_STATUS, "outbox_status", "recorded_at")
+_ALARM: Final = _Query(_ALARMS, "lab_alarm", "raised_at")
+_OUTBOX: Final = _Query(_STATUS, "outbox_status", "recorded_at")
 _HISTORY: Final = (
-    _Look(_FAILURES, "outbox_parked", "error_at"),
-    _Look(_REPLAYS, "outbox_replay", "replayed_at"),
-    _Look(_RECEIPTS, "outbox_receipt", "sent_at"),
+    _Query(_FAILURES, "outbox_parked", "error_at"),
+    _Query(_REPLAYS, "outbox_replay", "replayed_at"),
+    _Query(_RECEIPTS, "outbox_receipt", "sent_at"),
 )
-_MARK: Final = _Look(_MARKS, "inbox_event", "applied_at")
-_EFFECT: Final = _Look(_NOTIFICATIONS, "lab_notification", "made_at")
+_INBOX: Final = _Query(_INBOX_RECORDS, "inbox_event", "applied_at")
+_EFFECT: Final = _Query(_NOTIFICATIONS, "lab_notification", "made_at")
 
 
 def read_facts(
     shop: Connection, consumers: Connection, event_ids: Sequence[EventId], records: Sequence[Record] | NotVisible
 ) -> tuple[Facts, ...]:
-    """The facts of ``event_ids`` in their order, and behind them those of events that only the records know.
+    """Return the facts of ``event_ids`` in order, followed by those of events that appear only in ``records``.
 
-    An event is told by its record alone: a record without event id is a fact of its own, under its place.
+    A record without an event ID counts as a separate event, identified by its position in the broker.
     """
-    told: dict[EventId, list[Record]] = defaultdict(list)
+    records_by_event: dict[EventId, list[Record]] = defaultdict(list)
     for record in () if isinstance(records, NotVisible) else records:
-        told[record.event_id].append(record)
-    ids = tuple(dict.fromkeys(chain(event_ids, told)))
-    alarms, outbox = _rows(shop, _ALARM, ids), _rows(shop, _OUTBOX, ids)
-    histories = [_rows(shop, look, ids) for look in _HISTORY]
-    marks, effects = _rows(consumers, _MARK, ids), _rows(consumers, _EFFECT, ids)
+        records_by_event[record.event_id].append(record)
+    ids = tuple(dict.fromkeys(chain(event_ids, records_by_event)))
+    alarms, outbox = _fetch_rows(shop, _ALARM, ids), _fetch_rows(shop, _OUTBOX, ids)
+    histories = [_fetch_rows(shop, query, ids) for query in _HISTORY]
+    inbox_records, effects = _fetch_rows(consumers, _INBOX, ids), _fetch_rows(consumers, _EFFECT, ids)
     return tuple(
         Facts(
-            one,
-            business=_first(alarms[one]),
-            records=records if isinstance(records, NotVisible) else tuple(told[one]),
-            outbox=_first(outbox[one]),
-            history=tuple(sorted(chain.from_iterable(each[one] for each in histories), key=lambda row: row.at or 0.0)),
-            inbox_records=_by_consumer(marks[one]),
-            effects=_by_consumer(effects[one]),
+            event_id,
+            business=_first(alarms[event_id]),
+            records=records if isinstance(records, NotVisible) else tuple(records_by_event[event_id]),
+            outbox=_first(outbox[event_id]),
+            history=tuple(
+                sorted(chain.from_iterable(history[event_id] for history in histories), key=lambda row: row.at or 0.0)
+            ),
+            inbox_records=_by_consumer(inbox_records[event_id]),
+            effects=_by_consumer(effects[event_id]),
         )
-        for one in ids
+        for event_id in ids
     )
 
 
-def _rows(connection: Connection, look: _Look, ids: Sequence[EventId]) -> Mapping[EventId, list[Row]]:
-    found: dict[EventId, list[Row]] = defaultdict(list)
-    statement = text(look.sql).bindparams(bindparam("ids", expanding=True))
-    for part in _parts(ids):
-        for values in connection.execute(statement, {"ids": part}).mappings():
-            columns = {name: _shown(value) for name, value in values.items()}
-            found[EventId(str(values["event_id"]))].append(Row(look.table, columns, seconds(values[look.moment])))
-    return found
+def _fetch_rows(connection: Connection, query: _Query, ids: Sequence[EventId]) -> Mapping[EventId, list[Row]]:
+    grouped: dict[EventId, list[Row]] = defaultdict(list)
+    statement = text(query.sql).bindparams(bindparam("ids", expanding=True))
+    for chunk in _chunks(ids):
+        for values in connection.execute(statement, {"ids": chunk}).mappings():
+            columns = {name: _to_text(value) for name, value in values.items()}
+            grouped[EventId(str(values["event_id"]))].append(
+                Row(query.table, columns, _to_unix_time(values[query.time_column]))
+            )
+    return grouped
 
 
-def _parts(ids: Sequence[EventId]) -> Iterator[list[str]]:
-    for start in range(0, len(ids), _AT_ONCE):
-        yield [str(one) for one in ids[start : start + _AT_ONCE]]
+def _chunks(ids: Sequence[EventId]) -> Iterator[list[str]]:
+    for start in range(0, len(ids), _IDS_PER_QUERY):
+        yield [str(event_id) for event_id in ids[start : start + _IDS_PER_QUERY]]
 
 
 def _first(rows: Sequence[Row]) -> Row | None:
@@ -106,22 +112,22 @@ def _first(rows: Sequence[Row]) -> Row | None:
 
 
 def _by_consumer(rows: Sequence[Row]) -> Mapping[str, tuple[Row, ...]]:
-    found: dict[str, list[Row]] = defaultdict(list)
+    grouped: dict[str, list[Row]] = defaultdict(list)
     for row in rows:
-        found[row.columns["consumer"] or ""].append(row)
-    return {consumer: tuple(some) for consumer, some in found.items()}
+        grouped[row.columns["consumer"] or ""].append(row)
+    return {consumer: tuple(consumer_rows) for consumer, consumer_rows in grouped.items()}
 
 
-def seconds(moment: Any) -> float | None:
-    """A stored moment as seconds since 1970: drivers give it with a zone, without one (it is UTC), or as text."""
-    if moment is None:
+def _to_unix_time(timestamp: Any) -> float | None:
+    """Convert a timestamp to Unix time. Drivers return an aware datetime, a naive datetime in UTC, or a string."""
+    if timestamp is None:
         return None
-    if isinstance(moment, str):
-        moment = datetime.fromisoformat(moment)
-    return float((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp())
+    if isinstance(timestamp, str):
+        timestamp = datetime.fromisoformat(timestamp)
+    return float((timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)).timestamp())
 
 
-def _shown(value: Any) -> str | None:
+def _to_text(value: Any) -> str | None:
     if value is None:
         return None
     if isinstance(value, datetime):

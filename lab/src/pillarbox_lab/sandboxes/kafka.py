@@ -1,4 +1,4 @@
-"""The sandbox on Kafka: one topic for a cell, read from its beginning by nobody's group."""
+"""The sandbox for Kafka: one temporary topic, which the lab reads without joining a consumer group."""
 
 from __future__ import annotations
 
@@ -31,26 +31,26 @@ from pillarbox.errors import BrokerUnavailableError, LabError
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.testing.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
-from pillarbox_lab.sandboxes.broker import offset
-from pillarbox_lab.sandboxes.claims import Claim, forget
+from pillarbox_lab.sandboxes.broker import measure_clock_offset
+from pillarbox_lab.sandboxes.claims import Claim, delete_journal
 from pillarbox_lab.sandboxes.kafka_names import (
-    DEADLINE,
-    answer_of,
-    clock_of,
-    cluster,
+    REQUEST_TIMEOUT,
+    clock_topic,
     connect,
-    create,
+    create_topics,
+    delete_topics_and_groups,
+    fetch_metadata,
     new_topic,
-    remove,
+    wait_for_result,
 )
 
 PARTITIONS: Final = 4
-_SESSION_MS: Final = 6_000
+_SESSION_TIMEOUT_MS: Final = 6_000
 
 
 @dataclass(slots=True)
 class KafkaSandbox:
-    """A :class:`~.broker.BrokerSandbox` on a cluster."""
+    """A :class:`~.broker.BrokerSandbox` on a Kafka cluster."""
 
     url: str
     topic: str
@@ -58,7 +58,7 @@ class KafkaSandbox:
     _admin: AdminClient
     _config: dict[str, Any]
     name: str = "kafka"
-    address: Address | None = None  # brokers advertise themselves: a proxy before one would be passed by
+    address: Address | None = None  # clients connect to the advertised addresses and would bypass a proxy
 
     @property
     def destination(self) -> Destination:
@@ -66,198 +66,214 @@ class KafkaSandbox:
         return Topic(self.topic)
 
     def source(self, consumer: str) -> str:
-        """The topic: every group reads all of it."""
+        """Return the topic, which all consumer groups share."""
         return self.topic
 
     def source_options(self, member: str = "") -> Mapping[str, Any]:
-        """A killed consumer's partitions go on elsewhere after six seconds, the least that brokers allow as a rule."""
-        config: dict[str, Any] = {"session.timeout.ms": _SESSION_MS}
+        """Return a session timeout of six seconds, the lowest that brokers accept by default."""
+        config: dict[str, Any] = {"session.timeout.ms": _SESSION_TIMEOUT_MS}
         return {"config": config | ({"group.instance.id": member} if member else {})}
 
-    def through(self, port: int) -> str | NotVisible:
-        """A client goes where the brokers say they are."""
+    def url_through_proxy(self, port: int) -> str | NotVisible:
+        """Return the reason why a single proxy cannot be used."""
         return NotVisible(
-            "Kafka's clients connect to the addresses that the brokers advertise, and pass by a proxy that was not"
-            " set up with the cluster"
+            "Kafka clients connect to the addresses that the brokers advertise, so they bypass a proxy unless the"
+            " cluster is configured for it"
         )
 
     def records(self) -> tuple[Record, ...]:
-        """What a consumer with ``isolation.level=read_committed`` sees, by partition and offset."""
+        """Return the records visible with ``isolation.level=read_committed``, by partition and offset."""
         return read_committed(self._config, self.topic)
 
     def state(self) -> Mapping[str, Any]:
-        """Replicas, the in-sync ones of each partition, leaders' ends; and how much is there but not committed.
+        """Return the topic's replicas, in-sync replicas, end offsets and record counts.
 
-        ``uncommitted_records`` are in the log without being visible to ``read_committed``: of aborted transactions, of
-        one that is still open, or behind an open one.
+        ``uncommitted_records`` counts the records that ``read_committed`` hides: those of aborted or open
+        transactions, and those that follow an open transaction.
         """
-        found = observe_topics(self.url, [self.topic], deadline=DEADLINE)
-        if not found:
-            raise LabError(f"The lab's topic {self.topic} is gone.", fix="Leave the lab's topics alone while it runs.")
-        seen = found[0]
+        topics = observe_topics(self.url, [self.topic], deadline=REQUEST_TIMEOUT)
+        if not topics:
+            raise LabError(f"The topic {self.topic} no longer exists.", fix="Do not delete topics while the lab runs.")
+        topic = topics[0]
         committed = len(self.records())
         return {
             "topic": self.topic,
-            "partitions": len(seen.replicas),
-            "replication_factor": seen.replication_factor,
+            "partitions": len(topic.replicas),
+            "replication_factor": topic.replication_factor,
             "min_insync_replicas": (
-                NotVisible("the user may not ask (DESCRIBE_CONFIGS)") if seen.min_in_sync is None else seen.min_in_sync
+                NotVisible("the user lacks DESCRIBE_CONFIGS") if topic.min_in_sync is None else topic.min_in_sync
             ),
-            "replicas": {number: list(brokers) for number, brokers in seen.replicas.items()},
-            "in_sync_replicas": {number: list(brokers) for number, brokers in seen.in_sync.items()},
+            "replicas": {number: list(brokers) for number, brokers in topic.replicas.items()},
+            "in_sync_replicas": {number: list(brokers) for number, brokers in topic.in_sync.items()},
             "end_offsets": ends_of(self._config, self.topic),
             "records": committed,
             "uncommitted_records": count_uncommitted(self._config, self.topic, committed),
         }
 
-    def committed(self, consumer: str) -> Mapping[str, Any]:
-        """The group's committed offsets and the ends that it can reach (the last stable offsets), by partition.
+    def consumer_position(self, consumer: str) -> Mapping[str, Any]:
+        """Return the group's committed offset and the last stable offset of each partition.
 
-        ``lag`` is the offsets in between. The mark at a transaction's end has an offset, too, and is never handed out.
+        ``lag`` is the sum of the differences. It includes transaction markers, which have offsets but are never
+        delivered.
         """
         ends = ends_of(self._config, self.topic)
-        places = [TopicPartition(self.topic, number) for number in ends]
-        asked = ConsumerGroupTopicPartitions(consumer, places)
-        answer = answer_of(self._admin.list_consumer_group_offsets([asked], request_timeout=DEADLINE)[consumer])
-        at = {one.partition: one.offset if one.offset >= 0 else None for one in answer.topic_partitions}
+        partitions = [TopicPartition(self.topic, number) for number in ends]
+        request = ConsumerGroupTopicPartitions(consumer, partitions)
+        answer = wait_for_result(
+            self._admin.list_consumer_group_offsets([request], request_timeout=REQUEST_TIMEOUT)[consumer]
+        )
+        committed = {
+            partition.partition: partition.offset if partition.offset >= 0 else None
+            for partition in answer.topic_partitions
+        }
         return {
             "group": consumer,
-            "committed": at,
+            "committed": committed,
             "ends": ends,
-            "lag": sum(end - (at.get(number) or 0) for number, end in ends.items()),
+            "lag": sum(end - (committed.get(number) or 0) for number, end in ends.items()),
         }
 
     def settings(self) -> Mapping[str, Any]:
-        """The topic's settings that matter. Which release the brokers run, no request of the client tells."""
+        """Return the relevant settings of the cluster and the topic."""
         resource = ConfigResource(ResourceType.TOPIC, self.topic)
         names = (MIN_IN_SYNC, "unclean.leader.election.enable", "message.timestamp.type", "flush.messages")
         try:
-            asked = answer_of(self._admin.describe_configs([resource], request_timeout=DEADLINE)[resource])
-            found = {name: asked[name].value for name in names if name in asked}
+            entries = wait_for_result(
+                self._admin.describe_configs([resource], request_timeout=REQUEST_TIMEOUT)[resource]
+            )
+            values = {name: entries[name].value for name in names if name in entries}
         except BrokerUnavailableError as error:
-            found = dict.fromkeys(names, NotVisible(error.message))
-        whole = cluster(self._admin)
+            values = dict.fromkeys(names, NotVisible(error.message))
+        metadata = fetch_metadata(self._admin)
         return {
             "broker": self.name,
-            "server_version": NotVisible("the client has no request that tells a broker's release"),
-            "cluster": whole.cluster_id,
-            "brokers": len(whole.brokers),
+            "server_version": NotVisible("Kafka brokers do not report their version to clients"),
+            "cluster": metadata.cluster_id,
+            "brokers": len(metadata.brokers),
             "replication_factor": self.replicas,
             "isolation_level": "read_committed",
-            **found,
+            **values,
         }
 
     def clock_offset(self) -> float | NotVisible:
-        """The leader's clock minus ours, by the timestamps that it gives to records of a topic of their own.
+        """Return the leader's clock minus the local clock, in seconds.
 
-        It counts in milliseconds.
+        The clock is read from the millisecond timestamps that the leader assigns to records in a separate topic.
         """
-        probe = clock_of(self.topic)
-        producer = Producer({**self._config, "linger.ms": 0, "message.timeout.ms": int(DEADLINE * 1000)})
-        producer.produce(probe, b"")  # the first record of a topic takes its time
-        producer.flush(DEADLINE)
+        probe = clock_topic(self.topic)
+        producer = Producer({**self._config, "linger.ms": 0, "message.timeout.ms": int(REQUEST_TIMEOUT * 1000)})
+        producer.produce(probe, b"")  # warm up, because the first record of a topic is slow
+        producer.flush(REQUEST_TIMEOUT)
 
-        def ask() -> float:
-            stamps: list[int] = []
+        def read_clock() -> float:
+            timestamps: list[int] = []
 
-            def note(error: KafkaError | None, message: Message) -> None:
+            def on_delivery(error: KafkaError | None, message: Message) -> None:
                 if error is None:
-                    stamps.append(message.timestamp()[1])
+                    timestamps.append(message.timestamp()[1])
 
-            producer.produce(probe, b"", on_delivery=note)
-            producer.flush(DEADLINE)
-            if not stamps:
-                raise BrokerUnavailableError("Kafka did not take a record of the lab's within 10 s.")
-            return stamps[0] / 1000 + 0.0005  # it cuts the rest of the millisecond off
+            producer.produce(probe, b"", on_delivery=on_delivery)
+            producer.flush(REQUEST_TIMEOUT)
+            if not timestamps:
+                raise BrokerUnavailableError("Kafka did not acknowledge a record within 10 s.")
+            return timestamps[0] / 1000 + 0.0005  # the broker rounds down to a whole millisecond
 
-        return offset(ask)
+        return measure_clock_offset(read_clock)
 
 
 @contextmanager
 def sandbox(url: str, claimed: Claim) -> Iterator[KafkaSandbox]:
-    """A topic with as many replicas as the cluster allows, at most three; removed at the end, also after an error."""
+    """Create a topic with up to three replicas, and delete it on exit."""
     config, admin = connect(url)
     try:
-        replicas = min(3, len(cluster(admin).brokers))
+        replicas = min(3, len(fetch_metadata(admin).brokers))
     except BrokerUnavailableError:
-        forget(claimed.name)  # nothing was made
+        delete_journal(claimed.name)  # nothing was created
         raise
-    settings = {MIN_IN_SYNC: "2"} if replicas == 3 else {}  # with fewer, the broker's own default
+    settings = {MIN_IN_SYNC: "2"} if replicas == 3 else {}  # smaller clusters keep the broker's default
     try:
-        create(
+        create_topics(
             admin,
-            [new_topic(claimed.name, PARTITIONS, replicas, settings), new_topic(clock_of(claimed.name), 1, 1, {})],
+            [new_topic(claimed.name, PARTITIONS, replicas, settings), new_topic(clock_topic(claimed.name), 1, 1, {})],
         )
         yield KafkaSandbox(url, claimed.name, replicas, admin, config)
     finally:
-        with claimed.removing():
-            remove(admin, {claimed.name}, (claimed.name, clock_of(claimed.name)))
+        with claimed.cleanup():
+            delete_topics_and_groups(admin, {claimed.name}, (claimed.name, clock_topic(claimed.name)))
 
 
 # Reading --------------------------------------------------------------------------------------------------------------
 
-_PATIENCE: Final = 30.0
-"""Seconds until the whole topic must have been read, also while a leader is being elected."""
+_READ_TIMEOUT: Final = 30.0
+"""How many seconds reading a whole topic may take, including a leader election."""
 
 
 def read_committed(config: dict[str, Any], topic: str) -> tuple[Record, ...]:
-    """All records up to the last stable offsets, without those of aborted transactions, by partition and offset."""
-    with _reader(config, "read_committed") as reader:
-        return tuple(map(_record, sorted(_all(reader, topic), key=lambda one: (one.partition(), one.offset()))))
+    """Return all committed records up to the last stable offsets, by partition and offset."""
+    with _open_reader(config, "read_committed") as reader:
+        return tuple(
+            map(
+                _to_record,
+                sorted(_read_to_end(reader, topic), key=lambda message: (message.partition(), message.offset())),
+            )
+        )
 
 
 def count_uncommitted(config: dict[str, Any], topic: str, committed: int) -> int:
-    """How many records are in the log beyond ``committed``: aborted, or not decided yet."""
-    with _reader(config, "read_uncommitted") as reader:
-        return sum(1 for _ in _all(reader, topic)) - committed
+    """Count the records of aborted or open transactions, given the number of committed records."""
+    with _open_reader(config, "read_uncommitted") as reader:
+        return sum(1 for _ in _read_to_end(reader, topic)) - committed
 
 
 def ends_of(config: dict[str, Any], topic: str) -> dict[int, int]:
-    """The last stable offset of each partition: as far as a consumer can come."""
-    with _reader(config, "read_committed") as reader:
-        return {place.partition: reader.get_watermark_offsets(place, DEADLINE)[1] for place in _places(reader, topic)}
+    """Return the last stable offset of each partition, which is the furthest that a consumer can read."""
+    with _open_reader(config, "read_committed") as reader:
+        return {
+            partition.partition: reader.get_watermark_offsets(partition, REQUEST_TIMEOUT)[1]
+            for partition in _topic_partitions(reader, topic)
+        }
 
 
 @contextmanager
-def _reader(config: dict[str, Any], isolation: str) -> Iterator[Consumer]:
-    own = {"enable.partition.eof": True, "fetch.wait.max.ms": 20, "isolation.level": isolation}
-    # The client wants a group; nothing is subscribed to or committed under it.
-    reader = create_consumer(KafkaUrl(config, "Kafka"), "pillarbox_lab_reader", FetchSettings(), own)
+def _open_reader(config: dict[str, Any], isolation: str) -> Iterator[Consumer]:
+    overrides = {"enable.partition.eof": True, "fetch.wait.max.ms": 20, "isolation.level": isolation}
+    # The client requires a group ID, but the reader never subscribes or commits.
+    reader = create_consumer(KafkaUrl(config, "Kafka"), "pillarbox_lab_reader", FetchSettings(), overrides)
     try:
         yield reader
     except KafkaException as error:
-        raise BrokerUnavailableError(f"Kafka does not let the lab read: {error.args[0].str()}.") from error
+        raise BrokerUnavailableError(f"Cannot read from Kafka: {error.args[0].str()}.") from error
     finally:
         reader.close()
 
 
-def _places(reader: Consumer, topic: str) -> list[TopicPartition]:
-    partitions = reader.list_topics(topic, timeout=DEADLINE).topics[topic].partitions
+def _topic_partitions(reader: Consumer, topic: str) -> list[TopicPartition]:
+    partitions = reader.list_topics(topic, timeout=REQUEST_TIMEOUT).topics[topic].partitions
     return [TopicPartition(topic, number, 0) for number in sorted(partitions)]
 
 
-def _all(reader: Consumer, topic: str) -> Iterator[Message]:
-    """To the end that the client reports itself: offsets have gaps where transactions ended."""
-    places = _places(reader, topic)
-    reader.assign(places)
-    open_ends = {place.partition for place in places}
-    until = time.monotonic() + _PATIENCE
-    while open_ends:
+def _read_to_end(reader: Consumer, topic: str) -> Iterator[Message]:
+    """Read until each partition reports its end. Counting offsets would fail: transaction markers leave gaps."""
+    partitions = _topic_partitions(reader, topic)
+    reader.assign(partitions)
+    unfinished = {partition.partition for partition in partitions}
+    deadline = time.monotonic() + _READ_TIMEOUT
+    while unfinished:
         for message in reader.consume(500, timeout=0.2):
             error = message.error()
             if error is None:
                 yield message
             elif error.code() == KafkaError._PARTITION_EOF:
-                open_ends.discard(message.partition() or 0)
-            elif error.fatal() or error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:  # others pass
+                unfinished.discard(message.partition() or 0)
+            elif error.fatal() or error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:  # other errors are transient
                 raise KafkaException(error)
-        if open_ends and time.monotonic() > until:
+        if unfinished and time.monotonic() > deadline:
             raise BrokerUnavailableError(
-                f"Partitions {sorted(open_ends)} of {topic} were not read within {_PATIENCE:g} s."
+                f"Partitions {sorted(unfinished)} of {topic} were not read within {_READ_TIMEOUT:g} s."
             )
 
 
-def _record(message: Message) -> Record:
-    place = f"{message.topic()}[{message.partition()}]@{message.offset()}"
-    headers, (kind, stamp) = text_headers(message), message.timestamp()
-    return Record(EventId(headers.get("id", place)), place, headers, stamp / 1000 if kind else None)
+def _to_record(message: Message) -> Record:
+    position = f"{message.topic()}[{message.partition()}]@{message.offset()}"
+    headers, (timestamp_type, timestamp) = text_headers(message), message.timestamp()
+    return Record(EventId(headers.get("id", position)), position, headers, timestamp / 1000 if timestamp_type else None)

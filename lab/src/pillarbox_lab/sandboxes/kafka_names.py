@@ -1,8 +1,8 @@
-"""Topics of the lab on a Kafka cluster: made with their mark, told from others, removed.
+"""Create, identify and delete the lab's Kafka topics.
 
-The mark is a signature in the topic's own configuration, there from the moment of its creation: a value for
-``delete.retention.ms``, which plays no part in a topic that is not compacted, made from the topic's name. Topics
-named after a marked one (``….dead``, ``….retry``) belong to it.
+A topic's marker is a value of ``delete.retention.ms`` that is derived from the topic's name. It is set atomically when
+the topic is created, and has no effect on a topic that is not compacted. Topics such as ``<topic>.dead`` and
+``<topic>.retry`` belong to the marked topic.
 """
 
 from __future__ import annotations
@@ -24,140 +24,154 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.logs import get_logger
-from pillarbox_lab.sandboxes.claims import abandoned, base_of, belongs, claimed_here, forget
+from pillarbox_lab.sandboxes.claims import abandoned_claims, base_of, belongs_to, claimed_here, delete_journal
 
 log = get_logger("pillarbox_lab")
 
-CLAIMED: Final = "kafka"
-DEADLINE: Final = 10.0
-_SIGNATURE: Final = "delete.retention.ms"
-_READY_SECONDS: Final = 20.0
-_ANSWER_SECONDS: Final = DEADLINE + 5  # the client gives up before
-_NO_ANSWER: Final = frozenset(  # gone since it was listed, or not to be asked about: then it has no mark
+CLAIM_KIND: Final = "kafka"
+REQUEST_TIMEOUT: Final = 10.0
+_MARKER_SETTING: Final = "delete.retention.ms"
+_READY_TIMEOUT: Final = 20.0
+_RESULT_TIMEOUT: Final = REQUEST_TIMEOUT + 5  # the client's own timeout expires first
+_NOT_READABLE: Final = frozenset(  # deleted since it was listed, or not authorized: the topic counts as unmarked
     {KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError.TOPIC_AUTHORIZATION_FAILED}
 )
-_GONE: Final = frozenset({KafkaError.UNKNOWN_TOPIC_OR_PART})
+_NOT_FOUND: Final = frozenset({KafkaError.UNKNOWN_TOPIC_OR_PART})
 
 
 def foreign_names(url: str, prefix: str) -> list[str]:
-    """Topics whose names begin so and that no run of the lab has made."""
+    """Return the topics whose names start with ``prefix`` but that the lab did not create."""
     _, admin = connect(url)
-    names = sorted(name for name in cluster(admin).topics if name.startswith(prefix))
+    names = sorted(name for name in fetch_metadata(admin).topics if name.startswith(prefix))
     bases = {base for name in names if (base := base_of(name)) is not None and base in names}
-    ours = {base for base, sign in _signs(admin, bases).items() if sign == _sign(base)} | claimed_here()
-    return [name for name in names if not belongs(name, ours)]
+    owned = {
+        base for base, marker in _read_markers(admin, bases).items() if marker == _marker_value(base)
+    } | claimed_here()
+    return [name for name in names if not belongs_to(name, owned)]
 
 
 def remove_left_names(url: str) -> list[str]:
-    """Remove the topics and groups that killed runs on this machine have left; returns their names."""
+    """Delete the topics and groups that killed runs on this machine left behind, and return the topics' names."""
     _, admin = connect(url)
-    with abandoned(CLAIMED) as claims:
-        bases = {one.name for one in claims}
-        removed = remove(admin, bases, bases | set(map(clock_of, bases)))
-        for one in claims:
-            if one.name in removed:
-                forget(one.name)
+    with abandoned_claims(CLAIM_KIND) as claims:
+        bases = {claimed.name for claimed in claims}
+        removed = delete_topics_and_groups(admin, bases, bases | set(map(clock_topic, bases)))
+        for claimed in claims:
+            if claimed.name in removed:
+                delete_journal(claimed.name)
     return removed
 
 
 def connect(url: str) -> tuple[dict[str, Any], AdminClient]:
-    """The clients' configuration, and an admin client that nothing was asked of yet."""
-    parsed = parse_kafka_url(url, deadline=DEADLINE)
+    """Return the client configuration for a URL and a new admin client."""
+    parsed = parse_kafka_url(url, deadline=REQUEST_TIMEOUT)
     return dict(parsed.config), AdminClient({**parsed.config})
 
 
-def signature(name: str) -> dict[str, str]:
-    """What a topic's configuration must have to be known as the lab's; for the other parts that make topics."""
-    return {_SIGNATURE: _sign(name)}
+def marker_config(name: str) -> dict[str, str]:
+    """Return the topic configuration that marks a topic as the lab's."""
+    return {_MARKER_SETTING: _marker_value(name)}
 
 
-def clock_of(topic: str) -> str:
-    """The topic beside it whose records tell the time."""
+def clock_topic(topic: str) -> str:
+    """Return the name of the companion topic that is used to read the broker's clock."""
     return f"{topic}.clock"
 
 
-def _sign(name: str) -> str:
+def _marker_value(name: str) -> str:
     return str(86_400_000 + crc32(f"pillarbox lab {name}".encode()))
 
 
-def _signs(admin: AdminClient, names: Collection[str]) -> dict[str, str]:
+def _read_markers(admin: AdminClient, names: Collection[str]) -> dict[str, str]:
     resources = {ConfigResource(ResourceType.TOPIC, name): name for name in names}
-    asked = admin.describe_configs(list(resources), request_timeout=DEADLINE) if resources else {}
-    answers = {resources[one]: answer_of(future, _NO_ANSWER) for one, future in asked.items()}
-    return {name: str(found[_SIGNATURE].value) for name, found in answers.items() if found is not _NO_ANSWER}
+    futures = admin.describe_configs(list(resources), request_timeout=REQUEST_TIMEOUT) if resources else {}
+    configs = {resources[resource]: wait_for_result(future, _NOT_READABLE) for resource, future in futures.items()}
+    return {name: str(config[_MARKER_SETTING].value) for name, config in configs.items() if config is not _NOT_READABLE}
 
 
-def create(admin: AdminClient, wanted: Sequence[NewTopic]) -> None:
-    """Create the topics and wait until each partition has its leader and all replicas in sync."""
-    for future in admin.create_topics(list(wanted), operation_timeout=DEADLINE).values():
-        answer_of(future)
-    until = time.monotonic() + _READY_SECONDS
-    while not all(_is_ready(admin, one) for one in wanted):
-        if time.monotonic() > until:
-            raise BrokerUnavailableError(f"The topic {wanted[0].topic} has no leaders after {_READY_SECONDS:g} s.")
+def create_topics(admin: AdminClient, topics: Sequence[NewTopic]) -> None:
+    """Create topics, and wait until each partition has a leader and all its replicas are in sync."""
+    for future in admin.create_topics(list(topics), operation_timeout=REQUEST_TIMEOUT).values():
+        wait_for_result(future)
+    deadline = time.monotonic() + _READY_TIMEOUT
+    while not all(_is_ready(admin, topic) for topic in topics):
+        if time.monotonic() > deadline:
+            raise BrokerUnavailableError(f"The topic {topics[0].topic} has no leaders after {_READY_TIMEOUT:g} s.")
         time.sleep(0.02)
 
 
-def _is_ready(admin: AdminClient, wanted: NewTopic) -> bool:
-    there = cluster(admin, wanted.topic).topics[wanted.topic].partitions.values()
-    full = [one for one in there if one.leader >= 0 and len(one.isrs) == wanted.replication_factor]
-    return len(full) == wanted.num_partitions
+def _is_ready(admin: AdminClient, topic: NewTopic) -> bool:
+    partitions = fetch_metadata(admin, topic.topic).topics[topic.topic].partitions.values()
+    ready = [
+        partition
+        for partition in partitions
+        if partition.leader >= 0 and len(partition.isrs) == topic.replication_factor
+    ]
+    return len(ready) == topic.num_partitions
 
 
 def new_topic(name: str, partitions: int, replicas: int, settings: Mapping[str, str]) -> NewTopic:
-    """A topic with the lab's mark, whose records get the broker's time."""
-    config = {_SIGNATURE: _sign(name), "message.timestamp.type": "LogAppendTime", **settings}
+    """Define a topic that has the lab's marker and uses the broker's timestamps."""
+    config = {_MARKER_SETTING: _marker_value(name), "message.timestamp.type": "LogAppendTime", **settings}
     return NewTopic(name, partitions, replicas, config=config)
 
 
-def remove(admin: AdminClient, bases: Collection[str], known: Collection[str] = ()) -> list[str]:
-    """Delete the topics of these names and those named after them, the marked ones last; then the groups.
+def delete_topics_and_groups(admin: AdminClient, bases: Collection[str], known: Collection[str] = ()) -> list[str]:
+    """Delete the topics and consumer groups that belong to ``bases``, and return the deleted topics.
 
-    ``known`` are topics that were made: a broker may not have heard yet of one that is new. Returns what was deleted.
+    The marked topics are deleted last. ``known`` lists topics to delete even if the broker's metadata does not include
+    them yet.
     """
     if not bases:
         return []
-    names = {name for name in cluster(admin).topics if belongs(name, bases)} | set(known)
+    names = {name for name in fetch_metadata(admin).topics if belongs_to(name, bases)} | set(known)
     deleted = _delete(admin, names.difference(bases)) + _delete(admin, names.intersection(bases))
-    _remove_groups(admin, bases)
+    _delete_groups(admin, bases)
     return deleted
 
 
 def _delete(admin: AdminClient, names: Collection[str]) -> list[str]:
-    asked = admin.delete_topics(sorted(names), operation_timeout=DEADLINE) if names else {}
-    return [name for name, future in asked.items() if answer_of(future, _GONE) is not _GONE]
+    futures = admin.delete_topics(sorted(names), operation_timeout=REQUEST_TIMEOUT) if names else {}
+    return [name for name, future in futures.items() if wait_for_result(future, _NOT_FOUND) is not _NOT_FOUND]
 
 
-def _remove_groups(admin: AdminClient, bases: Collection[str]) -> None:
-    """Groups that are empty. One that still has a dead member is forgotten by the broker, with its topic gone."""
-    listed = answer_of(admin.list_consumer_groups(request_timeout=DEADLINE))
-    groups = [one.group_id for one in listed.valid if belongs(one.group_id, bases)]
-    for group, future in (admin.delete_consumer_groups(groups, request_timeout=DEADLINE) if groups else {}).items():
+def _delete_groups(admin: AdminClient, bases: Collection[str]) -> None:
+    """Delete the empty groups. The broker eventually expires a group that still has a killed member."""
+    listed = wait_for_result(admin.list_consumer_groups(request_timeout=REQUEST_TIMEOUT))
+    groups = [group.group_id for group in listed.valid if belongs_to(group.group_id, bases)]
+    for group, future in (
+        admin.delete_consumer_groups(groups, request_timeout=REQUEST_TIMEOUT) if groups else {}
+    ).items():
         try:
-            answer_of(future)
+            wait_for_result(future)
         except BrokerUnavailableError as error:
-            log.debug("the group %s was left to the broker: %s", group, error)
+            log.debug("Could not delete the group %s; the broker will expire it: %s", group, error)
 
 
-def cluster(admin: AdminClient, topic: str | None = None) -> Any:
-    """Its brokers and topics (or one), as the client has them. Raises BrokerUnavailableError (PB-005)."""
+def fetch_metadata(admin: AdminClient, topic: str | None = None) -> Any:
+    """Return the metadata of the brokers and of one or all topics, or raise BrokerUnavailableError (PB-005)."""
     try:
-        return admin.list_topics(topic, timeout=DEADLINE) if topic else admin.list_topics(timeout=DEADLINE)
+        return (
+            admin.list_topics(topic, timeout=REQUEST_TIMEOUT) if topic else admin.list_topics(timeout=REQUEST_TIMEOUT)
+        )
     except KafkaException as error:
         raise _unavailable(error) from error
 
 
-def answer_of(future: Future[Any], fine: Collection[int] = ()) -> Any:
-    """What the cluster answered; ``fine`` itself for an error that is one of these. Raises BrokerUnavailableError (PB-005)
-    for others, and when nothing comes in time."""
+def wait_for_result(future: Future[Any], tolerated: Collection[int] = ()) -> Any:
+    """Return the result of an admin request, or ``tolerated`` itself if it failed with one of these error codes.
+
+    Raises:
+        BrokerUnavailableError: The request failed with another error or timed out (PB-005).
+    """
     try:
-        return future.result(_ANSWER_SECONDS)
+        return future.result(_RESULT_TIMEOUT)
     except (KafkaException, TimeoutError) as error:
-        if isinstance(error, KafkaException) and error.args[0].code() in fine:
-            return fine
+        if isinstance(error, KafkaException) and error.args[0].code() in tolerated:
+            return tolerated
         raise _unavailable(error) from error
 
 
 def _unavailable(error: KafkaException | TimeoutError) -> BrokerUnavailableError:
-    reason = error.args[0].str() if isinstance(error, KafkaException) else "no answer in time"
-    return BrokerUnavailableError(f"Kafka did not do what the lab asked: {reason}.")
+    reason = error.args[0].str() if isinstance(error, KafkaException) else "timed out"
+    return BrokerUnavailableError(f"A Kafka admin request failed: {reason}.")

@@ -1,4 +1,4 @@
-"""The sandbox on RabbitMQ: an exchange, a quorum queue per consumer, and a stream of everything, to be read again."""
+"""The sandbox for RabbitMQ: an exchange, a quorum queue per consumer, and an audit stream with every message."""
 
 from __future__ import annotations
 
@@ -20,42 +20,48 @@ from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.testing.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
-from pillarbox_lab.sandboxes.claims import MARK, Claim
-from pillarbox_lab.sandboxes.rabbitmq_names import ARGUMENT, Management, NoManagement, open_channel, remove
+from pillarbox_lab.sandboxes.claims import MARKER, Claim
+from pillarbox_lab.sandboxes.rabbitmq_names import (
+    MARKER_ARGUMENT,
+    ManagementClient,
+    ManagementUnavailableError,
+    delete_exchanges_and_queues,
+    open_channel,
+)
 
 ROUTING_KEY: Final = "lab.alarm"
-_UNUSED_MS: Final = 86_400_000  # a killed run's queues are deleted by the broker after a day without use
-_QUEUE: Final = {"x-queue-type": "quorum", "x-expires": _UNUSED_MS, ARGUMENT: MARK}
-_STREAM: Final = {"x-queue-type": "stream", ARGUMENT: MARK}
+_QUEUE_EXPIRY_MS: Final = 86_400_000  # the broker deletes a killed run's queues after a day without use
+_QUEUE_ARGUMENTS: Final = {"x-queue-type": "quorum", "x-expires": _QUEUE_EXPIRY_MS, MARKER_ARGUMENT: MARKER}
+_STREAM_ARGUMENTS: Final = {"x-queue-type": "stream", MARKER_ARGUMENT: MARKER}
 
-_OFFSET: Final = "x-stream-offset"
-_LOOK: Final = "pillarbox_lab.look"
-_SECONDS: Final = 10.0  # without a further message, before a stream's end
-_AHEAD: Final = 1_000
+_OFFSET_HEADER: Final = "x-stream-offset"
+_SENTINEL_TYPE: Final = "pillarbox_lab.sentinel"
+_INACTIVITY_TIMEOUT: Final = 10.0  # seconds to wait for the next message of a stream
+_PREFETCH: Final = 1_000
 
 
 @dataclass(slots=True)
 class RabbitSandbox:
-    """A :class:`~.broker.BrokerSandbox` on a virtual host."""
+    """A :class:`~.broker.BrokerSandbox` on a RabbitMQ virtual host."""
 
     url: str
     exchange: str
     _parsed: RabbitUrl
-    _api: Management
+    _api: ManagementClient
     name: str = "rabbitmq"
     _queues: dict[str, None] = field(default_factory=dict)
-    _beside: set[str] = field(default_factory=set)
-    """What a consumer of the product makes beside its queue: they are known by name where none can be listed."""
+    _companion_queues: set[str] = field(default_factory=set)
+    """The consumers' retry and dead-letter queues, tracked so that they can be deleted without the management API."""
 
     @property
     def address(self) -> Address | None:
-        """The first node of the URL; None with TLS, whose certificate a proxy does not have."""
+        """The first node in the URL, or None with TLS, because a proxy does not have the node's certificate."""
         node = self._parsed.nodes[0]
         return None if node.ssl_options else Address(node.host, node.port)
 
     @property
     def audit(self) -> str:
-        """The stream that gets everything, and from which reading takes nothing."""
+        """The name of the stream that receives a copy of every message."""
         return f"{self.exchange}.audit"
 
     @property
@@ -64,40 +70,42 @@ class RabbitSandbox:
         return Exchange(self.exchange, ROUTING_KEY)
 
     def source(self, consumer: str) -> str:
-        """A quorum queue of this consumer's own, which gets all that is sent from now on."""
+        """Return the consumer's quorum queue. A new queue receives only the messages published from now on."""
         queue = consumer if consumer.startswith(f"{self.exchange}.") else f"{self.exchange}.{consumer}"
-        self._beside |= {dead_letter_name(queue, consumer), retry_name(queue, consumer)}
+        self._companion_queues |= {dead_letter_name(queue, consumer), retry_name(queue, consumer)}
         if queue not in self._queues:
             with open_channel(self._parsed) as channel:
-                self._make(channel, queue, _QUEUE)
+                self._declare_queue(channel, queue, _QUEUE_ARGUMENTS)
         return queue
 
     def source_options(self, member: str = "") -> Mapping[str, Any]:
-        """A killed consumer's messages go back at once, when its connection ends.
+        """Return arguments that give the consumer's retry and dead-letter queues the lab's marker and expiry.
 
-        What the product's consumer makes beside its queue is marked, and ends by itself, like the queue.
+        No timeout is needed, because RabbitMQ requeues a killed consumer's messages when its connection closes.
         """
-        return {"dead_queue_arguments": dict(_QUEUE), "retry_queue_arguments": dict(_QUEUE)}
+        return {"dead_queue_arguments": dict(_QUEUE_ARGUMENTS), "retry_queue_arguments": dict(_QUEUE_ARGUMENTS)}
 
-    def through(self, port: int) -> str | NotVisible:
-        """The URL through a proxy on 127.0.0.1; not with TLS, where the certificate would not fit."""
+    def url_through_proxy(self, port: int) -> str | NotVisible:
+        """Return the URL through a proxy on this local port. With TLS, return the reason why that is impossible."""
         if self.address is None:
-            return NotVisible("the connection is encrypted, and a proxy at another address has no certificate for it")
+            return NotVisible("the connection uses TLS, and the proxy has no matching certificate")
         parts = URL_PATTERN.fullmatch(self.url)
-        assert parts is not None  # it was understood before
+        assert parts is not None  # the URL has already been parsed once
         netloc, path, query = parts.group("netloc", "path", "query")
         login, at, _ = (netloc or "").rpartition("@")
         return f"amqp://{login}{at}127.0.0.1:{port}{path}" + (f"?{query}" if query else "")
 
     def records(self) -> tuple[Record, ...]:
-        """Everything in the audit stream, in its order, by offset."""
+        """Return all messages in the audit stream, by offset."""
         with open_channel(self._parsed) as channel:
-            return tuple(_record(self.audit, offset, one) for offset, one in read_stream(channel, self.audit))
+            return tuple(
+                _to_record(self.audit, offset, properties) for offset, properties in read_stream(channel, self.audit)
+            )
 
     def state(self) -> Mapping[str, Any]:
-        """By queue: its type, what is ready, members and leader. And how many records the audit stream has."""
+        """Return each queue's type, ready count, members and leader, and the length of the audit stream."""
         with open_channel(self._parsed) as channel:
-            counts = {queue: _counts(channel, queue) for queue in self._queues if queue != self.audit}
+            counts = {queue: _queue_counts(channel, queue) for queue in self._queues if queue != self.audit}
         return {
             "exchange": self.exchange,
             "queues": {queue: {**counts[queue], **self._members(queue)} for queue in counts},
@@ -105,89 +113,92 @@ class RabbitSandbox:
             "records": len(self.records()),
         }
 
-    def committed(self, consumer: str) -> Mapping[str, Any]:
-        """The consumer's queue: messages that are ready, and those that were handed out and are not acknowledged."""
+    def consumer_position(self, consumer: str) -> Mapping[str, Any]:
+        """Return the numbers of ready and unacknowledged messages in the consumer's queue."""
         queue = self.source(consumer)
         with open_channel(self._parsed) as channel:
-            counts = _counts(channel, queue)
+            counts = _queue_counts(channel, queue)
         return {"queue": queue, **counts, "unacknowledged": self._unacknowledged(queue, counts)}
 
     def settings(self) -> Mapping[str, Any]:
-        """What the server says of itself when it greets, and how the lab's queues are made."""
+        """Return the server's properties from the connection handshake, and the settings of the lab's queues."""
         with open_channel(self._parsed) as channel:
-            said = _properties_of(channel)
+            properties = _server_properties(channel)
+        missing = NotVisible("the server did not report it")
         return {
             "broker": self.name,
-            "server_version": said.get("version", NotVisible("the server did not say")),
-            "product": said.get("product", NotVisible("the server did not say")),
-            "platform": said.get("platform", NotVisible("the server did not say")),
+            "server_version": properties.get("version", missing),
+            "product": properties.get("product", missing),
+            "platform": properties.get("platform", missing),
             "queue_type": "quorum",
             "durable": True,
         }
 
     def clock_offset(self) -> float | NotVisible:
-        """AMQP has no question for it."""
-        return NotVisible("RabbitMQ does not tell its clients the time")
+        """Return the reason why the offset is unknown."""
+        return NotVisible("RabbitMQ does not report its time to clients")
 
-    def _make(self, channel: BlockingChannel, queue: str, arguments: Mapping[str, Any]) -> None:
+    def _declare_queue(self, channel: BlockingChannel, queue: str, arguments: Mapping[str, Any]) -> None:
         channel.queue_declare(queue, durable=True, arguments=dict(arguments))
         channel.queue_bind(queue, self.exchange, "#")
         self._queues[queue] = None
 
     def _members(self, queue: str) -> Mapping[str, Any]:
         try:
-            told = self._api.queue(queue)
-        except NoManagement as error:
+            details = self._api.queue(queue)
+        except ManagementUnavailableError as error:
             return dict.fromkeys(("leader", "members", "online"), NotVisible(str(error)))
-        why = NotVisible("the management API does not say")
-        return {name: told.get(name, why) for name in ("leader", "members", "online")}
+        missing = NotVisible("the management API did not report it")
+        return {name: details.get(name, missing) for name in ("leader", "members", "online")}
 
     def _unacknowledged(self, queue: str, counts: Mapping[str, Any]) -> int | NotVisible:
         if counts["consumers"] == 0:
-            return 0  # what a consumer has not acknowledged goes back when it leaves
+            return 0  # unacknowledged messages are requeued when their consumer disconnects
         try:
-            told = self._api.queue(queue).get("messages_unacknowledged", "none")
-        except NoManagement as error:
+            last_count = self._api.queue(queue).get("messages_unacknowledged", "none")
+        except ManagementUnavailableError as error:
             return NotVisible(str(error))
-        return NotVisible(f"the queue has a consumer, and the management API counts every 5 s; its last count: {told}")
+        return NotVisible(f"the queue has a consumer, and the count is only updated every 5 s (last: {last_count})")
 
 
 @contextmanager
 def sandbox(url: str, claimed: Claim) -> Iterator[RabbitSandbox]:
-    """An exchange and its audit queue; removed at the end with all queues that belong to it, also after an error."""
+    """Create an exchange and its audit stream. On exit, delete them and all queues that belong to them."""
     parsed = parse_rabbitmq_url(url, connect_timeout=5.0)
-    sandbox = RabbitSandbox(url, claimed.name, parsed, Management(parsed))
-    made = False
+    sandbox = RabbitSandbox(url, claimed.name, parsed, ManagementClient(parsed))
+    connected = False
     try:
         with open_channel(parsed) as channel:
-            made = True
-            channel.exchange_declare(claimed.name, "topic", durable=True, arguments={ARGUMENT: MARK})
-            sandbox._make(channel, sandbox.audit, _STREAM)
+            connected = True
+            channel.exchange_declare(claimed.name, "topic", durable=True, arguments={MARKER_ARGUMENT: MARKER})
+            sandbox._declare_queue(channel, sandbox.audit, _STREAM_ARGUMENTS)
         yield sandbox
     finally:
-        with claimed.removing():
-            if made:
-                remove(parsed, sandbox._api, {claimed.name}, sandbox._queues.keys() | sandbox._beside)
+        with claimed.cleanup():
+            if connected:
+                delete_exchanges_and_queues(
+                    parsed, sandbox._api, {claimed.name}, sandbox._queues.keys() | sandbox._companion_queues
+                )
 
 
-def _counts(channel: BlockingChannel, queue: str) -> dict[str, Any]:
-    answer = channel.queue_declare(queue, passive=True).method
-    return {"type": "quorum", "ready": int(answer.message_count), "consumers": int(answer.consumer_count)}
+def _queue_counts(channel: BlockingChannel, queue: str) -> dict[str, Any]:
+    declared = channel.queue_declare(queue, passive=True).method
+    return {"type": "quorum", "ready": int(declared.message_count), "consumers": int(declared.consumer_count)}
 
 
-def _record(queue: str, offset: int, properties: pika.BasicProperties) -> Record:
-    given = (properties.headers or {}).items()
-    headers = {str(name): str(value) for name, value in given if name != _OFFSET}
-    place = f"{queue}@{offset}"
-    stamp = (properties.headers or {}).get("timestamp_in_ms")  # where the broker is set up to put it in
-    event_id = properties.message_id or headers.get("id") or place
-    return Record(EventId(event_id), place, headers, None if stamp is None else int(stamp) / 1000)
+def _to_record(queue: str, offset: int, properties: pika.BasicProperties) -> Record:
+    raw_headers = (properties.headers or {}).items()
+    headers = {str(name): str(value) for name, value in raw_headers if name != _OFFSET_HEADER}
+    position = f"{queue}@{offset}"
+    timestamp = (properties.headers or {}).get("timestamp_in_ms")  # only set if the broker is configured to add it
+    event_id = properties.message_id or headers.get("id") or position
+    return Record(EventId(event_id), position, headers, None if timestamp is None else int(timestamp) / 1000)
 
 
-def _properties_of(channel: BlockingChannel) -> dict[str, str]:
-    """pika gives the server's greeting to the connection's implementation alone."""
-    said: Mapping[Any, Any] = getattr(underlying_connection(channel.connection), "server_properties", None) or {}
-    return {_text(name): _text(value) for name, value in said.items() if isinstance(value, (str, bytes))}
+def _server_properties(channel: BlockingChannel) -> dict[str, str]:
+    """Return the server's handshake properties, which pika exposes only on its internal connection."""
+    properties: Mapping[Any, Any] = getattr(underlying_connection(channel.connection), "server_properties", None) or {}
+    return {_text(name): _text(value) for name, value in properties.items() if isinstance(value, (str, bytes))}
 
 
 def _text(value: Any) -> str:
@@ -195,29 +206,34 @@ def _text(value: Any) -> str:
 
 
 def read_stream(channel: BlockingChannel, stream: str) -> Iterator[tuple[int, pika.BasicProperties]]:
-    """The offset and properties of each message that is in the stream by now, in its order. Nothing is taken out.
+    """Yield the offset and properties of each message that is currently in a stream, without removing any.
 
-    Not from a quorum queue: what is given back there comes in another order next time, and counts as a failed
-    delivery; after 20 of those RabbitMQ 4 drops a message. Where a stream ends, AMQP does not tell, so this sends a
-    mark and reads up to it; marks of earlier looks are passed over.
+    AMQP does not report the end of a stream, so this function publishes a sentinel message and reads up to it. The
+    sentinels of earlier calls are skipped. The channel cannot be reused afterwards.
 
-    The channel is used up. Raises BrokerUnavailableError (PB-005) when messages stop coming.
+    A quorum queue would not work here. Requeuing changes the order and counts as a failed delivery, and RabbitMQ 4
+    drops a message after 20 failed deliveries.
+
+    Raises:
+        BrokerUnavailableError: Messages stopped arriving before the sentinel (PB-005).
     """
-    look = str(uuid4())
+    sentinel_id = str(uuid4())
     channel.confirm_delivery()
-    channel.basic_publish("", stream, b"", pika.BasicProperties(type=_LOOK, message_id=look), mandatory=True)
-    channel.basic_qos(prefetch_count=_AHEAD)
+    channel.basic_publish(
+        "", stream, b"", pika.BasicProperties(type=_SENTINEL_TYPE, message_id=sentinel_id), mandatory=True
+    )
+    channel.basic_qos(prefetch_count=_PREFETCH)
     arguments = {"x-stream-offset": "first"}
-    unread = 0
-    for method, properties, _ in channel.consume(stream, arguments=arguments, inactivity_timeout=_SECONDS):
+    unacknowledged = 0
+    for method, properties, _ in channel.consume(stream, arguments=arguments, inactivity_timeout=_INACTIVITY_TIMEOUT):
         if method is None or properties is None:
-            raise BrokerUnavailableError(f"RabbitMQ stopped handing out {stream} before its end, for {_SECONDS:g} s.")
-        if properties.type == _LOOK:
-            if properties.message_id == look:
+            raise BrokerUnavailableError(f"RabbitMQ delivered nothing from {stream} for {_INACTIVITY_TIMEOUT:g} s.")
+        if properties.type == _SENTINEL_TYPE:
+            if properties.message_id == sentinel_id:
                 return
         else:
-            yield int((properties.headers or {})[_OFFSET]), properties
-        unread += 1
-        if unread >= _AHEAD // 2:  # credit for more; nothing is removed by it
+            yield int((properties.headers or {})[_OFFSET_HEADER]), properties
+        unacknowledged += 1
+        if unacknowledged >= _PREFETCH // 2:  # on a stream, acknowledging only allows more deliveries
             channel.basic_ack(method.delivery_tag, multiple=True)
-            unread = 0
+            unacknowledged = 0

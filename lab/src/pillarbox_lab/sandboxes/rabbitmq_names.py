@@ -1,8 +1,8 @@
-"""Names of the lab on a RabbitMQ virtual host: told from others by their mark, and removed.
+"""Identify and delete the lab's RabbitMQ exchanges and queues.
 
-The mark is an argument of each exchange and queue. Listing names takes the management API; without it, foreign names
-cannot be seen (and cannot be met: the lab's own are new), and consumers' queues of a killed run end by themselves after
-a day without use.
+The marker is an argument of each exchange and queue. Listing names requires the management API. Without it, the lab
+cannot detect other applications' names, which is safe because its own names are random. The consumer queues of a killed
+run then expire after a day without use.
 """
 
 from __future__ import annotations
@@ -20,124 +20,126 @@ from pillarbox.brokers.rabbitmq.errors import describe_error
 from pillarbox.brokers.rabbitmq.inspection import ManagementApi
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
-from pillarbox_lab.sandboxes.claims import MARK, abandoned, base_of, belongs, claimed_here, forget
+from pillarbox_lab.sandboxes.claims import MARKER, abandoned_claims, base_of, belongs_to, claimed_here, delete_journal
 
-CLAIMED: Final = "rabbitmq"
-ARGUMENT: Final = "x-pillarbox-lab"
+CLAIM_KIND: Final = "rabbitmq"
+MARKER_ARGUMENT: Final = "x-pillarbox-lab"
 _NOT_FOUND: Final = 404
-_DEADLINE: Final = 5.0  # seconds for a question to the management API
+_API_TIMEOUT: Final = 5.0  # seconds
 
 
 def foreign_names(url: str, prefix: str) -> list[str]:
-    """Exchanges and queues whose names begin so and that no run of the lab has made; none where none can be listed."""
-    api = Management(parse_rabbitmq_url(url, connect_timeout=5.0))
+    """Return the exchanges and queues whose names start with ``prefix`` but that the lab did not create."""
+    api = ManagementClient(parse_rabbitmq_url(url, connect_timeout=5.0))
     try:
         exchanges, queues = api.names("exchanges"), api.names("queues")
-    except NoManagement:
+    except ManagementUnavailableError:
         return []
-    marked = {name for name, arguments in exchanges.items() if arguments.get(ARGUMENT) == MARK}
-    ours = {name for name in marked if base_of(name) == name} | claimed_here()
-    found = {name for name in (*exchanges, *queues) if name.startswith(prefix)}
-    marked = {name for name, arguments in queues.items() if arguments.get(ARGUMENT) == MARK}
-    return sorted(name for name in found - marked if not belongs(name, ours))
+    marked = {name for name, arguments in exchanges.items() if arguments.get(MARKER_ARGUMENT) == MARKER}
+    owned = {name for name in marked if base_of(name) == name} | claimed_here()
+    prefixed = {name for name in (*exchanges, *queues) if name.startswith(prefix)}
+    marked = {name for name, arguments in queues.items() if arguments.get(MARKER_ARGUMENT) == MARKER}
+    return sorted(name for name in prefixed - marked if not belongs_to(name, owned))
 
 
 def remove_left_names(url: str) -> list[str]:
-    """Remove the exchanges and queues that killed runs on this machine have left; returns their names."""
+    """Delete the exchanges and queues that killed runs on this machine left behind, and return their names."""
     parsed = parse_rabbitmq_url(url, connect_timeout=5.0)
-    with abandoned(CLAIMED) as claims:
-        bases = {one.name for one in claims}
-        api = Management(parsed)
-        left = _listed(api, bases) if bases else set()
-        if left is None:  # no names can be listed: ask for those that every run makes
-            left = _probed(parsed, bases | {f"{name}.audit" for name in bases})
-        remove(parsed, api, left & bases, left - bases)
-        for one in claims:
-            if one.name in left:
-                forget(one.name)
-    return sorted(left)
+    with abandoned_claims(CLAIM_KIND) as claims:
+        bases = {claimed.name for claimed in claims}
+        api = ManagementClient(parsed)
+        leftovers = _list_related(api, bases) if bases else set()
+        if leftovers is None:  # without the management API, check the names that every run creates
+            leftovers = _find_existing(parsed, bases | {f"{name}.audit" for name in bases})
+        delete_exchanges_and_queues(parsed, api, leftovers & bases, leftovers - bases)
+        for claimed in claims:
+            if claimed.name in leftovers:
+                delete_journal(claimed.name)
+    return sorted(leftovers)
 
 
-def remove(parsed: RabbitUrl, api: Management, exchanges: Collection[str], queues: Collection[str]) -> None:
-    """Delete the queues, those that belong to the exchanges and can be listed, and then the exchanges."""
-    belonging = _listed(api, exchanges) or set()  # else the retry and dead-letter queues of consumers stay
+def delete_exchanges_and_queues(
+    parsed: RabbitUrl, api: ManagementClient, exchanges: Collection[str], queues: Collection[str]
+) -> None:
+    """Delete the given queues, any listed queues that belong to the exchanges, and then the exchanges."""
+    related = _list_related(api, exchanges) or set()  # includes the consumers' retry and dead-letter queues
     with open_channel(parsed) as channel:
-        for name in sorted(belonging.union(queues).difference(exchanges)):
-            channel.queue_delete(name)  # a missing one is no error, neither here nor below
+        for name in sorted(related.union(queues).difference(exchanges)):
+            channel.queue_delete(name)  # deleting a missing queue or exchange succeeds
         for name in sorted(exchanges):
             channel.exchange_delete(name)
 
 
-def _listed(api: Management, bases: Collection[str]) -> set[str] | None:
-    """The names that are there of exchanges and queues that belong to ``bases``; None where they cannot be listed."""
+def _list_related(api: ManagementClient, bases: Collection[str]) -> set[str] | None:
+    """Return the exchanges and queues that belong to ``bases``, or None if the management API is unavailable."""
     try:
-        return {name for kind in ("exchanges", "queues") for name in api.names(kind) if belongs(name, bases)}
-    except NoManagement:
+        return {name for kind in ("exchanges", "queues") for name in api.names(kind) if belongs_to(name, bases)}
+    except ManagementUnavailableError:
         return None
 
 
-def _probed(parsed: RabbitUrl, names: Collection[str]) -> set[str]:
-    """Which of these are there, as an exchange or as a queue."""
-    found: set[str] = set()
+def _find_existing(parsed: RabbitUrl, names: Collection[str]) -> set[str]:
+    """Return the names that exist as an exchange or a queue."""
+    existing: set[str] = set()
     with open_channel(parsed) as channel:
         for name in names:
-            for ask in ("queue_declare", "exchange_declare"):
+            for method in ("queue_declare", "exchange_declare"):
                 if channel.is_closed:
-                    channel = channel.connection.channel()  # the answer that there is none closes it
+                    channel = channel.connection.channel()  # a "not found" reply closes the channel
                 try:
-                    getattr(channel, ask)(name, passive=True)
-                    found.add(name)
+                    getattr(channel, method)(name, passive=True)
+                    existing.add(name)
                 except ChannelClosedByBroker as error:
                     if error.reply_code != _NOT_FOUND:
                         raise
-    return found
+    return existing
 
 
 @contextmanager
 def open_channel(parsed: RabbitUrl) -> Iterator[BlockingChannel]:
-    """A channel on a connection of its own. Raises BrokerUnavailableError (PB-005)."""
+    """Open a channel on a new connection. Connection errors are raised as BrokerUnavailableError (PB-005)."""
     try:
         connection = pika.BlockingConnection(list(parsed.nodes))
     except (AMQPError, OSError) as error:
         raise BrokerUnavailableError(
-            f"RabbitMQ at {parsed.redacted} does not answer: {describe_error(error)}."
+            f"RabbitMQ at {parsed.redacted} is unreachable: {describe_error(error)}."
         ) from error
     try:
         yield connection.channel()
     except (AMQPError, OSError) as error:
         raise BrokerUnavailableError(f"RabbitMQ at {parsed.redacted}: {describe_error(error)}.") from error
     finally:
-        with suppress(AMQPError):  # it is lost already
+        with suppress(AMQPError):  # the connection is already lost
             if connection.is_open:
                 connection.close()
 
 
-class NoManagement(Exception):
-    """The management API cannot be asked; the text says why."""
+class ManagementUnavailableError(Exception):
+    """The management API cannot be used. The message gives the reason."""
 
 
-class Management:
-    """The management API as the lab asks it: for names on a virtual host, and for a queue's members and leader.
+class ManagementClient:
+    """A client for RabbitMQ's management API that stops trying after the first failure.
 
-    Once it has not answered it is not asked again: a firewall that drops everything would cost its deadline each time.
+    If a firewall drops the packets, every further request would wait for the whole timeout.
     """
 
     def __init__(self, url: RabbitUrl) -> None:
         self._url = url
-        self._away: NoManagement | None = None
+        self._error: ManagementUnavailableError | None = None
 
     def queue(self, name: str) -> Mapping[str, Any]:
-        """All about a queue; nothing where there is none. Figures lag behind by some seconds."""
-        return self._ask(lambda api: api.get("queues", name) or {})
+        """Return a queue's details, which can be a few seconds old, or an empty mapping if it does not exist."""
+        return self._request(lambda api: api.get("queues", name) or {})
 
     def names(self, kind: str) -> Mapping[str, Mapping[str, Any]]:
-        """The names of all ``queues`` or ``exchanges``, and their arguments."""
-        return self._ask(lambda api: api.arguments(kind))
+        """Return the arguments of all ``"queues"`` or ``"exchanges"``, by name."""
+        return self._request(lambda api: api.arguments(kind))
 
-    def _ask(self, question: Callable[[ManagementApi], Mapping[str, Any]]) -> Mapping[str, Any]:
-        if self._away is None:
+    def _request(self, request: Callable[[ManagementApi], Mapping[str, Any]]) -> Mapping[str, Any]:
+        if self._error is None:
             try:
-                return question(ManagementApi(self._url, time.monotonic() + _DEADLINE))
+                return request(ManagementApi(self._url, time.monotonic() + _API_TIMEOUT))
             except (AccessDeniedError, BrokerUnavailableError) as error:
-                self._away = NoManagement(error.message.rstrip("."))
-        raise self._away
+                self._error = ManagementUnavailableError(error.message.rstrip("."))
+        raise self._error

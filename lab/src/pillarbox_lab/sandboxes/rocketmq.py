@@ -1,4 +1,4 @@
-"""The sandbox on RocketMQ: one topic for a cell, and its share of the queues in which half messages wait."""
+"""The sandbox for RocketMQ: one temporary topic, and its half messages in the broker's shared system topics."""
 
 from __future__ import annotations
 
@@ -12,18 +12,27 @@ from pillarbox.events.destination import Destination, Topic
 from pillarbox.testing.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
 from pillarbox_lab.sandboxes.claims import Claim
-from pillarbox_lab.sandboxes.rocketmq_admin import Request, Stored, ask, end_of, endpoints, read, settings_of
-from pillarbox_lab.sandboxes.rocketmq_names import create, remove
+from pillarbox_lab.sandboxes.rocketmq_admin import (
+    Request,
+    StoredMessage,
+    broker_settings,
+    create_topic,
+    delete_topic,
+    end_offset,
+    parse_endpoints,
+    read_messages,
+    send_request,
+)
 
-HALVES: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
-"""Where the half messages of all topics wait. For each check-back the broker appends the whole message again."""
+HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
+"""The system topic with the half messages of all topics. Each check-back appends another copy of the message."""
 
-GIVEN_UP: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
-"""Where they go after the last check-back."""
+EXPIRED_TOPIC: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
+"""The system topic that receives a half message after its last check-back."""
 
-_CHECKER: Final = "CID_RMQ_SYS_TRANS"  # the broker's own group in HALVES: what is behind its offset is dealt with
-_CHECKS: Final = "TRANSACTION_CHECK_TIMES"
-_SHOWN: Final = (
+_CHECK_GROUP: Final = "CID_RMQ_SYS_TRANS"  # the broker's own group; it has handled all messages before its offset
+_CHECK_COUNT_PROPERTY: Final = "TRANSACTION_CHECK_TIMES"
+_REPORTED_SETTINGS: Final = (
     *("transactionTimeOut", "transactionCheckInterval", "transactionCheckMax", "transactionOpBatchInterval"),
     *("flushDiskType", "brokerRole"),
 )
@@ -31,13 +40,13 @@ _SHOWN: Final = (
 
 @dataclass(slots=True)
 class RocketMQSandbox:
-    """A :class:`~.broker.BrokerSandbox` on one broker. ``_since`` has where its shared queues ended before the cell."""
+    """A :class:`~.broker.BrokerSandbox` on one RocketMQ broker."""
 
     url: str
     topic: str
     address: Address
     _broker: Address
-    _since: Mapping[str, int]
+    _start_offsets: Mapping[str, int]  # the end offsets of the system topics when the sandbox was created
     name: str = "rocketmq"
 
     @property
@@ -46,77 +55,86 @@ class RocketMQSandbox:
         return Topic(self.topic)
 
     def source(self, consumer: str) -> str:
-        """The topic: every reader reads all of it."""
+        """Return the topic, which all consumers share."""
         return self.topic
 
     def source_options(self, member: str = "") -> Mapping[str, Any]:
-        """None."""
+        """Return no options."""
         return {}
 
-    def through(self, port: int) -> str | NotVisible:
-        """Clients stay behind it only where RocketMQ's proxy has ``useEndpointPortFromRequest``."""
+    def url_through_proxy(self, port: int) -> str | NotVisible:
+        """Return the URL through a fault proxy. RocketMQ's own proxy must have ``useEndpointPortFromRequest`` set."""
         return f"rocketmq://127.0.0.1:{port}?broker={self._broker.host}:{self._broker.port}"
 
     def records(self) -> tuple[Record, ...]:
-        """The committed messages, in order."""
+        """Return the committed messages, in order."""
         return tuple(
-            Record(EventId(one.properties["id"]), f"{self.topic}[0]@{one.offset}", one.properties, one.at)
-            for one in read(self._broker, self.topic)
+            Record(
+                EventId(message.properties["id"]), f"{self.topic}[0]@{message.offset}", message.properties, message.at
+            )
+            for message in read_messages(self._broker, self.topic)
         )
 
-    def halves(self, since: int = 0) -> list[Stored]:
-        """This cell's half messages, and their copies."""
-        found = read(self._broker, HALVES, max(since, self._since[HALVES]))
-        return [one for one in found if one.properties.get("REAL_TOPIC") == self.topic]
+    def half_messages(self, since: int = 0) -> list[StoredMessage]:
+        """Return this cell's half messages, including the copies made for check-backs."""
+        messages = read_messages(self._broker, HALF_TOPIC, max(since, self._start_offsets[HALF_TOPIC]))
+        return [message for message in messages if message.properties.get("REAL_TOPIC") == self.topic]
 
     def is_settled(self) -> bool:
-        """Whether the broker is done with all of them: committed, rolled back or given up."""
-        checked = ask(self._broker, Request.GROUP_OFFSET, consumerGroup=_CHECKER, topic=HALVES, queueId=0)
-        return not self.halves(since=int(checked.fields.get("offset", 0)))
+        """Return whether every half message has been committed, rolled back or expired."""
+        checked = send_request(
+            self._broker, Request.GROUP_OFFSET, consumerGroup=_CHECK_GROUP, topic=HALF_TOPIC, queueId=0
+        )
+        return not self.half_messages(since=int(checked.fields.get("offset", 0)))
 
-    def asks_for(self) -> float:
-        """Seconds for which the broker asks about a half message before it gives up."""
-        found = settings_of(self._broker)
-        first, interval, times = (int(found[f"transaction{name}"]) for name in ("TimeOut", "CheckInterval", "CheckMax"))
+    def check_back_duration(self) -> float:
+        """Return for how many seconds the broker checks back on a half message before it gives up."""
+        settings = broker_settings(self._broker)
+        first, interval, times = (
+            int(settings[f"transaction{name}"]) for name in ("TimeOut", "CheckInterval", "CheckMax")
+        )
         return (first + interval * (times + 1)) / 1000
 
     def state(self) -> Mapping[str, Any]:
-        """What became of the half messages."""
-        halves, given_up = self.halves(), read(self._broker, GIVEN_UP, self._since[GIVEN_UP])
-        checks = sum(_CHECKS in one.properties for one in halves)
+        """Return the numbers of records, half messages, check-backs and expired half messages."""
+        half_messages, expired = (
+            self.half_messages(),
+            read_messages(self._broker, EXPIRED_TOPIC, self._start_offsets[EXPIRED_TOPIC]),
+        )
+        checks = sum(_CHECK_COUNT_PROPERTY in message.properties for message in half_messages)
         return {
             "topic": self.topic,
-            "records": end_of(self._broker, self.topic),
-            "half_messages": len(halves) - checks,
+            "records": end_offset(self._broker, self.topic),
+            "half_messages": len(half_messages) - checks,
             "check_backs": checks,
-            "given_up": sum(one.properties.get("REAL_TOPIC") == self.topic for one in given_up),
+            "given_up": sum(message.properties.get("REAL_TOPIC") == self.topic for message in expired),
         }
 
-    def committed(self, consumer: str) -> Mapping[str, Any]:
-        """Nothing."""
-        return {"committed": NotVisible("the lab reads RocketMQ's topic from its beginning, in no group of its own")}
+    def consumer_position(self, consumer: str) -> Mapping[str, Any]:
+        """Return the reason why there is no consumer position."""
+        return {"committed": NotVisible("the lab reads RocketMQ topics from the beginning, without a consumer group")}
 
     def settings(self) -> Mapping[str, Any]:
-        """The release, and when and how often it checks back (in milliseconds)."""
-        found = settings_of(self._broker)
-        release = json.loads(ask(self._broker, Request.RUNTIME).body)["table"]["brokerVersionDesc"]
-        shown = {name: found.get(name) for name in _SHOWN}
-        return {"broker": self.name, "server_version": release.lstrip("V").replace("_", "."), **shown}
+        """Return the broker's version and its check-back settings, with times in milliseconds."""
+        settings = broker_settings(self._broker)
+        release = json.loads(send_request(self._broker, Request.RUNTIME).body)["table"]["brokerVersionDesc"]
+        reported = {name: settings.get(name) for name in _REPORTED_SETTINGS}
+        return {"broker": self.name, "server_version": release.lstrip("V").replace("_", "."), **reported}
 
     def clock_offset(self) -> float | NotVisible:
-        """Zero on this machine; unknown elsewhere."""
-        here = self._broker.host in ("127.0.0.1", "localhost")
-        return 0.0 if here else NotVisible("no request tells the time of a RocketMQ broker")
+        """Return 0 for a local broker. The offset of a remote broker is unknown."""
+        is_local = self._broker.host in ("127.0.0.1", "localhost")
+        return 0.0 if is_local else NotVisible("RocketMQ does not report its time to clients")
 
 
 @contextmanager
 def sandbox(url: str, claimed: Claim) -> Iterator[RocketMQSandbox]:
-    """A topic for transactional messages; removed at the end, also after an error."""
-    proxy, broker = endpoints(url)
-    since = {topic: end_of(broker, topic) for topic in (HALVES, GIVEN_UP)}
+    """Create a topic for transactional messages, and delete it on exit."""
+    proxy, broker = parse_endpoints(url)
+    start_offsets = {topic: end_offset(broker, topic) for topic in (HALF_TOPIC, EXPIRED_TOPIC)}
     try:
-        create(broker, claimed.name)
-        yield RocketMQSandbox(url, claimed.name, proxy, broker, since)
+        create_topic(broker, claimed.name)
+        yield RocketMQSandbox(url, claimed.name, proxy, broker, start_offsets)
     finally:
-        with claimed.removing():
-            remove(broker, claimed.name)
+        with claimed.cleanup():
+            delete_topic(broker, claimed.name)

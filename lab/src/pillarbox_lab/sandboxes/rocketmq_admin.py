@@ -1,7 +1,10 @@
-"""What `mqadmin` would be asked: topics, offsets, and queues as they are stored.
+"""A minimal RocketMQ admin client: create, list and delete topics, and read offsets and stored messages.
 
-RocketMQ's Python client can do none of that, so these few requests go to the broker's own port ("remoting": two
-lengths, a JSON header, a body). No TLS and no ACL.
+RocketMQ's Python client has no admin operations, so this module uses the broker's "remoting" protocol directly. Each
+frame has two lengths, a JSON header and a body. TLS and ACLs are not supported.
+
+Topics cannot store a marker, so the lab recognizes its topics by name: its prefix and twelve hexadecimal digits. It
+only deletes topics that have a journal on this machine.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import io
 import json
 import socket
 import struct
+import time
 from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
@@ -17,15 +21,16 @@ from urllib.parse import parse_qs, urlsplit
 
 from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
 from pillarbox.testing.proxy import Address
+from pillarbox_lab.sandboxes.claims import abandoned_claims, base_of, delete_journal
 
-DEADLINE: Final = 30.0
-_NOTHING_THERE: Final = frozenset({17, 19, 22})  # no such topic, no new message, no offset yet
-_RELEASE: Final = 413  # 5.0.0, in RocketMQ's own count
+REQUEST_TIMEOUT: Final = 30.0
+_NOT_FOUND_CODES: Final = frozenset({17, 19, 22})  # no such topic, no new message, no offset yet
+_PROTOCOL_VERSION: Final = 413  # RocketMQ's number for version 5.0.0
 _BORN_ON_IPV6, _STORED_ON_IPV6 = 16, 32
 
 
 class Request(IntEnum):
-    """As in org.apache.rocketmq.remoting.protocol.RequestCode."""
+    """The request codes, from org.apache.rocketmq.remoting.protocol.RequestCode."""
 
     PULL = 11
     GROUP_OFFSET = 14
@@ -40,21 +45,21 @@ class Request(IntEnum):
 
 
 class Endpoints(NamedTuple):
-    """Where clients connect (gRPC), and where the broker is administered."""
+    """The addresses of RocketMQ's gRPC proxy, for clients, and of its broker, for admin requests."""
 
     proxy: Address
     broker: Address
 
 
-class Answer(NamedTuple):
-    """Both are empty where there is nothing of what was asked for."""
+class Response(NamedTuple):
+    """A response's header fields and body. Both are empty if the requested item does not exist."""
 
     fields: dict[str, str]
     body: bytes
 
 
-class Stored(NamedTuple):
-    """A message in a queue; ``at`` is in seconds since 1970, by the broker's clock."""
+class StoredMessage(NamedTuple):
+    """A message in a queue. ``at`` is the Unix time at which the broker stored it."""
 
     offset: int
     at: float
@@ -62,10 +67,10 @@ class Stored(NamedTuple):
     body: bytes
 
 
-def endpoints(url: str) -> Endpoints:
-    """Of ``rocketmq://proxy:8081?broker=host:10911``; these are the default ports. Raises InvalidUrlError (PB-002).
+def parse_endpoints(url: str) -> Endpoints:
+    """Parse ``rocketmq://proxy:8081?broker=host:10911`` (the default ports), or raise InvalidUrlError (PB-002).
 
-    >>> endpoints("rocketmq://mq").broker
+    >>> parse_endpoints("rocketmq://mq").broker
     Address(host='mq', port=10911)
     """
     try:
@@ -73,73 +78,127 @@ def endpoints(url: str) -> Endpoints:
         options = parse_qs(parts.query)
         if parts.scheme != "rocketmq" or parts.username or options.keys() - {"broker"}:
             raise ValueError
-        proxy = address(parts.netloc, 8081)
-        return Endpoints(proxy, address(options.get("broker", [proxy.host])[0], 10911))
+        proxy = _parse_address(parts.netloc, 8081)
+        return Endpoints(proxy, _parse_address(options.get("broker", [proxy.host])[0], 10911))
     except ValueError:
         fix = "Write rocketmq://proxy:8081?broker=host:10911, without user or password."
-        raise InvalidUrlError("The URL of RocketMQ cannot be read.", fix=fix) from None
+        raise InvalidUrlError("The RocketMQ URL is invalid.", fix=fix) from None
 
 
-def address(text: str, default_port: int) -> Address:
-    """Of ``host`` or ``host:port``; ValueError otherwise."""
+def _parse_address(text: str, default_port: int) -> Address:
+    """Parse ``host`` or ``host:port``, or raise ValueError."""
     parts = urlsplit(f"//{text}")
     if not parts.hostname:
         raise ValueError(text)
     return Address(parts.hostname, parts.port or default_port)
 
 
-def ask(server: Address, request: Request, **fields: object) -> Answer:
-    """One request. Raises BrokerUnavailableError (PB-005) when it is refused, or not answered within 30 s."""
+def send_request(server: Address, request: Request, **fields: object) -> Response:
+    """Send a request and return the response. Raise BrokerUnavailableError (PB-005) on an error or after 30 s."""
     texts = {name: str(value) for name, value in fields.items()}
-    header = json.dumps({"code": request, "language": "PYTHON", "version": _RELEASE, "extFields": texts}).encode()
-    who, fix = f"RocketMQ at {server.host}:{server.port}", "Check that it runs, and that ?broker= names the broker."
+    header = json.dumps(
+        {"code": request, "language": "PYTHON", "version": _PROTOCOL_VERSION, "extFields": texts}
+    ).encode()
+    server_name = f"RocketMQ at {server.host}:{server.port}"
+    fix = "Check that RocketMQ is running, and that ?broker= is the broker's address."
     try:
-        with socket.create_connection(server, DEADLINE) as connection, connection.makefile("rb") as answers:
+        with socket.create_connection(server, REQUEST_TIMEOUT) as connection, connection.makefile("rb") as stream:
             connection.sendall(struct.pack(">II", len(header) + 4, len(header)) + header)
-            whole, head = struct.unpack(">II", answers.read(8))
-            said, body = json.loads(answers.read(head & 0xFFFFFF)), answers.read(whole - head - 4)
+            frame_size, header_size = struct.unpack(">II", stream.read(8))
+            response, body = json.loads(stream.read(header_size & 0xFFFFFF)), stream.read(frame_size - header_size - 4)
     except (OSError, ValueError, struct.error) as error:
-        raise BrokerUnavailableError(f"{who} does not answer {request.name}: {error}.", fix=fix) from error
-    if said["code"] in _NOTHING_THERE:
-        return Answer({}, b"")
-    if said["code"] != 0:
-        raise BrokerUnavailableError(f"{who} refuses {request.name}: {said.get('remark')} ({said['code']}).", fix=fix)
-    return Answer(said.get("extFields", {}), body)
+        raise BrokerUnavailableError(f"{server_name} did not respond to {request.name}: {error}.", fix=fix) from error
+    if response["code"] in _NOT_FOUND_CODES:
+        return Response({}, b"")
+    if response["code"] != 0:
+        reason = f"{response.get('remark')} ({response['code']})"
+        raise BrokerUnavailableError(f"{server_name} rejected {request.name}: {reason}.", fix=fix)
+    return Response(response.get("extFields", {}), body)
 
 
-def settings_of(broker: Address) -> dict[str, str]:
-    """All of broker.conf, with the defaults."""
-    return dict(line.partition("=")[::2] for line in ask(broker, Request.SETTINGS).body.decode().splitlines())
+def broker_settings(broker: Address) -> dict[str, str]:
+    """Return all settings of broker.conf, including the defaults."""
+    return dict(line.partition("=")[::2] for line in send_request(broker, Request.SETTINGS).body.decode().splitlines())
 
 
-def end_of(broker: Address, topic: str) -> int:
-    """The offset that the next message of the topic's first queue gets."""
-    return int(ask(broker, Request.END_OFFSET, topic=topic, queueId=0).fields.get("offset", 0))
+def end_offset(broker: Address, topic: str) -> int:
+    """Return the offset of the next message in the topic's first queue."""
+    return int(send_request(broker, Request.END_OFFSET, topic=topic, queueId=0).fields.get("offset", 0))
 
 
-def read(broker: Address, topic: str, offset: int = 0) -> Iterator[Stored]:
-    """The topic's first queue from ``offset`` to its present end; no group's position moves."""
-    end = end_of(broker, topic)
-    everything = {"consumerGroup": "TOOLS_CONSUMER", "subscription": "*", "expressionType": "TAG", "sysFlag": 4}
-    at_once = {"queueId": 0, "maxMsgNums": 32, "commitOffset": 0, "suspendTimeoutMillis": 0, "subVersion": 0}
+def read_messages(broker: Address, topic: str, offset: int = 0) -> Iterator[StoredMessage]:
+    """Read the topic's first queue from ``offset`` to its current end, without committing an offset."""
+    end = end_offset(broker, topic)
+    subscription = {"consumerGroup": "TOOLS_CONSUMER", "subscription": "*", "expressionType": "TAG", "sysFlag": 4}
+    pull_options = {"queueId": 0, "maxMsgNums": 32, "commitOffset": 0, "suspendTimeoutMillis": 0, "subVersion": 0}
     while offset < end:
-        fields, body = ask(broker, Request.PULL, topic=topic, queueOffset=offset, **everything, **at_once)
+        fields, body = send_request(
+            broker, Request.PULL, topic=topic, queueOffset=offset, **subscription, **pull_options
+        )
         if not body:
-            raise BrokerUnavailableError(f"RocketMQ does not hand out offset {offset} of {topic}.")
+            raise BrokerUnavailableError(f"RocketMQ returned no message for offset {offset} of {topic}.")
         messages = io.BytesIO(body)
         while messages.tell() < len(body):
-            yield _stored(messages)
+            yield _decode_message(messages)
         offset = int(fields["nextBeginOffset"])
 
 
-def _stored(messages: io.BytesIO) -> Stored:
-    """The next one, laid out as in org.apache.rocketmq.common.message.MessageDecoder."""
+def _decode_message(messages: io.BytesIO) -> StoredMessage:
+    """Decode the next message. The layout is defined in org.apache.rocketmq.common.message.MessageDecoder."""
 
-    def number(size: int, skip: int = 0) -> int:
+    def read_int(size: int, skip: int = 0) -> int:
         return int.from_bytes(messages.read(skip + size)[skip:])
 
-    offset, flags = number(8, skip=20), number(4, skip=8)
-    milliseconds = number(8, skip=28 if flags & _BORN_ON_IPV6 else 16)
-    body = messages.read(number(4, skip=32 if flags & _STORED_ON_IPV6 else 20))
-    pairs = messages.read(number(2, skip=number(1))).decode().split("\x02")  # behind the topic's name
-    return Stored(offset, milliseconds / 1000, dict(one.partition("\x01")[::2] for one in pairs if one), body)
+    offset, flags = read_int(8, skip=20), read_int(4, skip=8)
+    milliseconds = read_int(8, skip=28 if flags & _BORN_ON_IPV6 else 16)
+    body = messages.read(read_int(4, skip=32 if flags & _STORED_ON_IPV6 else 20))
+    pairs = messages.read(read_int(2, skip=read_int(1))).decode().split("\x02")  # skips the topic's name
+    return StoredMessage(offset, milliseconds / 1000, dict(pair.partition("\x01")[::2] for pair in pairs if pair), body)
+
+
+def list_topics(broker: Address) -> list[str]:
+    """Return the names of all topics on the broker."""
+    return sorted(json.loads(send_request(broker, Request.TOPICS).body)["topicConfigTable"])
+
+
+def create_topic(broker: Address, topic: str) -> None:
+    """Create a topic with one queue for transactional messages, and wait until clients can find it."""
+    defaults = {"defaultTopic": "TBW102", "perm": 6, "topicFilterType": "SINGLE_TAG", "order": "false"}
+    settings = {"readQueueNums": 1, "writeQueueNums": 1, "attributes": "+message.type=TRANSACTION"}
+    send_request(broker, Request.CREATE_TOPIC, topic=topic, **defaults, **settings)
+    deadline = time.monotonic() + REQUEST_TIMEOUT
+    for server in _name_servers(broker):
+        while not send_request(server, Request.ROUTE, topic=topic).body:
+            if time.monotonic() > deadline:
+                raise BrokerUnavailableError(
+                    f"RocketMQ's name server has no route to {topic} after {REQUEST_TIMEOUT:g} s."
+                )
+            time.sleep(0.05)
+
+
+def delete_topic(broker: Address, topic: str) -> None:
+    """Delete a topic from the broker and its name servers."""
+    send_request(broker, Request.DELETE_TOPIC, topic=topic)
+    for server in _name_servers(broker):
+        send_request(server, Request.DELETE_ROUTE, topic=topic)
+
+
+def _name_servers(broker: Address) -> list[Address]:
+    return [_parse_address(server, 9876) for server in broker_settings(broker)["namesrvAddr"].split(";") if server]
+
+
+def foreign_names(url: str, prefix: str) -> list[str]:
+    """Return the topics whose names start with ``prefix`` but that the lab did not create."""
+    topics = list_topics(parse_endpoints(url).broker)
+    return [name for name in topics if name.startswith(prefix) and base_of(name) != name]
+
+
+def remove_left_names(url: str) -> list[str]:
+    """Delete the topics that killed runs on this machine left behind, and return their names."""
+    broker = parse_endpoints(url).broker
+    with abandoned_claims("rocketmq") as claims:
+        leftovers = sorted({claimed.name for claimed in claims}.intersection(list_topics(broker)))
+        for name in leftovers:
+            delete_topic(broker, name)
+            delete_journal(name)
+    return leftovers
