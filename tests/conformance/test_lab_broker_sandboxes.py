@@ -20,8 +20,8 @@ from pillarbox.events.event import to_message
 from pillarbox.testing.proxy import Address
 from pillarbox_lab import sandboxes
 from pillarbox_lab.model import NotVisible
-from pillarbox_lab.sandboxes import BrokerSandbox, broker_sandbox, refuse_foreign, remove_leftovers
-from pillarbox_lab.sandboxes.claims import MARK, PREFIX, claimed_here
+from pillarbox_lab.sandboxes import BrokerSandbox, broker_sandbox, check_name_conflicts, remove_leftovers
+from pillarbox_lab.sandboxes.claims import MARKER, PREFIX, locally_claimed_names
 from tests.deadlines import FOREVER
 from tests.servers import PREFIX as SETTING
 from tests.servers import bootstrap_of, fresh_virtual_host, read_settings, unique
@@ -106,10 +106,10 @@ def test_its_state_and_the_consumers_position_are_told(sandbox: BrokerSandbox, b
     bell = f"{sandbox.destination.name}.bell"
     sandbox.source(bell)
     _send(sandbox, 4)
-    before, unread = sandbox.state(), sandbox.committed(bell)
+    before, unread = sandbox.state(), sandbox.consumer_position(bell)
     assert before["records"] == 4
     _read_and_acknowledge(sandbox, bell, 4)
-    after = sandbox.committed(bell)
+    after = sandbox.consumer_position(bell)
     if broker_name == "rabbitmq":
         assert unread["ready"] == 4
         assert (after["ready"], after["unacknowledged"], after["consumers"]) == (0, 0, 0)
@@ -157,7 +157,7 @@ def test_its_clock_is_near_ours_or_not_visible(sandbox: BrokerSandbox, broker_na
 
 
 def test_a_proxy_can_stand_before_it_or_the_reason_is_told(sandbox: BrokerSandbox, broker_name: str) -> None:
-    there = sandbox.through(20_001)
+    there = sandbox.url_through_proxy(20_001)
     if broker_name != "rabbitmq":
         assert sandbox.address is None
         assert isinstance(there, NotVisible)
@@ -170,7 +170,7 @@ def test_a_proxy_can_stand_before_it_or_the_reason_is_told(sandbox: BrokerSandbo
 
 def test_a_run_that_lives_is_left_alone_and_is_no_stranger(server: str | None, sandbox: BrokerSandbox) -> None:
     ids = _send(sandbox, 1)
-    refuse_foreign(None, server)
+    check_name_conflicts(None, server)
     assert remove_leftovers(None, server) == []
     with broker_sandbox(server, "W3-S1") as other:
         assert other.destination != sandbox.destination
@@ -218,14 +218,14 @@ def test_records_that_were_not_committed_are_counted_and_not_shown(server: str, 
 @pytest.mark.parametrize("broker_name", ["kafka"], indirect=True)
 def test_a_topic_of_somebody_else_is_foreign_and_left_alone(server: str, tmp_path: Path) -> None:
     # Not the lab's own prefix: labs of other tests on this cluster would rightly refuse to run meanwhile.
-    from pillarbox_lab.sandboxes.kafka_names import foreign_names
+    from pillarbox_lab.sandboxes.kafka_admin import find_conflicting_names
     from tests.servers import create_topic
 
     admin = AdminClient({"bootstrap.servers": bootstrap_of(server), "log_level": 0})
     name = create_topic(admin, 1, 3, {})
     try:
         until = time.monotonic() + 20
-        while not (found := foreign_names(server, name)):  # a broker that has not heard of it yet may answer
+        while not (found := find_conflicting_names(server, name)):  # a broker that has not heard of it yet may answer
             assert time.monotonic() < until
         assert found == [name]
         assert remove_leftovers(None, server) == []
@@ -240,7 +240,7 @@ def test_its_own_are_known_by_their_mark_also_on_another_machine(
 ) -> None:
     sandbox.source(f"{sandbox.destination.name}.bell")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another machine"))
-    refuse_foreign(None, server)
+    check_name_conflicts(None, server)
     assert remove_leftovers(None, server) == [], "it may live there"
     assert sandbox.records() == ()
 
@@ -261,7 +261,7 @@ def test_a_namesake_on_rabbitmq_is_refused_by_name_and_left_alone(
         else:
             channel.exchange_declare(name, "topic", durable=True)
         with pytest.raises(LabError, match=name):
-            refuse_foreign(None, server)
+            check_name_conflicts(None, server)
         assert remove_leftovers(None, server) == []
         assert name in _names(server)
         channel.queue_delete(name) if kind == "queue" else channel.exchange_delete(name)
@@ -277,11 +277,11 @@ def test_what_a_consumer_on_rabbitmq_holds_is_told_once_it_has_left_and_not_gues
     with closing(pika.BlockingConnection(pika.URLParameters(server.partition("?")[0]))) as connection:
         handed_out = connection.channel().consume(queue, inactivity_timeout=10)
         assert all(next(handed_out)[0] is not None for _ in range(2))
-        during = sandbox.committed(bell)
+        during = sandbox.consumer_position(bell)
         assert (during["ready"], during["consumers"]) == (0, 1)
         assert isinstance(during["unacknowledged"], NotVisible)
     until = time.monotonic() + 10
-    while (after := sandbox.committed(bell))["ready"] != 2:
+    while (after := sandbox.consumer_position(bell))["ready"] != 2:
         assert time.monotonic() < until
     assert (after["unacknowledged"], after["consumers"]) == (0, 0)
 
@@ -299,10 +299,10 @@ def test_what_a_consumer_makes_on_rabbitmq_is_removed_also_where_no_names_can_be
 
 
 def test_a_server_that_does_not_answer_leaves_nothing_to_be_removed() -> None:
-    before = claimed_here()
+    before = locally_claimed_names()
     with pytest.raises(BrokerUnavailableError), broker_sandbox("amqp://127.0.0.1:1/", "W3-S1"):
         pass
-    assert claimed_here() == before
+    assert locally_claimed_names() == before
 
 
 @pytest.mark.parametrize("url", ["embedded:///tmp/events.log", "nats://127.0.0.1"])
@@ -317,11 +317,11 @@ def _names(server: str) -> set[str]:
             AdminClient({"bootstrap.servers": bootstrap_of(server), "log_level": 0}).list_topics(timeout=10).topics
         )
     from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
-    from pillarbox_lab.sandboxes.rabbitmq_names import Management
+    from pillarbox_lab.sandboxes.rabbitmq_admin import ManagementClient
 
-    api = Management(parse_rabbitmq_url(server, connect_timeout=5))
+    api = ManagementClient(parse_rabbitmq_url(server, connect_timeout=5))
     return {*api.names("queues"), *api.names("exchanges")}
 
 
 def test_the_mark_says_whose_it_is() -> None:
-    assert "Pillarbox" in MARK
+    assert "Pillarbox" in MARKER

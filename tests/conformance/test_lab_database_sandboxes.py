@@ -21,13 +21,13 @@ from pillarbox_lab.sandboxes import (
     BrokerSandbox,
     DatabaseSandbox,
     broker_sandbox,
+    check_name_conflicts,
     database_sandbox,
-    refuse_foreign,
     remove_leftovers,
 )
-from pillarbox_lab.sandboxes.claims import MARK, PREFIX
-from pillarbox_lab.sandboxes.database import foreign_databases
-from pillarbox_lab.sandboxes.database_kinds import Mysql
+from pillarbox_lab.sandboxes.claims import MARKER, PREFIX
+from pillarbox_lab.sandboxes.database import find_conflicting_databases
+from pillarbox_lab.sandboxes.dialects import Mysql
 from tests.servers import fresh_database
 from tests.services_fixtures import _need
 
@@ -201,7 +201,7 @@ class TestSettings:
     def test_a_proxy_can_stand_before_a_server_and_not_before_a_file(
         self, sandbox: DatabaseSandbox, database_name: str
     ) -> None:
-        there = sandbox.through(sandbox.shop_url, 20_001)
+        there = sandbox.url_through_proxy(sandbox.shop_url, 20_001)
         if database_name == "sqlite":
             assert sandbox.address is None
             assert there == sandbox.shop_url
@@ -233,7 +233,7 @@ class TestTwoAtOnce:
         with ExitStack() as stack, pytest.raises(ZeroDivisionError):
             fail()
         assert not any(map(_is_there, urls))
-        refuse_foreign(server, None)
+        check_name_conflicts(server, None)
         assert remove_leftovers(server, None) == []
         assert sandbox.facts([event], ())[0].business is not None
 
@@ -248,7 +248,7 @@ class TestNames:
         # Not the lab's own prefix: labs of other tests on this server would rightly refuse to run meanwhile.
         with fresh_database(server) as url:
             name = str(make_url(url).database)
-            assert foreign_databases(server, name) == [name]
+            assert find_conflicting_databases(server, name) == [name]
             assert remove_leftovers(server, None) == []
             assert _is_there(url)
 
@@ -257,7 +257,7 @@ class TestNames:
     ) -> None:
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another machine"))
         name = str(make_url(sandbox.shop_url).database)
-        assert foreign_databases(server, name) == []
+        assert find_conflicting_databases(server, name) == []
         assert remove_leftovers(server, None) == [], "it may live there"
         assert _is_there(sandbox.shop_url)
 
@@ -266,10 +266,10 @@ class TestNames:
     ) -> None:
         name = str(make_url(sandbox.consumers_url).database)
         with _unmarked(sandbox.consumers_url, name):
-            assert foreign_databases(server, name) == []
+            assert find_conflicting_databases(server, name) == []
             monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another machine"))
-            assert foreign_databases(server, name) == [name]
-        assert foreign_databases(server, name) == []
+            assert find_conflicting_databases(server, name) == [name]
+        assert find_conflicting_databases(server, name) == []
 
     def test_names_have_the_prefix_and_a_part_of_their_own(self, sandbox: DatabaseSandbox) -> None:
         for url, part in ((sandbox.shop_url, "shop"), (sandbox.consumers_url, "consumers")):
@@ -306,7 +306,7 @@ def _unmarked(url: str, name: str) -> Iterator[None]:
     try:
         yield
     finally:
-        mark = MARK.replace("'", "''")
+        mark = MARKER.replace("'", "''")
         with engine.begin() as connection:
             connection.exec_driver_sql(
                 f"COMMENT ON DATABASE \"{name}\" IS '{mark}'"

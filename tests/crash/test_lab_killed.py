@@ -10,8 +10,8 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from sqlalchemy import create_engine, make_url, text
 
-from pillarbox_lab.sandboxes import refuse_foreign, remove_leftovers
-from pillarbox_lab.sandboxes.claims import claimed_here
+from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
+from pillarbox_lab.sandboxes.claims import locally_claimed_names
 from tests.servers import bootstrap_of
 from tests.services_fixtures import _need
 
@@ -54,9 +54,9 @@ def test_what_a_killed_run_has_left_is_recognised_and_removed(
     assert all(Path(folder).is_dir() for folder in folders)
 
     for url in databases:
-        refuse_foreign(url, None)
-    refuse_foreign(None, kafka)
-    refuse_foreign(None, rabbitmq_url)
+        check_name_conflicts(url, None)
+    check_name_conflicts(None, kafka)
+    check_name_conflicts(None, rabbitmq_url)
 
     removed = [one for url in databases for one in remove_leftovers(url, None)]
     removed += remove_leftovers(None, kafka) + remove_leftovers(None, rabbitmq_url)
@@ -64,7 +64,7 @@ def test_what_a_killed_run_has_left_is_recognised_and_removed(
     assert expected <= set(removed)
     assert folders <= set(removed)
     assert {topic, exchange, f"{exchange}.audit"} <= set(removed)
-    assert claimed_here() == frozenset()
+    assert locally_claimed_names() == frozenset()
     for url in databases:
         assert not expected & _databases(url)
     admin = AdminClient({"bootstrap.servers": bootstrap_of(kafka), "log_level": 0})

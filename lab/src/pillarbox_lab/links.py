@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from pillarbox.testing.proxy import FaultProxy
-from pillarbox_lab.kafka.via import KafkaVia, kafka_via
+from pillarbox_lab.kafka.proxies import KafkaVia, kafka_via
 from pillarbox_lab.model import NotVisible
 from pillarbox_lab.sandboxes import BrokerSandbox, DatabaseSandbox
 
@@ -24,7 +24,7 @@ def database_link(database: DatabaseSandbox, url: str) -> Iterator[tuple[Link, s
         yield NotVisible("a file, no network")
         return
     with FaultProxy(*database.address) as proxy:
-        yield proxy, database.through(url, proxy.port)
+        yield proxy, database.url_through_proxy(url, proxy.port)
 
 
 @contextmanager
@@ -35,10 +35,10 @@ def broker_link(broker: BrokerSandbox, via: str | None) -> Iterator[tuple[Link, 
         with _ALONE, kafka_via(via) as link:
             yield link, link.url
     elif broker.address is None:
-        why = broker.through(0)
+        why = broker.url_through_proxy(0)
         assert isinstance(why, NotVisible)
         yield why
     else:
         with FaultProxy(*broker.address) as proxy:
-            url = broker.through(proxy.port)
+            url = broker.url_through_proxy(proxy.port)
             yield url if isinstance(url, NotVisible) else (proxy, url)

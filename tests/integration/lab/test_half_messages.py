@@ -11,10 +11,9 @@ from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import Outcome
 from pillarbox_lab.ports import port_is_free
-from pillarbox_lab.sandboxes import refuse_foreign, remove_leftovers
+from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 from pillarbox_lab.sandboxes.claims import claim
-from pillarbox_lab.sandboxes.rocketmq_admin import endpoints
-from pillarbox_lab.sandboxes.rocketmq_names import create, remove, topics
+from pillarbox_lab.sandboxes.rocketmq_admin import create_topic, delete_topic, list_topics, parse_endpoints
 from services.place import Place
 from services.rocketmq import GRPC, RocketMQ
 from tests.integration.lab.test_real_servers import as_expected
@@ -66,18 +65,18 @@ def test_a_half_message_survives_every_fault_but_a_long_absence(postgres_url: st
     assert cells["W3"].after["half_messages"] >= 6
     assert cells["B5"].count(Outcome.LOSS) == cells["B5"].after["given_up"] == 3
     assert cells["B5"].after["check_backs"] == 3 * 15
-    assert not [name for name in topics(endpoints(url).broker) if name.startswith("pillarbox_lab_")]
+    assert not [name for name in list_topics(parse_endpoints(url).broker) if name.startswith("pillarbox_lab_")]
 
 
 def test_a_left_topic_is_removed_and_a_foreign_one_refused(url: str) -> None:
-    broker = endpoints(url).broker
+    broker = parse_endpoints(url).broker
     with claim("rocketmq", "W2-S7") as left:
-        create(broker, left.name)
+        create_topic(broker, left.name)
         left.left = True
-    create(broker, "pillarbox_lab_theirs")
+    create_topic(broker, "pillarbox_lab_theirs")
 
     assert left.name in remove_leftovers(None, url)
-    assert left.name not in topics(broker)
+    assert left.name not in list_topics(broker)
     with pytest.raises(LabError, match="pillarbox_lab_theirs"):
-        refuse_foreign(None, url)
-    remove(broker, "pillarbox_lab_theirs")
+        check_name_conflicts(None, url)
+    delete_topic(broker, "pillarbox_lab_theirs")

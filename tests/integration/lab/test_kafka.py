@@ -14,10 +14,10 @@ from pillarbox.errors import ConfigError, LabError
 from pillarbox.testing.proxy import Address
 from pillarbox_lab.kafka.cluster import Cluster, private_cluster
 from pillarbox_lab.kafka.idempotence import RETRIED_IDEMPOTENT, RETRIED_PLAIN, SENT_AGAIN, run_session
+from pillarbox_lab.kafka.proxies import Detour, KafkaVia, kafka_via, parse_via, proxy_unavailable_reason
 from pillarbox_lab.kafka.replicas import EARLY, LATE, strike
-from pillarbox_lab.kafka.running import run_trials
+from pillarbox_lab.kafka.runner import run_trials
 from pillarbox_lab.kafka.trial import Trial
-from pillarbox_lab.kafka.via import Detour, KafkaVia, kafka_via, parse_via, why_not
 from pillarbox_lab.ports import free_port
 from services.kafka import kafka_jars
 from services.place import Place, locked
@@ -112,7 +112,7 @@ def test_a_leader_alone_in_sync_acknowledges_unless_two_are_asked_for(cluster: C
 def shared_via() -> Iterator[str]:
     """The mapping of the shared cluster. The ports that its brokers advertise are fixed: one test at a time."""
     text = read_settings().get("PILLARBOX_TEST_KAFKA_VIA")
-    if text is None or (reason := why_not(text)) is not None:
+    if text is None or (reason := proxy_unavailable_reason(text)) is not None:
         pytest.skip(f"no listener for the lab's proxies: {'not set' if text is None else reason}")
     with locked(ROOT / ".services" / "kafka-via.lock"):
         yield text

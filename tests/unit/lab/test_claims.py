@@ -9,7 +9,15 @@ from pathlib import Path
 import pytest
 
 from pillarbox.errors import DatabaseUnavailableError
-from pillarbox_lab.sandboxes.claims import PREFIX, abandoned, base_of, claim, claimed_here, forget, journals
+from pillarbox_lab.sandboxes.claims import (
+    PREFIX,
+    abandoned_claims,
+    claim,
+    claimed_base_name,
+    delete_journal,
+    journal_folder,
+    locally_claimed_names,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -20,10 +28,10 @@ def state_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_name_that_is_in_use_is_not_abandoned_and_its_journal_ends_with_it() -> None:
     with claim("kafka", "W1-S1") as taken:
         assert taken.name.startswith(PREFIX)
-        assert claimed_here() == {taken.name}
-        with abandoned("kafka") as left:
+        assert locally_claimed_names() == {taken.name}
+        with abandoned_claims("kafka") as left:
             assert left == ()
-    assert claimed_here() == frozenset()
+    assert locally_claimed_names() == frozenset()
 
 
 def test_a_killed_process_leaves_its_names_to_be_found_by_their_kind() -> None:
@@ -34,20 +42,20 @@ def test_a_killed_process_leaves_its_names_to_be_found_by_their_kind() -> None:
     )
     killed = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=30)
     assert killed.returncode == -9
-    with abandoned("kafka") as left:
+    with abandoned_claims("kafka") as left:
         assert [(one.name, one.cell) for one in left] == [(killed.stdout.strip(), "W1-S1")]
-        with abandoned("kafka") as again:
+        with abandoned_claims("kafka") as again:
             assert again == (), "held by whoever looked first"
-        forget(left[0].name)
-    with abandoned("kafka") as left:
+        delete_journal(left[0].name)
+    with abandoned_claims("kafka") as left:
         assert left == ()
-    assert len(claimed_here()) == 1, "the folder's is still there"
+    assert len(locally_claimed_names()) == 1, "the folder's is still there"
 
 
 def test_an_error_leaves_the_journal_for_the_next_look() -> None:
     with pytest.raises(ZeroDivisionError), claim("database", "W1-S1"):
         raise ZeroDivisionError
-    with abandoned("database") as left:
+    with abandoned_claims("database") as left:
         assert len(left) == 1
 
 
@@ -62,17 +70,17 @@ def test_a_server_that_lets_nothing_be_removed_costs_no_result(caplog: pytest.Lo
 
     assert run() == "result"
     assert "Lost connection" in caplog.text
-    with abandoned("database") as left:
+    with abandoned_claims("database") as left:
         assert len(left) == 1
 
 
 def test_a_journal_that_makes_no_sense_is_passed_over() -> None:
-    journals().mkdir(parents=True)
-    (journals() / f"{PREFIX}0123456789ab.json").write_text('{"kind": "kafka"')
-    (journals() / f"{PREFIX}0123456789ac.json").write_text(
+    journal_folder().mkdir(parents=True)
+    (journal_folder() / f"{PREFIX}0123456789ab.json").write_text('{"kind": "kafka"')
+    (journal_folder() / f"{PREFIX}0123456789ac.json").write_text(
         '{"kind": "kafka", "name": "orders", "cell": "", "folder": "/"}'
     )
-    with abandoned("kafka") as left:
+    with abandoned_claims("kafka") as left:
         assert left == ()
 
 
@@ -80,10 +88,10 @@ def test_a_journal_of_a_month_ago_is_of_a_server_that_is_gone() -> None:
     with pytest.raises(ZeroDivisionError), claim("database", "W1-S1") as taken:
         raise ZeroDivisionError
     long_ago = time.time() - 31 * 86_400
-    os.utime(journals() / f"{taken.name}.json", (long_ago, long_ago))
-    with abandoned("kafka") as left:
+    os.utime(journal_folder() / f"{taken.name}.json", (long_ago, long_ago))
+    with abandoned_claims("kafka") as left:
         assert left == ()
-    assert claimed_here() == frozenset()
+    assert locally_claimed_names() == frozenset()
 
 
 def test_where_no_journal_can_be_written_the_lab_works_and_says_what_that_means(
@@ -108,4 +116,4 @@ def test_where_no_journal_can_be_written_the_lab_works_and_says_what_that_means(
     ],
 )
 def test_a_name_says_from_which_claim_it_was_made(name: str, base: str | None) -> None:
-    assert base_of(name) == base
+    assert claimed_base_name(name) == base

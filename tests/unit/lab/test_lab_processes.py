@@ -14,7 +14,7 @@ import pytest
 from pillarbox.errors import LabError
 from pillarbox_lab.processes import Launcher, Process
 from pillarbox_lab.sandboxes import BrokerSandbox, DatabaseSandbox, broker_sandbox, database_sandbox
-from pillarbox_lab.sandboxes.claims import remove_left_folders
+from pillarbox_lab.sandboxes.claims import remove_leftover_folders
 
 ROLES = "pillarbox_lab.matrix.roles"
 
@@ -148,11 +148,11 @@ def test_the_next_run_removes_the_folder_of_a_run_that_was_killed(
     assert lab.stdout is not None
     assert lab.stdout.readline()
     (leftover,) = tmp_path.glob("pillarbox_lab_*")
-    assert remove_left_folders() == []  # The lab is still running.
+    assert remove_leftover_folders() == []  # The lab is still running.
     lab.kill()
     lab.wait(10)
     lab.stdout.close()
-    assert remove_left_folders() == [str(leftover)]
+    assert remove_leftover_folders() == [str(leftover)]
     assert not leftover.exists()
 
 

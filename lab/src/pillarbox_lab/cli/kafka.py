@@ -31,7 +31,7 @@ def kafka(
 
     What cannot be run here is shown as expected, not run. Exit 1 when something came out otherwise than expected.
     """
-    from pillarbox_lab.kafka.running import run_trials
+    from pillarbox_lab.kafka.runner import run_trials
     from pillarbox_lab.kafka.trial import Trial, as_json, save_trials, table
     from pillarbox_lab.results import make
 

@@ -62,7 +62,7 @@ def run(
     from pillarbox_lab.matrix.schedule import LabOptions
     from pillarbox_lab.report import write
     from pillarbox_lab.results import check, prepare, save_cell, save_run
-    from pillarbox_lab.sandboxes import refuse_foreign, remove_leftovers
+    from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 
     folder = out or Path(time.strftime("pillarbox-lab-%Y%m%d-%H%M%S"))
     options = LabOptions(
@@ -81,7 +81,7 @@ def run(
     cells = _cells(options)
     check(folder)
     _reach(options)
-    refuse_foreign(options.database, options.broker)
+    check_name_conflicts(options.database, options.broker)
     # All that may be wrong has been looked at: from here on things are made.
     remove_leftovers(options.database, options.broker)
     prepare(folder)

@@ -37,12 +37,12 @@ def mistakes(
 
     from pillarbox_lab.cli.check_servers import checked_database
     from pillarbox_lab.mistakes import chosen, show
-    from pillarbox_lab.sandboxes import refuse_foreign, remove_leftovers
+    from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 
     wanted = chosen(names or ())
     if database is not None and not database.startswith("sqlite"):  # which the next line refuses, with the reason
         checked_database(database)
-    refuse_foreign(database, None)
+    check_name_conflicts(database, None)
     remove_leftovers(database, None)
     logging.disable(logging.WARNING)  # handlers fail on purpose here
     try:

@@ -16,7 +16,7 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.errors import LabError
 from pillarbox.events.destination import Destination
 from pillarbox_lab.alarms import SECONDS
-from pillarbox_lab.sandboxes.rocketmq_admin import endpoints, read
+from pillarbox_lab.sandboxes.rocketmq_admin import parse_endpoints, read_messages
 
 _ANSWERS: Final = {
     True: TransactionResolution.COMMIT,
@@ -35,7 +35,7 @@ class RocketMQSender:
         self.check_back: Callable[[str, float], bool | None] = lambda event_id, age: None
         self._topic = topic
         self._transaction: ContextVar[Any] = ContextVar("transaction")
-        host, port = endpoints(url).proxy
+        host, port = parse_endpoints(url).proxy
         configuration = ClientConfiguration(f"{host}:{port}", Credentials(), request_timeout=SECONDS)
         self._producer = Producer(configuration, (topic,), checker=self)
         self._producer.startup()
@@ -82,7 +82,7 @@ class TopicReader:
         self._next = 0
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
-        found = list(islice(read(endpoints(self.url).broker, self.topic, self._next), limit))
+        found = list(islice(read_messages(parse_endpoints(self.url).broker, self.topic, self._next), limit))
         self._next += len(found)
         if not found:
             time.sleep(timeout)

@@ -32,7 +32,7 @@ from pillarbox_lab.demo.options import DemoOptions
 from pillarbox_lab.demo.servers import engine_for
 from pillarbox_lab.demo.services import Movement, PlacedOrder
 from pillarbox_lab.processes import Process
-from pillarbox_lab.sandboxes.claims import own_folder
+from pillarbox_lab.sandboxes.claims import temporary_folder
 
 _ROUTES: Final[Routes] = {
     "order.placed": "orders",
@@ -135,7 +135,7 @@ class Shop:
 @contextmanager
 def running_shop(options: DemoOptions, announce: Callable[[str], None]) -> Iterator[Shop]:
     """Start the shop, its consumers and the dashboard. ``announce`` receives the dashboard's login links."""
-    with demo_environment(options) as environment, own_folder("demo") as folder, ExitStack() as stack:
+    with demo_environment(options) as environment, temporary_folder("demo") as folder, ExitStack() as stack:
         # Effects are recorded while the handler's transaction is open, so on SQLite they need their own file.
         effects_url = f"sqlite:///{folder / 'effects.db'}"
         effects = engine_for(effects_url)

@@ -18,9 +18,9 @@ from uuid import uuid4
 from msgspec.structs import replace
 
 from pillarbox.errors import LabError
+from pillarbox_lab.kafka.proxies import KafkaVia
 from pillarbox_lab.kafka.topics import Sending, length, sync, told, trial_topic, wait_for
 from pillarbox_lab.kafka.trial import Setting, Trial
-from pillarbox_lab.kafka.via import KafkaVia
 
 _LOST: Final = "the answer to each record is lost, then the connection is reset; the client tries again by itself"
 _STORED = 20.0  # seconds for a broker to store what it was sent

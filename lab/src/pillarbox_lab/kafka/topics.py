@@ -16,8 +16,8 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
 from pillarbox.errors import LabError
 from pillarbox_lab.kafka.trial import SentEvent, Setting, Sync
 from pillarbox_lab.sandboxes.claims import claim
-from pillarbox_lab.sandboxes.kafka import ends_of, read_committed
-from pillarbox_lab.sandboxes.kafka_names import CLAIMED, signature
+from pillarbox_lab.sandboxes.kafka import last_stable_offsets, read_committed
+from pillarbox_lab.sandboxes.kafka_admin import CLAIM_KIND, marker_config
 
 _ASK = 5.0  # seconds for one question
 _DEADLINE = 60.0  # seconds for the cluster to come to a state
@@ -36,10 +36,10 @@ def trial_topic(
     Returns when all replicas are in sync.
     """
     client = admin(bootstrap)
-    with claim(CLAIMED, cell) as claimed:
+    with claim(CLAIM_KIND, cell) as claimed:
         count = len(replicas or client.list_topics(timeout=_ASK).brokers)
         shape = {"replica_assignment": [list(replicas)]} if replicas else {"replication_factor": min(count, 3)}
-        topic = NewTopic(claimed.name, 1, config={**signature(claimed.name), **(config or {})}, **shape)
+        topic = NewTopic(claimed.name, 1, config={**marker_config(claimed.name), **(config or {})}, **shape)
         client.create_topics([topic], operation_timeout=20)[claimed.name].result(30)
         try:
             wait_for(lambda: len(sync(bootstrap, claimed.name, "").in_sync) == min(count, 3), "all replicas in sync")
@@ -60,7 +60,7 @@ def sync(bootstrap: str, topic: str, moment: str) -> Sync:
 
 def length(bootstrap: str, topic: str) -> int:
     """How many records consumers can see."""
-    return ends_of({"bootstrap.servers": bootstrap}, topic)[0]
+    return last_stable_offsets({"bootstrap.servers": bootstrap}, topic)[0]
 
 
 def wait_for(condition: Callable[[], bool], what: str, seconds: float = _DEADLINE) -> None:

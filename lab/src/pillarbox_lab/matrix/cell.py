@@ -126,7 +126,7 @@ def _run(cell: RunningCell) -> tuple[CellResult, ServersSeen]:
     seen = ServersSeen(
         {"database": database.settings(), "broker": broker.settings()}, {database.name: ours, broker.name: theirs}
     )
-    committed = {way: broker.committed(cell.name_of(way)) for way in ways}
+    committed = {way: broker.consumer_position(cell.name_of(way)) for way in ways}
     output = {} if cell.output is None else _prefixed("output", cell.output.state())
     result = CellResult(
         key,

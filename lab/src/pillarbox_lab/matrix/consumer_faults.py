@@ -66,7 +66,7 @@ def read_everything(cell: RunningCell, ways: Sequence[str]) -> None:
 
         def all_is_read(process: Process = process, name: str = name, received: str = received) -> bool:
             _check_alive(cell, process)
-            return process.count(received) >= len(records) and cell.database.applied(name, ids) == len(ids)
+            return process.count(received) >= len(records) and cell.database.count_applied(name, ids) == len(ids)
 
         cell.until(all_is_read, f"the end of consumer {way}")
     for _, process in started:
@@ -79,7 +79,7 @@ def _finish(cell: RunningCell, way: str, process: Process) -> None:
 
     def nothing_left() -> bool:
         _check_alive(cell, process)
-        committed = cell.broker.committed(name)
+        committed = cell.broker.consumer_position(name)
         if "lag" in committed:
             return bool(committed["lag"] == 0)
         last = process.reached[-1].at if process.reached else process.started_at
@@ -89,7 +89,7 @@ def _finish(cell: RunningCell, way: str, process: Process) -> None:
         cell.until(nothing_left, f"the end of consumer {way}", pause=0.1)
         process.stop()
         # What a queue has handed out shows only when it comes back.
-        if cell.broker.committed(name).get("ready", 0) == 0:
+        if cell.broker.consumer_position(name).get("ready", 0) == 0:
             return
         process = cell.consumer(way)
 
@@ -162,7 +162,7 @@ def _race(cell: RunningCell, way: str, group: Sequence[ScheduledAlarm], point: s
             cell.comes_true(lambda: second.count("consumer.received") > 0, patience)
             time.sleep(_QUIET)
         else:
-            cell.until(lambda: cell.database.applied(name, ids) >= len(held), "the second delivery")
+            cell.until(lambda: cell.database.count_applied(name, ids) >= len(held), "the second delivery")
         first.thaw()
         cell.timeline.fault(first, "SIGCONT")
         for one in held:

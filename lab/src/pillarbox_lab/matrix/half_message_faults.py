@@ -85,7 +85,9 @@ def _lose_the_answer(cell: RunningCell, one: ScheduledAlarm) -> None:
         cell.hit.add(event_id)
         cell.timeline.note(Actor.BROKER, "from here on the answers of the broker are lost", event_id)
         process.resume(reached)
-        cell.until(lambda: event_id in {half.properties["id"] for half in _broker(cell).halves()}, "the half message")
+        cell.until(
+            lambda: event_id in {half.properties["id"] for half in _broker(cell).half_messages()}, "the half message"
+        )
         if not cell.comes_true(lambda: link.lost > 0, REST) or process.count("s7.inserted"):
             raise _passed_by(cell)
         link.heal()
@@ -118,7 +120,7 @@ def _answer_check_backs(cell: RunningCell, meanwhile: Callable[[RunningCell], No
 
 
 def _settle(cell: RunningCell) -> None:
-    patience = 2 * _broker(cell).asks_for() + REST
+    patience = 2 * _broker(cell).check_back_duration() + REST
     if not cell.comes_true(_broker(cell).is_settled, patience, pause=0.5):
         raise LabError(f"{cell.key}: half messages are still undecided after {patience:g} s.")
 

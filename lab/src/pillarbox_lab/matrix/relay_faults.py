@@ -54,7 +54,7 @@ def _freeze(cell: RunningCell, relay: Process, reached: Reached) -> None:
     relay.freeze()
     cell.timeline.fault(relay, f"SIGSTOP, for longer than its lease of {cell.lease:g} s")
     second = cell.relay()
-    cell.until(lambda: cell.database.waiting() == 0, "the second relay's end of the work")
+    cell.until(lambda: cell.database.count_pending() == 0, "the second relay's end of the work")
     relay.thaw()
     cell.timeline.fault(relay, "SIGCONT")
     relay.resume(reached)
@@ -100,8 +100,8 @@ def _lose_answers(cell: RunningCell, strategy: str) -> None:
 
 def rest(cell: RunningCell, relay: Process) -> None:
     """Until everything in the outbox is sent; then the relay ends."""
-    _let_pass(cell, relay, lambda: cell.database.waiting() == 0, REST)
-    if cell.database.waiting():
+    _let_pass(cell, relay, lambda: cell.database.count_pending() == 0, REST)
+    if cell.database.count_pending():
         raise LabError(f"{cell.key}: the outbox did not become empty.")
     relay.stop()
 

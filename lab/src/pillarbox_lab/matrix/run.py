@@ -22,7 +22,7 @@ from pillarbox_lab.matrix.running_cell import Cancelled
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import CellKey, CellResult, LoseResponse, Model, NotRun, Plan, Planned, Run, RunFacts
 from pillarbox_lab.processes import Launcher, modules_for
-from pillarbox_lab.sandboxes import refuse_foreign, remove_leftovers
+from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 from pillarbox_lab.strategies import STRATEGIES
 from pillarbox_lab.strategies.outbox import BY_DEBEZIUM
 from pillarbox_lab.versions import versions
@@ -51,7 +51,7 @@ def run_lab(options: LabOptions, show: Show = lambda _: None) -> Run:
     Raises LabError (PB-100) where names on the servers stand in the way, and what is wrong with either URL.
     """
     started, cancelled = time.time(), threading.Event()
-    refuse_foreign(options.database, options.broker)
+    check_name_conflicts(options.database, options.broker)
     remove_leftovers(options.database, options.broker)
     plans = matrix(options)
     found: dict[CellKey, CellResult] = {}
@@ -85,7 +85,7 @@ def run_lab(options: LabOptions, show: Show = lambda _: None) -> Run:
 
 def check_rocketmq(url: str) -> None:
     """Raise MissingDependencyError (PB-003), BrokerUnavailableError (PB-005) or LabError (PB-100) where S7 cannot run there."""
-    refuse_foreign(None, url)
+    check_name_conflicts(None, url)
     if find_spec("rocketmq") is None:
         raise MissingDependencyError("--rocketmq needs RocketMQ's client.", fix="pip install 'pillarbox-lab[rocketmq]'")
 

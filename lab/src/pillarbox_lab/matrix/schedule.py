@@ -13,7 +13,7 @@ from pillarbox.errors import ConfigError
 from pillarbox_lab.alarms import Alarm
 from pillarbox_lab.consumers import WAYS
 from pillarbox_lab.model import CellKey, Model
-from pillarbox_lab.sandboxes.rocketmq_admin import endpoints
+from pillarbox_lab.sandboxes.rocketmq_admin import parse_endpoints
 from pillarbox_lab.strategies import STRATEGIES
 from pillarbox_lab.strategies.half_message import HALF_MESSAGE
 from pillarbox_lab.windows import WINDOWS
@@ -28,7 +28,7 @@ class LabOptions:
     Without ``database`` and ``broker``: SQLite files and an embedded log. ``windows`` and ``strategies`` are ids
     (``W2``, ``S3``, a way of consuming like ``C1``); empty means all. ``rounds`` is the number of events of each cell.
     The same ``seed`` makes the same sequence of faults. ``out`` is the directory into which finished cells are written.
-    ``kafka_via`` (``advertised=real`` of every broker, see :mod:`pillarbox_lab.kafka.via`) puts the lab's proxies
+    ``kafka_via`` (``advertised=real`` of every broker, see :mod:`pillarbox_lab.kafka.proxies`) puts the lab's proxies
     before Kafka: only so can its answers be lost on the way. ``parallel`` cells run at a time. ``rocketmq`` is the
     broker of half messages, beside that of all other cells. ``debezium`` is a folder to start Kafka Connect from.
 
@@ -58,7 +58,7 @@ class LabOptions:
         if not 1 <= self.parallel <= 8:
             raise ConfigError(f"1 to 8 cells run at a time, not {self.parallel}.")
         if self.rocketmq is not None:
-            endpoints(self.rocketmq)
+            parse_endpoints(self.rocketmq)
 
     def broker_for(self, strategy: str) -> str | None:
         """The URL of the broker on which this column runs."""

@@ -66,7 +66,7 @@ class Setup(ExitStack):
 
     def drain(self, database: DatabaseSandbox) -> None:
         """Wait until the relay has sent everything."""
-        _until(lambda: database.waiting() == 0, "sent")
+        _until(lambda: database.count_pending() == 0, "sent")
 
     def count(
         self, outbox: DatabaseSandbox, handler: Callable[[Received[AlarmRaised], Session], None] = notify
@@ -80,7 +80,7 @@ class Setup(ExitStack):
         )
         consumer.on(AlarmRaised)(handler)
         with consumer.start():
-            _until(lambda: self.broker.committed(_NAME)["lag"] == 0, "consumed")
+            _until(lambda: self.broker.consumer_position(_NAME)["lag"] == 0, "consumed")
         rows, told = _rows(self.shop, lab_alarm), _rows(self.elsewhere, lab_notification)
         figures = {
             "requests": len(self.alarms),

@@ -18,7 +18,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.errors import LabError
 from pillarbox_lab.processes.child import Task
 from pillarbox_lab.processes.process import Process
-from pillarbox_lab.sandboxes.claims import own_folder
+from pillarbox_lab.sandboxes.claims import temporary_folder
 
 
 class Launcher:
@@ -31,7 +31,7 @@ class Launcher:
 
     def __init__(self, roles: str, modules: Collection[str] = ()) -> None:
         self._stack = ExitStack()
-        folder = self._stack.enter_context(own_folder("processes"))
+        folder = self._stack.enter_context(temporary_folder("processes"))
         self._socket_path = str(folder / "call")
         self._listener = self._stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
         try:

@@ -18,21 +18,21 @@ from typing import Any, Final
 from pillarbox.errors import InvalidUrlError, LabError
 from pillarbox.logs import get_logger
 from pillarbox_lab.sandboxes.broker import BrokerSandbox
-from pillarbox_lab.sandboxes.claims import PREFIX, Claim, claim, remove_left_folders
+from pillarbox_lab.sandboxes.claims import PREFIX, Claim, claim, remove_leftover_folders
 from pillarbox_lab.sandboxes.database import (
     DatabaseSandbox,
-    foreign_databases,
-    remove_left_databases,
-    sandbox_in_files,
-    sandbox_on_server,
+    find_conflicting_databases,
+    remove_leftover_databases,
+    server_sandbox,
+    sqlite_sandbox,
 )
 
 __all__ = [
     "BrokerSandbox",
     "DatabaseSandbox",
     "broker_sandbox",
+    "check_name_conflicts",
     "database_sandbox",
-    "refuse_foreign",
     "remove_leftovers",
 ]
 
@@ -40,7 +40,7 @@ log = get_logger("pillarbox_lab")
 
 
 BROKERS: Final = {"kafka": "kafka", "amqp": "rabbitmq", "amqps": "rabbitmq"}
-"""The broker for each URL scheme. ``<broker>.py`` has its sandbox, and ``<broker>_admin.py`` lists and deletes names."""
+"""The broker for each URL scheme. Its sandbox is in ``<broker>.py``, and its cleanup in ``<broker>_admin.py``."""
 
 _RECHECK_TIMEOUT: Final = 3.0
 
@@ -58,7 +58,7 @@ def database_sandbox(url: str | None, cell: str) -> AbstractContextManager[Datab
         AccessDeniedError: The user may not create databases (PB-008).
         LabError: The temporary folder cannot be created (PB-100).
     """
-    return sandbox_in_files(cell) if url is None else sandbox_on_server(url, cell)
+    return sqlite_sandbox(cell) if url is None else server_sandbox(url, cell)
 
 
 @contextmanager
@@ -86,7 +86,7 @@ def broker_sandbox(url: str | None, cell: str) -> Iterator[BrokerSandbox]:
         yield sandbox
 
 
-def refuse_foreign(database_url: str | None, broker_url: str | None, *, prefix: str = PREFIX) -> None:
+def check_name_conflicts(database_url: str | None, broker_url: str | None, *, prefix: str = PREFIX) -> None:
     """Check that only the lab uses names that start with ``prefix`` on these servers.
 
     Names created by other lab runs are accepted, including runs on other machines and runs that were killed.
@@ -96,9 +96,11 @@ def refuse_foreign(database_url: str | None, broker_url: str | None, *, prefix: 
     """
     checks: list[tuple[str, str, Callable[[str, str], list[str]]]] = []
     if database_url is not None:
-        checks.append(("database", database_url, foreign_databases))
+        checks.append(("database", database_url, find_conflicting_databases))
     if broker_url is not None:
-        checks.append(("broker", broker_url, _import_broker_module(f"{_broker_name(broker_url)}_admin").foreign_names))
+        checks.append(
+            ("broker", broker_url, _import_broker_module(f"{_broker_name(broker_url)}_admin").find_conflicting_names)
+        )
     for server, url, find_conflicts in checks:
         # Check again before failing, because another lab run may be about to mark or delete the name.
         deadline = time.monotonic() + _RECHECK_TIMEOUT
@@ -120,11 +122,11 @@ def remove_leftovers(database_url: str | None, broker_url: str | None) -> list[s
     Returns:
         The deleted names.
     """
-    removed = remove_left_folders()
+    removed = remove_leftover_folders()
     if database_url is not None:
-        removed += remove_left_databases(database_url)
+        removed += remove_leftover_databases(database_url)
     if broker_url is not None:
-        removed += _import_broker_module(f"{_broker_name(broker_url)}_admin").remove_left_names(broker_url)
+        removed += _import_broker_module(f"{_broker_name(broker_url)}_admin").remove_leftover_names(broker_url)
     for name in removed:
         log.info("Removed %s, a leftover of a killed lab run", name)
     return removed

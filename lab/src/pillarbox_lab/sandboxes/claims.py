@@ -130,7 +130,7 @@ def abandoned_claims(kind: str) -> Iterator[tuple[Claim, ...]]:
             os.close(descriptor)
 
 
-def claimed_here() -> frozenset[str]:
+def locally_claimed_names() -> frozenset[str]:
     """Return the names claimed by active and killed runs on this machine."""
     return frozenset(path.stem for path in journal_folder().glob(f"{PREFIX}*.json"))
 
@@ -141,7 +141,7 @@ def delete_journal(name: str) -> None:
         _journal_path(name).unlink(missing_ok=True)
 
 
-def base_of(name: str) -> str | None:
+def claimed_base_name(name: str) -> str | None:
     """Return the claimed name from which a name such as ``<claimed>_shop`` or ``<claimed>.audit`` derives, if any."""
     match = _NAME_PATTERN.match(name)
     suffix = name[match.end() :] if match else ""
@@ -154,7 +154,7 @@ def belongs_to(name: str, bases: Collection[str]) -> bool:
 
 
 @contextmanager
-def own_folder(cell: str) -> Iterator[Path]:
+def temporary_folder(cell: str) -> Iterator[Path]:
     """Create a temporary folder that only this user can access, and delete it on exit."""
     with claim("folder", cell) as claimed:
         try:
@@ -171,7 +171,7 @@ def own_folder(cell: str) -> Iterator[Path]:
             delete_journal(claimed.name)
 
 
-def remove_left_folders() -> list[str]:
+def remove_leftover_folders() -> list[str]:
     """Delete the folders that killed runs on this machine left behind, and return their paths."""
     removed: list[str] = []
     with abandoned_claims("folder") as claims:
@@ -231,4 +231,4 @@ def _read_journal(path: Path) -> Claim | None:
         claimed = Claim(entry["kind"], entry["name"], entry["cell"], Path(entry["folder"]))
     except (OSError, ValueError, KeyError, TypeError):  # killed while writing, so no resource was created yet
         return None
-    return claimed if claimed.name == path.stem and base_of(claimed.name) == claimed.name else None
+    return claimed if claimed.name == path.stem and claimed_base_name(claimed.name) == claimed.name else None

@@ -24,8 +24,15 @@ from pillarbox.testing.proxy import Address
 from pillarbox_lab.alarms import consumer_tables, lab_notification, plain_engine, shop_tables, tables_for
 from pillarbox_lab.model import EventId, Facts, NotVisible, Record
 from pillarbox_lab.sandboxes.broker import measure_clock_offset
-from pillarbox_lab.sandboxes.claims import PREFIX, abandoned_claims, claim, claimed_here, delete_journal, own_folder
-from pillarbox_lab.sandboxes.database_kinds import SERVERS, ServerKind, Sqlite
+from pillarbox_lab.sandboxes.claims import (
+    PREFIX,
+    abandoned_claims,
+    claim,
+    delete_journal,
+    locally_claimed_names,
+    temporary_folder,
+)
+from pillarbox_lab.sandboxes.dialects import SERVERS, ServerDialect, Sqlite
 from pillarbox_lab.sandboxes.facts import read_facts
 
 T = TypeVar("T")
@@ -46,7 +53,7 @@ class DatabaseSandbox:
     ``lab_notification`` and the inbox.
     """
 
-    dialect: ServerKind | Sqlite
+    dialect: ServerDialect | Sqlite
     shop_url: str
     consumers_url: str
     _shop: Engine
@@ -159,16 +166,16 @@ def _describe_driver(engine: Engine) -> str:
 
 
 @contextmanager
-def sandbox_in_files(cell: str) -> Iterator[DatabaseSandbox]:
+def sqlite_sandbox(cell: str) -> Iterator[DatabaseSandbox]:
     """Create two SQLite files in a temporary folder, and delete them on exit."""
-    with own_folder(cell) as folder:
+    with temporary_folder(cell) as folder:
         shop, consumers = (f"sqlite:///{(folder / f'{suffix}.db').as_posix()}" for suffix in _SUFFIXES)
         with _install_tables(Sqlite(), shop, consumers) as sandbox:
             yield sandbox
 
 
 @contextmanager
-def sandbox_on_server(url: str, cell: str) -> Iterator[DatabaseSandbox]:
+def server_sandbox(url: str, cell: str) -> Iterator[DatabaseSandbox]:
     """Create the databases ``<name>_shop`` and ``<name>_consumers``, and drop them on exit.
 
     The database named in ``url`` is only used to connect. It is not modified.
@@ -191,7 +198,7 @@ def sandbox_on_server(url: str, cell: str) -> Iterator[DatabaseSandbox]:
 
 
 @contextmanager
-def _install_tables(dialect: ServerKind | Sqlite, shop_url: str, consumers_url: str) -> Iterator[DatabaseSandbox]:
+def _install_tables(dialect: ServerDialect | Sqlite, shop_url: str, consumers_url: str) -> Iterator[DatabaseSandbox]:
     """Create the tables in two empty databases, and close all connections on exit."""
     shop, consumers = (relay_engine(url, pool_size=2) for url in (shop_url, consumers_url))
     try:
@@ -207,18 +214,18 @@ def _install_tables(dialect: ServerKind | Sqlite, shop_url: str, consumers_url: 
         consumers.dispose()
 
 
-def foreign_databases(url: str, prefix: str) -> list[str]:
+def find_conflicting_databases(url: str, prefix: str) -> list[str]:
     """Return the databases whose names start with ``prefix`` but that the lab did not create."""
     with _admin_runner(_server_url(url)) as run:
         databases: Mapping[str, bool] = run(
             lambda connection: _detect_dialect(connection).list_databases(connection, prefix)
         )
     # A run may have been killed after it created a database but before it set the marker.
-    claimed_names = {f"{name}_{suffix}" for name in claimed_here() for suffix in _SUFFIXES}
+    claimed_names = {f"{name}_{suffix}" for name in locally_claimed_names() for suffix in _SUFFIXES}
     return sorted(name for name, marked in databases.items() if not marked and name not in claimed_names)
 
 
-def remove_left_databases(url: str) -> list[str]:
+def remove_leftover_databases(url: str) -> list[str]:
     """Drop the databases that killed runs on this machine left behind, and return their names."""
     removed: list[str] = []
     with _admin_runner(_server_url(url)) as run, abandoned_claims(_CLAIM_KIND) as claims:
@@ -267,5 +274,5 @@ def _server_url(url: str) -> URL:
     return parsed
 
 
-def _detect_dialect(connection: Connection) -> ServerKind:
+def _detect_dialect(connection: Connection) -> ServerDialect:
     return SERVERS[detect_capabilities(connection).server]

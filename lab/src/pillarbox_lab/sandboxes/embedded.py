@@ -13,7 +13,7 @@ from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.testing.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
-from pillarbox_lab.sandboxes.claims import own_folder
+from pillarbox_lab.sandboxes.claims import temporary_folder
 
 PARTITIONS: Final = 4
 _LEASE: Final = 3.0  # seconds until another consumer takes over the partitions of a killed one
@@ -114,7 +114,7 @@ class EmbeddedSandbox:
 @contextmanager
 def embedded_sandbox(cell: str) -> Iterator[EmbeddedSandbox]:
     """Create an embedded broker in a temporary folder, and delete it on exit."""
-    with own_folder(cell) as folder:
+    with temporary_folder(cell) as folder:
         sandbox = EmbeddedSandbox(folder / "events.log", folder.name)
         with EmbeddedLog(sandbox.path, partitions=PARTITIONS) as log:
             log.create_topic(sandbox.topic)

@@ -33,7 +33,7 @@ from pillarbox.testing.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
 from pillarbox_lab.sandboxes.broker import measure_clock_offset
 from pillarbox_lab.sandboxes.claims import Claim, delete_journal
-from pillarbox_lab.sandboxes.kafka_names import (
+from pillarbox_lab.sandboxes.kafka_admin import (
     REQUEST_TIMEOUT,
     clock_topic,
     connect,
@@ -105,7 +105,7 @@ class KafkaSandbox:
             ),
             "replicas": {number: list(brokers) for number, brokers in topic.replicas.items()},
             "in_sync_replicas": {number: list(brokers) for number, brokers in topic.in_sync.items()},
-            "end_offsets": ends_of(self._config, self.topic),
+            "end_offsets": last_stable_offsets(self._config, self.topic),
             "records": committed,
             "uncommitted_records": count_uncommitted(self._config, self.topic, committed),
         }
@@ -116,7 +116,7 @@ class KafkaSandbox:
         ``lag`` is the sum of the differences. It includes transaction markers, which have offsets but are never
         delivered.
         """
-        ends = ends_of(self._config, self.topic)
+        ends = last_stable_offsets(self._config, self.topic)
         partitions = [TopicPartition(self.topic, number) for number in ends]
         request = ConsumerGroupTopicPartitions(consumer, partitions)
         answer = wait_for_result(
@@ -225,7 +225,7 @@ def count_uncommitted(config: dict[str, Any], topic: str, committed: int) -> int
         return sum(1 for _ in _read_to_end(reader, topic)) - committed
 
 
-def ends_of(config: dict[str, Any], topic: str) -> dict[int, int]:
+def last_stable_offsets(config: dict[str, Any], topic: str) -> dict[int, int]:
     """Return the last stable offset of each partition, which is the furthest that a consumer can read."""
     with _open_reader(config, "read_committed") as reader:
         return {

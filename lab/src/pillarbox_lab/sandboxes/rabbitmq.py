@@ -21,7 +21,7 @@ from pillarbox.events.destination import Destination, Exchange
 from pillarbox.testing.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
 from pillarbox_lab.sandboxes.claims import MARKER, Claim
-from pillarbox_lab.sandboxes.rabbitmq_names import (
+from pillarbox_lab.sandboxes.rabbitmq_admin import (
     MARKER_ARGUMENT,
     ManagementClient,
     ManagementUnavailableError,

@@ -21,7 +21,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
 from pillarbox.testing.proxy import Address
-from pillarbox_lab.sandboxes.claims import abandoned_claims, base_of, delete_journal
+from pillarbox_lab.sandboxes.claims import abandoned_claims, claimed_base_name, delete_journal
 
 REQUEST_TIMEOUT: Final = 30.0
 _NOT_FOUND_CODES: Final = frozenset({17, 19, 22})  # no such topic, no new message, no offset yet
@@ -187,13 +187,13 @@ def _name_servers(broker: Address) -> list[Address]:
     return [_parse_address(server, 9876) for server in broker_settings(broker)["namesrvAddr"].split(";") if server]
 
 
-def foreign_names(url: str, prefix: str) -> list[str]:
+def find_conflicting_names(url: str, prefix: str) -> list[str]:
     """Return the topics whose names start with ``prefix`` but that the lab did not create."""
     topics = list_topics(parse_endpoints(url).broker)
-    return [name for name in topics if name.startswith(prefix) and base_of(name) != name]
+    return [name for name in topics if name.startswith(prefix) and claimed_base_name(name) != name]
 
 
-def remove_left_names(url: str) -> list[str]:
+def remove_leftover_names(url: str) -> list[str]:
     """Delete the topics that killed runs on this machine left behind, and return their names."""
     broker = parse_endpoints(url).broker
     with abandoned_claims("rocketmq") as claims:

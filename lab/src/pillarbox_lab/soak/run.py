@@ -20,11 +20,11 @@ from pillarbox_lab.sandboxes import (
     BrokerSandbox,
     DatabaseSandbox,
     broker_sandbox,
+    check_name_conflicts,
     database_sandbox,
-    refuse_foreign,
     remove_leftovers,
 )
-from pillarbox_lab.sandboxes.claims import own_folder
+from pillarbox_lab.sandboxes.claims import temporary_folder
 from pillarbox_lab.soak.balance import Finding, balance
 from pillarbox_lab.soak.drain import close, drain
 from pillarbox_lab.soak.members import Members
@@ -97,7 +97,7 @@ def run_soak(options: SoakOptions, show: Show = lambda _: None, *, command: str 
     if not hasattr(os, "fork"):
         raise LabError("The soak kills and freezes processes with POSIX signals, which this system does not have.")
     began, load = time.time(), os.getloadavg()
-    refuse_foreign(options.database, options.broker)
+    check_name_conflicts(options.database, options.broker)
     remove_leftovers(options.database, options.broker)
     with (
         _folder(options) as folder,
@@ -210,7 +210,7 @@ def _plain(options: SoakOptions) -> dict[str, Any]:
 def _folder(options: SoakOptions) -> Iterator[Path]:
     """Where the processes' logs go: kept below ``out``, else gone at the end."""
     if options.out is None:
-        with own_folder("soak") as folder:
+        with temporary_folder("soak") as folder:
             yield folder
         return
     folder = options.out / "logs"

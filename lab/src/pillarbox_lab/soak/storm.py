@@ -138,7 +138,7 @@ class Links:
 def linked(
     database: DatabaseSandbox, broker: BrokerSandbox, tell: Callable[[Happened], None], *, kafka_via: str | None = None
 ) -> Iterator[Links]:
-    """Proxies in front of whatever has a network address. ``kafka_via``: see :mod:`pillarbox_lab.kafka.via`."""
+    """Proxies in front of whatever has a network address. ``kafka_via``: see :mod:`pillarbox_lab.kafka.proxies`."""
     links = Links({"shop": database.shop_url, "consumers": database.consumers_url, "broker": broker.url}, tell)
     with ExitStack() as cleanup:
         links.add("shop", cleanup.enter_context(database_link(database, database.shop_url)))

@@ -155,6 +155,6 @@ class Sqlite:
         }
 
 
-ServerKind = Postgres | Mysql
-SERVERS: Final[Mapping[str, ServerKind]] = {"PostgreSQL": Postgres(), "MySQL": Mysql(), "MariaDB": Mariadb()}
+ServerDialect = Postgres | Mysql
+SERVERS: Final[Mapping[str, ServerDialect]] = {"PostgreSQL": Postgres(), "MySQL": Mysql(), "MariaDB": Mariadb()}
 """The dialects by server name, as reported by ``detect_capabilities``."""

@@ -24,7 +24,13 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.logs import get_logger
-from pillarbox_lab.sandboxes.claims import abandoned_claims, base_of, belongs_to, claimed_here, delete_journal
+from pillarbox_lab.sandboxes.claims import (
+    abandoned_claims,
+    belongs_to,
+    claimed_base_name,
+    delete_journal,
+    locally_claimed_names,
+)
 
 log = get_logger("pillarbox_lab")
 
@@ -39,18 +45,18 @@ _NOT_READABLE: Final = frozenset(  # deleted since it was listed, or not authori
 _NOT_FOUND: Final = frozenset({KafkaError.UNKNOWN_TOPIC_OR_PART})
 
 
-def foreign_names(url: str, prefix: str) -> list[str]:
+def find_conflicting_names(url: str, prefix: str) -> list[str]:
     """Return the topics whose names start with ``prefix`` but that the lab did not create."""
     _, admin = connect(url)
     names = sorted(name for name in fetch_metadata(admin).topics if name.startswith(prefix))
-    bases = {base for name in names if (base := base_of(name)) is not None and base in names}
+    bases = {base for name in names if (base := claimed_base_name(name)) is not None and base in names}
     owned = {
         base for base, marker in _read_markers(admin, bases).items() if marker == _marker_value(base)
-    } | claimed_here()
+    } | locally_claimed_names()
     return [name for name in names if not belongs_to(name, owned)]
 
 
-def remove_left_names(url: str) -> list[str]:
+def remove_leftover_names(url: str) -> list[str]:
     """Delete the topics and groups that killed runs on this machine left behind, and return the topics' names."""
     _, admin = connect(url)
     with abandoned_claims(CLAIM_KIND) as claims:

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from pillarbox.errors import ConfigError
 from pillarbox_lab.kafka.cluster import private_cluster
 from pillarbox_lab.kafka.idempotence import SESSIONS, run_session
+from pillarbox_lab.kafka.proxies import kafka_via, proxy_unavailable_reason
 from pillarbox_lab.kafka.replicas import EARLY, LATE, strike
 from pillarbox_lab.kafka.trial import Trial
-from pillarbox_lab.kafka.via import kafka_via, why_not
 
 NEEDS_HOME: Final = "it kills brokers, so it needs a cluster of the lab's own: give --kafka-home DIR (a distribution)."
 NEEDS_VIA: Final = (
@@ -49,7 +49,7 @@ def run_trials(
     with private_cluster(home) if home is not None else nullcontext() as cluster:
         if cluster is not None and direct is None:
             direct, via = cluster.bootstrap, cluster.via
-        reason = NEEDS_VIA if direct is None or via is None else why_not(via)
+        reason = NEEDS_VIA if direct is None or via is None else proxy_unavailable_reason(via)
         if direct is None or via is None or reason is not None:
             for trial in SESSIONS:
                 tell(replace(trial, reason=reason))

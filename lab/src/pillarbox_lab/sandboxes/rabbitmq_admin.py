@@ -20,7 +20,14 @@ from pillarbox.brokers.rabbitmq.errors import describe_error
 from pillarbox.brokers.rabbitmq.inspection import ManagementApi
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
-from pillarbox_lab.sandboxes.claims import MARKER, abandoned_claims, base_of, belongs_to, claimed_here, delete_journal
+from pillarbox_lab.sandboxes.claims import (
+    MARKER,
+    abandoned_claims,
+    belongs_to,
+    claimed_base_name,
+    delete_journal,
+    locally_claimed_names,
+)
 
 CLAIM_KIND: Final = "rabbitmq"
 MARKER_ARGUMENT: Final = "x-pillarbox-lab"
@@ -28,7 +35,7 @@ _NOT_FOUND: Final = 404
 _API_TIMEOUT: Final = 5.0  # seconds
 
 
-def foreign_names(url: str, prefix: str) -> list[str]:
+def find_conflicting_names(url: str, prefix: str) -> list[str]:
     """Return the exchanges and queues whose names start with ``prefix`` but that the lab did not create."""
     api = ManagementClient(parse_rabbitmq_url(url, connect_timeout=5.0))
     try:
@@ -36,13 +43,13 @@ def foreign_names(url: str, prefix: str) -> list[str]:
     except ManagementUnavailableError:
         return []
     marked = {name for name, arguments in exchanges.items() if arguments.get(MARKER_ARGUMENT) == MARKER}
-    owned = {name for name in marked if base_of(name) == name} | claimed_here()
+    owned = {name for name in marked if claimed_base_name(name) == name} | locally_claimed_names()
     prefixed = {name for name in (*exchanges, *queues) if name.startswith(prefix)}
     marked = {name for name, arguments in queues.items() if arguments.get(MARKER_ARGUMENT) == MARKER}
     return sorted(name for name in prefixed - marked if not belongs_to(name, owned))
 
 
-def remove_left_names(url: str) -> list[str]:
+def remove_leftover_names(url: str) -> list[str]:
     """Delete the exchanges and queues that killed runs on this machine left behind, and return their names."""
     parsed = parse_rabbitmq_url(url, connect_timeout=5.0)
     with abandoned_claims(CLAIM_KIND) as claims:

@@ -52,7 +52,7 @@ def parse_via(text: str) -> tuple[Detour, ...]:
     return detours
 
 
-def why_not(text: str) -> str | None:
+def proxy_unavailable_reason(text: str) -> str | None:
     """Why no proxy can stand before the brokers named by ``text`` now, or None when one can.
 
     A listener that was configured but is not there yet (brokers that run since before) is such a reason.
