@@ -1,4 +1,4 @@
-"""An outbox on a real database, with a hand on its insides: for the store's contract, and for tests beside it."""
+"""An outbox on a real database, with direct access to its tables, for the store conformance suite and other tests."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -19,7 +19,7 @@ from pillarbox.relay.polling.store import PollingStore, statements_for
 from pillarbox.relay.store import Delivery, DeliveryKey, OrderingKey
 from pillarbox_lab.conformance.store_harness import Owner, StoreCapabilities, StoredReceipt
 
-EARLIER = {
+SUBTRACT_SECONDS = {
     "postgresql": "{column} - {seconds} * interval '1 second'",
     "mysql": "{column} - INTERVAL {seconds} SECOND",
     "sqlite": "strftime('%Y-%m-%d %H:%M:%f', {column}, '-{seconds} seconds')",
@@ -38,8 +38,8 @@ TABLES = (
     "outbox_log",
     "outbox_range",
 )
-"""Those that are empty after `init`."""
-MOMENTS = {
+"""The tables that are empty after `init`."""
+DEADLINE_COLUMNS = {
     "outbox_partition": "leased_until",
     "outbox_relay": "alive_until",
     "outbox_parked": "due_at",
@@ -48,16 +48,17 @@ MOMENTS = {
 
 
 class SqlOutbox:
-    """A database with the tables in it. Implements StoreUnderTest.
+    """A database with the outbox tables installed. Implements StoreUnderTest.
 
-    A test that needs events sent, dead or waiting says: ``relay = outbox.relay(); relay.settle(sent=relay.read())``.
+    To mark events as sent, use ``relay = outbox.relay(); relay.settle(sent=relay.read())``. Dead letters and retries
+    are created in the same way.
     """
 
     def __init__(self, url: str, *, table_prefix: str = "") -> None:
         self.url = url
         self.engine: Engine = relay_engine(url, table_prefix=table_prefix)
         self.dialect = self.engine.dialect.name
-        self._relays = relay_engine(url, pool_size=20, table_prefix=table_prefix)
+        self._relay_engine = relay_engine(url, pool_size=20, table_prefix=table_prefix)
         self._stores: list[PollingStore] = []
         install(self.engine, ["outbox"])
         with self.engine.connect() as connection:
@@ -68,18 +69,18 @@ class SqlOutbox:
 
     def close(self) -> None:
         self._close_stores()
-        for engine in (self.engine, self._relays):
+        for engine in (self.engine, self._relay_engine):
             engine.dispose()
 
     def empty(self) -> None:
-        """As it was after `install`; quicker than a new database."""
+        """Reset the tables to their state after `install`, which is faster than creating a new database."""
         self._close_stores()
         with self.engine.begin() as connection:
             for table in (*TABLES, "outbox_partition"):
                 connection.execute(text(f"DELETE FROM {table}"))
 
     def _close_stores(self) -> None:
-        for store in self._stores:  # but the pool stays: connecting anew would take most of a test's time
+        for store in self._stores:  # keep the pool, because reconnecting would dominate the test time
             store.database.close()
             store._heartbeat_database.close()
         self._stores.clear()
@@ -87,12 +88,12 @@ class SqlOutbox:
     # Relays -----------------------------------------------------------------------------------------------------------
 
     def store(self, relay_id: str, *, lease: float = 60.0) -> PollingStore:
-        store = PollingStore(self._relays, relay_id=relay_id, lease=lease, host="here", version="1.2.3")
+        store = PollingStore(self._relay_engine, relay_id=relay_id, lease=lease, host="here", version="1.2.3")
         self._stores.append(store)
         return store
 
     def relay(self, relay_id: str = "a", *, lease: float = 60.0) -> Owner:
-        """A relay that has entered, and owns all partitions that were free."""
+        """Return a registered relay that has claimed all free partitions."""
         return Owner(self.store(relay_id, lease=lease), lease).enter()
 
     # Events -----------------------------------------------------------------------------------------------------------
@@ -101,7 +102,7 @@ class SqlOutbox:
         rows = [insert.build_row(message, more) for message in messages]
         with self.engine.begin() as connection:
             return [
-                number for i in range(0, len(rows), 1_000) for number in insert.insert(connection, rows[i : i + 1_000])
+                row_id for i in range(0, len(rows), 1_000) for row_id in insert.insert(connection, rows[i : i + 1_000])
             ]
 
     def schedule(self, message: Message, seconds: float) -> int:
@@ -114,7 +115,8 @@ class SqlOutbox:
 
     def states(self) -> dict[tuple[int, int], str]:
         rows = self.rows(
-            "SELECT id, destination_no, 'SENT' FROM outbox_receipt UNION ALL SELECT id, destination_no, state FROM outbox_parked"
+            "SELECT id, destination_no, 'SENT' FROM outbox_receipt"
+            " UNION ALL SELECT id, destination_no, state FROM outbox_parked"
             " UNION ALL SELECT id, destination_no, 'PENDING' FROM outbox_ready"
         )
         return {(row[0], row[1]): row[2] for row in rows}
@@ -129,10 +131,10 @@ class SqlOutbox:
         )
         return {(row[0], row[1]): (row[2], row[3], row[4]) for row in rows}
 
-    # By hand ----------------------------------------------------------------------------------------------------------
+    # Direct table access ----------------------------------------------------------------------------------------------
 
     def run(self, *statements: str) -> None:
-        """In one transaction."""
+        """Run the statements in one transaction."""
         with self.engine.begin() as connection:
             for statement in statements:
                 connection.execute(text(statement))
@@ -142,15 +144,18 @@ class SqlOutbox:
             return [tuple(row) for row in connection.execute(text(sql))]
 
     def pass_time(self, seconds: float) -> None:
-        for table, column in MOMENTS.items():
-            earlier = EARLIER[self.dialect].format(column=column, seconds=seconds).replace(":", "\\:")
+        for table, column in DEADLINE_COLUMNS.items():
+            earlier = SUBTRACT_SECONDS[self.dialect].format(column=column, seconds=seconds).replace(":", "\\:")
             self.run(f"UPDATE {table} SET {column} = {earlier} WHERE {column} > '1971-01-01'")
 
     def lose_event(self, number: int) -> None:
         self.run(f"DELETE FROM outbox_event WHERE id = {number}")
 
     def lose_work(self, key: DeliveryKey) -> None:
-        self.run("DELETE FROM outbox_ready WHERE " + " AND ".join(f"{name} = {n}" for name, n in key._asdict().items()))
+        self.run(
+            "DELETE FROM outbox_ready WHERE "
+            + " AND ".join(f"{name} = {value}" for name, value in key._asdict().items())
+        )
 
     def ready_again(self, delivery: Delivery) -> None:
         values = ", ".join(map(str, (*delivery.key, delivery.key_hash)))
@@ -181,8 +186,8 @@ class SqlOutbox:
     def claiming(self, relay_id: str, numbers: Sequence[int]) -> Iterator[list[int]]:
         with self.engine.begin() as connection:
             claim = Claim.for_partitions(numbers, LeaseTerms(relay_id, 60.0))
-            taken = acquire(connection, statements_for(connection), claim, set(), skip_locked=True)
-            yield [one.lease.partition_no for one in taken]
+            claimed = acquire(connection, statements_for(connection), claim, set(), skip_locked=True)
+            yield [partition.lease.partition_no for partition in claimed]
 
     @contextmanager
     def broken_receipts(self) -> Iterator[None]:
@@ -193,12 +198,12 @@ class SqlOutbox:
             self._rename("outbox_receipt_gone", "outbox_receipt")
 
     def _rename(self, old: str, new: str) -> None:
-        # The view would follow the table to its new name, or stand in the way.
+        # The view would either follow the table to its new name or block the rename.
         self.run("DROP VIEW IF EXISTS outbox_status", f"ALTER TABLE {old} RENAME TO {new}")
 
 
 class Writer:
-    """A transaction of the application's that stays open."""
+    """An application transaction that stays open until the test ends it."""
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection

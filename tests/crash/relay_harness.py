@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from pillarbox_lab.conformance.store_harness import event
 from tests.acceptance.processes import Started, environment
-from tests.property.worlds import SqlWorld
+from tests.property.harnesses import SqlHarness
 
 KEYS = ("k0", "k1", "k2", "k3", "k4", "k5")
 
@@ -33,7 +33,7 @@ class Lab:
 
     def __init__(self, url: str, destination: str, folder: Path) -> None:
         self.url = url
-        self.world = SqlWorld(url)
+        self.world = SqlHarness(url)
         self.destination = destination
         self.folder = folder
 

@@ -1,4 +1,4 @@
-"""One database for each kind and module, emptied before each test."""
+"""Outbox fixtures. Each test module gets one database per server, which is emptied before each test."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,12 +17,12 @@ EVERY_DATABASE = [
 
 @pytest.fixture(scope="module", params=EVERY_DATABASE)
 def shared_outbox(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlOutbox]:
-    """To choose databases, parametrise this one with `indirect=True`."""
+    """Yield the module's outbox. To select databases, parametrize this fixture with `indirect=True`."""
     if request.param == "sqlite":
-        yield from _opened(f"sqlite:///{Path(tmp_path_factory.mktemp('store')) / 'outbox.db'}")
+        yield from _open_outbox(f"sqlite:///{Path(tmp_path_factory.mktemp('store')) / 'outbox.db'}")
         return
     with fresh_database(_need(request, request.param).url) as url:
-        yield from _opened(url)
+        yield from _open_outbox(url)
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def outbox(shared_outbox: SqlOutbox) -> SqlOutbox:
     return shared_outbox
 
 
-def _opened(url: str) -> Iterator[SqlOutbox]:
+def _open_outbox(url: str) -> Iterator[SqlOutbox]:
     outbox = SqlOutbox(url)
     yield outbox
     outbox.close()

@@ -1,4 +1,4 @@
-"""A broker whose every answer is thrown by dice, and which writes down what arrived."""
+"""A fake broker that returns random outcomes and records the messages that arrive."""
 
 import threading
 import time
@@ -20,11 +20,11 @@ from pillarbox.brokers.publishing import (
     Withheld,
 )
 from pillarbox.events.message import Message
-from tests.property.fate import Fate, dead_broker
+from tests.property.faults import FaultInjector, crashed_publisher_error
 
 
 class Arrival(NamedTuple):
-    """One message at the broker, in the order of arrival."""
+    """A message that the broker received, with the relay that published it."""
 
     relay: str
     message: Message
@@ -32,8 +32,8 @@ class Arrival(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Odds:
-    """Chances for each message. ``outage``: that a whole call finds the broker away."""
+class FaultRates:
+    """The probability of each fault. ``outage`` and ``slow`` apply to a whole call, the others to each message."""
 
     retryable: float = 0.0
     permanent: float = 0.0
@@ -43,32 +43,32 @@ class Odds:
     slow: float = 0.0
 
 
-def odds_of(dice: Random) -> Odds:
-    """Some relays see a calm broker, some a stormy one."""
-    storm = dice.choice((0.0, 1.0, 2.0, 4.0))
-    return Odds(
-        retryable=0.05 * storm,
-        permanent=0.01 * storm,
-        unknown=0.04 * storm,
-        destination_outage=0.02 * storm,
-        outage=0.04 * storm,
-        slow=0.1 * storm,
+def random_fault_rates(rng: Random) -> FaultRates:
+    """Return fault rates for one relay, ranging from no faults to many."""
+    factor = rng.choice((0.0, 1.0, 2.0, 4.0))
+    return FaultRates(
+        retryable=0.05 * factor,
+        permanent=0.01 * factor,
+        unknown=0.04 * factor,
+        destination_outage=0.02 * factor,
+        outage=0.04 * factor,
+        slow=0.1 * factor,
     )
 
 
 class Broker:
-    """What arrived, of all relays. ``calm`` ends all trouble, so that a round can end."""
+    """The broker shared by all relays of a round. ``stop_faults`` ends fault injection so the round can finish."""
 
     def __init__(self) -> None:
         self.arrivals: list[Arrival] = []
         self.faults: Counter[str] = Counter()
-        self.failed: set[tuple[str, str]] = set()  # event id and destination of whatever was not confirmed at once
-        self.calm = False
+        self.failed: set[tuple[str, str]] = set()  # (event ID, destination) of each failed publish
+        self.faults_stopped = False
         self._offsets: Counter[str] = Counter()
         self._lock = threading.Lock()
 
-    def take(self, relay: str, message: Message) -> Confirmed:
-        """It is in."""
+    def store(self, relay: str, message: Message) -> Confirmed:
+        """Store a message and confirm it."""
         with self._lock:
             offset = self._offsets[message.destination]
             self._offsets[message.destination] += 1
@@ -76,55 +76,55 @@ class Broker:
         return Confirmed(0, offset)
 
     def fail(self, message: Message) -> None:
-        """It was not confirmed at once."""
+        """Record that an attempt to publish the message failed."""
         self.failed.add((message.event_id, message.destination))
 
-    def calm_down(self) -> None:
-        """From now on everything is confirmed."""
-        self.calm = True
+    def stop_faults(self) -> None:
+        """Confirm every message from now on."""
+        self.faults_stopped = True
 
     def count(self, fault: str) -> None:
-        """One more of this kind."""
+        """Count an injected fault."""
         with self._lock:
             self.faults[fault] += 1
 
 
-class DicePublisher:
-    """One relay's connection. Gapless: after what was not confirmed, nothing of its key goes out in the call."""
+class FaultyPublisher:
+    """One relay's publisher. After a message fails, later messages with its ordering key in that call are withheld."""
 
     capabilities = PublisherCapabilities(scheme="dice", positions=True, headers=True)
 
-    def __init__(self, broker: Broker, fate: Fate, odds: Odds, random: Random) -> None:
+    def __init__(self, broker: Broker, injector: FaultInjector, rates: FaultRates, random: Random) -> None:
         self._broker = broker
-        self._fate = fate
-        self._odds = odds
+        self._injector = injector
+        self._rates = rates
         self._random = random
-        # Whether rounds have few partitions or many.
+        # This capability determines whether the relay's batches span few partitions or many.
         self.capabilities = self.capabilities._replace(one_in_flight_per_key=random.random() < 0.5)
-        self._under_way: list[set[OrderingKey | None]] = []
+        self._in_flight: list[set[OrderingKey | None]] = []
 
     def open(self) -> None:
-        """Nothing to connect."""
+        """Do nothing, because there is no connection."""
 
     def close(self) -> None:
-        """Nothing to disconnect."""
+        """Do nothing, because there is no connection."""
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """See ports.Publisher."""
-        if self._hits(self._odds.slow):
-            self._broker.count("slow answer")
+        """Publish the messages and inject random faults. Implements Publisher."""
+        if self._occurs(self._rates.slow):
+            self._broker.count("slow response")
             time.sleep(self._random.random() * 0.1)
-        if self._hits(self._odds.outage):
+        if self._occurs(self._rates.outage):
             self._broker.count("outage")
             return [Unavailable("outage")] * len(messages)
         batch = MessageBatch(messages, unordered)
         blocked: set[OrderingKey | None] = set()
         outcomes: list[Outcome] = []
         for index, message in enumerate(messages):
-            if not self._fate.boundary():
-                raise dead_broker(self._fate)
+            if not self._injector.boundary():
+                raise crashed_publisher_error(self._injector)
             key = batch.ordering_key(index)
-            outcome = Withheld("behind") if key in blocked else self._one(message)
+            outcome = Withheld("behind") if key in blocked else self._publish_one(message)
             if key is not None and not isinstance(outcome, Confirmed):
                 blocked.add(key)
             if not isinstance(outcome, Confirmed | Withheld):
@@ -133,40 +133,40 @@ class DicePublisher:
         return outcomes
 
     def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
-        """See ports.PipelinedPublisher: all that it may do to a batch, it does while the one before is not awaited."""
+        """Publish a batch immediately, even if an earlier one is still in flight. Implements PipelinedPublisher."""
         batch = MessageBatch(messages, unordered)
         keys = {batch.ordering_key(index) for index in range(len(messages))} - {None}
-        assert all(keys.isdisjoint(others) for others in self._under_way), "two batches under way share an ordering key"
+        assert all(keys.isdisjoint(others) for others in self._in_flight), "two batches in flight share an ordering key"
         outcomes = self.publish(messages, unordered)
-        self._under_way.append(keys)
+        self._in_flight.append(keys)
 
         def wait(seconds: float) -> list[Outcome]:
-            self._under_way.remove(keys)
+            self._in_flight.remove(keys)
             return outcomes
 
         return wait
 
-    def _one(self, message: Message) -> Outcome:
-        odds = self._odds
-        if self._hits(odds.retryable):
-            self._broker.count("refused for now")
+    def _publish_one(self, message: Message) -> Outcome:
+        rates = self._rates
+        if self._occurs(rates.retryable):
+            self._broker.count("transient rejection")
             return Rejected("not now", permanent=False)
-        if self._hits(odds.permanent):
-            self._broker.count("refused for good")
+        if self._occurs(rates.permanent):
+            self._broker.count("permanent rejection")
             return Rejected("never", permanent=True)
-        if self._hits(odds.destination_outage):
+        if self._occurs(rates.destination_outage):
             self._broker.count("destination outage")
             return Unavailable("no leader", broker_reachable=True)
-        if self._hits(odds.unknown):
+        if self._occurs(rates.unknown):
             return self._unknown(message)
-        return self._broker.take(self._fate.name, message)
+        return self._broker.store(self._injector.name, message)
 
     def _unknown(self, message: Message) -> Unknown:
         kind = self._random.randrange(4)
-        self._broker.count("answer lost, arrived" if kind & 1 else "answer lost, not arrived")
+        self._broker.count("response lost, message stored" if kind & 1 else "response lost, message not stored")
         if kind & 1:
-            self._broker.take(self._fate.name, message)
+            self._broker.store(self._injector.name, message)
         return Unknown("no answer", destination_healthy=kind < 2)
 
-    def _hits(self, chance: float) -> bool:
-        return not self._broker.calm and self._random.random() < chance
+    def _occurs(self, probability: float) -> bool:
+        return not self._broker.faults_stopped and self._random.random() < probability

@@ -1,4 +1,4 @@
-"""What must be true when a round has ended."""
+"""The invariants that must hold at the end of a round."""
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
@@ -8,90 +8,98 @@ from sqlalchemy import Engine
 
 from pillarbox.inbox import Inbox
 from tests.property.broker import Arrival, Broker
-from tests.property.worlds import UNORDERED, Rows
+from tests.property.harnesses import UNORDERED, Rows
 
 
-def unfinished(rows: Rows) -> list[str]:
-    """What still has to happen: nothing may be ready or waiting, but behind what was given up."""
-    found = [f"{number} is ready" for number in sorted(rows.ready)]
-    dead_streams = {rows.ordering_key(*key) for key, state in rows.parked.items() if state == "DEAD"}
+def find_unfinished(rows: Rows) -> list[str]:
+    """Describe the remaining work. Only dead letters and the events held behind them may remain at the end."""
+    remaining = [f"{row_id} is ready" for row_id in sorted(rows.ready)]
+    dead_keys = {rows.ordering_key(*key) for key, state in rows.parked.items() if state == "DEAD"}
     for key, state in sorted(rows.parked.items()):
         ordering_key = rows.ordering_key(*key)
         if state == "DEAD" or (state == "HELD" and rows.holds.get(ordering_key) == "dead"):
             continue
-        found.append(f"{key} is {state} ({rows.errors[key]}), hold {rows.holds.get(ordering_key)}")
-    found += [f"hold {ordering_key} {mode}" for ordering_key, mode in rows.holds.items() if mode != "dead"]
-    found += [
-        f"hold {s} has no dead head" for s, mode in rows.holds.items() if mode == "dead" and s not in dead_streams
+        remaining.append(f"{key} is {state} ({rows.errors[key]}), hold {rows.holds.get(ordering_key)}")
+    remaining += [f"hold {ordering_key} {mode}" for ordering_key, mode in rows.holds.items() if mode != "dead"]
+    remaining += [
+        f"hold {key} has no dead head" for key, mode in rows.holds.items() if mode == "dead" and key not in dead_keys
     ]
-    return found
+    return remaining
 
 
-def wrong(rows: Rows, broker: Broker, withdrawn: Collection[str], *, skips: bool) -> Iterator[str]:
-    """Everything that is wrong."""
-    yield from _order(rows, broker, skips=skips)
-    yield from _losses(rows, broker)
-    yield from _receipts(rows, broker)
+def find_violations(rows: Rows, broker: Broker, rolled_back: Collection[str], *, skips: bool) -> Iterator[str]:
+    """Yield a description of each ordering error, lost event, wrong receipt and ghost message."""
+    yield from _check_order(rows, broker, skips=skips)
+    yield from _check_losses(rows, broker)
+    yield from _check_receipts(rows, broker)
     for arrival in broker.arrivals:
-        if arrival.message.event_id in withdrawn:
-            yield f"a ghost: {arrival} was rolled back"
+        if arrival.message.event_id in rolled_back:
+            yield f"ghost message: {arrival} was rolled back"
 
 
-def _order(rows: Rows, broker: Broker, *, skips: bool) -> Iterator[str]:
-    numbers = {messages[0].event_id: number for number, messages in rows.events.items()}
-    free = {messages[0].event_id for messages in rows.events.values() if messages[0].event_type == UNORDERED}
+def _check_order(rows: Rows, broker: Broker, *, skips: bool) -> Iterator[str]:
+    row_ids = {messages[0].event_id: row_id for row_id, messages in rows.events.items()}
+    unordered = {messages[0].event_id for messages in rows.events.values() if messages[0].event_type == UNORDERED}
     first: dict[tuple[str, str], dict[int, int]] = defaultdict(dict)
-    for at, arrival in enumerate(broker.arrivals):
+    for index, arrival in enumerate(broker.arrivals):
         message = arrival.message
         if (
             message.key is None
-            or message.event_id in free
+            or message.event_id in unordered
             or (skips and (message.event_id, message.destination) in broker.failed)
         ):
             continue
-        first[message.destination, message.key].setdefault(numbers.get(message.event_id, -1), at)
-    for ordering_key, found in first.items():
-        if list(found) != sorted(found):
-            yield f"out of order in {ordering_key}: first occurrences of {list(found)}"
+        first[message.destination, message.key].setdefault(row_ids.get(message.event_id, -1), index)
+    for ordering_key, first_arrivals in first.items():
+        if list(first_arrivals) != sorted(first_arrivals):
+            yield f"out of order in {ordering_key}: first occurrences of {list(first_arrivals)}"
     if not skips:
-        yield from _gaps(rows, first)
+        yield from _check_gaps(rows, first)
 
 
-def _gaps(rows: Rows, first: dict[tuple[str, str], dict[int, int]]) -> Iterator[str]:
-    """Under hold, no event of a key is at the broker while an earlier one is not."""
-    for (destination, key), found in first.items():
-        ordered = {n: ms for n, ms in rows.events.items() if ms[0].key == key and ms[0].event_type != UNORDERED}
-        mine = [number for number, messages in ordered.items() if destination in {one.destination for one in messages}]
-        if missing := [number for number in mine if number < max(found) and number not in found]:
-            yield f"sent although {missing} was not, in {(destination, key)}: {list(found)}"
+def _check_gaps(rows: Rows, first: dict[tuple[str, str], dict[int, int]]) -> Iterator[str]:
+    """Check that no event arrived while an earlier event of its key is missing, as the hold policy requires."""
+    for (destination, key), first_arrivals in first.items():
+        ordered = {
+            row_id: messages
+            for row_id, messages in rows.events.items()
+            if messages[0].key == key and messages[0].event_type != UNORDERED
+        }
+        expected = [
+            row_id
+            for row_id, messages in ordered.items()
+            if destination in {message.destination for message in messages}
+        ]
+        if missing := [row_id for row_id in expected if row_id < max(first_arrivals) and row_id not in first_arrivals]:
+            yield f"sent although {missing} was not, in {(destination, key)}: {list(first_arrivals)}"
 
 
-def _losses(rows: Rows, broker: Broker) -> Iterator[str]:
-    arrived = Counter((one.message.event_id, one.message.destination) for one in broker.arrivals)
-    for number, messages in rows.events.items():
+def _check_losses(rows: Rows, broker: Broker) -> Iterator[str]:
+    arrived = Counter((arrival.message.event_id, arrival.message.destination) for arrival in broker.arrivals)
+    for row_id, messages in rows.events.items():
         for destination_no, message in enumerate(messages):
-            places = [(number, destination_no) in one for one in (rows.ready, rows.parked, rows.receipts)]
-            if sum(places) != 1:
-                yield f"({number}, {destination_no}) is in {sum(places)} places (ready, parked, receipts): {places}"
-            if (number, destination_no) in rows.receipts and not arrived[message.event_id, message.destination]:
-                yield f"({number}, {destination_no}) has a receipt, but is not at the broker"
+            in_tables = [(row_id, destination_no) in table for table in (rows.ready, rows.parked, rows.receipts)]
+            if sum(in_tables) != 1:
+                yield f"({row_id}, {destination_no}) is in {sum(in_tables)} of (ready, parked, receipts): {in_tables}"
+            if (row_id, destination_no) in rows.receipts and not arrived[message.event_id, message.destination]:
+                yield f"({row_id}, {destination_no}) has a receipt, but is not at the broker"
 
 
-def _receipts(rows: Rows, broker: Broker) -> Iterator[str]:
+def _check_receipts(rows: Rows, broker: Broker) -> Iterator[str]:
     offsets: dict[tuple[str, str], set[int]] = defaultdict(set)
     for arrival in broker.arrivals:
         offsets[arrival.message.event_id, arrival.message.destination].add(arrival.offset)
-    for (number, destination_no), receipt in rows.receipts.items():
-        message = rows.events[number][destination_no]
+    for (row_id, destination_no), receipt in rows.receipts.items():
+        message = rows.events[row_id][destination_no]
         if receipt.offset is not None and receipt.offset not in offsets[message.event_id, message.destination]:
-            yield f"the receipt of ({number}, {destination_no}) names offset {receipt.offset}, which is not its"
+            yield f"the receipt of ({row_id}, {destination_no}) has the wrong offset {receipt.offset}"
 
 
-def effects(engine: Engine, arrivals: list[Arrival], random: Random) -> Iterator[str]:
-    """Apply what arrived through the real inbox, with crashes and redeliveries; every effect must be there once."""
-    at = 0
-    while at < len(arrivals):
-        batch = arrivals[at : at + random.randint(1, 20)]
+def check_inbox_effects(engine: Engine, arrivals: list[Arrival], random: Random) -> Iterator[str]:
+    """Consume the arrivals through the real inbox with crashes and redeliveries, and check each is applied once."""
+    index = 0
+    while index < len(arrivals):
+        batch = arrivals[index : index + random.randint(1, 20)]
         crashes = random.random() < 0.2
         with engine.connect() as connection:
             for arrival in batch:
@@ -100,14 +108,14 @@ def effects(engine: Engine, arrivals: list[Arrival], random: Random) -> Iterator
                 connection.rollback()
             else:
                 connection.commit()
-        # After a crash all of it comes again; sometimes the acknowledgement is lost, and a part comes again.
-        at += 0 if crashes else random.randint(1, len(batch)) if random.random() < 0.2 else len(batch)
+        # A crash redelivers the whole batch. A lost acknowledgment redelivers a part of it.
+        index += 0 if crashes else random.randint(1, len(batch)) if random.random() < 0.2 else len(batch)
     with engine.connect() as connection:
         rows = connection.exec_driver_sql("SELECT consumer, event_id, COUNT(*) FROM effect GROUP BY 1, 2").all()
     for consumer, event_id, count in rows:
         if count != 1:
             yield f"{consumer} applied {event_id} {count} times"
-    expected = {(one.message.destination, one.message.event_id) for one in arrivals}
+    expected = {(arrival.message.destination, arrival.message.event_id) for arrival in arrivals}
     if missing := expected - {(row[0], row[1]) for row in rows}:
         yield f"never applied: {missing}"
 

@@ -1,4 +1,4 @@
-"""A relay as a process, for rounds that really kill: a role for the lab's fork server."""
+"""The entry point of a relay process, which the lab's fork server starts for rounds that send real signals."""
 
 import logging
 import os
@@ -17,29 +17,32 @@ from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.processes.child import LabConnection, Task
-from tests.property.broker import DicePublisher, odds_of
-from tests.property.fate import Fate
-from tests.property.files import FileBroker
+from tests.property.broker import FaultyPublisher, random_fault_rates
+from tests.property.faults import FaultInjector
+from tests.property.file_broker import FileBroker
 
-PACE = {
+TIMING_CONSTANTS = {
     "REBALANCE_INTERVAL": leases,
     "WATERMARK_INTERVAL": housekeeping,
     "TRANSACTION_LIST_DELAY": watermark,
     "HEARTBEAT_SECONDS": reader,
     "CHECKPOINT_SECONDS": reader,
 }
-"""Constants that are in a child what the test has made them."""
+"""Timing constants and their modules. The test passes its own values for them to the relay process."""
 
 
-class AtWork(Fate):
-    """A kill from outside mostly hits a relay that waits. So the first of a round to have taken some steps of sending
-    kills itself: at a fault point, between two messages, or wherever it is a moment later."""
+class SelfKillingInjector(FaultInjector):
+    """Kills the relay process while it is publishing.
 
-    def __init__(self, name: str, broker: FileBroker, dice: Random) -> None:
+    A signal from outside usually hits an idle relay. Therefore, the first relay of a round to complete a random number
+    of steps kills itself: at a fault point, between two messages, or after a short delay.
+    """
+
+    def __init__(self, name: str, broker: FileBroker, rng: Random) -> None:
         super().__init__(name)
         self._broker = broker
-        self._steps = dice.randint(1, 25)
-        self._delay = dice.choice((0, 0, dice.random() * 0.1))
+        self._steps = rng.randint(1, 25)
+        self._delay = rng.choice((0, 0, rng.random() * 0.1))
 
     def boundary(self, before: str = "a message") -> bool:
         self._steps -= 1
@@ -58,20 +61,20 @@ class AtWork(Fate):
 
 
 def relay(task: Task, lab: LabConnection) -> None:
-    """Run until SIGTERM."""
+    """Run a relay until it receives SIGTERM."""
     logging.disable(logging.CRITICAL)
-    for name, module in PACE.items():
-        setattr(module, name, task["pace"][name])
+    for name, module in TIMING_CONSTANTS.items():
+        setattr(module, name, task["timing"][name])
     random, broker = Random(task["seed"]), FileBroker(Path(task["path"]))
     settings = RelaySettings(**{**task["settings"], "retry": RetryPolicy(**task["settings"]["retry"])})
     store = ModeSwitchingStore(relay_engine(task["url"]), relay_id=task["relay"], lease=settings.lease)
-    fate = AtWork(task["relay"], broker, random)
-    faultpoints.attach(fate.boundary)
-    publisher = DicePublisher(broker, fate, odds_of(random), random)
-    found = RelayLoop(store, publisher, settings, transaction_log=store)
-    signal.signal(signal.SIGTERM, lambda *_: found.stop())
+    injector = SelfKillingInjector(task["relay"], broker, random)
+    faultpoints.attach(injector.boundary)
+    publisher = FaultyPublisher(broker, injector, random_fault_rates(random), random)
+    relay_loop = RelayLoop(store, publisher, settings, transaction_log=store)
+    signal.signal(signal.SIGTERM, lambda *_: relay_loop.stop())
     lab.report("up")
-    found.run()
+    relay_loop.run()
 
 
 ROLES = {"relay": relay}

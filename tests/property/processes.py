@@ -1,4 +1,4 @@
-"""Relays as processes: SIGKILL, SIGSTOP and SIGTERM are what they are."""
+"""Relays that run as processes and receive real SIGKILL, SIGSTOP and SIGTERM signals."""
 
 import signal
 import threading
@@ -14,52 +14,52 @@ from pillarbox.relay.settings import RelaySettings
 from pillarbox_lab.processes.launcher import Launcher, modules_for
 from tests.property import child
 from tests.property.broker import Broker
-from tests.property.files import FileBroker
-from tests.property.rounds import Kind
-from tests.property.worlds import SqlWorld, World
+from tests.property.file_broker import FileBroker
+from tests.property.harnesses import Harness, SqlHarness
+from tests.property.rounds import FaultKind
 
-MILLISECONDS = 0.008  # for each boundary that a thread would pass
-
-
-def launcher_for(world: SqlWorld) -> Launcher:
-    """With all that a relay would import."""
-    return Launcher(child.__name__, [*modules_for(world.url, None), type(get_log_source(world.engine)).__module__])
+SECONDS_PER_BOUNDARY = 0.008  # converts the boundary counts of threaded relays to a delay
 
 
-class Child:
-    """Implements Alive."""
+def launcher_for(harness: SqlHarness) -> Launcher:
+    """Return a launcher that preloads all modules that a relay imports."""
+    return Launcher(child.__name__, [*modules_for(harness.url, None), type(get_log_source(harness.engine)).__module__])
+
+
+class ProcessRelay:
+    """A relay in its own process. Implements RunningRelay."""
 
     def __init__(
-        self, launcher: Launcher, world: World, broker: Broker, random: Random, name: str, settings: RelaySettings
+        self, launcher: Launcher, harness: Harness, broker: Broker, random: Random, name: str, settings: RelaySettings
     ) -> None:
         self.name = name
         self.error: BaseException | None = None
         task = {
             "relay": name,
-            "url": cast("SqlWorld", world).url,
+            "url": cast("SqlHarness", harness).url,
             "path": str(cast("FileBroker", broker).path),
             "seed": random.random(),
             "settings": asdict(settings),
-            "pace": {name: getattr(module, name) for name, module in child.PACE.items()},
+            "timing": {name: getattr(module, name) for name, module in child.TIMING_CONSTANTS.items()},
         }
         self._log = launcher.log_of(name)
         self._process = launcher.start("relay", task, log=self._log)
         self._process.reach("up", timeout=60)
 
     @property
-    def works(self) -> bool:
+    def is_running(self) -> bool:
         return not self._process.has_exited
 
     def kill(self, after: int) -> None:
-        self._later(after * MILLISECONDS, lambda: self._signal(signal.SIGKILL))
+        self._later(after * SECONDS_PER_BOUNDARY, lambda: self._signal(signal.SIGKILL))
 
-    def sleep(self, after: int, seconds: float, dice: Random) -> Kind:
-        self._later(after * MILLISECONDS, lambda: self._signal(signal.SIGSTOP))
-        self._later(after * MILLISECONDS + seconds, lambda: self._signal(signal.SIGCONT))
+    def sleep(self, after: int, seconds: float, rng: Random) -> FaultKind:
+        self._later(after * SECONDS_PER_BOUNDARY, lambda: self._signal(signal.SIGSTOP))
+        self._later(after * SECONDS_PER_BOUNDARY + seconds, lambda: self._signal(signal.SIGCONT))
         return "stall"
 
     def drop_responses(self, count: int) -> None:
-        """Cannot be done to a process from outside; connections that are cut do it."""
+        """Do nothing. For a process, only a terminated connection can lose a response."""
 
     def leave(self) -> None:
         self._signal(signal.SIGTERM)
@@ -76,11 +76,11 @@ class Child:
         return Counter({"process killed": int(how == "signal 9")})
 
     def _signal(self, number: signal.Signals) -> None:
-        if self.works:
+        if self.is_running:
             self._process.signal(number)
 
     @staticmethod
-    def _later(seconds: float, strike: Callable[[], None]) -> None:
-        timer = threading.Timer(seconds, strike)
+    def _later(seconds: float, action: Callable[[], None]) -> None:
+        timer = threading.Timer(seconds, action)
         timer.daemon = True
         timer.start()

@@ -1,4 +1,7 @@
-"""One round: writers, relays and faults, all from one seed (but for the threads' own interleaving)."""
+"""A round: a short run of writers, relays and random faults, followed by a check of the invariants.
+
+The seed determines every random choice, but not the interleaving of threads.
+"""
 
 import time
 import traceback
@@ -10,22 +13,33 @@ from typing import Literal, NamedTuple, Protocol, cast
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.retry import RetryPolicy
 from tests.property.broker import Broker
-from tests.property.checks import effects, unfinished, wrong
-from tests.property.log_world import LogWorld
-from tests.property.worlds import SqlWorld, World
+from tests.property.cdc_harness import CdcRoundHarness
+from tests.property.checks import check_inbox_effects, find_unfinished, find_violations
+from tests.property.harnesses import Harness, SqlHarness
 from tests.property.writers import Writer
 
 DEADLINE = 40.0
 
-Kind = Literal["kill", "stall", "suspend", "lost answers", "cut", "stop", "join", "replay", "move"]
-KINDS: tuple[Kind, ...] = ("kill", "kill", "stall", "stall", "suspend", "lost answers", "cut", "stop", "join", "replay")
+FaultKind = Literal["kill", "stall", "suspend", "lost responses", "cut", "stop", "join", "replay", "switch"]
+FAULT_KINDS: tuple[FaultKind, ...] = (
+    "kill",
+    "kill",
+    "stall",
+    "stall",
+    "suspend",
+    "lost responses",
+    "cut",
+    "stop",
+    "join",
+    "replay",
+)
 
 
-class Outcome(NamedTuple):
-    """What a round came to."""
+class RoundResult(NamedTuple):
+    """The violations, counts and history of a round."""
 
     seed: int
-    wrong: list[str]
+    violations: list[str]
     faults: Counter[str]
     events: int
     arrivals: int
@@ -33,183 +47,185 @@ class Outcome(NamedTuple):
     seconds: float
 
 
-class Alive(Protocol):
-    """A relay at work, whichever way; what may happen to it happens a little later."""
+class RunningRelay(Protocol):
+    """A running relay, either a thread or a process. Faults take effect after ``after`` more boundaries."""
 
     name: str
     error: BaseException | None
 
     @property
-    def works(self) -> bool:
-        """True unless it is dead, or has ended."""
+    def is_running(self) -> bool:
+        """Return True unless the relay has crashed or stopped."""
         ...
 
     def kill(self, after: int) -> None:
-        """SIGKILL."""
+        """Crash the relay, as SIGKILL does."""
         ...
 
-    def sleep(self, after: int, seconds: float, dice: Random) -> Kind:
-        """SIGSTOP, and CONT; returns which kind it is."""
+    def sleep(self, after: int, seconds: float, rng: Random) -> FaultKind:
+        """Pause the relay, as SIGSTOP and SIGCONT do, and return the kind of pause."""
         ...
 
     def drop_responses(self, count: int) -> None:
-        """The database's, to what was committed."""
+        """Drop the database's responses to the next ``count`` commits."""
         ...
 
     def leave(self) -> None:
-        """SIGTERM."""
+        """Ask the relay to stop, as SIGTERM does."""
         ...
 
     def end(self) -> Counter[str]:
-        """Stop and join; a dead one, too. What it has seen, by kind."""
+        """Stop the relay, wait for it to exit, and return its fault counts. This also works after a crash."""
         ...
 
 
-Hire = Callable[[World, Broker, Random, str, RelaySettings], Alive]
+RelayFactory = Callable[[Harness, Broker, Random, str, RelaySettings], RunningRelay]
 
 
 class Round:
-    """Runs once."""
+    """A single round. Do not reuse an instance."""
 
-    def __init__(self, world: World, seed: int, broker: Broker, hire: Hire) -> None:
-        self._world = world
+    def __init__(self, harness: Harness, seed: int, broker: Broker, start_relay: RelayFactory) -> None:
+        self._harness = harness
         self._seed = seed
         self._random = Random(seed)
         self._broker = broker
-        self._hire = hire
-        self._living: list[Alive] = []
-        self._all: list[Alive] = []
+        self._start_relay = start_relay
+        self._active_relays: list[RunningRelay] = []
+        self._all_relays: list[RunningRelay] = []
         self._faults: Counter[str] = Counter()
         self._history: list[str] = []
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self._skips = self._random.random() < 0.2
-        patient = self._random.random() < 0.3  # heads wait for so long that others' stalls end meanwhile
+        slow_retries = self._random.random() < 0.3  # retries wait long enough for a paused relay to resume
         self._settings = RelaySettings(
-            lease=world.lease,
-            broker_deadline=world.lease / 2.5,
+            lease=harness.lease,
+            broker_deadline=harness.lease / 2.5,
             batch=self._random.choice((1, 3, 10, 50)),
-            retry=RetryPolicy(0.5, 0.5, 6, False) if patient else RetryPolicy(0.01, 0.05, self._random.choice((2, 6))),
-            poll_min=0.002 * world.leisure,
-            poll_max=0.05 * world.leisure,
-            due_interval=0.02 * world.leisure,
+            retry=RetryPolicy(0.5, 0.5, 6, False)
+            if slow_retries
+            else RetryPolicy(0.01, 0.05, self._random.choice((2, 6))),
+            poll_min=0.002 * harness.interval_factor,
+            poll_max=0.05 * harness.interval_factor,
+            due_interval=0.02 * harness.interval_factor,
             probe_interval=0.05,
             linger=0.1,
             on_failure="skip" if self._skips else "hold",
         )
 
-    def run(self) -> Outcome:
-        """The whole of it."""
-        dice = self._random
-        self._tell(f"{self._settings}")
-        for _ in range(dice.randint(1, 3)):
-            self._join()
-        keys = dice.choice((1, 2, 3, 3, 6))
-        writers = [Writer(self._world, Random(dice.random()), keys, self._tell) for _ in range(dice.randint(2, 3))]
-        threads = [writer.start(dice.randint(3, 7)) for writer in writers]
-        for _ in range(dice.randint(1, 4)):
-            time.sleep(dice.random() * 0.25)
-            self._fault(dice.choice(KINDS + getattr(self._world, "more_faults", ())))
-        if isinstance(self._world, LogWorld) and dice.random() < 0.5:  # for the reader that takes over, too
+    def run(self) -> RoundResult:
+        """Run the round and return its result."""
+        rng = self._random
+        self._log(f"{self._settings}")
+        for _ in range(rng.randint(1, 3)):
+            self._add_relay()
+        keys = rng.choice((1, 2, 3, 3, 6))
+        writers = [Writer(self._harness, Random(rng.random()), keys, self._log) for _ in range(rng.randint(2, 3))]
+        threads = [writer.start(rng.randint(3, 7)) for writer in writers]
+        for _ in range(rng.randint(1, 4)):
+            time.sleep(rng.random() * 0.25)
+            self._inject_fault(rng.choice(FAULT_KINDS + getattr(self._harness, "extra_faults", ())))
+        if isinstance(self._harness, CdcRoundHarness) and rng.random() < 0.5:  # give a new reader events too
             time.sleep(self._settings.lease)
             threads.append(writers[0].start(3))
         for thread in threads:
             thread.join(60)
         self._faults["late commit"] += sum(writer.late for writer in writers)
-        self._faults["rolled back event"] += sum(len(writer.withdrawn) for writer in writers)
+        self._faults["rolled back event"] += sum(len(writer.rolled_back) for writer in writers)
         self._faults["writer cut off"] += sum(writer.lost for writer in writers)
-        self._tell("all is written")
-        self._calm_down()
-        found = self._wait_for_the_end()
-        self._tell("all is done")
-        for one in self._all:
-            self._faults.update(one.end())
-            if one.error is not None:
-                found.append(f"relay {one.name} raised " + "".join(traceback.format_exception(one.error)))
-        self._tell("all relays ended")
-        return self._judge(found, {event_id for writer in writers for event_id in writer.withdrawn})
+        self._log("all events are written")
+        self._stop_faults()
+        violations = self._wait_until_finished()
+        self._log("all events are processed")
+        for relay in self._all_relays:
+            self._faults.update(relay.end())
+            if relay.error is not None:
+                violations.append(f"relay {relay.name} raised " + "".join(traceback.format_exception(relay.error)))
+        self._log("all relays ended")
+        return self._check_invariants(violations, {event_id for writer in writers for event_id in writer.rolled_back})
 
     # Faults -------------------------------------------------------------------------------------------------------
 
-    def _fault(self, kind: Kind) -> None:
-        dice = self._random
-        victim = dice.choice(self._living)
-        boundaries = int(dice.expovariate(1 / 25))
-        self._tell(f"{kind} {victim.name} (after {boundaries})")
+    def _inject_fault(self, kind: FaultKind) -> None:
+        rng = self._random
+        victim = rng.choice(self._active_relays)
+        boundaries = int(rng.expovariate(1 / 25))
+        self._log(f"{kind} {victim.name} (after {boundaries})")
         if kind == "kill":
             victim.kill(boundaries)
             self._replace(victim)
         elif kind in ("stall", "suspend"):
-            kind = victim.sleep(boundaries, self._settings.lease * (1.2 + dice.random()), dice)
-        elif kind == "lost answers":
-            victim.drop_responses(dice.randint(1, 6))
+            kind = victim.sleep(boundaries, self._settings.lease * (1.2 + rng.random()), rng)
+        elif kind == "lost responses":
+            victim.drop_responses(rng.randint(1, 6))
         elif kind == "cut":
-            self._world.cut()
+            self._harness.cut()
         elif kind == "stop":
-            self._living.remove(victim)
+            self._active_relays.remove(victim)
             victim.leave()
             self._replace(victim)
-        elif kind == "join" and len(self._living) < 4:
-            self._join()
+        elif kind == "join" and len(self._active_relays) < 4:
+            self._add_relay()
         elif kind == "replay":
-            self._world.replay_dead()
-        elif kind == "move":
-            self._faults[cast("LogWorld", self._world).move(dice)] += 1
+            self._harness.replay_dead()
+        elif kind == "switch":
+            self._faults[cast("CdcRoundHarness", self._harness).switch_source(rng)] += 1
         self._faults[kind] += 1
 
-    def _replace(self, victim: Alive) -> None:
-        if victim in self._living and len(self._living) > 1:
-            self._living.remove(victim)
-        if self._random.random() < 0.7 or not [one for one in self._living if one is not victim]:
-            self._join()
+    def _replace(self, victim: RunningRelay) -> None:
+        if victim in self._active_relays and len(self._active_relays) > 1:
+            self._active_relays.remove(victim)
+        if self._random.random() < 0.7 or not [relay for relay in self._active_relays if relay is not victim]:
+            self._add_relay()
 
-    def _join(self) -> None:
-        name = f"r{self._seed}-{len(self._all)}"
-        one = self._hire(self._world, self._broker, Random(self._random.random()), name, self._settings)
-        self._living.append(one)
-        self._all.append(one)
-        self._tell(f"{name} joins")
+    def _add_relay(self) -> None:
+        name = f"r{self._seed}-{len(self._all_relays)}"
+        relay = self._start_relay(self._harness, self._broker, Random(self._random.random()), name, self._settings)
+        self._active_relays.append(relay)
+        self._all_relays.append(relay)
+        self._log(f"{name} joins")
 
-    def _calm_down(self) -> None:
-        self._broker.calm_down()
+    def _stop_faults(self) -> None:
+        self._broker.stop_faults()
         if self._random.random() < 0.5:
-            self._tell(f"replayed {self._world.replay_dead()}")
-        if not any(one.works for one in self._all):
-            self._join()
+            self._log(f"replayed {self._harness.replay_dead()}")
+        if not any(relay.is_running for relay in self._all_relays):
+            self._add_relay()
 
-    # The end ------------------------------------------------------------------------------------------------------
+    # Final checks -------------------------------------------------------------------------------------------------
 
-    def _wait_for_the_end(self) -> list[str]:
-        until, fewest = 0.0, float("inf")
-        while left := unfinished(self._world.rows()):
-            if len(left) < fewest:  # slow is not stuck
-                until, fewest = time.monotonic() + DEADLINE, len(left)
-            if time.monotonic() > until:
-                return [f"not done after {DEADLINE} s: {one}" for one in left]
-            if not any(one.works for one in self._all):
-                self._join()  # the last one died late
-            time.sleep(0.1 * self._world.leisure)
+    def _wait_until_finished(self) -> list[str]:
+        deadline, fewest = 0.0, float("inf")
+        while remaining := find_unfinished(self._harness.rows()):
+            if len(remaining) < fewest:  # extend the deadline while there is progress
+                deadline, fewest = time.monotonic() + DEADLINE, len(remaining)
+            if time.monotonic() > deadline:
+                return [f"not done after {DEADLINE} s: {item}" for item in remaining]
+            if not any(relay.is_running for relay in self._all_relays):
+                self._add_relay()  # a delayed fault crashed the last relay
+            time.sleep(0.1 * self._harness.interval_factor)
         return []
 
-    def _judge(self, found: list[str], withdrawn: set[str]) -> Outcome:
-        rows, arrivals = self._world.rows(), self._broker.arrivals
-        found += wrong(rows, self._broker, withdrawn, skips=self._skips)
-        if isinstance(self._world, SqlWorld):
-            found += effects(self._world.engine, arrivals, self._random)
-        numbers = {messages[0].event_id: number for number, messages in rows.events.items()}
-        for one in arrivals:
-            at = (one.message.destination, one.message.key, numbers.get(one.message.event_id))
-            self._history.append(f"arrived {at} by {one.relay}, offset {one.offset}")
+    def _check_invariants(self, violations: list[str], rolled_back: set[str]) -> RoundResult:
+        rows, arrivals = self._harness.rows(), self._broker.arrivals
+        violations += find_violations(rows, self._broker, rolled_back, skips=self._skips)
+        if isinstance(self._harness, SqlHarness):
+            violations += check_inbox_effects(self._harness.engine, arrivals, self._random)
+        row_ids = {messages[0].event_id: number for number, messages in rows.events.items()}
+        for arrival in arrivals:
+            delivery = (arrival.message.destination, arrival.message.key, row_ids.get(arrival.message.event_id))
+            self._history.append(f"arrived {delivery} by {arrival.relay}, offset {arrival.offset}")
         self._history += [f"{key}: {state}, {rows.errors[key]}" for key, state in sorted(rows.parked.items())]
         self._faults.update(self._broker.faults)
-        return Outcome(
+        return RoundResult(
             self._seed,
-            found,
+            violations,
             self._faults,
             len(rows.events),
             len(arrivals),
             self._history,
-            time.monotonic() - self._began,
+            time.monotonic() - self._started_at,
         )
 
-    def _tell(self, what: str) -> None:
-        self._history.append(f"{time.monotonic() - self._began:.3f} {what}")
+    def _log(self, entry: str) -> None:
+        self._history.append(f"{time.monotonic() - self._started_at:.3f} {entry}")

@@ -1,7 +1,7 @@
-"""Order, no loss, effect once: short rounds of writers, relays, failures and faults, each from a seed.
+"""Randomized rounds show that events keep their order, are never lost, and take effect once.
 
-``PILLARBOX_PROPERTY_SEED=1234`` plays that round alone. The interleaving of threads is not in the seed: a round that
-failed may need a few attempts. By hand: ``python -m tests.property.hunt mysql 1 200``.
+Set ``PILLARBOX_PROPERTY_SEED=1234`` to run only that round. The seed does not determine the interleaving of threads,
+so reproducing a failure may take several attempts. To run more, use ``python -m tests.property.runner mysql 1 200``.
 """
 
 import logging
@@ -15,19 +15,19 @@ import pytest
 
 from pillarbox.relay import housekeeping, leases, watermark
 from tests.matrix import in_rounds
-from tests.property.hunt import play
-from tests.property.rounds import Outcome
-from tests.property.worlds import MemoryWorld, SqlWorld
+from tests.property.harnesses import MemoryHarness, SqlHarness
+from tests.property.rounds import RoundResult
+from tests.property.runner import run_rounds
 from tests.servers import fresh_database
 from tests.services_fixtures import _need
 
-AT_ONCE = 6
+PARALLEL_ROUNDS = 6
 SERVERS = ("mysql", "postgres")
 
 
 @pytest.fixture(autouse=True)
-def quick_duties(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """In a round of a second, low marks and shares have to move, too. Logs of 100 rounds help nobody."""
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Shorten the intervals so that watermarks and rebalancing work within a round, and disable logging."""
     monkeypatch.setattr(leases, "REBALANCE_INTERVAL", 0.1)
     monkeypatch.setattr(housekeeping, "WATERMARK_INTERVAL", 0.02)
     monkeypatch.setattr(watermark, "TRANSACTION_LIST_DELAY", 0.11)
@@ -37,71 +37,72 @@ def quick_duties(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
-def worlds(request: pytest.FixtureRequest, server: str) -> Iterator[list[SqlWorld]]:
+def harnesses(request: pytest.FixtureRequest, server: str) -> Iterator[list[SqlHarness]]:
     url = _need(request, server).url
     with ExitStack() as stack:
-        found: list[SqlWorld] = []
-        for _ in range(AT_ONCE):
-            found.append(SqlWorld(stack.enter_context(fresh_database(url))))
-            stack.callback(found[-1].close)
-        yield found
+        created: list[SqlHarness] = []
+        for _ in range(PARALLEL_ROUNDS):
+            created.append(SqlHarness(stack.enter_context(fresh_database(url))))
+            stack.callback(created[-1].close)
+        yield created
 
 
 def seeds(first: int, count: int) -> Sequence[int]:
-    """Or the one that was asked for."""
+    """Return consecutive seeds, or only the seed in PILLARBOX_PROPERTY_SEED."""
     chosen = os.environ.get("PILLARBOX_PROPERTY_SEED")
     return [int(chosen)] if chosen else range(first, first + count)
 
 
-def report(outcomes: Sequence[Outcome]) -> None:
-    """Print the counts; fail with the seeds and histories of what went wrong."""
+def report(outcomes: Sequence[RoundResult]) -> None:
+    """Print the fault counts, and fail with the seeds and histories of the failed rounds."""
     faults: Counter[str] = Counter()
     for outcome in outcomes:
         faults.update(outcome.faults)
-    events, arrivals = sum(one.events for one in outcomes), sum(one.arrivals for one in outcomes)
+    events, arrivals = sum(outcome.events for outcome in outcomes), sum(outcome.arrivals for outcome in outcomes)
     print(
         f"{len(outcomes)} rounds, {events} events, {arrivals} arrivals, faults by kind:", dict(sorted(faults.items()))
     )
-    failed = [one for one in outcomes if one.wrong]
-    for one in failed[:3]:
-        print(f"== seed {one.seed}", *one.wrong, *one.history, sep="\n   ")
-    assert not failed, {one.seed: one.wrong for one in failed}
-    assert not faults["straggler swept up"], "an event below a watermark"
+    failed = [outcome for outcome in outcomes if outcome.violations]
+    for outcome in failed[:3]:
+        print(f"== seed {outcome.seed}", *outcome.violations, *outcome.history, sep="\n   ")
+    assert not failed, {outcome.seed: outcome.violations for outcome in failed}
+    assert not faults["event found below the watermark"], "a watermark advanced past an uncommitted event"
 
 
-def test_in_memory() -> None:
-    report(play([MemoryWorld() for _ in range(8)], seeds(1, 40)))
+def test_invariants_hold_in_memory() -> None:
+    report(run_rounds([MemoryHarness() for _ in range(8)], seeds(1, 40)))
 
 
 @pytest.mark.services
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("server", SERVERS)
 @in_rounds(12, long=30)
-def test_on_a_database(worlds: list[SqlWorld], rounds: int) -> None:
-    """M04 to M08."""
-    report(play(worlds, seeds(1_000, rounds)))
+def test_invariants_hold_on_a_database(harnesses: list[SqlHarness], rounds: int) -> None:
+    report(run_rounds(harnesses, seeds(1_000, rounds)))
 
 
 @pytest.mark.services
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.matrix("each_case")
-def test_with_processes_that_are_killed_and_stopped(worlds: list[SqlWorld], tmp_path: Path) -> None:
-    """C084: SIGKILL at any moment, SIGSTOP beyond the lease."""
-    report(play(worlds, seeds(2_000, 2), tmp_path))
+def test_invariants_hold_when_relay_processes_are_killed_and_paused(
+    harnesses: list[SqlHarness], tmp_path: Path
+) -> None:
+    """Relays receive SIGKILL at any moment, or SIGSTOP for longer than the lease."""
+    report(run_rounds(harnesses, seeds(2_000, 2), tmp_path))
 
 
 @pytest.mark.services
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("server", SERVERS)
-def test_50_rounds_with_processes(worlds: list[SqlWorld], tmp_path: Path) -> None:
-    report(play(worlds, seeds(20_000, 50), tmp_path))
+def test_50_rounds_with_processes(harnesses: list[SqlHarness], tmp_path: Path) -> None:
+    report(run_rounds(harnesses, seeds(20_000, 50), tmp_path))
 
 
 @pytest.mark.services
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("server", SERVERS)
-def test_500_rounds_on_a_database(worlds: list[SqlWorld]) -> None:
-    report(play(worlds, seeds(10_000, 500)))
+def test_500_rounds_on_a_database(harnesses: list[SqlHarness]) -> None:
+    report(run_rounds(harnesses, seeds(10_000, 500)))

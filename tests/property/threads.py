@@ -1,4 +1,4 @@
-"""Relays as threads of this process, with a fate of their own."""
+"""Relays that run as threads of the test process, each with its own fault injector."""
 
 import threading
 from collections import Counter
@@ -7,23 +7,26 @@ from random import Random
 from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.settings import RelaySettings
-from tests.property.broker import Broker, DicePublisher, odds_of
-from tests.property.fate import Fate, FatefulStore, Sleeper
-from tests.property.rounds import Kind
-from tests.property.worlds import World
+from tests.property.broker import Broker, FaultyPublisher, random_fault_rates
+from tests.property.faults import FaultInjector, FaultyStore, SuspendedClock
+from tests.property.harnesses import Harness
+from tests.property.rounds import FaultKind
 
 
-class Living:
-    """Implements Alive."""
+class ThreadRelay:
+    """A relay in a thread. Implements RunningRelay."""
 
-    def __init__(self, world: World, broker: Broker, random: Random, name: str, settings: RelaySettings) -> None:
+    def __init__(self, harness: Harness, broker: Broker, random: Random, name: str, settings: RelaySettings) -> None:
         self.name = name
-        self._fate = Fate(name)
+        self._injector = FaultInjector(name)
         self._suspends = random.random() < 0.5
-        publisher = DicePublisher(broker, self._fate, odds_of(random), random)
-        real = world.store(name, settings.lease)
-        store, log = FatefulStore(real, self._fate), real if isinstance(real, ModeSwitchingStore) else None
-        clock = Sleeper(self._fate) if self._suspends else None
+        publisher = FaultyPublisher(broker, self._injector, random_fault_rates(random), random)
+        real_store = harness.store(name, settings.lease)
+        store, log = (
+            FaultyStore(real_store, self._injector),
+            real_store if isinstance(real_store, ModeSwitchingStore) else None,
+        )
+        clock = SuspendedClock(self._injector) if self._suspends else None
         self._relay = RelayLoop(store, publisher, settings, clock=clock, transaction_log=log)
         self._raised: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -31,23 +34,23 @@ class Living:
 
     @property
     def error(self) -> BaseException | None:
-        """The dead say nothing."""
-        return None if self._fate.dead else self._raised
+        """Return the error that the relay raised, unless it was caused by a simulated crash."""
+        return None if self._injector.dead else self._raised
 
     @property
-    def works(self) -> bool:
-        return not self._fate.dead and self._thread.is_alive()
+    def is_running(self) -> bool:
+        return not self._injector.dead and self._thread.is_alive()
 
     def kill(self, after: int) -> None:
-        self._fate.die_after(after)
+        self._injector.die_after(after)
 
-    def sleep(self, after: int, seconds: float, dice: Random) -> Kind:
-        at = dice.choice((None, "read", "read_parked"))  # before a read is where it hurts most
-        self._fate.sleep_after(after if at is None else after // 10, seconds, at)
+    def sleep(self, after: int, seconds: float, rng: Random) -> FaultKind:
+        at = rng.choice((None, "read", "read_parked"))  # a pause before a read is the most dangerous
+        self._injector.sleep_after(after if at is None else after // 10, seconds, at)
         return "suspend" if self._suspends else "stall"
 
     def drop_responses(self, count: int) -> None:
-        self._fate.drop_responses(count)
+        self._injector.drop_responses(count)
 
     def leave(self) -> None:
         self._relay.stop()
@@ -56,18 +59,18 @@ class Living:
         self._relay.stop()
         self._thread.join(20)
         if self._thread.is_alive():
-            self._raised = self._raised or TimeoutError("does not stop")
+            self._raised = self._raised or TimeoutError("the relay did not stop")
         stats = self._relay.stats
         return Counter(
             {
                 "takeover seen as crash": stats.crashes_seen,
                 "partition lost": stats.partitions_lost,
-                "straggler swept up": stats.stragglers,
+                "event found below the watermark": stats.stragglers,
             }
         )
 
     def _run(self) -> None:
         try:
             self._relay.run()
-        except BaseException as error:  # noqa: BLE001 - whatever it is, the round reports it
+        except BaseException as error:  # noqa: BLE001 - the round reports every error
             self._raised = error

@@ -1,4 +1,4 @@
-"""Applications that write events: several at once, some slowly, some in vain."""
+"""Concurrent applications that write events. Some of their transactions are slow, and some roll back."""
 
 import threading
 import time
@@ -8,30 +8,30 @@ from random import Random
 
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from tests.property.worlds import AGGREGATES, UNORDERED, World, new_id
+from tests.property.harnesses import AGGREGATES, UNORDERED, Harness, new_id
 
-MADE = datetime(2026, 1, 1, tzinfo=UTC)
+OCCURRED_AT = datetime(2026, 1, 1, tzinfo=UTC)
 DESTINATIONS = ("orders", "audit", "mail")
 
 
-class Withdrawn(Exception):
-    """The application changed its mind: roll back."""
+class RollBack(Exception):
+    """Raised to make the application roll back its transaction."""
 
 
 class Writer:
-    """One application. ``withdrawn``: ids of events that were never committed."""
+    """An application that writes events. ``rolled_back`` has the IDs of the events that it rolled back."""
 
-    def __init__(self, world: World, random: Random, keys: int, tell: Callable[[str], None]) -> None:
-        self.withdrawn: set[str] = set()
+    def __init__(self, harness: Harness, random: Random, keys: int, log: Callable[[str], None]) -> None:
+        self.rolled_back: set[str] = set()
         self.late = 0
         self.lost = 0
-        self._world = world
+        self._harness = harness
         self._random = random
         self._keys = keys
-        self._tell = tell
+        self._log = log
 
     def start(self, transactions: int) -> threading.Thread:
-        """Write on a thread."""
+        """Run the transactions in a new thread and return the thread."""
         thread = threading.Thread(target=self._run, args=(transactions,), daemon=True)
         thread.start()
         return thread
@@ -40,33 +40,33 @@ class Writer:
         for _ in range(transactions):
             try:
                 self._transaction()
-            except Withdrawn:
+            except RollBack:
                 pass
-            except Exception as error:  # noqa: BLE001 - its connection was cut: committed or not, the tables will tell
+            except Exception as error:  # noqa: BLE001 - the connection was lost; the tables show whether it committed
                 self.lost += 1
-                self._tell(f"a writer lost its transaction: {type(error).__name__}")
+                self._log(f"a writer lost its transaction: {type(error).__name__}")
             time.sleep(self._random.random() * 0.03)
 
     def _transaction(self) -> None:
-        dice = self._random
-        keys = sorted(dice.sample(AGGREGATES[: self._keys], k=min(self._keys, dice.choice((1, 1, 1, 2)))))
-        messages = [self._message(dice.choice([*keys, *keys, None])) for _ in range(dice.randint(1, 4))]
+        rng = self._random
+        keys = sorted(rng.sample(AGGREGATES[: self._keys], k=min(self._keys, rng.choice((1, 1, 1, 2)))))
+        messages = [self._message(rng.choice([*keys, *keys, None])) for _ in range(rng.randint(1, 4))]
         messages.sort(key=lambda message: message.destination)
-        more = [Destination("copies")] if dice.random() < 0.15 else []
-        withdraws, slow = dice.random() < 0.15, dice.random() < 0.15
-        with self._world.writing() as writing:
-            writing.lock(keys)
+        more = [Destination("copies")] if rng.random() < 0.15 else []
+        rolls_back, slow = rng.random() < 0.15, rng.random() < 0.15
+        with self._harness.writing() as transaction:
+            transaction.lock(keys)
             half = len(messages) // 2
-            writing.add(messages[:half], more)
-            time.sleep(dice.random() * (0.5 if slow else 0.02))
-            writing.add(messages[half:], more)
+            transaction.add(messages[:half], more)
+            time.sleep(rng.random() * (0.5 if slow else 0.02))
+            transaction.add(messages[half:], more)
             if slow:
                 self.late += 1
-            if withdraws:
-                self.withdrawn |= {message.event_id for message in messages}
-                raise Withdrawn
+            if rolls_back:
+                self.rolled_back |= {message.event_id for message in messages}
+                raise RollBack
 
     def _message(self, key: str | None) -> Message:
         destination = self._random.choice(DESTINATIONS)
         kind = UNORDERED if self._random.random() < 0.15 else "t"
-        return Message(new_id(), kind, 1, None, None, key, MADE, None, "text/plain", b"{}", destination, None)
+        return Message(new_id(), kind, 1, None, None, key, OCCURRED_AT, None, "text/plain", b"{}", destination, None)

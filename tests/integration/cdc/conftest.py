@@ -1,4 +1,4 @@
-"""PostgreSQL and MySQL are servers of these tests' own: a log is the whole server's, and so is what harms it."""
+"""Fixtures that start dedicated servers, because these tests damage the server-wide transaction log."""
 
 from collections.abc import Iterator
 
@@ -8,7 +8,7 @@ from pillarbox.cdc import reader, switching
 from pillarbox.db import modes
 from pillarbox.outbox.sql import writer
 from pillarbox.relay import leases
-from tests.integration.cdc.world import World, world_at
+from tests.integration.cdc.harness import CdcHarness, open_cdc_harness
 from tests.own_mysql import OwnMySQL, own_mysql
 from tests.own_postgres import OwnPostgres, own_postgres
 from tests.servers import fresh_database, wait_for_removals
@@ -16,7 +16,7 @@ from tests.services_fixtures import _need
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 0.3)
     monkeypatch.setattr(reader, "CHECKPOINT_SECONDS", 0.05)
     monkeypatch.setattr(switching, "MIN_RECOVERY_INTERVAL", 0.1)
@@ -59,6 +59,6 @@ def database_name(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def world(database_url: str) -> Iterator[World]:
-    with world_at(database_url) as found:
-        yield found
+def harness(database_url: str) -> Iterator[CdcHarness]:
+    with open_cdc_harness(database_url) as harness:
+        yield harness

@@ -1,4 +1,4 @@
-"""The log as the source under Django, async engines, the page and pruning by partitions."""
+"""CDC mode with Django, async engines, the dashboard and partition pruning."""
 
 import asyncio
 from pathlib import Path
@@ -13,24 +13,24 @@ from pillarbox.db.migrations.install import install
 from pillarbox.ops.status import Monitor
 from pillarbox.retention.partitions import drop_partitions
 from pillarbox.retention.policy import RetentionPeriods
-from tests.integration.cdc.world import World, findings, world_at
+from tests.integration.cdc.harness import CdcHarness, findings, open_cdc_harness
 from tests.integration.dashboard.conftest import office  # noqa: F401 - a fixture
 from tests.integration.dashboard.harness import SCREENS, Office
 from tests.integration.frameworks.serving import count
 from tests.integration.frameworks.test_django import MANAGE, PLACE_THREE, Project
-from tests.integration.retention.test_partitions import documented
+from tests.integration.retention.test_partitions import partitioning_statements
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
 def with_drivers(postgres: list[str], mysql: list[str]) -> pytest.MarkDecorator:
-    cases = [("postgres", one) for one in postgres] + [("mysql", one) for one in mysql]
+    cases = [("postgres", driver) for driver in postgres] + [("mysql", driver) for driver in mysql]
     return pytest.mark.parametrize(("database_name", "driver"), cases, indirect=["database_name"])
 
 
 @with_drivers(["psycopg", "psycopg2"], ["pymysql", "mysqldb"])
-def test_django_adds_and_relays(database_url: str, driver: str, tmp_path: Path, mysqldb: object) -> None:
+def test_django_adds_and_publishes_events(database_url: str, driver: str, tmp_path: Path, mysqldb: object) -> None:
     project = Project(tmp_path, database_url, driver, RELAY={"source": "log"})
     project.migrate()
     init = ["pillarbox", "init", "--source", "log"]
@@ -52,10 +52,10 @@ def test_django_adds_and_relays(database_url: str, driver: str, tmp_path: Path, 
 
 
 @with_drivers(["asyncpg", "psycopg_async"], ["aiomysql", "asyncmy"])
-def test_an_async_engine_adds_and_relays(world: World, driver: str) -> None:
-    url = make_url(world.url)
+def test_async_engine_adds_and_publishes_events(harness: CdcHarness, driver: str) -> None:
+    url = make_url(harness.url)
     engine = create_async_engine(url.set(drivername=f"{url.get_backend_name()}+{driver}"))
-    events = [Event(b"%d" % n, type="t", content_type="text/plain", key="k") for n in range(1, 7)]
+    events = [Event(b"%d" % number, type="t", content_type="text/plain", key="k") for number in range(1, 7)]
 
     async def add() -> None:
         outbox = AsyncOutbox(bind=engine)
@@ -65,37 +65,37 @@ def test_an_async_engine_adds_and_relays(world: World, driver: str) -> None:
                     await outbox.add_all(session, part, "orders")
         await engine.dispose()
 
-    use_log(world.engine)
+    use_log(harness.engine)
     asyncio.run(add())
-    relay_for(engine, world.broker).run(until_empty=True)
+    relay_for(engine, harness.broker).run(until_empty=True)
 
-    assert (world.arrived, world.count("outbox_receipt")) == ([1, 2, 3, 4, 5, 6], 0)
+    assert (harness.arrived, harness.count("outbox_receipt")) == ([1, 2, 3, 4, 5, 6], 0)
 
 
-def test_partitions_are_dropped_when_sent_and_the_reader_goes_on(database_url: str, database_name: str) -> None:
-    with world_at(database_url, log=False) as world:
-        world.sql(*documented("PostgreSQL" if database_name == "postgres" else "MySQL"))
+def test_partitions_are_dropped_once_published_and_the_reader_continues(database_url: str, database_name: str) -> None:
+    with open_cdc_harness(database_url, log=False) as harness:
+        harness.sql(*partitioning_statements("PostgreSQL" if database_name == "postgres" else "MySQL"))
         install(database_url, ["outbox"])
-        use_log(world.engine)
-        world.add(15)
-        world.drain()
-        world.add(10)
-        assert list(drop_partitions(world.engine, RetentionPeriods(sent=0)))
-        assert world.states() == {"SENT": 6, "PENDING": 10}
-        assert Monitor(world.engine).status().counts["SENT"] == 6
+        use_log(harness.engine)
+        harness.add(15)
+        harness.drain()
+        harness.add(10)
+        assert list(drop_partitions(harness.engine, RetentionPeriods(sent=0)))
+        assert harness.states() == {"SENT": 6, "PENDING": 10}
+        assert Monitor(harness.engine).status().counts["SENT"] == 6
 
-        with world.relay().started():
-            wait_until(lambda: world.states() == {"SENT": 16})
-            list(drop_partitions(world.engine, RetentionPeriods(sent=0)))
-            world.add(10)
-            wait_until(lambda: world.states() == {"SENT": 16})
-            assert not findings(world)
-        assert world.arrived == [*range(1, 36)]
-        assert world.sql("SELECT 1 FROM outbox_range WHERE last_id < 20") == []
+        with harness.relay().started():
+            wait_until(lambda: harness.states() == {"SENT": 16})
+            list(drop_partitions(harness.engine, RetentionPeriods(sent=0)))
+            harness.add(10)
+            wait_until(lambda: harness.states() == {"SENT": 16})
+            assert not findings(harness)
+        assert harness.arrived == [*range(1, 36)]
+        assert harness.sql("SELECT 1 FROM outbox_range WHERE last_id < 20") == []
 
 
 @pytest.mark.parametrize("office", ["postgres", "mysql"], indirect=True)
-def test_the_page_shows_what_is_sent_from_the_log_and_replays_what_is_not(office: Office) -> None:  # noqa: F811
+def test_dashboard_shows_events_published_from_the_log_and_replays_dead_letters(office: Office) -> None:  # noqa: F811
     use_log(office.engine)
     (sent,) = office.add("a")
     office.block("b", behind=2)
@@ -110,7 +110,7 @@ def test_the_page_shows_what_is_sent_from_the_log_and_replays_what_is_not(office
 
 
 @pytest.mark.parametrize("office", ["postgres", "mysql"], indirect=True)
-def test_the_page_does_not_vouch_for_a_connector(office: Office) -> None:  # noqa: F811
+def test_dashboard_does_not_report_an_unchecked_connector_as_healthy(office: Office) -> None:  # noqa: F811
     use_connector(office.engine, "shop")
     (added,) = office.add("a")
 

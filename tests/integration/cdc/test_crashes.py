@@ -1,4 +1,4 @@
-"""Relays as processes that are killed or frozen, and a server that is, in the middle of a million events."""
+"""CDC mode loses no events when a relay process is killed or frozen, or when the database server crashes."""
 
 import os
 import signal
@@ -12,22 +12,23 @@ from pathlib import Path
 import pytest
 
 from pillarbox.faultpoints import FAULT_POINTS
-from tests.integration.cdc.world import World
+from tests.integration.cdc.harness import CdcHarness
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
 
-MANY = (
+INSERT_MILLION_EVENTS = (
     "INSERT INTO outbox_event (event_id, event_type, schema_version, event_key, destination, content_type, payload,"
-    " occurred_at, recorded_at, log_key_hash) SELECT LPAD(CONCAT(n), 36, '0'), 't', 1, CONCAT('k', MOD(n, 1000)), 'orders',"
+    " occurred_at, recorded_at, log_key_hash)"
+    " SELECT LPAD(CONCAT(n), 36, '0'), 't', 1, CONCAT('k', MOD(n, 1000)), 'orders',"
     " 'text/plain', CAST(LPAD(CONCAT(n), 300, '0') AS {bytes}), NOW(), NOW(), MOD(n, 1000)"
     " FROM (SELECT a.n * 1000 + b.n + 1 AS n FROM thousand a, thousand b) m ORDER BY n"
 )
 
 
 @contextmanager
-def child(world: World, file: Path, *fault: str) -> Iterator[subprocess.Popen[bytes]]:
-    command = [sys.executable, "-m", "tests.integration.cdc.child", world.url, str(file), *fault]
+def relay_process(harness: CdcHarness, file: Path, *fault: str) -> Iterator[subprocess.Popen[bytes]]:
+    command = [sys.executable, "-m", "tests.integration.cdc.child", harness.url, str(file), *fault]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         try:
             yield process
@@ -35,114 +36,114 @@ def child(world: World, file: Path, *fault: str) -> Iterator[subprocess.Popen[by
             process.kill()
 
 
-def run(world: World, file: Path, *fault: str) -> int:
-    with child(world, file, *fault) as process:
+def run_relay_process(harness: CdcHarness, file: Path, *fault: str) -> int:
+    with relay_process(harness, file, *fault) as process:
         return process.wait(100)
 
 
-def check_all_arrived_in_order(file: Path, count: int) -> None:
+def assert_all_arrived_in_order(file: Path, count: int) -> None:
     seen: set[int] = set()
-    last: Counter[str] = Counter()
+    last_by_key: Counter[str] = Counter()
     for key, text in map(str.split, file.read_text().splitlines()):
         if (number := int(text)) not in seen:
-            assert number > last[key]
-            last[key] = number
+            assert number > last_by_key[key]
+            last_by_key[key] = number
             seen.add(number)
     assert len(seen) == count
 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_a_kill_at_each_fault_point_loses_nothing(world: World, tmp_path: Path) -> None:
-    for point in [one for one in FAULT_POINTS if one.startswith(("relay.", "log."))]:
+def test_kill_at_each_fault_point_loses_no_events(harness: CdcHarness, tmp_path: Path) -> None:
+    for point in [name for name in FAULT_POINTS if name.startswith(("relay.", "log."))]:
         for key in "abab":
-            world.add(4, key)
-        world.add(1, "c", to=["orders", "audit"])
-        assert run(world, tmp_path / "sent", point, "SIGKILL") == -signal.SIGKILL, point
-        assert run(world, tmp_path / "sent") == 0
+            harness.add(4, key)
+        harness.add(1, "c", to=["orders", "audit"])
+        assert run_relay_process(harness, tmp_path / "sent", point, "SIGKILL") == -signal.SIGKILL, point
+        assert run_relay_process(harness, tmp_path / "sent") == 0
 
-        check_all_arrived_in_order(tmp_path / "sent", world.added)
-        assert world.states().keys() == {"SENT"}
+        assert_all_arrived_in_order(tmp_path / "sent", harness.added)
+        assert harness.states().keys() == {"SENT"}
 
 
 @pytest.mark.long
-def test_a_reader_goes_on_after_a_crash_of_the_server_that_cuts_a_large_transaction_short(
-    world: World, database_name: str, request: pytest.FixtureRequest
+def test_reader_continues_after_a_server_crash_interrupts_a_large_transaction(
+    harness: CdcHarness, database_name: str, request: pytest.FixtureRequest
 ) -> None:
     server = request.getfixturevalue(database_name)
-    with world.relay(lease=5, broker_deadline=2).started(), world.app.connect() as connection:
-        world.add(9_000, on=connection)
-        world.add(1, "another")
-        wait_until(lambda: world.arrived)
+    with harness.relay(lease=5, broker_deadline=2).started(), harness.app.connect() as connection:
+        harness.add(9_000, on=connection)
+        harness.add(1, "another")
+        wait_until(lambda: harness.arrived)
         server.kill()
         connection.invalidate()
         server.start()
-        world.add()
+        harness.add()
 
-        wait_until(lambda: world.states() == {"SENT": 2})
-    assert set(world.arrived) == {9_001, 9_002}
+        wait_until(lambda: harness.states() == {"SENT": 2})
+    assert set(harness.arrived) == {9_001, 9_002}
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_init_that_is_killed_after_any_step_loses_nothing(world: World) -> None:
-    with world.relay().started():
+def test_killing_init_after_any_step_loses_no_events(harness: CdcHarness) -> None:
+    with harness.relay().started():
         for source in ("polling", "log"):
             for step in range(1, 20):
-                world.add(2)
+                harness.add(2)
                 fault = ["-m", "pillarbox.testing.faults", "--kill-at", f"source.after-step:{step}"]
-                init = ["-m", "pillarbox", "init", "--source", source, "--database", world.url]
+                init = ["-m", "pillarbox", "init", "--source", source, "--database", harness.url]
                 if (status := subprocess.call([sys.executable, *fault, *init], timeout=100)) != -signal.SIGKILL:
                     break
             assert (status, step > 2) == (0, True)
 
-        wait_until(lambda: world.states() == {"SENT": world.added})
-    world.check_all_arrived_in_order()
+        wait_until(lambda: harness.states() == {"SENT": harness.added})
+    harness.assert_all_arrived_in_order()
 
 
-def test_a_frozen_reader_is_replaced_and_records_nothing_when_it_wakes(world: World, tmp_path: Path) -> None:
-    world.add(10)
-    with child(world, tmp_path / "sent", "relay.after-claim", "SIGSTOP") as frozen:
+def test_frozen_reader_is_replaced_and_records_nothing_when_it_resumes(harness: CdcHarness, tmp_path: Path) -> None:
+    harness.add(10)
+    with relay_process(harness, tmp_path / "sent", "relay.after-claim", "SIGSTOP") as frozen:
         os.waitpid(frozen.pid, os.WUNTRACED)
-        world.add(2)
-        assert world.drain()[-9:] == [*range(4, 13)]
-        recorded = world.sql("SELECT * FROM outbox_range ORDER BY 1")
+        harness.add(2)
+        assert harness.drain()[-9:] == [*range(4, 13)]
+        recorded = harness.sql("SELECT * FROM outbox_range ORDER BY 1")
 
         frozen.send_signal(signal.SIGCONT)
 
         assert frozen.wait(60) == 0
-    assert world.sql("SELECT * FROM outbox_range ORDER BY 1") == recorded
+    assert harness.sql("SELECT * FROM outbox_range ORDER BY 1") == recorded
     assert "k 11" not in (tmp_path / "sent").read_text()
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_an_event_that_kills_relays_is_singled_out(world: World, tmp_path: Path) -> None:
+def test_event_that_crashes_relays_becomes_a_dead_letter(harness: CdcHarness, tmp_path: Path) -> None:
     for key in [*"abcdefgh", "poison", *"abcdefgh"]:
-        world.add(1, key)
+        harness.add(1, key)
 
-    assert any(run(world, tmp_path / "sent") == 0 for _ in range(15))
+    assert any(run_relay_process(harness, tmp_path / "sent") == 0 for _ in range(15))
 
-    assert world.states() == {"SENT": 16, "DEAD": 1}
-    check_all_arrived_in_order(tmp_path / "sent", 16)
+    assert harness.states() == {"SENT": 16, "DEAD": 1}
+    assert_all_arrived_in_order(tmp_path / "sent", 16)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
-def test_a_million_events_of_one_transaction_take_150_mib_at_most_and_outlive_a_crash_of_the_server(
-    world: World, tmp_path: Path, database_name: str, request: pytest.FixtureRequest
+def test_transaction_with_a_million_events_needs_at_most_150_mib_and_survives_a_server_crash(
+    harness: CdcHarness, tmp_path: Path, database_name: str, request: pytest.FixtureRequest
 ) -> None:
     file, server = tmp_path / "sent", request.getfixturevalue(database_name)
-    world.sql("CREATE TABLE thousand (n INT)", f"INSERT INTO thousand VALUES ({'),('.join(map(str, range(1_000)))})")
-    world.sql(MANY.format(bytes="bytea" if database_name == "postgres" else "BINARY"))
+    harness.sql("CREATE TABLE thousand (n INT)", f"INSERT INTO thousand VALUES ({'),('.join(map(str, range(1_000)))})")
+    harness.sql(INSERT_MILLION_EVENTS.format(bytes="bytea" if database_name == "postgres" else "BINARY"))
 
-    with child(world, file) as relay:
+    with relay_process(harness, file) as relay:
         wait_until(lambda: file.exists() and file.stat().st_size > 2_000_000, 600)
         server.kill()
         server.start()
         peak = int(relay.communicate(timeout=1_200)[0]) / 1_024
 
-    twice = file.read_text().count("\n") - 1_000_000
-    print(f"{database_name}: {peak:.0f} MiB, {twice} sent twice, {world.count('outbox_range')} ranges")
+    duplicates = file.read_text().count("\n") - 1_000_000
+    print(f"{database_name}: {peak:.0f} MiB, {duplicates} sent twice, {harness.count('outbox_range')} ranges")
     assert peak <= 150
-    check_all_arrived_in_order(file, 1_000_000)
+    assert_all_arrived_in_order(file, 1_000_000)

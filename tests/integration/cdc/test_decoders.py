@@ -1,4 +1,4 @@
-"""The decoders against what real servers write: any event comes out as it went in, and no wrong length gives one."""
+"""The log decoders, tested on the output of real servers: events round-trip, and corrupt lengths are rejected."""
 
 import copy
 import struct
@@ -20,80 +20,99 @@ from pillarbox.errors import LogPositionLostError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql.insert import Row, build_row, insert
-from tests.integration.cdc.world import World
+from tests.integration.cdc.harness import CdcHarness
 from tests.servers import DATABASES
 
 texts = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=255) | st.just("😀" * 255)
-maybe = st.none() | texts
-moments = st.datetimes(min_value=datetime(1000, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001
+optional_texts = st.none() | texts
+timestamps = st.datetimes(min_value=datetime(1000, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001
 payloads = st.binary() | st.sampled_from([255, 256, 65_535, 65_536]).map(lambda size: b"\n" * size)
-fields = st.tuples(texts, st.integers(1, 2**31 - 1), maybe, maybe, maybe, moments, maybe, texts, payloads, texts, maybe)
-# What one match decodes, and its edges.
-short = st.sampled_from(["", "n", "b", "nb", "\1", "\n", "\x7f", "order", "n" * 127] * 3 + ["b" * 128, "é"])
-short_or_none = st.none() | short
-usual = st.tuples(
-    *(short, st.integers(1, 130), short_or_none, short_or_none, short_or_none, moments, short_or_none),
-    *(short, payloads, short, short_or_none),
+fields = st.tuples(
+    texts,
+    st.integers(1, 2**31 - 1),
+    optional_texts,
+    optional_texts,
+    optional_texts,
+    timestamps,
+    optional_texts,
+    texts,
+    payloads,
+    texts,
+    optional_texts,
 )
-more = st.lists(st.builds(Destination, texts, maybe), max_size=2)
-events = st.lists(st.tuples(fields, more) | st.tuples(usual, st.just([])), min_size=1, max_size=8)
-fuzzed = settings(deadline=None, database=None, derandomize=True, suppress_health_check=list(HealthCheck))
+# Values that the decoder's fast path handles with one regular expression, and values just beyond its limits.
+short_texts = st.sampled_from(["", "n", "b", "nb", "\1", "\n", "\x7f", "order", "n" * 127] * 3 + ["b" * 128, "é"])
+short_or_none = st.none() | short_texts
+typical_fields = st.tuples(
+    *(short_texts, st.integers(1, 130), short_or_none, short_or_none, short_or_none, timestamps, short_or_none),
+    *(short_texts, payloads, short_texts, short_or_none),
+)
+extra_destinations = st.lists(st.builds(Destination, texts, optional_texts), max_size=2)
+events = st.lists(
+    st.tuples(fields, extra_destinations) | st.tuples(typical_fields, st.just([])), min_size=1, max_size=8
+)
+fuzz_settings = settings(deadline=None, database=None, derandomize=True, suppress_health_check=list(HealthCheck))
 
 
-class Tap:
-    """Writes rows and reads them from the log; ``last`` are the bytes that had the last event.
+class LogRecorder:
+    """Writes rows, reads them back from the transaction log, and records the raw log messages.
 
-    ``kinds`` has the last message of each kind, with the decoder as it was before.
+    Attributes:
+        last: The raw message that contained the most recent event.
+        kinds: The most recent message of each kind, with a copy of the decoder from before that message.
     """
 
-    def __init__(self, world: World) -> None:
-        self._world = world
-        with world.engine.connect() as connection:
+    def __init__(self, harness: CdcHarness) -> None:
+        self._world = harness
+        with harness.engine.connect() as connection:
             stored = state.read_log_state(connection)
-            self.stream: Any = get_log_source(world.engine).open(connection, stored.slot, stored.log_position)
+            self.stream: Any = get_log_source(harness.engine).open(connection, stored.slot, stored.log_position)
         self.decode = self.stream._decoder.decode
-        self.stream._decoder.decode = self._noting
+        self.stream._decoder.decode = self._decode_and_record
         self.last = b""
         self.kinds: dict[int, tuple[Any, bytes]] = {}
-        self._kind_at = 0 if world.url.startswith("postgresql") else 4
+        self._kind_offset = 0 if harness.url.startswith("postgresql") else 4
 
-    def _noting(self, data: bytes) -> Any:
-        self.kinds[data[self._kind_at]] = (copy.copy(self.stream._decoder), data)
-        if found := self.decode(data):
-            self.last, self._then = data, copy.copy(self.stream._decoder)
-        return found
+    def _decode_and_record(self, data: bytes) -> Any:
+        self.kinds[data[self._kind_offset]] = (copy.copy(self.stream._decoder), data)
+        if decoded := self.decode(data):
+            self.last, self._decoder_after_last = data, copy.copy(self.stream._decoder)
+        return decoded
 
-    def again(self, data: bytes) -> Any:
-        return type(self._then).decode(copy.copy(self._then), data)
+    def decode_again(self, data: bytes) -> Any:
+        return type(self._decoder_after_last).decode(copy.copy(self._decoder_after_last), data)
 
-    def through(self, rows: list[Row]) -> list[LoggedEvent]:
+    def write_and_read(self, rows: list[Row]) -> list[LoggedEvent]:
         with self._world.engine.begin() as connection:
             insert(connection, rows, "log")
-        found: list[LoggedEvent] = []
-        while len(found) < len(rows):
-            found += self.stream.read(0.1).events
-        return found
+        decoded: list[LoggedEvent] = []
+        while len(decoded) < len(rows):
+            decoded += self.stream.read(0.1).events
+        return decoded
 
 
 @pytest.mark.parametrize("database_name", DATABASES, indirect=True)
-def test_any_event_comes_out_as_it_went_in_and_a_wrong_length_is_an_error(world: World, database_name: str) -> None:
-    tap, is_postgres = Tap(world), database_name == "postgres"
+def test_every_event_round_trips_and_a_wrong_length_raises_an_error(harness: CdcHarness, database_name: str) -> None:
+    recorder, is_postgres = LogRecorder(harness), database_name == "postgres"
 
-    @settings(fuzzed, max_examples=25)
+    @settings(fuzz_settings, max_examples=25)
     @given(events)
-    def round_trip(drawn: Any) -> None:
-        rows = [build_row(Message(str(uuid.uuid4()), *values), more) for values, more in drawn]
-        found = [(one.message, one.more_destinations, one.key_hash) for one in tap.through(rows)]
-        assert found == [(one.message, one.more_destinations, one.key_hash) for one in rows]
+    def round_trip(generated: Any) -> None:
+        rows = [
+            build_row(Message(str(uuid.uuid4()), *values), extra_destinations)
+            for values, extra_destinations in generated
+        ]
+        decoded = [(row.message, row.more_destinations, row.key_hash) for row in recorder.write_and_read(rows)]
+        assert decoded == [(row.message, row.more_destinations, row.key_hash) for row in rows]
 
-    def sealed(data: bytes) -> bytes:
-        """With the size and checksum that a hostile server would give it."""
+    def with_valid_framing(data: bytes) -> bytes:
+        """Add a matching size and checksum, as a malicious server would."""
         if is_postgres:
             return data
         data = data[:9] + struct.pack("<I", len(data) + 4) + data[13:]
         return data + struct.pack("<I", zlib.crc32(data))
 
-    with closing(tap.stream):
+    with closing(recorder.stream):
         round_trip()
         message = Message(
             str(uuid.UUID(int=1)),
@@ -109,33 +128,40 @@ def test_any_event_comes_out_as_it_went_in_and_a_wrong_length_is_an_error(world:
             "TO",
             None,
         )
-        tap.through([build_row(message)])
-    whole = tap.last if is_postgres else tap.last[:-4]
-    assert tap.again(sealed(whole))
-    lengths = [whole.index(value, 40) - back for value in (b"TYPE", b"KEY", b"BODY") for back in (1, 2)]
-    hostile = [whole[:at] + bytes([n]) + whole[at + 1 :] for at in lengths for n in range(256) if n != whole[at]]
-    for data in [*hostile, *(whole[:end] for end in range(40, len(whole))), whole + b"\0"]:
+        recorder.write_and_read([build_row(message)])
+    intact = recorder.last if is_postgres else recorder.last[:-4]
+    assert recorder.decode_again(with_valid_framing(intact))
+    lengths = [intact.index(value, 40) - distance for value in (b"TYPE", b"KEY", b"BODY") for distance in (1, 2)]
+    corrupted = [
+        intact[:offset] + bytes([n]) + intact[offset + 1 :]
+        for offset in lengths
+        for n in range(256)
+        if n != intact[offset]
+    ]
+    for data in [*corrupted, *(intact[:end] for end in range(40, len(intact))), intact + b"\0"]:
         with pytest.raises(LogPositionLostError):
-            tap.again(sealed(data))
+            recorder.decode_again(with_valid_framing(data))
 
-    @settings(fuzzed, max_examples=400)
-    @given(st.sampled_from(sorted(tap.kinds)), st.integers(0, 400), st.binary(max_size=8), st.integers(0, 8))
-    def no_other_error(kind: int, at: int, put: bytes, cut: int) -> None:
-        """Nor from the row behind it: a layout may be what was damaged."""
-        before, data = tap.kinds[kind]
+    @settings(fuzz_settings, max_examples=400)
+    @given(st.sampled_from(sorted(recorder.kinds)), st.integers(0, 400), st.binary(max_size=8), st.integers(0, 8))
+    def raises_no_unexpected_error(kind: int, offset: int, inserted: bytes, removed: int) -> None:
+        """Also decode an intact row afterwards, because the damaged message may have described the table layout."""
+        before, data = recorder.kinds[kind]
         decoder, data = copy.copy(before), data if is_postgres else data[:-4]
-        at %= len(data)
+        offset %= len(data)
         with suppress(LogPositionLostError):
-            for one in (data[:at] + put + data[at + cut :], whole):
-                type(decoder).decode(decoder, sealed(one))
+            for chunk in (data[:offset] + inserted + data[offset + removed :], intact):
+                type(decoder).decode(decoder, with_valid_framing(chunk))
 
-    assert len(tap.kinds) >= (4 if is_postgres else 5)
-    no_other_error()
+    assert len(recorder.kinds) >= (4 if is_postgres else 5)
+    raises_no_unexpected_error()
 
 
-@fuzzed
+@fuzz_settings
 @given(st.lists(st.binary(min_size=1, max_size=300)), st.integers(1, 50))
-def test_packets_are_the_same_wherever_the_socket_cuts_them(sent: list[bytes], size: int) -> None:
-    data, packets = b"".join(struct.pack("<I", len(one)) + one for one in sent), PacketSplitter()
+def test_packets_are_reassembled_wherever_the_stream_is_split(sent: list[bytes], size: int) -> None:
+    data, packets = b"".join(struct.pack("<I", len(packet)) + packet for packet in sent), PacketSplitter()
 
-    assert [one for at in range(0, len(data), size) for one in packets.feed(data[at : at + size])] == sent
+    assert [
+        packet for offset in range(0, len(data), size) for packet in packets.feed(data[offset : offset + size])
+    ] == sent

@@ -1,4 +1,4 @@
-"""Real replicas that take over: the relay goes on without a loss, or there is a finding."""
+"""After a failover to a real replica, the relay either continues without losing events or reports a finding."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -10,43 +10,49 @@ from pillarbox.cdc import reader
 from pillarbox.cdc.switching import use_log
 from services.mysql import MySQL, mariadb, mysql9, mysql57
 from services.place import Place
+from tests.integration.cdc.harness import CdcHarness, assert_loss_is_reported_and_recovered, findings, open_cdc_harness
 from tests.integration.cdc.test_postgres import NEXT_SEGMENT, configure
-from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, world_at
 from tests.own_mysql import own_mysql
 from tests.own_postgres import OwnPostgres, own_postgres
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
-OLD = "CHANGE MASTER TO MASTER_HOST='127.0.0.1', MASTER_PORT={}, MASTER_USER='pillarbox', MASTER_PASSWORD='pillarbox', "
-NEW = OLD.replace("MASTER_", "SOURCE_").replace("MASTER", "REPLICATION SOURCE")
-FOLLOW = {
-    mysql9: ("RESET BINARY LOGS AND GTIDS", NEW + "SOURCE_AUTO_POSITION=1, GET_SOURCE_PUBLIC_KEY=1", "START REPLICA"),
-    mysql57: ("RESET MASTER", OLD + "MASTER_AUTO_POSITION=1", "START SLAVE"),
-    mariadb: ("RESET MASTER", OLD + "MASTER_USE_GTID=slave_pos", "START SLAVE"),
+CHANGE_MASTER = (
+    "CHANGE MASTER TO MASTER_HOST='127.0.0.1', MASTER_PORT={}, MASTER_USER='pillarbox', MASTER_PASSWORD='pillarbox', "
+)
+CHANGE_SOURCE = CHANGE_MASTER.replace("MASTER_", "SOURCE_").replace("MASTER", "REPLICATION SOURCE")
+REPLICATION_STATEMENTS = {
+    mysql9: (
+        "RESET BINARY LOGS AND GTIDS",
+        CHANGE_SOURCE + "SOURCE_AUTO_POSITION=1, GET_SOURCE_PUBLIC_KEY=1",
+        "START REPLICA",
+    ),
+    mysql57: ("RESET MASTER", CHANGE_MASTER + "MASTER_AUTO_POSITION=1", "START SLAVE"),
+    mariadb: ("RESET MASTER", CHANGE_MASTER + "MASTER_USE_GTID=slave_pos", "START SLAVE"),
 }
 
 
-def after_failover(old: World, url: str) -> World:
-    """Once the replica has everything."""
-    new = World(url)
+def switch_to_replica(old: CdcHarness, url: str) -> CdcHarness:
+    """Wait until the replica has caught up, and return a harness that is connected to it."""
+    new = CdcHarness(url)
     new.broker, new.added = old.broker, old.added
     old.sql("CREATE TABLE last_word (n INT)")
     wait_until(lambda: new.sql("SELECT 1 FROM information_schema.tables WHERE table_name = 'last_word'"))
     return new
 
 
-@pytest.mark.parametrize("kind", FOLLOW)
-def test_after_a_failover_the_relay_goes_on_by_gtid(kind: Callable[[Place], MySQL]) -> None:
-    reset, change, start = FOLLOW[kind]
+@pytest.mark.parametrize("kind", REPLICATION_STATEMENTS)
+def test_relay_continues_by_gtid_after_a_failover(kind: Callable[[Place], MySQL]) -> None:
+    reset, change, start = REPLICATION_STATEMENTS[kind]
     with own_mysql(kind=kind) as primary, own_mysql("--server-id=2", "--log-slave-updates", kind=kind) as replica:
         primary.execute(reset)
         replica.execute(reset, "FLUSH BINARY LOGS", change.format(make_url(primary.url).port), start)
-        with world_at(primary.url) as old:
+        with open_cdc_harness(primary.url) as old:
             old.add(3)
             old.drain()
             old.add(2)
-            new = after_failover(old, replica.url)
+            new = switch_to_replica(old, replica.url)
         primary.kill()
         new.add()
         assert new.drain() == [1, 2, 3, 4, 5, 6]
@@ -54,21 +60,21 @@ def test_after_a_failover_the_relay_goes_on_by_gtid(kind: Callable[[Place], MySQ
         assert (new.drain()[6:], new.count("outbox_receipt")) == ([7], 0)
 
 
-@pytest.mark.parametrize("kind", FOLLOW)
-def test_a_replica_whose_log_lacks_the_position_is_a_finding(kind: Callable[[Place], MySQL]) -> None:
-    reset, change, start = FOLLOW[kind]
+@pytest.mark.parametrize("kind", REPLICATION_STATEMENTS)
+def test_replica_whose_log_lacks_the_position_is_reported(kind: Callable[[Place], MySQL]) -> None:
+    reset, change, start = REPLICATION_STATEMENTS[kind]
     with own_mysql(kind=kind) as primary, own_mysql("--server-id=2", "--log-slave-updates=0", kind=kind) as replica:
         primary.execute(reset)
         replica.execute(reset, change.format(make_url(primary.url).port), start)
-        with world_at(primary.url) as old:
+        with open_cdc_harness(primary.url) as old:
             old.add(3)
             old.drain()
             old.add(2)
-            new = after_failover(old, replica.url)
+            new = switch_to_replica(old, replica.url)
         primary.kill()
         new.add()
 
-        check_loss_is_said_and_cured(new, "cannot give its log")
+        assert_loss_is_reported_and_recovered(new, "cannot give its log")
 
 
 @pytest.mark.parametrize(
@@ -80,7 +86,7 @@ def test_a_failover_after_old_binary_logs_have_expired_needs_no_operator(
 ) -> None:
     if case == "short runs":
         monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 600.0)
-    reset, change, start = FOLLOW[kind]
+    reset, change, start = REPLICATION_STATEMENTS[kind]
     with own_mysql(kind=kind) as primary, own_mysql("--server-id=2", "--log-slave-updates", kind=kind) as replica:
         primary.execute(reset)
         replica.execute(reset, change.format(make_url(primary.url).port), start)
@@ -88,10 +94,10 @@ def test_a_failover_after_old_binary_logs_have_expired_needs_no_operator(
             primary.execute("SET gtid_next = 'AUTOMATIC:mysqlsh'", "CREATE TABLE long_ago (n INT)")
         if case == "errant":
             replica.execute("DO 0" if kind is mysql9 else "SET gtid_domain_id = 7", "CREATE USER monitoring")
-        with world_at(primary.url) as old:
+        with open_cdc_harness(primary.url) as old:
             old.add(3)
             old.drain()
-            new = after_failover(old, replica.url)
+            new = switch_to_replica(old, replica.url)
             new.sql("FLUSH BINARY LOGS")
             newest = new.sql("SHOW BINARY LOGS")[-1][0]
             wait_until(lambda: len(new.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
@@ -107,81 +113,87 @@ def test_a_failover_after_old_binary_logs_have_expired_needs_no_operator(
         assert ("log-recovered" in findings(new)) == (case == "errant")
 
 
-def test_without_gtids_the_log_is_read_but_not_on_another_server() -> None:
-    with own_mysql("--gtid-mode=OFF", "--binlog-checksum=NONE", kind=mysql57) as server, world_at(server.url) as world:
-        world.add(2)
-        assert (world.drain(), world.count("outbox_receipt")) == ([1, 2], 0)
-        assert "gtid_mode" in findings(world)["log-failover"]
-        world.add(2)
-        ((folder,),) = world.sql("SELECT @@datadir")
+def test_without_gtids_the_log_position_is_valid_only_on_the_same_server() -> None:
+    with (
+        own_mysql("--gtid-mode=OFF", "--binlog-checksum=NONE", kind=mysql57) as server,
+        open_cdc_harness(server.url) as harness,
+    ):
+        harness.add(2)
+        assert (harness.drain(), harness.count("outbox_receipt")) == ([1, 2], 0)
+        assert "gtid_mode" in findings(harness)["log-failover"]
+        harness.add(2)
+        ((folder,),) = harness.sql("SELECT @@datadir")
         server.kill()
-        Path(folder, "auto.cnf").unlink()  # as a copy of the files is started: with another uuid
+        Path(folder, "auto.cnf").unlink()  # the server gets a new UUID, like one started from a copy
         server.start()
-        world.engine.dispose()
+        harness.engine.dispose()
 
-        check_loss_is_said_and_cured(world, "without GTIDs")
+        assert_loss_is_reported_and_recovered(harness, "without GTIDs")
 
 
-def test_a_failover_of_postgresql_is_announced_and_loses_nothing() -> None:
+def test_postgresql_failover_is_warned_about_and_loses_no_events() -> None:
     with (
         own_postgres(wal_level="logical") as primary,
-        world_at(primary.url) as old,
+        open_cdc_harness(primary.url) as old,
         own_postgres(primary, wal_level="logical") as standby,
     ):
         wait_until(lambda: "log-failover" in findings(old))
         old.add(3)
         old.drain()
         old.add(2)
-        new = after_failover(old, standby.url)
+        new = switch_to_replica(old, standby.url)
         primary.kill()
         new.sql("SELECT pg_promote()")
 
-        check_loss_is_said_and_cured(new, "does not exist")
+        assert_loss_is_reported_and_recovered(new, "does not exist")
         assert new.arrived == [1, 2, 3, 4, 5, 6]
 
 
-class Pair:
-    """PostgreSQL with a standby that copies slots, as the runbook has it. Relays of ``old`` know both hosts."""
+class ReplicatedPostgres:
+    """A primary and a standby that synchronizes replication slots, set up as in the runbook.
 
-    def __init__(self, primary: OwnPostgres, standby: OwnPostgres, old: World) -> None:
-        self.primary, self.standby, self.old, self.new = primary, standby, old, World(standby.url)
-        hosts = "&".join(f"host=127.0.0.1:{make_url(one.url).port}" for one in (primary, standby))
+    Relays created by ``old`` have both hosts in their URL.
+    """
+
+    def __init__(self, primary: OwnPostgres, standby: OwnPostgres, old: CdcHarness) -> None:
+        self.primary, self.standby, self.old, self.new = primary, standby, old, CdcHarness(standby.url)
+        hosts = "&".join(f"host=127.0.0.1:{make_url(server.url).port}" for server in (primary, standby))
         old.url = f"postgresql+psycopg://pillarbox@/postgres?{hosts}&target_session_attrs=read-write"
 
-    def await_standby(self) -> None:
-        copied = "SELECT 1 FROM pg_replication_slots WHERE synced AND NOT temporary"
-        wait_until(lambda: self.old.sql("SELECT pg_log_standby_snapshot()") and self.new.sql(copied))
+    def wait_for_standby(self) -> None:
+        synced_slots = "SELECT 1 FROM pg_replication_slots WHERE synced AND NOT temporary"
+        wait_until(lambda: self.old.sql("SELECT pg_log_standby_snapshot()") and self.new.sql(synced_slots))
         ((end,),) = self.old.sql("SELECT pg_current_wal_lsn()")
         wait_until(lambda: self.new.sql(f"SELECT 1 WHERE pg_last_wal_replay_lsn() >= '{end}'"))
 
-    def promote(self) -> World:
+    def promote(self) -> CdcHarness:
         self.new.sql("SELECT pg_promote()")
         self.new.broker, self.new.added = self.old.broker, self.old.added
         return self.new
 
 
 @pytest.fixture(params=[17, 18])
-def pair(request: pytest.FixtureRequest) -> Iterator[Pair]:
-    both = {"version": request.param, "wal_level": "logical"}
-    follows = {"primary_slot_name": "standby", "hot_standby_feedback": "on", "sync_replication_slots": "on"}
-    with own_postgres(**both) as primary, world_at(primary.url, log=False) as old:
+def pair(request: pytest.FixtureRequest) -> Iterator[ReplicatedPostgres]:
+    shared_settings = {"version": request.param, "wal_level": "logical"}
+    standby_settings = {"primary_slot_name": "standby", "hot_standby_feedback": "on", "sync_replication_slots": "on"}
+    with own_postgres(**shared_settings) as primary, open_cdc_harness(primary.url, log=False) as old:
         old.sql("SELECT pg_create_physical_replication_slot('standby', true)")
-        with own_postgres(primary, **both, **follows) as standby:
+        with own_postgres(primary, **shared_settings, **standby_settings) as standby:
             use_log(old.engine)
-            yield Pair(primary, standby, old)
+            yield ReplicatedPostgres(primary, standby, old)
 
 
-def test_with_synchronized_standby_slots_a_running_relay_goes_on_by_the_failover_slot(pair: Pair) -> None:
+def test_relay_continues_on_the_failover_slot_with_synchronized_standby_slots(pair: ReplicatedPostgres) -> None:
     old = pair.old
     configure(old, "synchronized_standby_slots", "standby")
     with old.relay(lease=5, broker_deadline=2).started():
         old.add(3)
         wait_until(lambda: old.states() == {"SENT": 3})
-        pair.await_standby()
+        pair.wait_for_standby()
         assert not findings(old)
         old.broker.down = True
         old.add(2)
-        pair.await_standby()
+        pair.wait_for_standby()
         pair.primary.kill()
         new = pair.promote()
         new.add()
@@ -189,16 +201,18 @@ def test_with_synchronized_standby_slots_a_running_relay_goes_on_by_the_failover
 
         wait_until(lambda: new.states() == {"SENT": 6})
         wait_until(lambda: not findings(new))
-    new.check_all_arrived_in_order()
+    new.assert_all_arrived_in_order()
 
 
-def test_what_a_synchronized_standby_lacks_is_not_sent_and_status_says_why(pair: Pair) -> None:
+def test_events_missing_on_a_synchronized_standby_are_not_published_and_status_explains_why(
+    pair: ReplicatedPostgres,
+) -> None:
     old = pair.old
     configure(old, "synchronized_standby_slots", "standby")
     with old.relay(lease=5, broker_deadline=2).started():
         old.add(3)
         wait_until(lambda: old.states() == {"SENT": 3})
-        pair.await_standby()
+        pair.wait_for_standby()
         pair.standby.kill()
         old.add(2)
         wait_until(lambda: "names standby" in findings(old).get("log-unreadable", ""))
@@ -211,33 +225,35 @@ def test_what_a_synchronized_standby_lacks_is_not_sent_and_status_says_why(pair:
     assert new.drain() == [1, 2, 3, 6]
 
 
-def test_without_them_what_was_sent_ahead_of_the_standby_is_a_finding_and_nothing_is_skipped(pair: Pair) -> None:
+def test_events_published_ahead_of_an_unsynchronized_standby_are_reported_and_none_is_skipped(
+    pair: ReplicatedPostgres,
+) -> None:
     old = pair.old
     wait_until(lambda: "synchronized_standby_slots is empty" in findings(old).get("log-failover", ""))
     with old.relay(lease=5, broker_deadline=2).started():
         old.add(3)
         wait_until(lambda: old.states() == {"SENT": 3})
-        pair.await_standby()
+        pair.wait_for_standby()
         pair.standby.kill()
         old.add(50)
         wait_until(lambda: old.states() == {"SENT": 53})
         pair.primary.kill()
         pair.standby.start()
         new = pair.promote()
-        new.add(100)  # with the ids of the lost ones, and at their place in the log
+        new.add(100)  # these reuse the row IDs and log positions of the lost events
 
         wait_until(lambda: "database-rewound" in findings(new))
         wait_until(lambda: new.states() == {"SENT": 103})
         wait_until(lambda: findings(new).keys() == {"database-rewound"})
-    new.check_all_arrived_in_order()
+    new.assert_all_arrived_in_order()
 
 
-def test_a_relay_that_was_ahead_of_the_standby_without_an_event_skips_nothing(pair: Pair) -> None:
+def test_relay_whose_position_was_ahead_of_the_standby_skips_no_events(pair: ReplicatedPostgres) -> None:
     old = pair.old
     with old.relay(lease=5, broker_deadline=2).started():
         old.add(3)
         wait_until(lambda: old.states() == {"SENT": 3})
-        pair.await_standby()
+        pair.wait_for_standby()
         pair.standby.kill()
         ((end,),) = old.sql(*NEXT_SEGMENT)
         wait_until(lambda: old.sql(f"SELECT 1 FROM outbox_log WHERE CAST(log_position AS pg_lsn) >= '{end}'"))
@@ -250,4 +266,4 @@ def test_a_relay_that_was_ahead_of_the_standby_without_an_event_skips_nothing(pa
 
         wait_until(lambda: new.states() == {"SENT": 7})
         wait_until(lambda: not findings(new))
-    new.check_all_arrived_in_order()
+    new.assert_all_arrived_in_order()

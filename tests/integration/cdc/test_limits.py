@@ -1,4 +1,4 @@
-"""Little memory, a slow broker, and a driver that does not wait for its answers."""
+"""CDC mode with a low memory limit, a slow broker, and psycopg's pipeline mode."""
 
 import subprocess
 import sys
@@ -9,7 +9,7 @@ import pytest
 
 from pillarbox import Event, memory_limit
 from pillarbox.relay import sender
-from tests.integration.cdc.world import World
+from tests.integration.cdc.harness import CdcHarness
 from tests.integration.frameworks.test_django import Project
 from tests.waiting import wait_until
 
@@ -17,42 +17,45 @@ on_postgres = pytest.mark.parametrize("database_name", ["postgres"], indirect=Tr
 
 
 @on_postgres
-def test_in_little_memory_less_of_the_log_is_read_ahead(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_low_memory_limit_reduces_read_ahead(harness: CdcHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory_limit, "memory_limit", lambda: 16 << 20)
     events = [Event((b"%d" % n).ljust(1 << 20), type="t", content_type="text/plain", key="k") for n in range(10)]
-    with world.app.begin() as connection:
-        world.outbox.add_all(connection, events, "orders")
-    world.broker.down = True
+    with harness.app.begin() as connection:
+        harness.outbox.add_all(connection, events, "orders")
+    harness.broker.down = True
 
-    with world.relay().started() as relay:
-        wait_until(lambda: world.broker.calls)
+    with harness.relay().started() as relay:
+        wait_until(lambda: harness.broker.calls)
         buffer = relay._store._log_store._reader.buffer
         wait_until(lambda: buffer.is_full or len(buffer) == 10)
         assert len(buffer) <= 2
-        world.broker.down = False
-        wait_until(lambda: world.arrived == [*range(10)])
+        harness.broker.down = False
+        wait_until(lambda: harness.arrived == [*range(10)])
 
 
 @on_postgres
-@pytest.mark.parametrize(("quick", "is_large"), [(10**12, False), (1, True)])
-def test_only_a_broker_that_has_been_quick_gets_large_batches(
-    world: World, monkeypatch: pytest.MonkeyPatch, quick: int, is_large: bool
+@pytest.mark.parametrize(("fast_rate", "is_large"), [(10**12, False), (1, True)])
+def test_only_a_fast_broker_gets_large_batches(
+    harness: CdcHarness, monkeypatch: pytest.MonkeyPatch, fast_rate: int, is_large: bool
 ) -> None:
-    monkeypatch.setattr(sender, "_FAST_BROKER_RATE", quick)
+    monkeypatch.setattr(sender, "_FAST_BROKER_RATE", fast_rate)
     for _ in range(7):
-        world.add(1_000)
-    world.broker.down = True
+        harness.add(1_000)
+    harness.broker.down = True
 
-    with patch.object(world.broker, "publish", wraps=world.broker.publish) as publish, world.relay().started() as relay:
-        wait_until(lambda: world.broker.calls and len(relay._store._log_store._reader.buffer) == 7_000)
-        world.broker.down = False
+    with (
+        patch.object(harness.broker, "publish", wraps=harness.broker.publish) as publish,
+        harness.relay().started() as relay,
+    ):
+        wait_until(lambda: harness.broker.calls and len(relay._store._log_store._reader.buffer) == 7_000)
+        harness.broker.down = False
         wait_until(lambda: relay.stats.sent == 7_000)
 
     assert (max(len(call.args[0]) for call in publish.call_args_list) > 2_000) == is_large
 
 
 @on_postgres
-def test_django_adds_an_event_once_in_pipeline_mode(world: World, tmp_path: Path) -> None:
+def test_django_adds_an_event_once_in_pipeline_mode(harness: CdcHarness, tmp_path: Path) -> None:
     script = """
 import django; django.setup()
 from django.db import connection, transaction
@@ -63,12 +66,12 @@ with transaction.atomic():
     with connection.connection.pipeline():
         outbox.add(Event(b"2", type="t", content_type="text/plain", key="k"), "orders")
 """
-    Project(tmp_path, world.url, "psycopg").run("-c", script)
+    Project(tmp_path, harness.url, "psycopg").run("-c", script)
 
-    assert world.drain() == [1, 2]
+    assert harness.drain() == [1, 2]
 
 
-def test_a_relay_process_frees_cycles_long_before_the_collector_would() -> None:
+def test_relay_process_frees_reference_cycles_despite_reduced_garbage_collection() -> None:
     script = """
 import threading, weakref
 from pillarbox.memory_limit import reduced_garbage_collection

@@ -1,4 +1,4 @@
-"""What can go wrong with a binary log: each is found and said, and nothing is lost. On a server of their own."""
+"""Every problem with the MySQL binary log is detected and reported, and no event is lost."""
 
 from collections.abc import Iterator
 
@@ -11,117 +11,117 @@ from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.status_view import STATUS_WITHOUT_ROWS
 from pillarbox.errors import LogMisconfiguredError
-from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, world_at
+from tests.integration.cdc.harness import CdcHarness, assert_loss_is_reported_and_recovered, findings, open_cdc_harness
 from tests.waiting import wait_until
 
 
 @pytest.fixture
-def world(mysql_url: str) -> Iterator[World]:
-    with world_at(mysql_url) as found:
-        yield found
+def harness(mysql_url: str) -> Iterator[CdcHarness]:
+    with open_cdc_harness(mysql_url) as harness:
+        yield harness
 
 
-def add_with(world: World, setting: str, count: int = 2) -> None:
-    with world.app.begin() as connection:
+def add_with_session_setting(harness: CdcHarness, setting: str, count: int = 2) -> None:
+    with harness.app.begin() as connection:
         connection.exec_driver_sql(f"SET SESSION {setting}")
-        world.add(count, on=connection)
-    world.app.dispose()
+        harness.add(count, on=connection)
+    harness.app.dispose()
 
 
-def test_a_log_that_is_purged_or_reset_before_it_was_read(world: World) -> None:
-    world.add(2)
-    assert world.sql("FLUSH BINARY LOGS") == []
-    world.add(1)
-    assert world.drain() == [1, 2, 3]
-    world.add(2)
-    newest = world.sql("FLUSH BINARY LOGS", "SHOW BINARY LOG STATUS")[0][0]
-    wait_until(lambda: len(world.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
-    check_loss_is_said_and_cured(world, "purged before it was read")
+def test_relay_recovers_when_the_log_is_purged_or_reset_before_it_was_read(harness: CdcHarness) -> None:
+    harness.add(2)
+    assert harness.sql("FLUSH BINARY LOGS") == []
+    harness.add(1)
+    assert harness.drain() == [1, 2, 3]
+    harness.add(2)
+    newest = harness.sql("FLUSH BINARY LOGS", "SHOW BINARY LOG STATUS")[0][0]
+    wait_until(lambda: len(harness.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
+    assert_loss_is_reported_and_recovered(harness, "purged before it was read")
 
-    world.add(2)
-    world.sql("RESET BINARY LOGS AND GTIDS")
-    check_loss_is_said_and_cured(world, "RESET")
-    assert len(world.arrived) == world.added
-
-
-def test_another_file_of_the_same_name_is_not_read(world: World) -> None:
-    world.add(2)
-    world.sql("UPDATE outbox_log SET log_position = JSON_SET(log_position, '$.born', 1)")
-
-    check_loss_is_said_and_cured(world, "not the file that was read")
+    harness.add(2)
+    harness.sql("RESET BINARY LOGS AND GTIDS")
+    assert_loss_is_reported_and_recovered(harness, "RESET")
+    assert len(harness.arrived) == harness.added
 
 
-def test_tagged_gtids_are_passed_to_a_new_primary_after_their_binary_log_has_expired(world: World) -> None:
-    world.sql("SET gtid_next = 'AUTOMATIC:mysqlsh'", "CREATE TABLE long_ago (n INT)", "SET gtid_next = 'AUTOMATIC'")
-    newest = world.sql("FLUSH BINARY LOGS", "SHOW BINARY LOG STATUS")[0][0]
-    world.add()
-    world.drain()  # a short run, which has to store the GTIDs too
-    wait_until(lambda: len(world.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
-    world.sql("UPDATE outbox_log SET log_position = JSON_SET(log_position, '$.server', 'the old primary')")
-    world.add()
+def test_different_log_file_with_the_same_name_is_not_read(harness: CdcHarness) -> None:
+    harness.add(2)
+    harness.sql("UPDATE outbox_log SET log_position = JSON_SET(log_position, '$.born', 1)")
 
-    assert world.drain() == [1, 2]
-    assert "log-recovered" not in findings(world)
+    assert_loss_is_reported_and_recovered(harness, "not the file that was read")
 
 
-def test_a_position_half_as_old_as_the_log_is_kept_is_a_warning(world: World) -> None:
-    assert "log-retention" not in findings(world)
-    world.sql("UPDATE outbox_log SET read_at = read_at - INTERVAL 16 DAY")
-    assert "keeps its files" in findings(world)["log-retention"]
+def test_tagged_gtids_are_passed_to_a_new_primary_after_their_binary_log_has_expired(harness: CdcHarness) -> None:
+    harness.sql("SET gtid_next = 'AUTOMATIC:mysqlsh'", "CREATE TABLE long_ago (n INT)", "SET gtid_next = 'AUTOMATIC'")
+    newest = harness.sql("FLUSH BINARY LOGS", "SHOW BINARY LOG STATUS")[0][0]
+    harness.add()
+    harness.drain()  # a short run, which has to store the GTIDs too
+    wait_until(lambda: len(harness.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
+    harness.sql("UPDATE outbox_log SET log_position = JSON_SET(log_position, '$.server', 'the old primary')")
+    harness.add()
+
+    assert harness.drain() == [1, 2]
+    assert "log-recovered" not in findings(harness)
 
 
-def test_a_session_that_logs_statements_or_compresses(world: World) -> None:
-    add_with(world, "binlog_format = 'STATEMENT'")
-    check_loss_is_said_and_cured(world, "logged as a statement")
-    add_with(world, "binlog_transaction_compression = ON", 50)
-    check_loss_is_said_and_cured(world, "is compressed")
+def test_position_older_than_half_the_log_retention_is_a_warning(harness: CdcHarness) -> None:
+    assert "log-retention" not in findings(harness)
+    harness.sql("UPDATE outbox_log SET read_at = read_at - INTERVAL 16 DAY")
+    assert "keeps its files" in findings(harness)["log-retention"]
 
 
-def test_events_that_the_log_leaves_out_are_found_sent_and_reported(world: World) -> None:
-    add_with(world, "sql_log_bin = 0")
+def test_relay_recovers_from_statement_logging_and_transaction_compression(harness: CdcHarness) -> None:
+    add_with_session_setting(harness, "binlog_format = 'STATEMENT'")
+    assert_loss_is_reported_and_recovered(harness, "logged as a statement")
+    add_with_session_setting(harness, "binlog_transaction_compression = ON", 50)
+    assert_loss_is_reported_and_recovered(harness, "is compressed")
 
-    assert world.drain() == [1, 2]
-    assert "rows 1 to 2" in findings(world)["log-incomplete"]
+
+def test_events_missing_from_the_log_are_published_and_reported(harness: CdcHarness) -> None:
+    add_with_session_setting(harness, "sql_log_bin = 0")
+
+    assert harness.drain() == [1, 2]
+    assert "rows 1 to 2" in findings(harness)["log-incomplete"]
 
 
-def test_rows_that_are_in_the_log_and_were_rolled_back_are_no_ghosts(world: World) -> None:
-    with world.app.connect() as connection, world.relay().started() as relay:
+def test_logged_rows_that_are_rolled_back_do_not_become_ghost_messages(harness: CdcHarness) -> None:
+    with harness.app.connect() as connection, harness.relay().started() as relay:
         for end in ("rollback", "commit"):
             transaction = connection.begin_twophase()
-            world.add(on=connection)
+            harness.add(on=connection)
             transaction.prepare()
             wait_until(
-                lambda: world.arrived or world.sql("SHOW STATUS LIKE 'Innodb_row_lock_current_waits'")[0][1] != "0"
+                lambda: harness.arrived or harness.sql("SHOW STATUS LIKE 'Innodb_row_lock_current_waits'")[0][1] != "0"
             )
-            assert not world.arrived
+            assert not harness.arrived
             getattr(transaction, end)()
         wait_until(lambda: relay.stats.sent)
-    assert world.drain() == [2]
+    assert harness.drain() == [2]
 
 
-def test_what_a_restore_took_away_is_not_sent_though_its_id_is_there_again(world: World) -> None:
-    world.add(2)
-    world.sql("DELETE FROM outbox_event", "ALTER TABLE outbox_event AUTO_INCREMENT = 1")
-    world.add(2, "another")
+def test_event_removed_by_a_restore_is_not_published_when_its_row_id_is_reused(harness: CdcHarness) -> None:
+    harness.add(2)
+    harness.sql("DELETE FROM outbox_event", "ALTER TABLE outbox_event AUTO_INCREMENT = 1")
+    harness.add(2, "another")
 
-    assert world.drain() == [3, 4]
+    assert harness.drain() == [3, 4]
 
 
-def test_the_range_of_an_event_is_found_without_walking_over_the_others(world: World) -> None:
+def test_range_of_an_event_is_found_without_scanning_other_ranges(harness: CdcHarness) -> None:
     def rows_read() -> int:
-        return sum(int(row[1]) for row in world.sql("SHOW SESSION STATUS LIKE 'Handler_read%'"))
+        return sum(int(row[1]) for row in harness.sql("SHOW SESSION STATUS LIKE 'Handler_read%'"))
 
-    world.add(1_000)
-    world.sql("INSERT INTO outbox_range SELECT id, id, event_id, recorded_at, 'r' FROM outbox_event")
+    harness.add(1_000)
+    harness.sql("INSERT INTO outbox_range SELECT id, id, event_id, recorded_at, 'r' FROM outbox_event")
     before = rows_read()
 
-    assert world.sql(f"SELECT {STATUS_WITHOUT_ROWS} FROM outbox_event e WHERE id > 990") == [("SENT",)] * 10
+    assert harness.sql(f"SELECT {STATUS_WITHOUT_ROWS} FROM outbox_event e WHERE id > 990") == [("SENT",)] * 10
     assert rows_read() - before < 1_000
 
 
-def test_a_minimal_row_image_partitions_and_columns_of_the_users_will_do(world: World) -> None:
-    add_with(world, "binlog_row_image = 'MINIMAL'")
-    world.sql(
+def test_minimal_row_images_partitions_and_custom_columns_are_supported(harness: CdcHarness) -> None:
+    add_with_session_setting(harness, "binlog_row_image = 'MINIMAL'")
+    harness.sql(
         "ALTER TABLE outbox_event ADD a DECIMAL(21, 4) DEFAULT 1.5, ADD b CHAR(100) DEFAULT 'b',"
         " ADD c ENUM('c') DEFAULT 'c',"
         " ADD d BIT(9) DEFAULT 1, ADD e TIMESTAMP(3) DEFAULT NOW(3), ADD f DOUBLE DEFAULT 1, ADD g JSON DEFAULT ('[]'),"
@@ -129,54 +129,56 @@ def test_a_minimal_row_image_partitions_and_columns_of_the_users_will_do(world: 
         "ALTER TABLE outbox_event PARTITION BY RANGE (id)"
         " (PARTITION low VALUES LESS THAN (4), PARTITION high VALUES LESS THAN MAXVALUE)",
     )
-    world.add(3)
-    assert (world.drain(), world.count("outbox_receipt")) == ([1, 2, 3, 4, 5], 0)
+    harness.add(3)
+    assert (harness.drain(), harness.count("outbox_receipt")) == ([1, 2, 3, 4, 5], 0)
 
-    world.sql("ALTER TABLE outbox_event ADD tenant VARCHAR(9) AFTER event_type")
-    world.add()
+    harness.sql("ALTER TABLE outbox_event ADD tenant VARCHAR(9) AFTER event_type")
+    harness.add()
     with pytest.raises(LogMisconfiguredError, match="unexpected layout"):
-        world.drain()
-    world.sql("ALTER TABLE outbox_event MODIFY tenant VARCHAR(9) AFTER log_key_hash")
-    check_loss_is_said_and_cured(world, "unexpected layout")
+        harness.drain()
+    harness.sql("ALTER TABLE outbox_event MODIFY tenant VARCHAR(9) AFTER log_key_hash")
+    assert_loss_is_reported_and_recovered(harness, "unexpected layout")
 
 
-def test_mysqlclients_password_and_ssl_mode_are_those_of_the_reader_too(world: World, mysqldb: object) -> None:
-    def engine(**more: str) -> Engine:
-        url = world.url.replace("+pymysql", "+mysqldb").replace(":pillarbox@", "@")
-        return create_engine(url, connect_args={"passwd": "pillarbox", **more})
+def test_reader_uses_the_password_and_ssl_mode_of_a_mysqlclient_engine(harness: CdcHarness, mysqldb: object) -> None:
+    def engine(**connect_args: str) -> Engine:
+        url = harness.url.replace("+pymysql", "+mysqldb").replace(":pillarbox@", "@")
+        return create_engine(url, connect_args={"passwd": "pillarbox", **connect_args})
 
-    world.add()
+    harness.add()
 
-    relay_for(engine(), world.broker).run(until_empty=True)
+    relay_for(engine(), harness.broker).run(until_empty=True)
 
-    assert world.arrived == [1]
+    assert harness.arrived == [1]
     with as_pymysql_engine(engine(ssl_mode="REQUIRED")).connect() as connection:
         assert connection.exec_driver_sql("SHOW STATUS LIKE 'Ssl_cipher'").one()[1]
     with pytest.raises(exc.OperationalError, match="CERTIFICATE_VERIFY_FAILED"):
         as_pymysql_engine(engine(ssl_mode="VERIFY_IDENTITY")).connect()
 
 
-def test_what_init_asks_of_the_administrator_is_all_that_it_takes(mysql_url: str) -> None:
-    with world_at(mysql_url, log=False) as world:
-        for name, value, right in (
+def test_statements_suggested_by_init_are_sufficient(mysql_url: str) -> None:
+    with open_cdc_harness(mysql_url, log=False) as harness:
+        for name, value, required in (
             ("binlog_format", "MIXED", "ROW"),
             ("binlog_format", "STATEMENT", "ROW"),
             ("binlog_transaction_compression", "ON", "OFF"),
         ):
-            world.sql(f"SET GLOBAL {name} = '{value}'")
+            harness.sql(f"SET GLOBAL {name} = '{value}'")
             try:
-                with pytest.raises(LogMisconfiguredError, match=f"{name} is {value}.*SET .* {name} = '?{right}"):
-                    use_log(world.engine)
+                with pytest.raises(LogMisconfiguredError, match=f"{name} is {value}.*SET .* {name} = '?{required}"):
+                    use_log(harness.engine)
             finally:
-                world.sql(f"SET GLOBAL {name} = '{right}'")
-        world.sql("CREATE USER humble IDENTIFIED BY 'pillarbox'", f"GRANT ALL ON {world.app.url.database}.* TO humble")
-        world.url = world.url.replace("//pillarbox", "//humble")
+                harness.sql(f"SET GLOBAL {name} = '{required}'")
+        harness.sql(
+            "CREATE USER humble IDENTIFIED BY 'pillarbox'", f"GRANT ALL ON {harness.app.url.database}.* TO humble"
+        )
+        harness.url = harness.url.replace("//pillarbox", "//humble")
         for _ in ("to look at the log", "to read it"):
-            with pytest.raises(LogMisconfiguredError, match="may not read the binary log") as refusal:
-                use_log(relay_engine(world.url))
-            world.sql("GRANT REPLICATION CLIENT ON *.* TO humble")
-        world.sql(refusal.value.how_to_fix.removeprefix("As an administrator: "))
-        use_log(relay_engine(world.url))
-        world.add()
+            with pytest.raises(LogMisconfiguredError, match="may not read the binary log") as error:
+                use_log(relay_engine(harness.url))
+            harness.sql("GRANT REPLICATION CLIENT ON *.* TO humble")
+        harness.sql(error.value.how_to_fix.removeprefix("As an administrator: "))
+        use_log(relay_engine(harness.url))
+        harness.add()
 
-        assert world.drain(source="log") == [1]
+        assert harness.drain(source="log") == [1]

@@ -1,4 +1,4 @@
-"""Servers that keep some databases out of the binary log."""
+"""Servers that exclude some databases from the binary log."""
 
 from collections.abc import Callable
 
@@ -8,7 +8,7 @@ from pillarbox.cdc.switching import use_log
 from pillarbox.errors import LogMisconfiguredError
 from services.mysql import MySQL, mariadb, mysql9
 from services.place import Place
-from tests.integration.cdc.world import world_at
+from tests.integration.cdc.harness import open_cdc_harness
 from tests.own_mysql import own_mysql
 
 pytestmark = pytest.mark.services
@@ -27,17 +27,17 @@ def test_init_refuses_a_database_that_is_excluded_from_the_binary_log(
 ) -> None:
     with own_mysql(*options, kind=kind) as server:
         server.execute("CREATE DATABASE shop")
-        with world_at(server.url.rpartition("/")[0] + "/shop", log=False) as excluded:
+        with open_cdc_harness(server.url.rpartition("/")[0] + "/shop", log=False) as excluded:
             with pytest.raises(LogMisconfiguredError, match=f"database shop .*{options[0][2:]}"):
                 use_log(excluded.engine)
             assert excluded.count("outbox_log") == 0
-        with world_at(server.url) as included:
+        with open_cdc_harness(server.url) as included:
             included.add()
             assert included.drain() == [1]
 
 
 def test_init_refuses_a_comma_separated_list_that_matches_no_database() -> None:
-    with own_mysql("--binlog-do-db=pillarbox,shop") as server, world_at(server.url, log=False) as world:
+    with own_mysql("--binlog-do-db=pillarbox,shop") as server, open_cdc_harness(server.url, log=False) as harness:
         with pytest.raises(LogMisconfiguredError, match="separate binlog-do-db line"):
-            use_log(world.engine)
-        assert world.count("outbox_log") == 0
+            use_log(harness.engine)
+        assert harness.count("outbox_log") == 0

@@ -1,4 +1,4 @@
-"""The rounds of tests/property with the log as the source, and on the way there and back."""
+"""The randomized rounds of tests/property, in CDC mode and while switching between polling and CDC."""
 
 import logging
 from collections.abc import Callable, Iterator
@@ -10,26 +10,28 @@ import pytest
 from pillarbox import faultpoints
 from pillarbox.cdc import reader
 from pillarbox.relay import leases
-from tests.property.hunt import play
-from tests.property.log_world import LogWorld, kill_init
+from tests.property.cdc_harness import CdcRoundHarness, kill_init
+from tests.property.runner import run_rounds
 from tests.property.test_order_under_faults import report, seeds
 from tests.servers import DATABASES, fresh_database
 
-Worlds = Callable[[int, int], list[LogWorld]]
+MakeHarnesses = Callable[[int, int], list[CdcRoundHarness]]
 on_each_server = pytest.mark.parametrize("database_name", DATABASES, indirect=True)
 
 
 @pytest.fixture
-def worlds(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Worlds]:
+def harnesses(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeHarnesses]:
     monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 2.0)
     monkeypatch.setattr(leases, "REBALANCE_INTERVAL", 0.5)
     with ExitStack() as stack:
 
-        def make(count: int, moves: int) -> list[LogWorld]:
-            found = [LogWorld(stack.enter_context(fresh_database(database_url)), moves) for _ in range(count)]
-            for one in found:
-                stack.callback(one.close)
-            return found
+        def make(count: int, switches: int) -> list[CdcRoundHarness]:
+            created = [
+                CdcRoundHarness(stack.enter_context(fresh_database(database_url)), switches) for _ in range(count)
+            ]
+            for harness in created:
+                stack.callback(harness.close)
+            return created
 
         stack.callback(faultpoints.attach, faultpoints.attach(kill_init))
         stack.callback(logging.disable, logging.NOTSET)
@@ -38,30 +40,30 @@ def worlds(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[World
 
 
 @pytest.mark.timeout(300)
-def test_some_rounds_with_kills_and_moves(worlds: Worlds) -> None:
-    report(play(worlds(3, 3), seeds(3_000, 6)))
+def test_a_few_rounds_with_kills_and_source_switches(harnesses: MakeHarnesses) -> None:
+    report(run_rounds(harnesses(3, 3), seeds(3_000, 6)))
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
 @on_each_server
-def test_500_rounds_with_processes_that_are_killed_and_stopped(worlds: Worlds, tmp_path: Path) -> None:
-    """All servers side by side (``-n 5``) take 30 to 45 minutes of one core."""
-    outcomes = play(worlds(2, 0), seeds(30_000, 500), tmp_path)
+def test_500_rounds_with_processes_that_are_killed_and_stopped(harnesses: MakeHarnesses, tmp_path: Path) -> None:
+    """Running all servers in parallel (``-n 5``) takes 30 to 45 minutes on one core."""
+    outcomes = run_rounds(harnesses(2, 0), seeds(30_000, 500), tmp_path)
 
     report(outcomes)
-    assert sum(one.faults["process killed"] > 0 for one in outcomes) >= 0.9 * len(outcomes)
+    assert sum(outcome.faults["process killed"] > 0 for outcome in outcomes) >= 0.9 * len(outcomes)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
 @on_each_server
-def test_60_rounds_of_moving(worlds: Worlds) -> None:
-    report(play(worlds(6, 10), seeds(40_000, 60)))
+def test_60_rounds_with_source_switches(harnesses: MakeHarnesses) -> None:
+    report(run_rounds(harnesses(6, 10), seeds(40_000, 60)))
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
 @on_each_server
-def test_20_rounds_of_moving_with_processes(worlds: Worlds, tmp_path: Path) -> None:
-    report(play(worlds(2, 10), seeds(50_000, 20), tmp_path))
+def test_20_rounds_with_source_switches_and_relay_processes(harnesses: MakeHarnesses, tmp_path: Path) -> None:
+    report(run_rounds(harnesses(2, 10), seeds(50_000, 20), tmp_path))

@@ -1,4 +1,4 @@
-"""What other applications write to a MySQL server neither stops the log reader nor fills its memory."""
+"""Writes by other applications to a MySQL server neither stop the log reader nor fill its memory."""
 
 import tracemalloc
 from contextlib import closing
@@ -7,7 +7,7 @@ import pytest
 
 from pillarbox.cdc import state
 from pillarbox.cdc.sources import get_log_source
-from tests.integration.cdc.world import World
+from tests.integration.cdc.harness import CdcHarness
 from tests.waiting import wait_until
 
 SIZE = 20_000_000  # more than one packet of the MySQL protocol
@@ -28,17 +28,17 @@ COMPRESS = "SET binlog_transaction_compression = ON, block_encryption_mode = 'ae
     ],
 )
 def test_a_large_write_to_another_table_is_skipped_without_being_buffered(
-    world: World, setting: str, value: str | None
+    harness: CdcHarness, setting: str, value: str | None
 ) -> None:
-    world.add()
-    world.sql(
+    harness.add()
+    harness.sql(
         "CREATE TABLE documents (body LONGBLOB)", setting, f"INSERT documents SET body = {value or repr('x' * SIZE)}"
     )
-    world.app.dispose()
-    world.add()
-    with world.engine.connect() as connection:
+    harness.app.dispose()
+    harness.add()
+    with harness.engine.connect() as connection:
         stored = state.read_log_state(connection)
-        stream = get_log_source(world.engine).open(connection, stored.slot, stored.log_position)
+        stream = get_log_source(harness.engine).open(connection, stored.slot, stored.log_position)
     payloads: list[bytes] = []
 
     def has_read_both() -> bool:

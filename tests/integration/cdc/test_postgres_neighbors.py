@@ -17,8 +17,8 @@ from pillarbox.cdc.debezium.settings import ConnectorOptions
 from pillarbox.cdc.postgres import source, stream
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.errors import LogMisconfiguredError, MigrationLockedError
-from tests.integration.cdc.test_postgres import configure, world  # noqa: F401 - a fixture
-from tests.integration.cdc.world import World, findings, world_at
+from tests.integration.cdc.harness import CdcHarness, findings, open_cdc_harness
+from tests.integration.cdc.test_postgres import configure, harness  # noqa: F401 - a fixture
 from tests.integration.doctor.harness import Patient
 from tests.own_postgres import OwnPostgres, own_postgres
 from tests.waiting import wait_until
@@ -29,34 +29,34 @@ WAITING_COMMITS = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
 
 @contextmanager
-def standby_names(world: World, value: str) -> Iterator[None]:
-    """Set synchronous_standby_names. Only sessions that ask for it wait for a standby."""
-    configure(world, "synchronous_commit", "local")
-    configure(world, "synchronous_standby_names", value)
-    world.sql("CHECKPOINT")  # the checkpointer process activates the setting
+def standby_names(harness: CdcHarness, value: str) -> Iterator[None]:
+    """Set synchronous_standby_names. Only sessions that enable synchronous_commit wait for a standby."""
+    configure(harness, "synchronous_commit", "local")
+    configure(harness, "synchronous_standby_names", value)
+    harness.sql("CHECKPOINT")  # the checkpointer process activates the setting
     try:
         yield
     finally:
-        configure(world, "synchronous_standby_names", "")
+        configure(harness, "synchronous_standby_names", "")
 
 
-def freeze_while_idle(world: World, pid: int) -> None:
+def freeze_while_idle(harness: CdcHarness, pid: int) -> None:
     """Stop a server process at a moment when it holds no lock."""
 
     def try_once() -> object:
         os.kill(pid, signal.SIGCONT)
-        world.sql("SELECT 1")
+        harness.sql("SELECT 1")
         os.kill(pid, signal.SIGSTOP)
-        return world.sql(
+        return harness.sql(
             f"SELECT 1 FROM pg_stat_activity WHERE pid = {pid} AND wait_event_type IN ('Client', 'Activity')"
         )
 
     wait_until(try_once)
 
 
-def wait_until_slot_passes_wal_end(world: World) -> None:
-    ((end,),) = world.sql("SELECT pg_current_wal_insert_lsn()")
-    wait_until(lambda: world.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'"))
+def wait_until_slot_passes_wal_end(harness: CdcHarness) -> None:
+    ((end,),) = harness.sql("SELECT pg_current_wal_insert_lsn()")
+    wait_until(lambda: harness.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'"))
 
 
 @pytest.mark.parametrize(
@@ -68,45 +68,45 @@ def wait_until_slot_passes_wal_end(world: World) -> None:
     ],
 )
 def test_the_reader_never_acknowledges_a_commit_as_a_standby_and_its_slot_still_advances(
-    world: World, names: str, level: str, monkeypatch: pytest.MonkeyPatch
+    harness: CdcHarness, names: str, level: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream, "_RECONNECT_AFTER", 0.3)
-    with world.relay().started(), world.app.connect() as connection:
-        world.add()
-        wait_until(lambda: world.arrived == [1])
+    with harness.relay().started(), harness.app.connect() as connection:
+        harness.add()
+        wait_until(lambda: harness.arrived == [1])
         committing = threading.Thread(target=connection.commit)
-        with standby_names(world, names):
+        with standby_names(harness, names):
             connection.exec_driver_sql(f"SET LOCAL synchronous_commit = {level}; CREATE TABLE unrelated (n int)")
             committing.start()
-            wait_until(lambda: world.sql(WAITING_COMMITS) or not committing.is_alive())
-            world.add()
-            wait_until_slot_passes_wal_end(world)
-            wait_until(lambda: 2 in world.arrived)
+            wait_until(lambda: harness.sql(WAITING_COMMITS) or not committing.is_alive())
+            harness.add()
+            wait_until_slot_passes_wal_end(harness)
+            wait_until(lambda: 2 in harness.arrived)
 
-            assert world.sql(WAITING_COMMITS), "the commit was acknowledged although no standby exists"
-            assert not world.sql("SELECT 1 FROM pg_stat_replication WHERE sync_state <> 'async'")
+            assert harness.sql(WAITING_COMMITS), "the commit was acknowledged although no standby exists"
+            assert not harness.sql("SELECT 1 FROM pg_stat_replication WHERE sync_state <> 'async'")
         committing.join()
-        wait_until_slot_passes_wal_end(world)
-    assert world.arrived == [1, 2]
+        wait_until_slot_passes_wal_end(harness)
+    assert harness.arrived == [1, 2]
 
 
 def test_debezium_is_refused_where_it_would_be_a_synchronous_standby(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    harness: CdcHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Connector, "settings", lambda _: None)  # no connector exists, so Connect is not needed
-    use_polling(world.engine)
-    capture = ConnectorManager(world.engine, ConnectClient("http://127.0.0.1:9"))
-    with standby_names(world, "FIRST 1 (a, *)"):
-        assert "synchronous-standby" in {problem.cause for problem in find_problems(capture.status())}
+    use_polling(harness.engine)
+    manager = ConnectorManager(harness.engine, ConnectClient("http://127.0.0.1:9"))
+    with standby_names(harness, "FIRST 1 (a, *)"):
+        assert "synchronous-standby" in {problem.cause for problem in find_problems(manager.status())}
         with pytest.raises(LogMisconfiguredError, match="synchronous_standby_names"):
-            capture.register("kafka://127.0.0.1:9", ConnectorOptions())
-    with standby_names(world, "FIRST 1 (a, b)"):
-        assert "synchronous-standby" not in {problem.cause for problem in find_problems(capture.status())}
+            manager.register("kafka://127.0.0.1:9", ConnectorOptions())
+    with standby_names(harness, "FIRST 1 (a, b)"):
+        assert "synchronous-standby" not in {problem.cause for problem in find_problems(manager.status())}
 
 
-def test_doctor_reports_a_wildcard_that_a_logical_replication_client_can_match(world: World) -> None:
-    patient = Patient(world.url)
-    with standby_names(world, "ANY 1 (*)"):
+def test_doctor_reports_a_wildcard_that_a_logical_replication_client_can_match(harness: CdcHarness) -> None:
+    patient = Patient(harness.url)
+    with standby_names(harness, "ANY 1 (*)"):
         patient.has("replicas", "warn", "logical replication client")
     patient.has("replicas", "pass")
     patient.engine.dispose()
@@ -114,27 +114,29 @@ def test_doctor_reports_a_wildcard_that_a_logical_replication_client_can_match(w
 
 def test_with_asynchronous_commit_a_position_is_on_disk_before_the_slot_gets_it() -> None:
     # The WAL writer is stopped before the crash, so it cannot flush an asynchronous commit.
-    with own_postgres(wal_level="logical", synchronous_commit="off") as server, world_at(server.url) as world:
-        ((wal_writer,),) = world.sql("SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'")
-        with world.relay().started():
-            world.add()
-            wait_until(lambda: world.arrived == [1])
+    with own_postgres(wal_level="logical", synchronous_commit="off") as server, open_cdc_harness(server.url) as harness:
+        ((wal_writer,),) = harness.sql("SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'")
+        with harness.relay().started():
+            harness.add()
+            wait_until(lambda: harness.arrived == [1])
             try:
-                freeze_while_idle(world, wal_writer)
-                ((end,),) = world.sql("SELECT pg_current_wal_insert_lsn()")
-                world.sql("SET synchronous_commit = on", "CREATE TABLE flushed (n int)", "RESET synchronous_commit")
-                wait_until(lambda: world.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'"))
-                ((confirmed,),) = world.sql("SELECT confirmed_flush_lsn FROM pg_replication_slots")
+                freeze_while_idle(harness, wal_writer)
+                ((end,),) = harness.sql("SELECT pg_current_wal_insert_lsn()")
+                harness.sql("SET synchronous_commit = on", "CREATE TABLE flushed (n int)", "RESET synchronous_commit")
+                wait_until(
+                    lambda: harness.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'")
+                )
+                ((confirmed,),) = harness.sql("SELECT confirmed_flush_lsn FROM pg_replication_slots")
             finally:
                 os.kill(wal_writer, signal.SIGKILL)  # the server resets itself and recovers from the WAL on disk
             server.kill()
         server.start()
 
-        assert world.sql(f"SELECT log_position::pg_lsn >= '{confirmed}' FROM outbox_log") == [(True,)]
-        world.sql("UPDATE outbox_partition SET leased_until = '1970-01-01'")  # the relay could not release them
-        world.add()
-        world.drain()
-        world.check_all_arrived_in_order()
+        assert harness.sql(f"SELECT log_position::pg_lsn >= '{confirmed}' FROM outbox_log") == [(True,)]
+        harness.sql("UPDATE outbox_partition SET leased_until = '1970-01-01'")  # the relay could not release them
+        harness.add()
+        harness.drain()
+        harness.assert_all_arrived_in_order()
 
 
 def test_init_names_the_open_transactions_that_block_it(
@@ -142,43 +144,45 @@ def test_init_names_the_open_transactions_that_block_it(
 ) -> None:
     monkeypatch.setattr(source, "_REPORT_AFTER", 0.1)
     other_database = create_engine(postgres.url, poolclass=NullPool, connect_args={"application_name": "report"})
-    with world_at(postgres_url, log=False) as world:
+    with open_cdc_harness(postgres_url, log=False) as harness:
         with other_database.connect() as other:
             pid = other.exec_driver_sql("SELECT pg_backend_pid(), txid_current()").scalar()
             with pytest.raises(MigrationLockedError, match=f"process {pid} .*database postgres.*application 'report'"):
-                use_log(world.engine, deadline=0.3)
+                use_log(harness.engine, deadline=0.3)
             assert f"process {pid} " in caplog.text
 
             other.exec_driver_sql("PREPARE TRANSACTION 'forgotten'")
             try:
                 with pytest.raises(MigrationLockedError, match="prepared transaction 'forgotten'"):
-                    use_log(world.engine, deadline=0.3)
+                    use_log(harness.engine, deadline=0.3)
             finally:
                 other.rollback()
                 other.execution_options(isolation_level="AUTOCOMMIT").exec_driver_sql("ROLLBACK PREPARED 'forgotten'")
-        assert "log-lost" not in findings(world)
+        assert "log-lost" not in findings(harness)
 
-        use_log(world.engine)
-        with world.app.begin() as writer:
-            world.add(on=writer)
+        use_log(harness.engine)
+        with harness.app.begin() as writer:
+            harness.add(on=writer)
             pid = writer.exec_driver_sql("SELECT pg_backend_pid()").scalar()
             with pytest.raises(MigrationLockedError, match=f"process {pid} "):
-                use_polling(world.engine, deadline=0.3)
-        assert world.drain() == [1]
+                use_polling(harness.engine, deadline=0.3)
+        assert harness.drain() == [1]
 
 
 def test_init_names_a_transaction_that_begins_just_before_the_slot_is_created(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    publish = source._create_publication
-    with world_at(postgres_url, log=False) as world, world.app.connect() as other:
+    create_publication = source._create_publication
+    with open_cdc_harness(postgres_url, log=False) as harness, harness.app.connect() as other:
         pid = other.exec_driver_sql("SELECT pg_backend_pid()").scalar()
         monkeypatch.setattr(
-            source, "_create_publication", lambda *a: (publish(*a), other.exec_driver_sql("SELECT txid_current()"))
+            source,
+            "_create_publication",
+            lambda *a: (create_publication(*a), other.exec_driver_sql("SELECT txid_current()")),
         )
 
         with pytest.raises(MigrationLockedError, match=f"process {pid} "):
-            use_log(world.engine, deadline=0.3)
+            use_log(harness.engine, deadline=0.3)
 
 
 @pytest.fixture
@@ -189,45 +193,47 @@ def short_silence_limit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("short_silence_limit")
-def test_a_transaction_that_takes_longer_to_decode_than_the_silence_limit_is_read_to_its_end(world: World) -> None:
-    world.sql("CREATE TABLE unrelated (n int)")
-    with world.app.begin() as connection:
+def test_a_transaction_that_takes_longer_to_decode_than_the_silence_limit_is_read_to_its_end(
+    harness: CdcHarness,
+) -> None:
+    harness.sql("CREATE TABLE unrelated (n int)")
+    with harness.app.begin() as connection:
         connection.exec_driver_sql("INSERT INTO unrelated SELECT generate_series(1, 1000000)")
-        world.add(on=connection)
-    world.sql(f"ALTER DATABASE {world.app.url.database} SET logical_decoding_work_mem = '64kB'")
+        harness.add(on=connection)
+    harness.sql(f"ALTER DATABASE {harness.app.url.database} SET logical_decoding_work_mem = '64kB'")
 
-    with world.relay().started():
-        wait_until(lambda: world.arrived == [1])
+    with harness.relay().started():
+        wait_until(lambda: harness.arrived == [1])
 
 
 @pytest.mark.usefixtures("short_silence_limit")
 def test_a_silent_connection_whose_server_process_is_not_working_is_replaced(
-    world: World, caplog: pytest.LogCaptureFixture
+    harness: CdcHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with pytest.MonkeyPatch.context() as patch, world.relay().started():
+    with pytest.MonkeyPatch.context() as patch, harness.relay().started():
         patch.setattr(stream, "_SILENCE_TIMEOUT", 600.0)
-        world.add()
-        wait_until(lambda: world.arrived == [1] and world.sql("SELECT 1 FROM pg_replication_slots WHERE active"))
-        ((pid,),) = world.sql("SELECT active_pid FROM pg_replication_slots")
+        harness.add()
+        wait_until(lambda: harness.arrived == [1] and harness.sql("SELECT 1 FROM pg_replication_slots WHERE active"))
+        ((pid,),) = harness.sql("SELECT active_pid FROM pg_replication_slots")
         try:
-            freeze_while_idle(world, pid)
+            freeze_while_idle(harness, pid)
             caplog.clear()
             patch.undo()
             wait_until(lambda: "has sent nothing" in caplog.text)
         finally:
             os.kill(pid, signal.SIGCONT)
-        world.add()
-        wait_until(lambda: 2 in world.arrived)
+        harness.add()
+        wait_until(lambda: 2 in harness.arrived)
 
 
-def test_other_tables_and_messages_do_not_stop_the_reader(world: World) -> None:
-    world.sql("CREATE TABLE unrelated (body text)", f"ALTER PUBLICATION {world.slot} ADD TABLE unrelated")
-    world.add()
-    world.sql(
+def test_other_tables_and_messages_do_not_stop_the_reader(harness: CdcHarness) -> None:
+    harness.sql("CREATE TABLE unrelated (body text)", f"ALTER PUBLICATION {harness.slot} ADD TABLE unrelated")
+    harness.add()
+    harness.sql(
         "INSERT INTO unrelated VALUES ('row')",
         "TRUNCATE unrelated",
         "SELECT pg_logical_emit_message(true, 'other', 'message')",
     )
-    world.add()
+    harness.add()
 
-    assert world.drain() == [1, 2]
+    assert harness.drain() == [1, 2]

@@ -1,4 +1,4 @@
-"""Servers that are set up for one test: a pooler, encrypted logs, old versions, restores."""
+"""CDC mode with special server setups: a connection pooler, encrypted logs, old versions and restores."""
 
 import json
 import shlex
@@ -18,26 +18,33 @@ from services import apt
 from services.mysql import MySQL, mariadb, mariadb102, mysql9, mysql57
 from services.place import Place
 from services.postgres import binaries
-from tests.integration.cdc.test_mysql import add_with
-from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, world_at
+from tests.integration.cdc.harness import CdcHarness, assert_loss_is_reported_and_recovered, findings, open_cdc_harness
+from tests.integration.cdc.test_mysql import add_with_session_setting
 from tests.own_mysql import OwnMySQL, own_mysql
 from tests.own_pgbouncer import own_pgbouncer
 from tests.own_postgres import VERSION
 from tests.waiting import wait_until
 
 
-def test_a_pooler_before_the_relay_is_refused_and_one_before_the_application_will_do(postgres_url: str) -> None:
-    with world_at(postgres_url) as world, own_pgbouncer(postgres_url) as url, world_at(url, log=False) as pooled:
+def test_pooler_is_rejected_for_the_relay_but_supported_for_the_application(postgres_url: str) -> None:
+    with (
+        open_cdc_harness(postgres_url) as harness,
+        own_pgbouncer(postgres_url) as url,
+        open_cdc_harness(url, log=False) as pooled,
+    ):
         pooled.add()
         with pytest.raises(LogMisconfiguredError, match="PgBouncer"):
             pooled.drain()
-        assert world.drain() == [1]
+        assert harness.drain() == [1]
 
 
 def keyring(folder: Path) -> AbstractContextManager[OwnMySQL]:
-    """MySQL looks for its manifest beside its program, and for the keyring's settings beside the plug-in."""
-    found = mysql9(Place.of_checkout())
-    binaries = found.build.fetch(found.place)
+    """Start MySQL with an encrypted binary log.
+
+    MySQL expects its manifest next to the executable and the keyring settings next to the plugin, so both are copied.
+    """
+    server = mysql9(Place.of_checkout())
+    binaries = server.build.fetch(server.place)
     loader, *arguments, program = binaries.command
     for file in (loader, program, binaries.base / "lib/mysql/plugin/component_keyring_file.so"):
         shutil.copy(file, folder)
@@ -47,7 +54,7 @@ def keyring(folder: Path) -> AbstractContextManager[OwnMySQL]:
     command = [str(folder / Path(loader).name), *arguments, str(folder / Path(program).name)]
     (folder / "start").write_text(f'exec {shlex.join(command)} "$@" --plugin-dir={folder}')
     build = SimpleNamespace(fetch=lambda _: replace(binaries, command=["/bin/sh", str(folder / "start")]))
-    return own_mysql("--binlog-encryption=ON", kind=lambda _: replace(found, build=build))
+    return own_mysql("--binlog-encryption=ON", kind=lambda _: replace(server, build=build))
 
 
 def file_key_management(folder: Path) -> AbstractContextManager[OwnMySQL]:
@@ -59,82 +66,82 @@ def file_key_management(folder: Path) -> AbstractContextManager[OwnMySQL]:
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("encrypting", [keyring, file_key_management])
-def test_an_encrypted_binary_log_will_do(encrypting: Callable[[Path], AbstractContextManager[OwnMySQL]]) -> None:
+@pytest.mark.parametrize("start_server", [keyring, file_key_management])
+def test_encrypted_binary_log_is_supported(start_server: Callable[[Path], AbstractContextManager[OwnMySQL]]) -> None:
     with TemporaryDirectory() as folder:
         Path(folder).chmod(0o777)
-        with encrypting(Path(folder)) as server, world_at(server.url) as world:
-            for between in ("DO 0", "FLUSH BINARY LOGS", "DO 0"):
-                world.add(1, "a secret")
-                world.sql(between)
-                world.add()
-                world.drain()
+        with start_server(Path(folder)) as server, open_cdc_harness(server.url) as harness:
+            for statement in ("DO 0", "FLUSH BINARY LOGS", "DO 0"):
+                harness.add(1, "a secret")
+                harness.sql(statement)
+                harness.add()
+                harness.drain()
 
-            assert (sorted(world.arrived), world.count("outbox_receipt")) == ([1, 2, 3, 4, 5, 6], 0)
+            assert (sorted(harness.arrived), harness.count("outbox_receipt")) == ([1, 2, 3, 4, 5, 6], 0)
             assert {b"a secret" in file.read_bytes() for file in server.data.glob("*/binlog.0*")} == {False}
 
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("kind", [mysql57, mariadb, mariadb102])
-def test_what_harms_a_binary_log_is_found_on_the_other_servers_too(kind: Callable[[Place], MySQL]) -> None:
-    with own_mysql(kind=kind) as server, world_at(server.url) as world:
-        add_with(world, "binlog_row_image = 'MINIMAL'")
-        assert (world.drain(), world.count("outbox_receipt")) == ([1, 2], 0)
-        for form in ("STATEMENT", "MIXED"):
-            add_with(world, f"binlog_format = '{form}'")
-            check_loss_is_said_and_cured(world, "logged as a statement")
-        world.add(2)
-        newest = world.sql("FLUSH BINARY LOGS", "SHOW MASTER STATUS")[0][0]
-        wait_until(lambda: len(world.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
-        check_loss_is_said_and_cured(world, "purged before it was read")
-        world.add(2)
-        world.sql("RESET MASTER")
-        check_loss_is_said_and_cured(world, "RESET|reset")
+def test_binary_log_problems_are_detected_on_mysql_5_7_and_mariadb(kind: Callable[[Place], MySQL]) -> None:
+    with own_mysql(kind=kind) as server, open_cdc_harness(server.url) as harness:
+        add_with_session_setting(harness, "binlog_row_image = 'MINIMAL'")
+        assert (harness.drain(), harness.count("outbox_receipt")) == ([1, 2], 0)
+        for binlog_format in ("STATEMENT", "MIXED"):
+            add_with_session_setting(harness, f"binlog_format = '{binlog_format}'")
+            assert_loss_is_reported_and_recovered(harness, "logged as a statement")
+        harness.add(2)
+        newest = harness.sql("FLUSH BINARY LOGS", "SHOW MASTER STATUS")[0][0]
+        wait_until(lambda: len(harness.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
+        assert_loss_is_reported_and_recovered(harness, "purged before it was read")
+        harness.add(2)
+        harness.sql("RESET MASTER")
+        assert_loss_is_reported_and_recovered(harness, "RESET|reset")
         if kind is not mysql57:
-            world.sql("SET GLOBAL log_bin_compress = ON, GLOBAL log_bin_compress_min_len = 10")
-            world.add(2)
+            harness.sql("SET GLOBAL log_bin_compress = ON, GLOBAL log_bin_compress_min_len = 10")
+            harness.add(2)
             with pytest.raises(LogMisconfiguredError, match="SET GLOBAL log_bin_compress = OFF"):
-                world.drain()
-            world.sql("SET GLOBAL log_bin_compress = OFF")
-            check_loss_is_said_and_cured(world, "are compressed")
+                harness.drain()
+            harness.sql("SET GLOBAL log_bin_compress = OFF")
+            assert_loss_is_reported_and_recovered(harness, "are compressed")
 
 
 @pytest.mark.long
-def test_a_dump_that_is_restored_is_a_lost_position(postgres_url: str) -> None:
+def test_restoring_a_dump_is_treated_as_a_lost_position(postgres_url: str) -> None:
     programs, login = binaries(Place.of_checkout(), VERSION), postgres_url.replace("+psycopg", "")
-    with world_at(postgres_url) as world:
-        world.add(2)
+    with open_cdc_harness(postgres_url) as harness:
+        harness.add(2)
         dump = subprocess.check_output([programs / "pg_dump", "--clean", login], timeout=60)
-        world.add(2)
-        world.drain()
+        harness.add(2)
+        harness.drain()
         subprocess.run([programs / "psql", "-Xq1", "-vON_ERROR_STOP=1", login], input=dump, check=True, timeout=60)
-        world.add(3)
+        harness.add(3)
 
         # Which symptom shows first depends on whether the slot had advanced before the restore.
-        check_loss_is_said_and_cured(world, "tables were restored|publication .* does not exist")
+        assert_loss_is_reported_and_recovered(harness, "tables were restored|publication .* does not exist")
 
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-def test_files_that_are_restored_under_a_running_relay_are_a_finding_and_cost_no_later_event(
-    world: World, database_name: str, request: pytest.FixtureRequest, tmp_path: Path
+def test_restoring_data_files_under_a_running_relay_is_reported_and_loses_no_later_event(
+    harness: CdcHarness, database_name: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     server = request.getfixturevalue(database_name)
-    world.add(2)
+    harness.add(2)
     server.kill()
     subprocess.run(["cp", "-a", server.data, tmp_path], check=True, timeout=100)
     server.start()
-    with world.relay().started():
-        world.add(2)
-        wait_until(lambda: world.states() == {"SENT": 4})
+    with harness.relay().started():
+        harness.add(2)
+        wait_until(lambda: harness.states() == {"SENT": 4})
         server.kill()
         shutil.rmtree(server.data)
         subprocess.run(["mv", tmp_path / "data", server.data], check=True, timeout=100)
         server.start()
-        world.engine.dispose()
-        world.add(3)
+        harness.engine.dispose()
+        harness.add(3)
 
-        wait_until(lambda: "database-rewound" in findings(world))
-        wait_until(lambda: world.states() == {"SENT": 5})
-    world.check_all_arrived_in_order()
+        wait_until(lambda: "database-rewound" in findings(harness))
+        wait_until(lambda: harness.states() == {"SENT": 5})
+    harness.assert_all_arrived_in_order()

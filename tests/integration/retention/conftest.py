@@ -1,4 +1,4 @@
-"""The outbox fixtures of the store's tests: one database for each kind and module, emptied before each test."""
+"""The shared outbox fixtures: one database per server and module, emptied before each test."""
 
 from tests.integration.outbox_fixtures import outbox, shared_outbox
 

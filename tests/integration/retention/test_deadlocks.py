@@ -1,7 +1,7 @@
-"""Ten relays and ten pruners under business load, at the application's default isolation: nobody deadlocks with them.
+"""Ten relays and ten pruners cause no deadlocks with an application at the server's default isolation level.
 
-C042, C043. The lock that lets one pruner in at a time is left out. The server's own reports are read, not only what
-clients were told: ours would have been tried again in silence.
+The lock that allows only one pruner at a time is disabled. The tests read the server's deadlock reports, because
+Pillarbox retries a deadlocked transaction without raising an error.
 """
 
 import threading
@@ -22,7 +22,7 @@ from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings
 from pillarbox_lab.conformance.store_harness import event
-from tests.integration.retention.mixture import event_ids, receipt_ids
+from tests.integration.retention.event_specs import event_ids, receipt_ids
 from tests.sql_outbox import SqlOutbox
 
 RELAYS = PRUNERS = 10
@@ -33,34 +33,34 @@ each_server = pytest.mark.parametrize("shared_outbox", ["mysql", "mysql57", "mar
 
 
 @each_server
-def test_relays_and_pruners_never_deadlock_with_anybody(outbox: SqlOutbox) -> None:
-    crowd(outbox, seconds=4.0)
+def test_relays_and_pruners_cause_no_deadlocks(outbox: SqlOutbox) -> None:
+    run_workload(outbox, seconds=4.0)
 
 
 @pytest.mark.long
 @each_server
-def test_relays_and_pruners_never_deadlock_with_anybody_for_longer(outbox: SqlOutbox) -> None:
-    crowd(outbox, seconds=20.0)
+def test_relays_and_pruners_cause_no_deadlocks_in_a_long_run(outbox: SqlOutbox) -> None:
+    run_workload(outbox, seconds=20.0)
 
 
-def crowd(outbox: SqlOutbox, seconds: float) -> None:
-    """Run all of them for a while, then let what is left be sent."""
-    before = deadlocks(outbox)
-    work = Work(outbox)
-    with work.running():
+def run_workload(outbox: SqlOutbox, seconds: float) -> None:
+    """Run all threads for at least ``seconds``, check for deadlocks, and then publish the remaining events."""
+    before = deadlock_report(outbox)
+    workload = Workload(outbox)
+    with workload.running():
         time.sleep(seconds)
         deadline = time.monotonic() + 30
-        while not work.everybody_worked() and time.monotonic() < deadline:
+        while not workload.all_roles_made_progress() and time.monotonic() < deadline:
             time.sleep(0.1)
-    assert work.failures == []
-    assert work.everybody_worked(), (work.counts, len(work.publisher.arrived))
-    after = deadlocks(outbox)
+    assert workload.failures == []
+    assert workload.all_roles_made_progress(), (workload.counts, len(workload.publisher.arrived))
+    after = deadlock_report(outbox)
     assert after == before, after
-    finish(outbox, work)
+    assert_nothing_was_lost(outbox, workload)
 
 
-def deadlocks(outbox: SqlOutbox) -> object:
-    """What the server says about deadlocks: the last report that names our tables, or this database's counter."""
+def deadlock_report(outbox: SqlOutbox) -> object:
+    """Return PostgreSQL's deadlock counter, or MySQL's latest deadlock report if it mentions the outbox tables."""
     with outbox.engine.connect() as connection:
         if outbox.dialect == "postgresql":
             connection.exec_driver_sql("SELECT pg_stat_clear_snapshot()")
@@ -73,21 +73,21 @@ def deadlocks(outbox: SqlOutbox) -> object:
     return report if found and f"`{name}`.`outbox_" in report else None
 
 
-def finish(outbox: SqlOutbox, work: "Work") -> None:
-    """Nothing was lost: all that was added is sent in the end, and what is gone was sent."""
-    relay = work.relay("last")
+def assert_nothing_was_lost(outbox: SqlOutbox, workload: "Workload") -> None:
+    """Publish the remaining events, and assert that every event arrived, including those that were pruned."""
+    relay = workload.relay("last")
     relay.run(until_empty=True)
-    arrived = {(one.event_id, one.destination) for one in work.publisher.arrived}
-    there = event_ids(outbox)
-    assert max(work.added) in there
-    gone = work.added.keys() - there
-    assert len(gone) == work.counts["removed"]
-    assert {(event_id, to) for event_id in work.added.values() for to in ("things", "audit")} <= arrived
-    assert receipt_ids(outbox) == there
+    arrived = {(message.event_id, message.destination) for message in workload.publisher.arrived}
+    remaining = event_ids(outbox)
+    assert max(workload.added) in remaining
+    pruned = workload.added.keys() - remaining
+    assert len(pruned) == workload.counts["removed"]
+    assert {(event_id, to) for event_id in workload.added.values() for to in ("things", "audit")} <= arrived
+    assert receipt_ids(outbox) == remaining
 
 
-class Work:
-    """The threads, and what they have done."""
+class Workload:
+    """The writer, relay and pruner threads, and their counters."""
 
     def __init__(self, outbox: SqlOutbox) -> None:
         self.publisher = MemoryPublisher()
@@ -104,7 +104,7 @@ class Work:
             for number in range(100):
                 connection.exec_driver_sql(f"INSERT INTO account VALUES ({number}, 0)")
 
-    def everybody_worked(self) -> bool:
+    def all_roles_made_progress(self) -> bool:
         return min(*self.counts.values(), len(self.publisher.arrived)) > 10
 
     @contextmanager
@@ -137,12 +137,12 @@ class Work:
         self._engines.append(engine)
         return engine
 
-    def _count(self, what: str, number: int) -> None:
+    def _count(self, name: str, number: int) -> None:
         with self._lock:
-            self.counts[what] += number
+            self.counts[name] += number
 
     def _writer(self, number: int) -> None:
-        """Business at the server's default isolation: rows updated in one order, two events of two destinations."""
+        """Run business transactions that update accounts in a fixed order and add two events for two destinations."""
         engine = create_engine(self._outbox.url)
         self._engines.append(engine)
         turn = number
@@ -152,9 +152,9 @@ class Work:
                 for account in sorted({turn % 100, (turn * 13) % 100}):
                     connection.exec_driver_sql(f"UPDATE account SET balance = balance + 1 WHERE id = {account}")
                 messages = [event(key=f"account-{turn % 100}"), event(key=f"other-{turn % 9}")]
-                ids = insert.insert(connection, [insert.build_row(one, [Topic("audit")]) for one in messages])
+                ids = insert.insert(connection, [insert.build_row(message, [Topic("audit")]) for message in messages])
             with self._lock:
-                self.added.update(zip(ids, [one.event_id for one in messages], strict=True))
+                self.added.update(zip(ids, [message.event_id for message in messages], strict=True))
             self._count("added", len(ids))
             self._stop.wait(0.01)
 
@@ -164,8 +164,8 @@ class Work:
 
     def _relay(self, number: int) -> None:
         relay = self.relay(f"relay-{number}")
-        ended = threading.Thread(target=lambda: (self._stop.wait(), relay.stop()), daemon=True)
-        ended.start()
+        stopper = threading.Thread(target=lambda: (self._stop.wait(), relay.stop()), daemon=True)
+        stopper.start()
         relay.run()
 
     def _pruner(self, number: int) -> None:

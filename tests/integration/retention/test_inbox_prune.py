@@ -1,4 +1,4 @@
-"""Old marks go in small batches; young ones, and consumers at work, do not notice."""
+"""Old inbox records are pruned in small batches, without affecting recent records or running consumers."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from pillarbox.retention.inbox_pruner import DAY, InboxPruner, InboxPruneSetting
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
-OLD, YOUNG = "2020-01-01 00:00:00.000", "2099-01-01 00:00:00.000"
+LONG_AGO, RECENT = "2020-01-01 00:00:00.000", "2099-01-01 00:00:00.000"
 
 
 @pytest.fixture
 def engine(database_url: str) -> Iterator[Engine]:
-    found = relay_engine(database_url, timeouts=Timeouts(lock=1))
-    install(found, ["inbox"])
-    yield found
-    found.dispose()
+    engine = relay_engine(database_url, timeouts=Timeouts(lock=1))
+    install(engine, ["inbox"])
+    yield engine
+    engine.dispose()
 
 
-def marked(engine: Engine, consumer: str, ids: list[str], at: str) -> None:
+def insert_records_at(engine: Engine, consumer: str, ids: list[str], at: str) -> None:
     with engine.begin() as connection:
         insert_records(connection, consumer, ids)
         stamp = "CAST(:at AS timestamptz)" if engine.dialect.name == "postgresql" else ":at"
@@ -39,10 +39,10 @@ def marked(engine: Engine, consumer: str, ids: list[str], at: str) -> None:
         )
 
 
-def left(engine: Engine) -> list[tuple[str, str]]:
+def remaining_records(engine: Engine) -> list[tuple[str, str]]:
     with engine.connect() as connection:
         rows = connection.execute(text("SELECT consumer, event_id FROM inbox_event")).all()
-    return sorted((str(one), str(other)) for one, other in rows)
+    return sorted((str(consumer), str(event_id)) for consumer, event_id in rows)
 
 
 def run(pruner: InboxPruner) -> list[int]:
@@ -50,48 +50,47 @@ def run(pruner: InboxPruner) -> list[int]:
     while True:
         steps.append(pruner.step())
         if steps[-1].finished:
-            return [one.removed for one in steps]
+            return [step.removed for step in steps]
         assert len(steps) < 1_000
 
 
-def test_old_marks_of_every_consumer_go_in_batches_and_young_ones_stay(engine: Engine) -> None:
-    """C039"""
+def test_old_records_of_every_consumer_are_pruned_in_batches_and_recent_ones_are_kept(engine: Engine) -> None:
     ids = [f"e-{number:04}" for number in range(90)]
-    marked(engine, "mail", ids[::2], OLD)
-    marked(engine, "mail", ids[1::2], YOUNG)
-    marked(engine, "stock", ids[:30], OLD)
-    marked(engine, "Ztock", ids[:1], YOUNG)
+    insert_records_at(engine, "mail", ids[::2], LONG_AGO)
+    insert_records_at(engine, "mail", ids[1::2], RECENT)
+    insert_records_at(engine, "stock", ids[:30], LONG_AGO)
+    insert_records_at(engine, "Ztock", ids[:1], RECENT)
     assert sum(run(InboxPruner(engine, InboxPruneSettings(batch=20), dry_run=True))) == 75
-    assert len(left(engine)) == 121
+    assert len(remaining_records(engine)) == 121
     pruner = InboxPruner(engine, InboxPruneSettings(batch=20))
     assert max(run(pruner)) == 20
     assert {name: count for name, count in pruner.removed.items() if count} == {"mail": 45, "stock": 30}
-    assert left(engine) == sorted([("mail", one) for one in ids[1::2]] + [("Ztock", ids[0])])
+    assert remaining_records(engine) == sorted([("mail", event_id) for event_id in ids[1::2]] + [("Ztock", ids[0])])
     assert sum(run(InboxPruner(engine, InboxPruneSettings()))) == 0
 
 
-def test_one_consumers_marks_can_go_alone_and_an_empty_inbox_is_no_error(engine: Engine) -> None:
+def test_pruning_can_be_limited_to_one_consumer_and_accepts_an_empty_inbox(engine: Engine) -> None:
     assert sum(run(InboxPruner(engine, InboxPruneSettings()))) == 0
-    marked(engine, "mail", ["a"], OLD)
-    marked(engine, "stock", ["a"], OLD)
+    insert_records_at(engine, "mail", ["a"], LONG_AGO)
+    insert_records_at(engine, "stock", ["a"], LONG_AGO)
     assert run(InboxPruner(engine, InboxPruneSettings(consumer="nobody"))) == [0]
     assert run(InboxPruner(engine, InboxPruneSettings(consumer="mail"))) == [1]
-    assert left(engine) == [("stock", "a")]
+    assert remaining_records(engine) == [("stock", "a")]
 
 
-def test_marks_in_the_making_between_old_ones_hold_nothing_up(engine: Engine) -> None:
-    """C037: the pruner waits for no transaction of a consumer, and locks nothing that one needs."""
+def test_uncommitted_records_between_old_ones_do_not_block_the_pruner(engine: Engine) -> None:
+    """The pruner does not wait for a consumer's transaction, and takes no lock that a consumer needs."""
     if engine.dialect.name == "sqlite":
         pytest.skip("SQLite has one writer at a time")
-    marked(engine, "stock", [f"e-{number:02}" for number in range(40)], OLD)
+    insert_records_at(engine, "stock", [f"e-{number:02}" for number in range(40)], LONG_AGO)
     with engine.begin() as connection:
         assert insert_record(connection, "stock", "e-20-new")
         assert sum(run(InboxPruner(engine, InboxPruneSettings(batch=15)))) == 40
         assert insert_record(connection, "stock", "e-21-new")
-    assert [event_id for _, event_id in left(engine)] == ["e-20-new", "e-21-new"]
+    assert [event_id for _, event_id in remaining_records(engine)] == ["e-20-new", "e-21-new"]
 
 
-def test_effects_go_with_the_marks_when_they_are_done(engine: Engine) -> None:
+def test_completed_external_effects_are_pruned_with_the_inbox_records(engine: Engine) -> None:
     effects = Effects("billing", engine)
     for number in range(5):
         effects.call(f"e-{number}", "charge", lambda key: "ok")
@@ -100,16 +99,16 @@ def test_effects_go_with_the_marks_when_they_are_done(engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(text("UPDATE inbox_effect SET started_at = '2020-01-01 00:00:00'"))
     effects.call("young", "charge", lambda key: "ok")
-    marked(engine, "billing", ["e-1"], OLD)
-    dry = InboxPruner(engine, InboxPruneSettings(batch=2), dry_run=True)
-    run(dry)
-    assert (dry.removed, dry.effects_removed) == ({"billing": 1}, 5)
+    insert_records_at(engine, "billing", ["e-1"], LONG_AGO)
+    dry_run = InboxPruner(engine, InboxPruneSettings(batch=2), dry_run=True)
+    run(dry_run)
+    assert (dry_run.removed, dry_run.effects_removed) == ({"billing": 1}, 5)
     pruner = InboxPruner(engine, InboxPruneSettings(batch=2))
     assert max(run(pruner)) == 2
     assert (pruner.removed, pruner.effects_removed) == ({"billing": 1}, 5)
     with engine.connect() as connection:
-        left = connection.scalars(text("SELECT event_id FROM inbox_effect")).all()
-    assert sorted(left) == ["doubtful", "young"]
+        remaining = connection.scalars(text("SELECT event_id FROM inbox_effect")).all()
+    assert sorted(remaining) == ["doubtful", "young"]
 
 
 def fail(key: str) -> None:
@@ -117,6 +116,6 @@ def fail(key: str) -> None:
 
 
 @pytest.mark.parametrize(("keep", "horizon"), [(5 * DAY, 7 * DAY), (7 * DAY, 7 * DAY), (DAY, 0.0)])
-def test_marks_are_never_kept_for_less_than_the_broker_can_deliver_again(keep: float, horizon: float) -> None:
+def test_retention_must_be_longer_than_the_brokers_redelivery_window(keep: float, horizon: float) -> None:
     with pytest.raises(ConfigError, match="deliver an event again"):
         InboxPruneSettings(keep=keep, horizon=horizon)

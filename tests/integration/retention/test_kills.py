@@ -1,4 +1,4 @@
-"""Pruners as real processes, killed between batches and within one: nothing is lost, and the next goes on."""
+"""Killing a pruner process between or within batches loses no events, and the next pruner continues."""
 
 import subprocess
 import sys
@@ -7,7 +7,7 @@ import pytest
 
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings, run
-from tests.integration.retention.mixture import DAY, Planned, event_ids, mixture, put, receipt_ids
+from tests.integration.retention.event_specs import DAY, EventSpec, event_ids, insert_events, random_events, receipt_ids
 from tests.sql_outbox import SqlOutbox
 from tests.waiting import wait_until
 
@@ -38,10 +38,10 @@ run(pruner, pause=lambda seconds: None)
 
 
 @pytest.mark.parametrize("point", ["prune.before-commit", "prune.after-batch", "prune.after-archive"])
-def test_a_pruner_killed_there_loses_nothing_and_the_next_one_goes_on(outbox: SqlOutbox, point: str) -> None:
-    planned = [*[Planned(["SENT"], [60]) for _ in range(30)], *mixture(60, 3), Planned(["SENT"], [1])]
-    put(outbox, planned)
-    keep = {one.number for one in planned if not one.may_go(7, None)}
+def test_killed_pruner_loses_no_events_and_the_next_one_continues(outbox: SqlOutbox, point: str) -> None:
+    specs = [*[EventSpec(["SENT"], [60]) for _ in range(30)], *random_events(60, 3), EventSpec(["SENT"], [1])]
+    insert_events(outbox, specs)
+    keep = {spec.number for spec in specs if not spec.is_prunable(7, None)}
     before = event_ids(outbox)
 
     child = subprocess.Popen(
@@ -55,14 +55,14 @@ def test_a_pruner_killed_there_loses_nothing_and_the_next_one_goes_on(outbox: Sq
         child.wait(10)
         child.communicate()
 
-    left = event_ids(outbox)  # of a batch that was open, everything is still there
+    remaining = event_ids(outbox)  # an uncommitted batch has removed nothing
     removed = {"prune.before-commit": 20, "prune.after-batch": 30, "prune.after-archive": 20}[point]
-    assert len(before - left) == removed
-    assert keep & before <= left
-    assert {one.number for one in planned if "SENT" in one.deliveries} & left <= receipt_ids(outbox)
+    assert len(before - remaining) == removed
+    assert keep & before <= remaining
+    assert {spec.number for spec in specs if "SENT" in spec.deliveries} & remaining <= receipt_ids(outbox)
 
     pruner = Pruner(outbox.engine, PruneSettings(RetentionPeriods(sent=7 * DAY), batch=10))
-    wait_until(lambda: not pruner.step().locked_out)  # the server notices that the session of the killed one is gone
+    wait_until(lambda: not pruner.step().locked_out)  # until the server ends the killed pruner's session
     run(pruner, pause=lambda seconds: None)
     pruner.close()
     assert event_ids(outbox) == keep & before

@@ -1,4 +1,4 @@
-"""Whole partitions of tables that a DBA partitioned by RANGE (id), as docs/operations.md shows it."""
+"""Dropping whole partitions of tables that are partitioned by RANGE (id), as described in docs/operations.md."""
 
 import re
 
@@ -12,29 +12,29 @@ from pillarbox.retention.partitions import drop_partitions
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings, run
 from pillarbox_lab.conformance.store_harness import event
-from tests.integration.retention.mixture import DAY, Planned, event_ids, put, receipt_ids
+from tests.integration.retention.event_specs import DAY, EventSpec, event_ids, insert_events, receipt_ids
 from tests.paths import ROOT
 from tests.sql_outbox import SqlOutbox
 
-TEXT = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
+OPERATIONS_GUIDE = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
 WEEK = RetentionPeriods(sent=7 * DAY)
 
 pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_on_mysql_and_postgres")]
-both = pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
+on_postgres_and_mysql = pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 
 
-def documented(dialect: str) -> list[str]:
-    """The statements of the documentation, with partitions of 10 ids instead of 10 million."""
-    found = re.search(rf"```sql\n-- {dialect}: partitions\n(.*?)```", TEXT, re.DOTALL)
-    assert found
-    script = re.sub(r"(\d)0000000\b", r"\g<1>0", found[1])
-    return [one.strip() for one in re.sub(r"--.*", "", script).split(";") if one.strip()]
+def partitioning_statements(dialect: str) -> list[str]:
+    """Return the documented statements, with partitions of 10 row IDs instead of 10 million."""
+    match = re.search(rf"```sql\n-- {dialect}: partitions\n(.*?)```", OPERATIONS_GUIDE, re.DOTALL)
+    assert match
+    script = re.sub(r"(\d)0000000\b", r"\g<1>0", match[1])
+    return [statement.strip() for statement in re.sub(r"--.*", "", script).split(";") if statement.strip()]
 
 
 @pytest.fixture
 def outbox(database_url: str):
     outbox = SqlOutbox(database_url)
-    for statement in documented("PostgreSQL" if outbox.dialect == "postgresql" else "MySQL"):
+    for statement in partitioning_statements("PostgreSQL" if outbox.dialect == "postgresql" else "MySQL"):
         with outbox.engine.begin() as connection:
             connection.exec_driver_sql(statement.replace("%", "%%"))
     install(outbox.engine, ["outbox"])
@@ -49,8 +49,8 @@ def engine(outbox: SqlOutbox):
     engine.dispose()
 
 
-@both
-def test_an_outbox_in_partitions_works_like_any_other(outbox: SqlOutbox, engine: Engine) -> None:
+@on_postgres_and_mysql
+def test_partitioned_outbox_publishes_and_prunes_normally(outbox: SqlOutbox, engine: Engine) -> None:
     ids = outbox.add([event(key=f"key-{n}") for n in range(25)])
     assert len(set(ids)) == 25
     relay = outbox.relay()
@@ -64,39 +64,41 @@ def test_an_outbox_in_partitions_works_like_any_other(outbox: SqlOutbox, engine:
     assert event_ids(outbox) == receipt_ids(outbox) == {max(ids)}
 
 
-@both
-def test_partitions_of_which_all_is_sent_are_dropped_and_the_others_stay(outbox: SqlOutbox, engine: Engine) -> None:
-    planned = [Planned(["SENT", "SENT"], [60, 60]) for _ in range(45)]
-    planned[24].deliveries[1] = "RETRY"  # in the third partition: 20 to 29
-    put(outbox, planned)
-    assert [one.number for one in planned] == list(range(1, 46))
-    would = [(one.low, one.high) for one in drop_partitions(engine, WEEK, dry_run=True)]
+@on_postgres_and_mysql
+def test_only_fully_published_partitions_are_dropped(outbox: SqlOutbox, engine: Engine) -> None:
+    specs = [EventSpec(["SENT", "SENT"], [60, 60]) for _ in range(45)]
+    specs[24].deliveries[1] = "RETRY"  # in the third partition: 20 to 29
+    insert_events(outbox, specs)
+    assert [spec.number for spec in specs] == list(range(1, 46))
+    predicted = [(partition.low, partition.high) for partition in drop_partitions(engine, WEEK, dry_run=True)]
     assert len(event_ids(outbox)) == 45
-    dropped = [(one.table, one.low, one.high) for one in drop_partitions(engine, WEEK)]
-    assert would == [(0, 10), (10, 20)]
+    dropped = [(partition.table, partition.low, partition.high) for partition in drop_partitions(engine, WEEK)]
+    assert predicted == [(0, 10), (10, 20)]
     assert dropped == [(table, low, low + 10) for table in ("outbox_event", "outbox_receipt") for low in (0, 10)]
     assert event_ids(outbox) == receipt_ids(outbox) == set(range(20, 46))
     assert list(drop_partitions(engine, WEEK)) == []
 
 
-@both
-def test_the_partition_of_the_highest_id_and_of_young_events_stays(outbox: SqlOutbox, engine: Engine) -> None:
-    planned = [Planned(["SENT"], [60]) for _ in range(15)]
-    planned[3].days = [2]
-    put(outbox, planned)
+@on_postgres_and_mysql
+def test_partitions_with_the_highest_id_or_recent_events_are_kept(outbox: SqlOutbox, engine: Engine) -> None:
+    specs = [EventSpec(["SENT"], [60]) for _ in range(15)]
+    specs[3].days = [2]
+    insert_events(outbox, specs)
     assert list(drop_partitions(engine, WEEK)) == []
-    planned[3].days = [60]
+    specs[3].days = [60]
     with outbox.engine.begin() as connection:
         connection.exec_driver_sql("UPDATE outbox_receipt SET sent_at = '2020-01-01'")
-    assert [(one.low, one.high) for one in drop_partitions(engine, RetentionPeriods(sent=7 * DAY))][:1] == [(0, 10)]
+    assert [(partition.low, partition.high) for partition in drop_partitions(engine, RetentionPeriods(sent=7 * DAY))][
+        :1
+    ] == [(0, 10)]
     assert event_ids(outbox) == set(range(10, 16))
 
 
-@both
-def test_a_late_commit_into_an_old_partition_is_never_dropped_with_it(outbox: SqlOutbox, engine: Engine) -> None:
-    """It holds the table's lock until it ends: the drop gives up, and finds the row when it tries again."""
-    planned = [Planned(["SENT"], [60]) for _ in range(25)]
-    put(outbox, planned)
+@on_postgres_and_mysql
+def test_partition_with_a_late_commit_is_not_dropped(outbox: SqlOutbox, engine: Engine) -> None:
+    """The open transaction locks the table, so the first attempt times out. The second attempt sees the new row."""
+    specs = [EventSpec(["SENT"], [60]) for _ in range(25)]
+    insert_events(outbox, specs)
     columns = "event_id, event_type, schema_version, destination, content_type, payload, occurred_at, recorded_at"
     with outbox.engine.begin() as connection:
         connection.exec_driver_sql("DELETE FROM outbox_event WHERE id = 5")
@@ -114,7 +116,7 @@ def test_a_late_commit_into_an_old_partition_is_never_dropped_with_it(outbox: Sq
 
 
 @pytest.mark.parametrize("database_name", ["postgres", "mysql", "sqlite"], indirect=True)
-def test_tables_without_partitions_are_refused(database_url: str) -> None:
+def test_tables_without_partitions_are_rejected(database_url: str) -> None:
     outbox = SqlOutbox(database_url)
     with pytest.raises(UnsupportedPartitioningError):
         list(drop_partitions(outbox.engine, WEEK))

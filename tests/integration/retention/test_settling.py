@@ -1,4 +1,4 @@
-"""``keep = 0``: events that go in the transaction that settles them."""
+"""With ``keep = 0``, an event is deleted in the transaction that settles it."""
 
 import threading
 
@@ -14,7 +14,7 @@ from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.immediate_pruning import delete_sent_events
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_harness import event
-from tests.integration.retention.mixture import event_ids, receipt_ids
+from tests.integration.retention.event_specs import event_ids, receipt_ids
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
 
@@ -22,35 +22,37 @@ pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
 
 def settle(connection: Connection, sent: list[tuple[int, int]]) -> set[int]:
-    """As a store would: ready rows first, then what can go at once, then receipts for the rest."""
-    for number, destination_no in sent:
+    """Settle like the store: delete the ready rows, delete finished events, and write receipts for the others."""
+    for row_id, destination_no in sent:
         connection.exec_driver_sql(
-            f"DELETE FROM outbox_ready WHERE id = {number} AND destination_no = {destination_no}"
+            f"DELETE FROM outbox_ready WHERE id = {row_id} AND destination_no = {destination_no}"
         )
-    gone = delete_sent_events(connection, sent, 16, detect_lock_clause(connection))
-    for number, destination_no in sent:
-        if number not in gone:
+    deleted = delete_sent_events(connection, sent, 16, detect_lock_clause(connection))
+    for row_id, destination_no in sent:
+        if row_id not in deleted:
             connection.exec_driver_sql(
                 "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token)"
-                f" VALUES ({number}, {destination_no}, '2026-01-01', 'r', 1)"
+                f" VALUES ({row_id}, {destination_no}, '2026-01-01', 'r', 1)"
             )
-    return gone
+    return deleted
 
 
-def add(outbox: SqlOutbox, *widths: int) -> list[int]:
+def add(outbox: SqlOutbox, *destination_counts: int) -> list[int]:
     return [
-        number for width in widths for number in outbox.add([event()], [Topic(f"more-{n}") for n in range(1, width)])
+        row_id
+        for count in destination_counts
+        for row_id in outbox.add([event()], [Topic(f"more-{n}") for n in range(1, count)])
     ]
 
 
-def test_an_event_goes_with_its_settlement_and_the_highest_id_stays(outbox: SqlOutbox) -> None:
+def test_event_is_deleted_at_settlement_unless_it_has_the_highest_id(outbox: SqlOutbox) -> None:
     ids = add(outbox, 1, 1, 1)
     with outbox.engine.begin() as connection:
-        assert settle(connection, [(number, 0) for number in ids]) == set(ids[:2])
+        assert settle(connection, [(row_id, 0) for row_id in ids]) == set(ids[:2])
     assert event_ids(outbox) == receipt_ids(outbox) == {ids[2]}
 
 
-def test_an_event_goes_with_its_last_delivery_only(outbox: SqlOutbox) -> None:
+def test_event_is_deleted_only_when_its_last_delivery_is_settled(outbox: SqlOutbox) -> None:
     first, second, _ = add(outbox, 3, 2, 1)
     with outbox.engine.begin() as connection:
         assert settle(connection, [(first, 0), (first, 2), (second, 0), (second, 1)]) == {second}
@@ -61,7 +63,7 @@ def test_an_event_goes_with_its_last_delivery_only(outbox: SqlOutbox) -> None:
 
 
 @pytest.mark.parametrize("state", ["RETRY", "HELD", "DEAD"])
-def test_an_event_with_another_delivery_parked_stays(outbox: SqlOutbox, state: str) -> None:
+def test_event_with_another_parked_delivery_is_kept(outbox: SqlOutbox, state: str) -> None:
     first, _ = add(outbox, 2, 1)
     with outbox.engine.begin() as connection:
         connection.exec_driver_sql(f"DELETE FROM outbox_ready WHERE id = {first} AND destination_no = 1")
@@ -73,7 +75,7 @@ def test_an_event_with_another_delivery_parked_stays(outbox: SqlOutbox, state: s
     assert first in event_ids(outbox)
 
 
-def test_what_is_rolled_back_is_still_there(outbox: SqlOutbox) -> None:
+def test_event_is_kept_when_the_settlement_rolls_back(outbox: SqlOutbox) -> None:
     ids = add(outbox, 1, 1)
     with outbox.engine.connect() as connection:
         assert settle(connection, [(ids[0], 0)]) == {ids[0]}
@@ -84,14 +86,14 @@ def test_what_is_rolled_back_is_still_there(outbox: SqlOutbox) -> None:
 
 @pytest.mark.services
 @pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)
-def test_two_deliveries_settled_at_once_by_two_relays_leave_no_event_behind_unsent(outbox: SqlOutbox) -> None:
-    """The second one waits, or leaves the event with both receipts to a pruner; it is never taken half sent."""
+def test_concurrent_settlements_of_two_deliveries_never_delete_a_partly_published_event(outbox: SqlOutbox) -> None:
+    """The second relay either waits and deletes the event, or leaves it with both receipts for the pruner."""
     first, _ = add(outbox, 2, 1)
-    gone: list[set[int]] = []
+    deleted: list[set[int]] = []
 
     def second() -> None:
         with outbox.engine.begin() as connection:
-            gone.append(settle(connection, [(first, 1)]))
+            deleted.append(settle(connection, [(first, 1)]))
 
     with outbox.engine.begin() as connection:
         assert settle(connection, [(first, 0)]) == set()
@@ -99,16 +101,16 @@ def test_two_deliveries_settled_at_once_by_two_relays_leave_no_event_behind_unse
         thread.start()
         thread.join(0.3)
     thread.join(10)
-    assert not any(number == first and state != "SENT" for (number, _), state in outbox.states().items())
-    if gone == [{first}]:
+    assert not any(row_id == first and state != "SENT" for (row_id, _), state in outbox.states().items())
+    if deleted == [{first}]:
         assert first not in event_ids(outbox)
     else:
         assert first in event_ids(outbox)
         assert {key for key in outbox.receipts() if key[0] == first} == {(first, 0), (first, 1)}
 
 
-def test_a_relay_that_keeps_nothing_leaves_the_highest_id_alone(outbox: SqlOutbox) -> None:
-    """Through the relay itself: events with one destination and with several go with their settlement."""
+def test_relay_without_retention_keeps_only_the_event_with_the_highest_id(outbox: SqlOutbox) -> None:
+    """A real relay deletes events with one destination and with several destinations at settlement."""
     ids = add(outbox, *[1] * 20, 2, 3, 1)
     publisher = MemoryPublisher()
     store = PollingStore(relay_engine(outbox.url), relay_id="keeps-nothing", lease=10.0, keep_sent=False)

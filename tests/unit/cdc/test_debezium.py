@@ -1,4 +1,4 @@
-"""Debezium's records and offsets, and what is made of a connector's state."""
+"""Debezium's record format and offsets, and the problems derived from a connector's status."""
 
 from dataclasses import replace
 from typing import Any
@@ -13,27 +13,29 @@ from pillarbox.errors import DeserializationError
 from pillarbox.events.message import ID, PACKED, from_wire, to_headers
 from pillarbox_lab.conformance.consumer_harness import a_message
 
-WELL = ConnectorStatus("shop", "cdc", ConnectorState("RUNNING", "RUNNING"), None, ConnectorLog(), 0, {}, False, "")
-PLAIN = a_message("orders")
+HEALTHY = ConnectorStatus("shop", "cdc", ConnectorState("RUNNING", "RUNNING"), None, ConnectorLog(), 0, {}, False, "")
+MESSAGE = a_message("orders")
 
 
-def test_the_router_is_told_the_relays_headers_in_the_relays_order() -> None:
-    placed = RECORD_FORMAT["transforms.outbox.table.fields.additional.placement"].split(",")
-    assert [ID, *(one.split(":")[2] for one in placed)] == [*dict(to_headers(PLAIN)), PACKED]
+def test_event_router_is_configured_with_the_same_headers_and_order_as_the_relay() -> None:
+    placements = RECORD_FORMAT["transforms.outbox.table.fields.additional.placement"].split(",")
+    assert [ID, *(placement.split(":")[2] for placement in placements)] == [*dict(to_headers(MESSAGE)), PACKED]
 
 
-def test_consumers_unpack_the_headers_that_a_stock_router_leaves_in_one() -> None:
-    found = from_wire([*to_headers(PLAIN), (PACKED, '{"a":"☃"}')], PLAIN.payload, source="orders", key=PLAIN.key)
-    assert found == PLAIN._replace(headers='{"a":"☃"}')
+def test_consumers_unpack_the_combined_header_of_the_stock_router() -> None:
+    message = from_wire(
+        [*to_headers(MESSAGE), (PACKED, '{"a":"☃"}')], MESSAGE.payload, source="orders", key=MESSAGE.key
+    )
+    assert message == MESSAGE._replace(headers='{"a":"☃"}')
 
 
 @pytest.mark.parametrize("packed", ["{", "[]", '{"a":1}'])
-def test_packed_headers_that_are_no_object_of_strings_cannot_be_decoded(packed: str) -> None:
+def test_packed_headers_must_be_a_json_object_of_strings(packed: str) -> None:
     with pytest.raises(DeserializationError):
-        from_wire([*to_headers(PLAIN), (PACKED, packed)], b"", source="orders", key=None)
+        from_wire([*to_headers(MESSAGE), (PACKED, packed)], b"", source="orders", key=None)
 
 
-def test_an_offset_within_a_snapshot_or_a_transaction_proves_nothing_of_them() -> None:
+def test_offset_does_not_cover_an_unfinished_snapshot_or_transaction() -> None:
     assert parse_offset({"file": "binlog.000002", "pos": 4, "snapshot": "INITIAL"}) is None
     assert parse_offset({"lsn": 9, "lsn_proc": 9, "lsn_commit": 5}) == 5
 
@@ -49,5 +51,7 @@ def test_an_offset_within_a_snapshot_or_a_transaction_proves_nothing_of_them() -
         ({"misconfiguration": "binlog_format is MIXED"}, [("server-misconfigured", True)]),
     ],
 )
-def test_a_connector_that_connect_calls_running_may_not_be_well(changes: dict[str, Any], expected: object) -> None:
-    assert [(one.cause, one.fatal) for one in find_problems(replace(WELL, **changes))] == expected
+def test_problems_are_detected_even_if_connect_reports_the_connector_as_running(
+    changes: dict[str, Any], expected: object
+) -> None:
+    assert [(problem.cause, problem.fatal) for problem in find_problems(replace(HEALTHY, **changes))] == expected

@@ -1,4 +1,4 @@
-"""Kafka Connect, and an outbox that is driven by `pillarbox cdc`."""
+"""Fixtures for Kafka Connect and for an outbox that is managed with `pillarbox cdc`."""
 
 from collections.abc import Iterator
 
@@ -6,7 +6,7 @@ import pytest
 
 from tests.acceptance.conftest import inline as inline
 from tests.acceptance.processes import Inline
-from tests.integration.cdc.debezium.shop import OpenShop, Shop, open_shop
+from tests.integration.cdc.debezium.harness import DebeziumHarness, OpenHarness, open_debezium_harness
 from tests.kafka_connect import kafka_connect
 from tests.services_fixtures import MakeTopic, _need
 
@@ -18,11 +18,11 @@ def connect_url(request: pytest.FixtureRequest) -> Iterator[str]:
 
 
 @pytest.fixture
-def shop_on(inline: Inline, connect_url: str, kafka_url: str, make_topic: MakeTopic) -> OpenShop:
-    return lambda url, prefix="": open_shop(inline, connect_url, url, kafka_url, make_topic(3), prefix)
+def harness_for(inline: Inline, connect_url: str, kafka_url: str, make_topic: MakeTopic) -> OpenHarness:
+    return lambda url, prefix="": open_debezium_harness(inline, connect_url, url, kafka_url, make_topic(3), prefix)
 
 
 @pytest.fixture
-def shop(shop_on: OpenShop, database_url: str) -> Iterator[Shop]:
-    with shop_on(database_url) as opened:
+def harness(harness_for: OpenHarness, database_url: str) -> Iterator[DebeziumHarness]:
+    with harness_for(database_url) as opened:
         yield opened

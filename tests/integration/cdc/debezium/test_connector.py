@@ -1,4 +1,4 @@
-"""`pillarbox cdc` against a real Kafka Connect: there and back, and each way to lose a position."""
+"""`pillarbox cdc` with a real Kafka Connect: switching to Debezium and back, and every way to lose a position."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -8,201 +8,207 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 from sqlalchemy import create_engine
 
 from pillarbox import Event, Outbox, relay_for
-from tests.integration.cdc.debezium.shop import OpenShop, Shop
+from tests.integration.cdc.debezium.harness import DebeziumHarness, OpenHarness
 from tests.kafka_connect import delete_topics_of
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
-BOTH = pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
+on_postgres_and_mysql = pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 
 
-def settled_and_stopped(shop: Shop) -> list[str]:
-    shop.register()
-    shop.cdc("settle")  # without the lock, an event may be in both snapshot and stream
-    added = shop.add(3)
-    assert shop.cdc("settle").json == {"settled": 3}
-    shop.connector.stop()
+def settle_events_and_stop_connector(harness: DebeziumHarness) -> list[str]:
+    harness.register()
+    harness.cdc("settle")  # without the lock, an event may be in both snapshot and stream
+    added = harness.add(3)
+    assert harness.cdc("settle").json == {"settled": 3}
+    harness.connector.stop()
     return added
 
 
-def assert_a_snapshot_closes_the_gap(shop: Shop, added: list[str]) -> None:
-    assert "--snapshot" in shop.problems()["position-lost"]
-    shop.cdc("settle", code=1).says("PB-113")
-    shop.register(code=4).says("PB-102", "--snapshot")
-    shop.register("--snapshot")
-    shop.cdc("settle")
-    assert (shop.sent(), shop.problems()) == (added, {})
+def assert_a_snapshot_closes_the_gap(harness: DebeziumHarness, added: list[str]) -> None:
+    assert "--snapshot" in harness.problems()["position-lost"]
+    harness.cdc("settle", code=1).says("PB-113")
+    harness.register(code=4).says("PB-102", "--snapshot")
+    harness.register("--snapshot")
+    harness.cdc("settle")
+    assert (harness.sent(), harness.problems()) == (added, {})
 
 
 @pytest.mark.parametrize("database_name", ["postgres", "mysql", "mariadb"], indirect=True)
-def test_from_polling_to_debezium_and_back_every_event_arrives_in_order(shop_on: OpenShop, database_url: str) -> None:
-    with shop_on(database_url, "shop_") as shop:
-        added = shop.add(2)
-        relay_for(shop.url, shop.kafka, table_prefix="shop_").run(until_empty=True)
-        added += shop.add(3)
-        assert [*shop.problems()] == ["not-registered"]
+def test_events_arrive_in_order_after_a_switch_to_debezium_and_back(
+    harness_for: OpenHarness, database_url: str
+) -> None:
+    with harness_for(database_url, "shop_") as harness:
+        added = harness.add(2)
+        relay_for(harness.url, harness.kafka, table_prefix="shop_").run(until_empty=True)
+        added += harness.add(3)
+        assert [*harness.problems()] == ["not-registered"]
 
-        shop.register()
-        wait_until(lambda: len(shop.sent()) == 5, seconds=120, interval=0.3)
-        added += shop.add(4)
-        assert shop.cdc("settle").json == {"settled": 7}
-        assert (shop.sent(), shop.problems()) == (added, {})
-        assert shop.sql("SELECT status FROM outbox_status") == ["SENT"] * 9
-        assert "task RUNNING" in shop.run("cdc", "status", "--connect", shop.connect).out
+        harness.register()
+        wait_until(lambda: len(harness.sent()) == 5, seconds=120, interval=0.3)
+        added += harness.add(4)
+        assert harness.cdc("settle").json == {"settled": 7}
+        assert (harness.sent(), harness.problems()) == (added, {})
+        assert harness.sql("SELECT status FROM outbox_status") == ["SENT"] * 9
+        assert "task RUNNING" in harness.run("cdc", "status", "--connect", harness.connect).out
 
-        shop.connector.stop()
-        added += shop.add(2)
-        assert [*shop.problems()] == ["not-running"]
-        assert shop.run("prune", "--keep", "0s").code == 0
-        assert shop.sql("SELECT status FROM outbox_status") == ["PENDING"] * 2
-        shop.cdc("remove")
-        relay_for(shop.url, shop.kafka, table_prefix="shop_").run(until_empty=True)
-        assert (shop.sent(), shop.connector.settings()) == (added, None)
-
-
-@BOTH
-def test_an_application_that_writes_all_the_while_loses_nothing_and_keeps_its_order(shop: Shop) -> None:
-    there_and_back_beside_a_writer(shop, lock=False)
+        harness.connector.stop()
+        added += harness.add(2)
+        assert [*harness.problems()] == ["not-running"]
+        assert harness.run("prune", "--keep", "0s").code == 0
+        assert harness.sql("SELECT status FROM outbox_status") == ["PENDING"] * 2
+        harness.cdc("remove")
+        relay_for(harness.url, harness.kafka, table_prefix="shop_").run(until_empty=True)
+        assert (harness.sent(), harness.connector.settings()) == (added, None)
 
 
-def test_nor_does_it_under_mysql_s_snapshot_lock(shop_on: OpenShop) -> None:
-    with own_mysql() as server, shop_on(server.url) as shop:
-        there_and_back_beside_a_writer(shop, lock=True)
+@on_postgres_and_mysql
+def test_concurrent_writer_loses_no_events_and_keeps_their_order(harness: DebeziumHarness) -> None:
+    switch_and_switch_back_while_writing(harness, lock=False)
 
 
-def there_and_back_beside_a_writer(shop: Shop, *, lock: bool) -> None:
+def test_concurrent_writer_loses_no_events_with_the_mysql_snapshot_lock(harness_for: OpenHarness) -> None:
+    with own_mysql() as server, harness_for(server.url) as harness:
+        switch_and_switch_back_while_writing(harness, lock=True)
+
+
+def switch_and_switch_back_while_writing(harness: DebeziumHarness, *, lock: bool) -> None:
     added, done = [], threading.Event()
 
     def write() -> None:
         while not done.wait(0.01):
-            added.extend(shop.add())
+            added.extend(harness.add())
 
     with ThreadPoolExecutor(1) as pool:
         writer = pool.submit(write)
         try:
-            shop.register(lock=lock)
-            shop.cdc("settle")
-            shop.register("--snapshot", lock=lock)
-            shop.cdc("settle")
-            shop.cdc("remove")
+            harness.register(lock=lock)
+            harness.cdc("settle")
+            harness.register("--snapshot", lock=lock)
+            harness.cdc("settle")
+            harness.cdc("remove")
         finally:
             done.set()
         writer.result()
-    relay_for(shop.url, shop.kafka).run(until_empty=True)
-    assert shop.sent() == added
+    relay_for(harness.url, harness.kafka).run(until_empty=True)
+    assert harness.sent() == added
 
 
-@BOTH
-def test_nothing_is_settled_past_a_transaction_that_is_still_open(shop: Shop) -> None:
-    shop.register()
-    with shop.engine.begin() as connection:
-        Outbox().add(connection, Event({}, type="slow"), shop.topic)
-        shop.add()
-        shop.cdc("settle", "--timeout", "2", code=4).says("still open")
-    assert shop.cdc("settle").json == {"settled": 2}
+@on_postgres_and_mysql
+def test_nothing_is_settled_past_a_transaction_that_is_still_open(harness: DebeziumHarness) -> None:
+    harness.register()
+    with harness.engine.begin() as connection:
+        Outbox().add(connection, Event({}, type="slow"), harness.topic)
+        harness.add()
+        harness.cdc("settle", "--timeout", "2", code=4).says("still open")
+    assert harness.cdc("settle").json == {"settled": 2}
 
 
-@BOTH
-def test_a_connector_that_has_lost_its_offset_sends_what_has_no_receipt(shop: Shop) -> None:
-    added = settled_and_stopped(shop) + shop.add(2)
-    shop.connector.reset_offset()
-    shop.connector.start()
-    shop.cdc("settle")
-    assert shop.sent() == added
+@on_postgres_and_mysql
+def test_connector_that_lost_its_offset_publishes_the_events_without_a_receipt(harness: DebeziumHarness) -> None:
+    added = settle_events_and_stop_connector(harness) + harness.add(2)
+    harness.connector.reset_offset()
+    harness.connector.start()
+    harness.cdc("settle")
+    assert harness.sent() == added
 
 
-@BOTH
-def test_an_event_that_is_too_large_stops_the_connector_and_is_not_lost(shop: Shop, kafka_admin: AdminClient) -> None:
-    def allow(size: int) -> None:
+@on_postgres_and_mysql
+def test_an_event_that_is_too_large_stops_the_connector_and_is_not_lost(
+    harness: DebeziumHarness, kafka_admin: AdminClient
+) -> None:
+    def set_max_message_size(size: int) -> None:
         entry = ConfigEntry("max.message.bytes", str(size), incremental_operation=AlterConfigOpType.SET)
-        topic = ConfigResource("topic", shop.topic, incremental_configs=[entry])
+        topic = ConfigResource("topic", harness.topic, incremental_configs=[entry])
         kafka_admin.incremental_alter_configs([topic])[topic].result(30)
 
-    allow(200_000)
-    shop.register()
-    shop.cdc("settle")
-    added = shop.add(1, "x" * 300_000) + shop.add()
-    shop.cdc("settle", code=1).says("RecordTooLargeException", "max.message.bytes")
-    allow(1_000_000)
-    shop.register()
-    assert shop.cdc("settle").json == {"settled": 2}
-    assert set(shop.sent()) == set(added)
+    set_max_message_size(200_000)
+    harness.register()
+    harness.cdc("settle")
+    added = harness.add(1, "x" * 300_000) + harness.add()
+    harness.cdc("settle", code=1).says("RecordTooLargeException", "max.message.bytes")
+    set_max_message_size(1_000_000)
+    harness.register()
+    assert harness.cdc("settle").json == {"settled": 2}
+    assert set(harness.sent()) == set(added)
 
 
-@BOTH
-def test_a_refused_login_leaves_the_outbox_to_its_relays(shop: Shop) -> None:
-    refusal = shop.register("--set", "database.user=nobody", "--set", "database.password=s3cret", code=1).says("PB-113")
-    assert "s3cret" not in refusal.err
-    assert shop.sql("SELECT mode FROM outbox_meta") == ["polling"]
+@on_postgres_and_mysql
+def test_failed_login_leaves_the_outbox_in_polling_mode(harness: DebeziumHarness) -> None:
+    result = harness.register("--set", "database.user=nobody", "--set", "database.password=s3cret", code=1).says(
+        "PB-113"
+    )
+    assert "s3cret" not in result.err
+    assert harness.sql("SELECT mode FROM outbox_meta") == ["polling"]
 
 
-def test_settings_changed_by_hand_and_a_dropped_slot_are_found(shop_on: OpenShop, postgres_url: str) -> None:
-    with shop_on(postgres_url) as shop:
-        added = settled_and_stopped(shop) + shop.add(2)
-        shop.connector.configure(shop.connector.settings() | {"errors.tolerance": "all"})
-        assert "settings-changed" in shop.problems()
-        shop.sql(f"SELECT pg_drop_replication_slot('{shop.connector.name}')")
-        assert_a_snapshot_closes_the_gap(shop, added)
-        shop.cdc("remove")
-        assert shop.sql("SELECT 1 FROM pg_replication_slots WHERE database = current_database()") == []
+def test_manually_changed_settings_and_a_dropped_slot_are_detected(harness_for: OpenHarness, postgres_url: str) -> None:
+    with harness_for(postgres_url) as harness:
+        added = settle_events_and_stop_connector(harness) + harness.add(2)
+        harness.connector.configure(harness.connector.settings() | {"errors.tolerance": "all"})
+        assert "settings-changed" in harness.problems()
+        harness.sql(f"SELECT pg_drop_replication_slot('{harness.connector.name}')")
+        assert_a_snapshot_closes_the_gap(harness, added)
+        harness.cdc("remove")
+        assert harness.sql("SELECT 1 FROM pg_replication_slots WHERE database = current_database()") == []
 
 
-def test_heartbeats_move_an_idle_slot_and_an_invalidated_one_is_found(shop_on: OpenShop) -> None:
-    with own_postgres(wal_level="logical", max_slot_wal_keep_size="64MB") as server, shop_on(server.url) as shop:
-        shop.register()
-        shop.cdc("settle")
-        (end,) = shop.sql("SELECT pg_switch_wal()")
+def test_heartbeats_advance_an_idle_slot_and_an_invalidated_slot_is_detected(harness_for: OpenHarness) -> None:
+    with own_postgres(wal_level="logical", max_slot_wal_keep_size="64MB") as server, harness_for(server.url) as harness:
+        harness.register()
+        harness.cdc("settle")
+        (end,) = harness.sql("SELECT pg_switch_wal()")
         wait_until(
-            lambda: shop.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'"),
+            lambda: harness.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'"),
             seconds=120,
             interval=0.3,
         )
-        shop.connector.stop()
+        harness.connector.stop()
         added = []
         for _ in range(7):
-            added += shop.add()
-            shop.sql("SELECT pg_switch_wal()")
-        shop.sql("CHECKPOINT")
-        assert_a_snapshot_closes_the_gap(shop, added)
+            added += harness.add()
+            harness.sql("SELECT pg_switch_wal()")
+        harness.sql("CHECKPOINT")
+        assert_a_snapshot_closes_the_gap(harness, added)
 
 
-def test_a_purged_binary_log_is_found(shop_on: OpenShop) -> None:
-    with own_mysql() as server, shop_on(server.url) as shop:
-        added = settled_and_stopped(shop) + shop.add(2)
+def test_purged_binary_log_is_detected(harness_for: OpenHarness) -> None:
+    with own_mysql() as server, harness_for(server.url) as harness:
+        added = settle_events_and_stop_connector(harness) + harness.add(2)
 
-        def purged() -> bool:  # not while the server still takes the connector for a reader
+        def purged() -> bool:  # fails until the server notices that the connector has disconnected
             server.execute("FLUSH BINARY LOGS")
-            server.execute(f"PURGE BINARY LOGS TO '{shop.sql('SHOW BINARY LOGS')[-1]}'")
-            return len(shop.sql("SHOW BINARY LOGS")) == 1
+            server.execute(f"PURGE BINARY LOGS TO '{harness.sql('SHOW BINARY LOGS')[-1]}'")
+            return len(harness.sql("SHOW BINARY LOGS")) == 1
 
         wait_until(purged, seconds=120, interval=0.3)
-        assert_a_snapshot_closes_the_gap(shop, added)
+        assert_a_snapshot_closes_the_gap(harness, added)
 
 
-def test_a_deleted_schema_history_is_found(shop_on: OpenShop, mysql_url: str) -> None:
-    with shop_on(mysql_url) as shop:
-        added = settled_and_stopped(shop) + shop.add(2)
-        delete_topics_of(f"{shop.connector.name}.history", shop.kafka)
-        shop.register(code=1).says("PB-113")
-        assert "--snapshot" in shop.problems()["task-failed"]
-        shop.register("--snapshot")
-        shop.cdc("settle")
-        assert shop.sent() == added
+def test_deleted_schema_history_is_detected(harness_for: OpenHarness, mysql_url: str) -> None:
+    with harness_for(mysql_url) as harness:
+        added = settle_events_and_stop_connector(harness) + harness.add(2)
+        delete_topics_of(f"{harness.connector.name}.history", harness.kafka)
+        harness.register(code=1).says("PB-113")
+        assert "--snapshot" in harness.problems()["task-failed"]
+        harness.register("--snapshot")
+        harness.cdc("settle")
+        assert harness.sent() == added
 
 
-def assert_skipped_events_are_reported_and_recovered(shop: Shop, skipped: list[str]) -> None:
-    later = shop.add()
-    shop.cdc("settle", code=1).says("PB-135", f"{len(skipped)} events")
-    assert "--snapshot" in shop.problems()["events-skipped"]
-    assert shop.run("prune", "--keep", "0s").code == 0
-    assert shop.sql("SELECT event_id FROM outbox_status WHERE status = 'PENDING' ORDER BY id") == skipped
+def assert_skipped_events_are_reported_and_recovered(harness: DebeziumHarness, skipped: list[str]) -> None:
+    later = harness.add()
+    harness.cdc("settle", code=1).says("PB-135", f"{len(skipped)} events")
+    assert "--snapshot" in harness.problems()["events-skipped"]
+    assert harness.run("prune", "--keep", "0s").code == 0
+    assert harness.sql("SELECT event_id FROM outbox_status WHERE status = 'PENDING' ORDER BY id") == skipped
 
-    shop.register("--snapshot")
-    assert shop.cdc("settle").json == {"settled": len(skipped)}
-    assert shop.problems() == {}
-    assert set(shop.sent()) >= {*skipped, *later}
+    harness.register("--snapshot")
+    assert harness.cdc("settle").json == {"settled": len(skipped)}
+    assert harness.problems() == {}
+    assert set(harness.sent()) >= {*skipped, *later}
 
 
 @pytest.mark.parametrize(
@@ -210,46 +216,48 @@ def assert_skipped_events_are_reported_and_recovered(shop: Shop, skipped: list[s
     [("mariadb", "binlog_format = 'MIXED'"), ("mysql", "sql_log_bin = 0")],
     indirect=["database_name"],
 )
-def test_events_of_a_session_that_logs_no_rows_get_no_receipt(shop: Shop, setting: str) -> None:
-    shop.register()
-    shop.cdc("settle")
-    application = create_engine(shop.url, connect_args={"init_command": f"SET SESSION {setting}"})
+def test_events_of_a_session_that_logs_no_rows_get_no_receipt(harness: DebeziumHarness, setting: str) -> None:
+    harness.register()
+    harness.cdc("settle")
+    application = create_engine(harness.url, connect_args={"init_command": f"SET SESSION {setting}"})
     with application.begin() as connection:
-        skipped = [str(event.id) for event in Outbox().add_all(connection, [Event({}, type="t")] * 2, shop.topic)]
+        skipped = [str(event.id) for event in Outbox().add_all(connection, [Event({}, type="t")] * 2, harness.topic)]
     application.dispose()
-    wait_until(lambda: "events-overdue" in shop.problems(), seconds=40, interval=0.3)
-    assert_skipped_events_are_reported_and_recovered(shop, skipped)
+    wait_until(lambda: "events-overdue" in harness.problems(), seconds=40, interval=0.3)
+    assert_skipped_events_are_reported_and_recovered(harness, skipped)
 
 
 @pytest.mark.parametrize("change", ["DROP TABLE outbox_event", "SET TABLE outbox_event WHERE (id < 0)"])
-def test_events_that_a_publication_left_out_for_a_while_get_no_receipt(
-    shop_on: OpenShop, postgres_url: str, change: str
+def test_events_temporarily_excluded_from_the_publication_get_no_receipt(
+    harness_for: OpenHarness, postgres_url: str, change: str
 ) -> None:
-    with shop_on(postgres_url) as shop:
-        shop.register()
-        shop.cdc("settle")
-        shop.sql(f"ALTER PUBLICATION {shop.connector.name} {change}")
-        skipped = shop.add(2)
-        assert "position-lost" in shop.problems()
-        shop.sql(f"ALTER PUBLICATION {shop.connector.name} SET TABLE outbox_event")
-        assert_skipped_events_are_reported_and_recovered(shop, skipped)
+    with harness_for(postgres_url) as harness:
+        harness.register()
+        harness.cdc("settle")
+        harness.sql(f"ALTER PUBLICATION {harness.connector.name} {change}")
+        skipped = harness.add(2)
+        assert "position-lost" in harness.problems()
+        harness.sql(f"ALTER PUBLICATION {harness.connector.name} SET TABLE outbox_event")
+        assert_skipped_events_are_reported_and_recovered(harness, skipped)
 
 
-def test_events_from_before_a_re_created_slot_get_no_receipt(shop_on: OpenShop, postgres_url: str) -> None:
-    with shop_on(postgres_url) as shop:
-        added = settled_and_stopped(shop) + shop.add(2)
+def test_events_from_before_a_re_created_slot_get_no_receipt(harness_for: OpenHarness, postgres_url: str) -> None:
+    with harness_for(postgres_url) as harness:
+        added = settle_events_and_stop_connector(harness) + harness.add(2)
         wait_until(
             lambda: (
-                not shop.sql(f"SELECT 1 FROM pg_replication_slots WHERE active AND slot_name = '{shop.connector.name}'")
+                not harness.sql(
+                    f"SELECT 1 FROM pg_replication_slots WHERE active AND slot_name = '{harness.connector.name}'"
+                )
             ),
             seconds=120,
             interval=0.3,
         )
-        shop.sql(f"SELECT pg_drop_replication_slot('{shop.connector.name}')")
-        shop.sql(f"SELECT pg_create_logical_replication_slot('{shop.connector.name}', 'pgoutput')")
-        shop.register(code=1).says("PB-113")
-        assert "--snapshot" in shop.problems()["task-failed"]
-        shop.cdc("settle", code=1).says("PB-113")
-        shop.register("--snapshot")
-        assert shop.cdc("settle").json == {"settled": 2}
-        assert shop.sent() == added
+        harness.sql(f"SELECT pg_drop_replication_slot('{harness.connector.name}')")
+        harness.sql(f"SELECT pg_create_logical_replication_slot('{harness.connector.name}', 'pgoutput')")
+        harness.register(code=1).says("PB-113")
+        assert "--snapshot" in harness.problems()["task-failed"]
+        harness.cdc("settle", code=1).says("PB-113")
+        harness.register("--snapshot")
+        assert harness.cdc("settle").json == {"settled": 2}
+        assert harness.sent() == added

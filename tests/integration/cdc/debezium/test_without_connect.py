@@ -1,4 +1,4 @@
-"""An outbox in Debezium's hands, as applications, relays and commands see it. No Kafka Connect runs here."""
+"""How applications, relays and commands treat an outbox in Debezium mode. These tests do not need Kafka Connect."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -35,7 +35,7 @@ def engine(database_url: str) -> Iterator[Engine]:
     engine.dispose()
 
 
-def test_what_debezium_cannot_do_is_refused_and_no_relay_is_missed(
+def test_unsupported_features_are_rejected_and_status_does_not_expect_a_relay(
     engine: Engine, database_url: str, inline: Inline, tmp_path: Path
 ) -> None:
     use_connector(engine, "shop")
@@ -67,7 +67,9 @@ def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recover
         return tables.read(lambda connection: list(connection.exec_driver_sql(sql).scalars()))
 
     def causes() -> list[str]:
-        return [found["cause"] for found in inline.run("status", "--database", database_url, "--json").json["findings"]]
+        return [
+            finding["cause"] for finding in inline.run("status", "--database", database_url, "--json").json["findings"]
+        ]
 
     with engine.begin() as connection:
         added = [Outbox().add(connection, EVENT, topic)]  # with a ready row
@@ -78,9 +80,9 @@ def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recover
     publish(topic, first, "☃\x00", third, third, newest)
     publish(other_topic, skipped)
 
-    with closing(KafkaTopicReader(kafka_url, deadline=60)) as browser:
-        assert find_missing_in_kafka(browser, tables.read(partial(sample_overdue_events, seconds=0))) == [skipped]
-        assert write_receipts(tables, browser, highest_id=3) == (2, SkippedEvents(1, 2, 2))
+    with closing(KafkaTopicReader(kafka_url, deadline=60)) as topic_reader:
+        assert find_missing_in_kafka(topic_reader, tables.read(partial(sample_overdue_events, seconds=0))) == [skipped]
+        assert write_receipts(tables, topic_reader, highest_id=3) == (2, SkippedEvents(1, 2, 2))
         assert column("SELECT broker_offset FROM outbox_receipt ORDER BY id") == [0, 2]
         assert column("SELECT id FROM outbox_ready") == []
         assert inline.run("prune", "--database", database_url, "--keep", "0s").code == 0
@@ -89,24 +91,29 @@ def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recover
         assert causes() == ["cdc-skipped"]
 
         publish(topic, skipped)
-        assert write_receipts(tables, browser, highest_id=4) == (2, None)
+        assert write_receipts(tables, topic_reader, highest_id=4) == (2, None)
         assert causes() == []
 
 
-def test_config_masks_secrets_and_bad_input_is_named(engine: Engine, database_url: str, inline: Inline) -> None:
-    where = {"PILLARBOX_DATABASE": database_url, "PILLARBOX_BROKER": "kafka://a,b:1"}
+def test_config_masks_secrets_and_reports_invalid_input(engine: Engine, database_url: str, inline: Inline) -> None:
+    environment = {"PILLARBOX_DATABASE": database_url, "PILLARBOX_BROKER": "kafka://a,b:1"}
 
     secrets = {"database.password": "s3cret", "producer.override.ssl.key.pem": "s3cret", "x.auth": "${a}s3cret"}
     overrides = [f"--set={name}={value}" for name, value in secrets.items()]
 
-    found = inline.run("cdc", "config", *overrides, env=where).json["config"]
+    config = inline.run("cdc", "config", *overrides, env=environment).json["config"]
 
-    assert {name for name, value in found.items() if value == "***"} == secrets.keys()
-    assert "s3cret" not in inline.run("cdc", "config", "--broker", "kafka://u:s3cret/x@h", env=where).says("PB-002").err
-    assert found["table.include.list"].endswith(r"\.outbox_event")
-    inline.run("cdc", "config", "--set", "snapshot.mode=no_data", env=where).says("PB-001", "snapshot.mode")
-    inline.run("cdc", "config", "--name", "a'b", env=where).says("PB-001")
-    inline.run("cdc", "config", "--broker", "amqp://host", env=where).says("PB-002")
-    inline.run("cdc", "status", "--connect", "connect:8083", env=where).says("PB-002")
-    inline.run("cdc", "check", "--connect", "http://u:s3cret@127.0.0.1:1", env=where).says("PB-112", "http://***@")
+    assert {name for name, value in config.items() if value == "***"} == secrets.keys()
+    assert (
+        "s3cret"
+        not in inline.run("cdc", "config", "--broker", "kafka://u:s3cret/x@h", env=environment).says("PB-002").err
+    )
+    assert config["table.include.list"].endswith(r"\.outbox_event")
+    inline.run("cdc", "config", "--set", "snapshot.mode=no_data", env=environment).says("PB-001", "snapshot.mode")
+    inline.run("cdc", "config", "--name", "a'b", env=environment).says("PB-001")
+    inline.run("cdc", "config", "--broker", "amqp://host", env=environment).says("PB-002")
+    inline.run("cdc", "status", "--connect", "connect:8083", env=environment).says("PB-002")
+    inline.run("cdc", "check", "--connect", "http://u:s3cret@127.0.0.1:1", env=environment).says(
+        "PB-112", "http://***@"
+    )
     inline.run("cdc", "plugin", "--libs", ".", "--out", ".").says("PB-001", "connect-api")

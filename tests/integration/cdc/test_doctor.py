@@ -1,16 +1,16 @@
-"""The doctor on an outbox that is sent from the database's log."""
+"""The doctor's checks on an outbox in CDC mode."""
 
 import pytest
 from sqlalchemy import NullPool, create_engine
 
-from tests.integration.cdc.world import World
+from tests.integration.cdc.harness import CdcHarness
 from tests.integration.doctor.harness import Patient
 from tests.waiting import wait_until
 
 
 @pytest.mark.long
-def test_it_knows_of_the_reader_its_backlog_and_its_ranges(world: World) -> None:
-    patient = Patient(world.url)
+def test_doctor_checks_the_log_reader_its_backlog_and_its_ranges(harness: CdcHarness) -> None:
+    patient = Patient(harness.url)
     since = patient.from_now()
     patient.order(1, 2)
     patient.has("one-transaction", "pass", **since)
@@ -20,8 +20,8 @@ def test_it_knows_of_the_reader_its_backlog_and_its_ranges(world: World) -> None
             patient.add(connection, 3)
     patient.has("backlog", "warn", slow=0.001)
     patient.has("relays", "fail")
-    with world.relay().started():
-        wait_until(lambda: world.states() == {"SENT": 3})
+    with harness.relay().started():
+        wait_until(lambda: harness.states() == {"SENT": 3})
         for check in ("relays", "leases", "indexes", "pruning"):
             patient.has(check, "pass", within=30)
     patient.execute("UPDATE outbox_range SET sent_at = '2020-01-01 00:00:00'")

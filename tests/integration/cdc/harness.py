@@ -1,4 +1,4 @@
-"""An outbox that is sent from the log, its application, and relays with a broker in memory."""
+"""The test harness for CDC mode: an outbox, an application that writes to it, and relays with an in-memory broker."""
 
 import re
 from collections import Counter, defaultdict
@@ -17,7 +17,7 @@ from pillarbox.ops.status import Monitor
 from pillarbox.relay import Relay
 from pillarbox.retry import RetryPolicy
 
-QUICK: dict[str, Any] = {
+FAST_SETTINGS: dict[str, Any] = {
     "poll_max": 0.05,
     "due_interval": 0.05,
     "probe_interval": 0.05,
@@ -25,8 +25,8 @@ QUICK: dict[str, Any] = {
 }
 
 
-class World:
-    """Events are numbered from 1 on, in their payloads."""
+class CdcHarness:
+    """An outbox and its in-memory broker. The payload of each event is its sequence number, starting at 1."""
 
     def __init__(self, url: str, prefix: str = "") -> None:
         self.url = url
@@ -38,42 +38,42 @@ class World:
         self.added = 0
 
     def add(
-        self, count: int = 1, key: str = "k", to: Any = "orders", on: Connection | None = None, **more: Any
+        self, count: int = 1, key: str = "k", to: Any = "orders", on: Connection | None = None, **options: Any
     ) -> None:
         events = [
             Event(b"%d" % (self.added + n), type="t", content_type="text/plain", key=key) for n in range(1, count + 1)
         ]
         self.added += count
         if on is not None:
-            self.outbox.add_all(on, events, to, **more)
+            self.outbox.add_all(on, events, to, **options)
             return
         with self.app.begin() as connection:
-            self.outbox.add_all(connection, events, to, **more)
+            self.outbox.add_all(connection, events, to, **options)
 
     def relay(self, *, keep_sent: bool = True, **settings: Any) -> Relay:
-        found = RelaySettings(**QUICK | settings)
-        return relay_for(self.url, self.broker, found, keep_sent=keep_sent, table_prefix=self.prefix)
+        relay_settings = RelaySettings(**FAST_SETTINGS | settings)
+        return relay_for(self.url, self.broker, relay_settings, keep_sent=keep_sent, table_prefix=self.prefix)
 
     def drain(self, **settings: Any) -> list[int]:
-        """Run a relay until nothing is left; all that has arrived so far."""
+        """Run a relay until the outbox is empty, and return the numbers of all events published so far."""
         self.relay(**settings).run(until_empty=True)
         return self.arrived
 
     @property
     def arrived(self) -> list[int]:
-        return [int(one.payload) for one in self.broker.arrived]
+        return [int(message.payload) for message in self.broker.arrived]
 
-    def check_all_arrived_in_order(self) -> None:
+    def assert_all_arrived_in_order(self) -> None:
         by_key: dict[object, dict[int, None]] = defaultdict(dict)
-        for one in self.broker.arrived:
-            by_key[one.destination, one.key][int(one.payload)] = None
+        for message in self.broker.arrived:
+            by_key[message.destination, message.key][int(message.payload)] = None
         assert set(self.arrived) == set(range(1, self.added + 1))
         assert all([*numbers] == sorted(numbers) for numbers in by_key.values())
 
     def sql(self, *statements: str) -> Sequence[Any]:
-        """Each committed by itself; the rows of the last."""
+        """Run the statements in autocommit mode and return the rows of the last one."""
         with self.app.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-            *_, last = [connection.exec_driver_sql(one.replace("%", "%%")) for one in statements]
+            *_, last = [connection.exec_driver_sql(statement.replace("%", "%%")) for statement in statements]
             return last.all() if last.returns_rows else []
 
     def count(self, table: str) -> int:
@@ -88,28 +88,28 @@ class World:
 
 
 @contextmanager
-def world_at(url: str, *, log: bool = True, prefix: str = "") -> Iterator[World]:
-    world = World(url, prefix)
+def open_cdc_harness(url: str, *, log: bool = True, prefix: str = "") -> Iterator[CdcHarness]:
+    harness = CdcHarness(url, prefix)
     try:
         install(url, ["outbox"], table_prefix=prefix)
         if log:
-            use_log(world.engine)
-        yield world
+            use_log(harness.engine)
+        yield harness
     finally:
-        world.app.dispose()
-        world.engine.dispose()
+        harness.app.dispose()
+        harness.engine.dispose()
 
 
-def findings(world: World) -> dict[str, str]:
-    """The evidence, by cause."""
-    return {one.cause: " ".join(one.evidence) for one in Monitor(world.engine).status().findings}
+def findings(harness: CdcHarness) -> dict[str, str]:
+    """Return the evidence of each status finding, keyed by its cause."""
+    return {finding.cause: " ".join(finding.evidence) for finding in Monitor(harness.engine).status().findings}
 
 
-def check_loss_is_said_and_cured(world: World, words: str) -> None:
-    """The relay recovers on its own and publishes every event in order, and status names the cause."""
-    world.drain()
-    assert re.search(words, findings(world)["log-recovered"])
-    world.add()
-    world.drain()
-    world.check_all_arrived_in_order()
-    assert findings(world).keys() <= {"no-relay", "log-failover", "log-recovered"}
+def assert_loss_is_reported_and_recovered(harness: CdcHarness, evidence_pattern: str) -> None:
+    """Assert that the relay recovers by itself, publishes every event in order, and that status reports the cause."""
+    harness.drain()
+    assert re.search(evidence_pattern, findings(harness)["log-recovered"])
+    harness.add()
+    harness.drain()
+    harness.assert_all_arrived_in_order()
+    assert findings(harness).keys() <= {"no-relay", "log-failover", "log-recovered"}

@@ -1,4 +1,4 @@
-"""Polling, the log reader and Debezium give the same records, and consumers notice no difference."""
+"""Polling, the log reader and Debezium produce identical Kafka records, so consumers see no difference."""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -24,14 +24,14 @@ from pillarbox_lab.conformance.consumer import DeliveryConformance
 from pillarbox_lab.conformance.consumer_harness import a_message
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_kafka import database as database
-from tests.integration.cdc.debezium.shop import captured, event_id_of, records
+from tests.integration.cdc.debezium.harness import connector_manager, event_id_of, records
 from tests.servers import DATABASES, bootstrap_of, fresh_database
 from tests.services_fixtures import MakeTopic, _need
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
-ODD: list[dict[str, Any]] = [
+EDGE_CASES: list[dict[str, Any]] = [
     {},
     {"key": None, "aggregate_type": None, "aggregate_id": None},
     {"key": "订单 😀 ", "aggregate_id": '"7"', "event_type": "ünï", "schema_version": 2**31 - 1},
@@ -47,18 +47,20 @@ ODD: list[dict[str, Any]] = [
 
 
 @contextmanager
-def sending(way: str, server: str, kafka: str, connect: str, waiting: Sequence[Message] = ()) -> Iterator[Engine]:
-    """A new outbox that is sent this way."""
+def publishing_outbox(
+    source: str, server: str, kafka: str, connect: str, pending: Sequence[Message] = ()
+) -> Iterator[Engine]:
+    """Yield the engine of a new outbox whose events are published by the given source."""
     with fresh_database(server) as url:
         engine = relay_engine(url)
         install(engine, ["outbox"])
-        if way == "log":
+        if source == "log":
             use_log(engine)
-        write(engine, waiting)
-        if way.startswith("debezium"):
-            with captured(engine, connect, kafka) as capture:
-                ours = way == "debezium"
-                capture.register(kafka, ConnectorOptions(tuned=ours, plugin=ours, overrides=NO_LOCK))
+        write(engine, pending)
+        if source.startswith("debezium"):
+            with connector_manager(engine, connect, kafka) as manager:
+                customized = source == "debezium"
+                manager.register(kafka, ConnectorOptions(tuned=customized, plugin=customized, overrides=NO_LOCK))
                 yield engine
         else:
             with relay_for(url, kafka).started():
@@ -98,28 +100,28 @@ def first_records(kafka: str, topic: str, messages: Sequence[Message]) -> dict[s
 def test_key_headers_body_and_partition_are_the_same_from_snapshot_and_stream(
     database_url: str, kafka_url: str, connect_url: str, make_topic: MakeTopic
 ) -> None:
-    events = [a_message("", **changes) for changes in ODD * 2]
+    events = [a_message("", **changes) for changes in EDGE_CASES * 2]
 
-    def sent(way: str) -> dict[str, tuple[Any, ...]]:
+    def published_records(source: str) -> dict[str, tuple[Any, ...]]:
         topic = make_topic(3)
-        messages = [one._replace(destination=topic) for one in events]
-        with sending(way, database_url, kafka_url, connect_url, messages[: len(ODD)]) as engine:
-            first_records(kafka_url, topic, messages[: len(ODD)])
-            write(engine, messages[len(ODD) :])
+        messages = [message._replace(destination=topic) for message in events]
+        with publishing_outbox(source, database_url, kafka_url, connect_url, messages[: len(EDGE_CASES)]) as engine:
+            first_records(kafka_url, topic, messages[: len(EDGE_CASES)])
+            write(engine, messages[len(EDGE_CASES) :])
             first = first_records(kafka_url, topic, messages)
         return {event_id: content_of(record) for event_id, record in first.items()}
 
-    by_polling = sent("polling")
-    assert sent("log") == by_polling
-    assert sent("debezium") == by_polling
+    by_polling = published_records("polling")
+    assert published_records("log") == by_polling
+    assert published_records("debezium") == by_polling
 
 
 class ThroughOutbox(Kafka):
     outbox: Engine
 
     def send(self, messages: Sequence[Message]) -> None:
-        """The suite counts deliveries, so the outbox publishes to another topic and each record is copied once."""
-        if unstorable := [one for one in messages if len(one.event_id) > 36]:
+        """Publish to a staging topic and copy each record once, because the conformance suite counts deliveries."""
+        if unstorable := [message for message in messages if len(message.event_id) > 36]:
             super().send(unstorable)
         storable = [message for message in messages if message not in unstorable]
         staging = self.new_source()
@@ -135,13 +137,15 @@ class ThroughOutbox(Kafka):
         assert producer.flush(60) == 0
 
 
-WAYS = [(way, server) for way in ("polling", "log", "debezium", "debezium_stock") for server in ("postgres", "mysql")]
+SOURCES = [
+    (source, server) for source in ("polling", "log", "debezium", "debezium_stock") for server in ("postgres", "mysql")
+]
 
 
-@pytest.fixture(scope="class", params=WAYS, ids="-".join)
+@pytest.fixture(scope="class", params=SOURCES, ids="-".join)
 def source_outbox(request: pytest.FixtureRequest, connect_url: str) -> Iterator[Engine]:
-    way, server = request.param
-    with sending(way, _need(request, server).url, _need(request, "kafka").url, connect_url) as engine:
+    source, server = request.param
+    with publishing_outbox(source, _need(request, server).url, _need(request, "kafka").url, connect_url) as engine:
         yield engine
 
 
@@ -149,11 +153,11 @@ def source_outbox(request: pytest.FixtureRequest, connect_url: str) -> Iterator[
 def under_test(
     source_outbox: Engine, kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic
 ) -> Iterator[Kafka]:
-    found = ThroughOutbox(kafka_url, kafka_admin, make_topic)
-    found.outbox = source_outbox
-    yield found
-    found.clean_up()
+    kafka = ThroughOutbox(kafka_url, kafka_admin, make_topic)
+    kafka.outbox = source_outbox
+    yield kafka
+    kafka.clean_up()
 
 
 class TestConsumers(DeliveryConformance):
-    """On records that went through an outbox."""
+    """Run the consumer conformance suite on records that were published through an outbox."""

@@ -1,4 +1,4 @@
-"""Answers of Kafka Connect 4.3 that cannot be provoked at will, played back."""
+"""Recorded responses of Kafka Connect 4.3 that a test cannot trigger on a real server."""
 
 import json
 import threading
@@ -10,13 +10,13 @@ from pillarbox.cdc.debezium.connect import ConnectClient
 from pillarbox.errors import ConnectorFailedError
 
 
-def test_a_rebalance_is_waited_for_and_no_other_internal_error() -> None:
+def test_request_is_retried_during_a_rebalance_but_not_after_other_server_errors() -> None:
     rebalance = {"error_code": 500, "message": "Request cannot be completed because a rebalance is expected"}
-    answers = iter([(500, rebalance), (409, {}), (200, {"name": "shop"}), (500, {"message": "broken"})])
+    responses = iter([(500, rebalance), (409, {}), (200, {"name": "shop"}), (500, {"message": "broken"})])
 
     class Worker(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            code, body = next(answers)
+            code, body = next(responses)
             self.send_response(code)
             self.end_headers()
             self.wfile.write(json.dumps(body).encode())

@@ -1,5 +1,6 @@
-"""Where a round happens: an outbox in memory, or on a real database."""
+"""The harnesses that rounds run on: an outbox in memory, or an outbox on a real database."""
 
+import json
 import threading
 import uuid
 from collections import defaultdict
@@ -22,14 +23,15 @@ from pillarbox_lab.memory_store.outbox import MemoryOutbox, MemoryTransaction
 from pillarbox_lab.memory_store.store import MemoryStore
 
 UNORDERED = "anything"
-"""The type of events that have a key, and are added with ``ordered=False``."""
+"""The event type of events that have a key but are added with ``ordered=False``."""
 
 AGGREGATES = ("k6", "k25", "k35", "k0", "k72", "k1")
-"""The first three share a partition, and so do the next two: late commits of one key meet later ids of another."""
+"""The first three keys share a partition, and so do the next two. A late commit of one key can therefore have a lower
+row ID than published events of another key in its partition."""
 
 
 class Receipt(NamedTuple):
-    """Where the outbox believes an event to be."""
+    """The relay and broker position recorded for a published delivery."""
 
     relay: str
     partition: int | None
@@ -37,7 +39,7 @@ class Receipt(NamedTuple):
 
 
 class Rows(NamedTuple):
-    """All that the tables say at the end, by event row id and destination number."""
+    """A snapshot of the outbox tables. Deliveries are keyed by row ID and destination number."""
 
     events: dict[int, Sequence[Message]]
     ready: set[tuple[int, int]]
@@ -46,14 +48,14 @@ class Rows(NamedTuple):
     receipts: dict[tuple[int, int], Receipt]
     holds: dict[OrderingKey, str]
 
-    def ordering_key(self, number: int, destination_no: int) -> OrderingKey:
-        """Of a delivery."""
-        first = self.events[number][0]
+    def ordering_key(self, row_id: int, destination_no: int) -> OrderingKey:
+        """Return the ordering key of a delivery."""
+        first = self.events[row_id][0]
         key_hash = key_hash_of(first.key, first.event_id, ordered=first.event_type != UNORDERED)
-        return OrderingKey(partition_of(key_hash), key_hash, hash_of(self.events[number][destination_no].destination))
+        return OrderingKey(partition_of(key_hash), key_hash, hash_of(self.events[row_id][destination_no].destination))
 
 
-class Writing(Protocol):
+class WriterTransaction(Protocol):
     """A writer's open transaction."""
 
     def lock(self, keys: Sequence[str]) -> None:
@@ -65,49 +67,51 @@ class Writing(Protocol):
         ...
 
 
-class World(Protocol):
-    """What a round needs of its place. ``lease``: seconds, short, but not shorter than a busy server needs.
+class Harness(Protocol):
+    """The outbox operations that a round needs.
 
-    ``leisure`` stretches the pauses between two looks for work.
+    Attributes:
+        lease: The lease in seconds. It is as short as a busy server allows.
+        interval_factor: A multiplier for the relays' polling intervals.
     """
 
     lease: float
-    leisure: int
+    interval_factor: int
 
     def empty(self) -> None:
-        """As before the first round."""
+        """Reset the outbox for the next round."""
         ...
 
     def writing(self) -> Any:
-        """A context: the transaction, committed at its end unless it raises."""
+        """Return a context manager for a transaction, which commits unless the block raises an error."""
         ...
 
     def store(self, relay_id: str, lease: float) -> Store:
-        """Of a new relay."""
+        """Return a store for a new relay."""
         ...
 
     def cut(self) -> int:
-        """Cut all connections to the database; returns how many."""
+        """Terminate all database connections and return their number."""
         ...
 
     def replay_dead(self) -> int:
-        """Let all that is dead go again; returns how many."""
+        """Replay all dead letters and return their number."""
         ...
 
     def rows(self) -> Rows:
-        """All of it."""
+        """Return a snapshot of the tables."""
         ...
 
     def close(self) -> None:
-        """Let go."""
+        """Release all resources."""
         ...
 
 
-class MemoryWorld:
+class MemoryHarness:
     """An outbox in memory."""
 
     lease = 0.5
-    leisure = 1
+    interval_factor = 1
 
     def __init__(self) -> None:
         self.empty()
@@ -117,10 +121,10 @@ class MemoryWorld:
         self._locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
 
     @contextmanager
-    def writing(self) -> Iterator[Writing]:
+    def writing(self) -> Iterator[WriterTransaction]:
         with ExitStack() as locks, self.outbox.transaction() as transaction:
-            yield _MemoryWriting(transaction, locks, self._locks)
-            transaction.commit()  # before the locks are let go
+            yield _InMemoryTransaction(transaction, locks, self._locks)
+            transaction.commit()  # commit before the locks are released
 
     def store(self, relay_id: str, lease: float) -> Store:
         return MemoryStore(self.outbox, relay_id=relay_id, lease=lease)
@@ -129,9 +133,9 @@ class MemoryWorld:
         return 0
 
     def replay_dead(self) -> int:
-        dead = [number for number, state in self.outbox.states().items() if state == "DEAD"]
-        for number, destination_no in dead:
-            self.outbox.replay(number, destination_no)
+        dead = [row_id for row_id, state in self.outbox.states().items() if state == "DEAD"]
+        for row_id, destination_no in dead:
+            self.outbox.replay(row_id, destination_no)
         return len(dead)
 
     def rows(self) -> Rows:
@@ -147,10 +151,10 @@ class MemoryWorld:
             )
 
     def close(self) -> None:
-        """Nothing."""
+        """Do nothing, because there are no connections."""
 
 
-class _MemoryWriting:
+class _InMemoryTransaction:
     def __init__(self, transaction: MemoryTransaction, stack: ExitStack, locks: dict[str, threading.Lock]) -> None:
         self._transaction = transaction
         self._stack = stack
@@ -165,20 +169,20 @@ class _MemoryWriting:
             self._transaction.add([message], more, ordered=message.event_type != UNORDERED)
 
 
-_EMPTIED = ("outbox_ready", "outbox_parked", "outbox_receipt", "outbox_replay", "outbox_hold", "outbox_relay")
+_TABLES_TO_EMPTY = ("outbox_ready", "outbox_parked", "outbox_receipt", "outbox_replay", "outbox_hold", "outbox_relay")
 
 
-class SqlWorld:
-    """A database of its own, used for one round after the other."""
+class SqlHarness:
+    """An outbox in its own database, which is reused for consecutive rounds."""
 
     lease = 1.0
-    leisure = 1
+    interval_factor = 1
 
     def __init__(self, url: str) -> None:
         if url.startswith("mysql"):
             url += "?ssl_disabled=true"  # a round opens many connections, and PyMySQL's TLS takes 30 ms of CPU for each
         self.url = url
-        # Looks whether its connection was cut. A new one each time would cost more than the rounds (TLS).
+        # Pre-ping detects terminated connections. Connecting for every use would take longer than the rounds.
         self.engine: Engine = create_engine(url, pool_pre_ping=True)
         self._writers: Engine = relay_engine(url, pool_size=8)
         install(self.engine, ["outbox", "inbox"])
@@ -197,12 +201,12 @@ class SqlWorld:
         return self.engine.dialect.name == "postgresql"
 
     def empty(self) -> None:
-        """As after ``install``; events stay, so that ids go on."""
+        """Reset the tables to their state after ``install``. Row IDs are not reset."""
         for engine in self._relay_engines:
             engine.dispose()
         self._relay_engines.clear()
         with self.engine.begin() as connection:
-            for table in (*_EMPTIED, "inbox_event", "effect", "outbox_event"):
+            for table in (*_TABLES_TO_EMPTY, "inbox_event", "effect", "outbox_event"):
                 connection.exec_driver_sql(f"DELETE FROM {table}")
             connection.exec_driver_sql(
                 "UPDATE outbox_partition SET owner = '', leased_until = '1970-01-01 00:00:00', low_watermark = 0,"
@@ -210,9 +214,9 @@ class SqlWorld:
             )
 
     @contextmanager
-    def writing(self) -> Iterator[Writing]:
+    def writing(self) -> Iterator[WriterTransaction]:
         with self._writers.begin() as connection:
-            yield _SqlWriting(connection)
+            yield _SqlTransaction(connection)
 
     def store(self, relay_id: str, lease: float) -> Store:
         self._relay_engines.append(relay_engine(self.url, pool_size=3))
@@ -226,11 +230,11 @@ class SqlWorld:
                     " WHERE datname = current_database() AND pid <> pg_backend_pid()"
                 )
                 return int(connection.exec_driver_sql(sql).scalar_one())
-            own = connection.exec_driver_sql("SELECT CONNECTION_ID()").scalar_one()
+            own_id = connection.exec_driver_sql("SELECT CONNECTION_ID()").scalar_one()
             rows = connection.exec_driver_sql(
-                f"SELECT id FROM information_schema.processlist WHERE db = '{self._name}' AND id <> {own}"
+                f"SELECT id FROM information_schema.processlist WHERE db = '{self._name}' AND id <> {own_id}"
             ).all()
-            return sum([_killed(connection, number) for (number,) in rows])
+            return sum([_kill_connection(connection, connection_id) for (connection_id,) in rows])
 
     def replay_dead(self) -> int:
         with self.engine.begin() as connection:
@@ -243,15 +247,17 @@ class SqlWorld:
     def rows(self) -> Rows:
         with self.engine.begin() as connection:
 
-            def all_of(sql: str) -> Sequence[Any]:
+            def fetch_all(sql: str) -> Sequence[Any]:
                 return connection.exec_driver_sql(sql).all()
 
-            parked = all_of("SELECT id, destination_no, state, error FROM outbox_parked")
-            receipts = all_of("SELECT id, destination_no, relay, broker_partition, broker_offset FROM outbox_receipt")
-            holds = all_of("SELECT partition_no, key_hash, destination_hash, mode FROM outbox_hold")
+            parked = fetch_all("SELECT id, destination_no, state, error FROM outbox_parked")
+            receipts = fetch_all(
+                "SELECT id, destination_no, relay, broker_partition, broker_offset FROM outbox_receipt"
+            )
+            holds = fetch_all("SELECT partition_no, key_hash, destination_hash, mode FROM outbox_hold")
             return Rows(
-                dict(_messages(row) for row in all_of(_EVENTS)),
-                {(row[0], row[1]) for row in all_of("SELECT id, destination_no FROM outbox_ready")},
+                dict(_parse_event_row(row) for row in fetch_all(_SELECT_EVENTS)),
+                {(row[0], row[1]) for row in fetch_all("SELECT id, destination_no FROM outbox_ready")},
                 {(row[0], row[1]): row[2] for row in parked},
                 {(row[0], row[1]): row[3] for row in parked},
                 {(row[0], row[1]): Receipt(*row[2:]) for row in receipts},
@@ -263,7 +269,7 @@ class SqlWorld:
             engine.dispose()
 
 
-class _SqlWriting:
+class _SqlTransaction:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
@@ -272,33 +278,33 @@ class _SqlWriting:
             self._connection.exec_driver_sql(f"UPDATE aggregate SET version = version + 1 WHERE name = '{key}'")
 
     def add(self, messages: Sequence[Message], more: Sequence[Destination]) -> None:
-        rows = [insert.build_row(one, more, ordered=one.event_type != UNORDERED) for one in messages]
+        rows = [insert.build_row(message, more, ordered=message.event_type != UNORDERED) for message in messages]
         insert.insert(self._connection, rows)
 
 
-def _killed(connection: Connection, number: int) -> bool:
+def _kill_connection(connection: Connection, connection_id: int) -> bool:
     try:
-        connection.exec_driver_sql(f"KILL {number:d}")
+        connection.exec_driver_sql(f"KILL {connection_id:d}")
     except Exception as error:
-        if "1094" not in str(error):  # gone already
+        if "1094" not in str(error):  # the connection has already closed
             raise
         return False
     return True
 
 
-_EVENTS = (
+_SELECT_EVENTS = (
     "SELECT id, event_id, event_type, event_key, occurred_at, payload, destination, more_destinations FROM outbox_event"
 )
 
 
-def _messages(row: Any) -> tuple[int, Sequence[Message]]:
-    import json
-
-    number, event_id, kind, key, at, payload, destination, more = row
-    first = Message(event_id, kind, 1, None, None, key, at, None, "text/plain", bytes(payload), destination, None)
-    return number, [first, *(first._replace(destination=name) for name, _ in json.loads(more or "[]"))]
+def _parse_event_row(row: Any) -> tuple[int, Sequence[Message]]:
+    row_id, event_id, event_type, key, occurred_at, payload, destination, more = row
+    first = Message(
+        event_id, event_type, 1, None, None, key, occurred_at, None, "text/plain", bytes(payload), destination, None
+    )
+    return row_id, [first, *(first._replace(destination=name) for name, _ in json.loads(more or "[]"))]
 
 
 def new_id() -> str:
-    """An event id."""
+    """Return a new event ID."""
     return str(uuid.uuid4())

@@ -1,4 +1,4 @@
-"""What the log has brought, between the socket and the broker: nothing is lost, and nothing unsent is recorded."""
+"""The buffer between the log stream and the broker loses no events and records only published ones."""
 
 import queue
 import threading
@@ -34,10 +34,10 @@ steps = st.tuples(st.sampled_from(["add", "send", "send", "hand over", "record"]
 
 @settings(deadline=None, database=None, derandomize=True)
 @given(st.permutations(range(1, 31)), st.lists(steps, min_size=20, max_size=40))
-def test_ranges_hold_exactly_what_was_confirmed_and_the_position_passes_nothing_else(
-    log: list[int], drawn: Any
+def test_ranges_contain_exactly_the_confirmed_events_and_the_checkpoint_skips_no_others(
+    log: list[int], actions: Any
 ) -> None:
-    buffer, at = EventBuffer(2, START), 0
+    buffer, position = EventBuffer(2, START), 0
     sent: set[int] = set()
     in_tables: set[int] = set()
     recorded: list[int] = []
@@ -48,29 +48,31 @@ def test_ranges_hold_exactly_what_was_confirmed_and_the_position_passes_nothing_
             recorded.extend(range(first, last + 1))
         assert set(log[: int(buffer.checkpoint.position)]) - in_tables <= set(recorded) <= sent
 
-    for step, number, size in drawn:
-        waiting = [row for row in log[:at] if row % 5 % 2 == number and row not in sent | in_tables][: min(size, 6)]
-        read = buffer.read([number], size, 30).deliveries
-        assert [one.key.id for one in read] == waiting
+    for step, partition_no, size in actions:
+        waiting = [row for row in log[:position] if row % 5 % 2 == partition_no and row not in sent | in_tables][
+            : min(size, 6)
+        ]
+        deliveries = buffer.read([partition_no], size, 30).deliveries
+        assert [delivery.key.id for delivery in deliveries] == waiting
         if step == "add":
-            buffer.add([*map(logged, log[at : at + size])], Checkpoint(str(at + size), 0))
-            at += size
+            buffer.add([*map(logged, log[position : position + size])], Checkpoint(str(position + size), 0))
+            position += size
         elif step == "send":
-            buffer.confirm(ids_of(read))
+            buffer.confirm(ids_of(deliveries))
             sent.update(waiting)
         elif step == "hand over":
-            buffer.remove(buffer.get(one.key for one in read))
+            buffer.remove(buffer.get(delivery.key for delivery in deliveries))
             in_tables.update(waiting)
         else:
-            record([size % 5] * number)
-        assert buffer.unrecorded_ids() == set(log[:at]) - in_tables - set(recorded)
+            record([size % 5] * partition_no)
+        assert buffer.unrecorded_ids() == set(log[:position]) - in_tables - set(recorded)
     record(None)
 
     assert sorted(recorded) == sorted(sent)
-    assert len(buffer) or buffer.checkpoint.position == str(at)
+    assert len(buffer) or buffer.checkpoint.position == str(position)
 
 
-def test_a_row_that_comes_twice_waits_once_and_another_event_under_its_id_is_not_taken_for_it() -> None:
+def test_repeated_row_is_buffered_once_and_a_reused_row_id_raises_an_error() -> None:
     buffer = EventBuffer(2, START)
     buffer.add([logged(1)], Checkpoint("1", 1))
     buffer.add([logged(1), logged(2)], Checkpoint("2", 2))
@@ -80,40 +82,46 @@ def test_a_row_that_comes_twice_waits_once_and_another_event_under_its_id_is_not
         buffer.add([logged(2, "another")], Checkpoint("3", 2))
 
 
-def test_joined_ranges_stay_as_short_as_their_readers_expect() -> None:
+def test_merged_ranges_do_not_exceed_the_maximum_length() -> None:
     ranges = merge_ranges(Range(row, row, "e") for row in range(1, MAX_RANGE_LENGTH + 2))
 
-    assert [one[:2] for one in ranges] == [(1, MAX_RANGE_LENGTH), (MAX_RANGE_LENGTH + 1, MAX_RANGE_LENGTH + 1)]
+    assert [id_range[:2] for id_range in ranges] == [
+        (1, MAX_RANGE_LENGTH),
+        (MAX_RANGE_LENGTH + 1, MAX_RANGE_LENGTH + 1),
+    ]
 
 
-def test_columns_are_rows_to_whoever_asks() -> None:
+def test_columnar_batches_compare_equal_to_lists_of_rows() -> None:
     buffer = EventBuffer(2, START)
     buffer.add([logged(1), logged(2)], START)
-    read = buffer.read([0, 1], 9, 99).deliveries
+    deliveries = buffer.read([0, 1], 9, 99).deliveries
 
-    assert read == [Delivery(DeliveryKey(row % 2, row, 0), row, 0, 0, logged(row).message) for row in (2, 1)]
-    assert AllSent(read, [Confirmed(3, 4), Confirmed(5, 6)]) == [Sent(read[0].key, 3, 4), Sent(read[1].key, 5, 6)]
+    assert deliveries == [Delivery(DeliveryKey(row % 2, row, 0), row, 0, 0, logged(row).message) for row in (2, 1)]
+    assert AllSent(deliveries, [Confirmed(3, 4), Confirmed(5, 6)]) == [
+        Sent(deliveries[0].key, 3, 4),
+        Sent(deliveries[1].key, 5, 6),
+    ]
     with pytest.raises(ValueError, match="1 outcomes for 2 messages"):
-        AllSent(read, [Confirmed(3, 4)])
+        AllSent(deliveries, [Confirmed(3, 4)])
 
 
-class Socket:
-    """A stream of one event at a time, which two threads must not use at once."""
+class FakeStream:
+    """A log stream that returns one event per read, and fails if two threads use it at the same time."""
 
     def __init__(self) -> None:
         self.rows: queue.SimpleQueue[int | None] = queue.SimpleQueue()
         self._in_use = threading.Lock()
-        self._at = 0
+        self._position = 0
 
     def read(self, seconds: float) -> Chunk:
         assert self._in_use.acquire(blocking=False)
         try:
             if (row := self.rows.get(timeout=seconds)) is None:
                 raise ConnectionError
-            self._at = row
+            self._position = row
             return Chunk([logged(row)], str(row), row)
         except queue.Empty:
-            return Chunk([], str(self._at), self._at)
+            return Chunk([], str(self._position), self._position)
         finally:
             self._in_use.release()
 
@@ -123,16 +131,16 @@ class Socket:
     close = confirm
 
 
-def test_whichever_thread_reads_the_events_keep_their_order_and_an_error_comes_behind_them() -> None:
-    stream: Any = Socket()
+def test_prefetcher_keeps_events_in_order_and_raises_an_error_only_after_them() -> None:
+    stream: Any = FakeStream()
     for row in [*range(1, 501), None]:
         stream.rows.put(row)
-    taken = [0]
+    row_ids = [0]
 
-    with closing(Prefetcher(stream, "0", lambda: None)) as reading, pytest.raises(ConnectionError):  # noqa: PT012
+    with closing(Prefetcher(stream, "0", lambda: None)) as prefetcher, pytest.raises(ConnectionError):  # noqa: PT012
         while True:
-            piece = reading.take(0.1)
-            taken += [one.id for one in piece.events]
-            assert piece.offset == taken[-1]
+            chunk = prefetcher.take(0.1)
+            row_ids += [event.id for event in chunk.events]
+            assert chunk.offset == row_ids[-1]
 
-    assert taken == [*range(501)]
+    assert row_ids == [*range(501)]
