@@ -1,4 +1,4 @@
-"""Every test here runs on MySQL and on PostgreSQL."""
+"""Fixtures that run every test in this package on MySQL and PostgreSQL."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +11,7 @@ from tests.crash.relay_harness import Lab
 
 @pytest.fixture(params=["mysql", "postgres"])
 def database_name(request: pytest.FixtureRequest) -> str:
-    """In place of the whole list."""
+    """Override the default list of databases."""
     return str(request.param)
 
 
@@ -24,5 +24,5 @@ def lab(database_url: str, tmp_path: Path) -> Iterator[Lab]:
 
 @pytest.fixture
 def broker() -> MemoryPublisher:
-    """Writes down what arrives."""
+    """Return an in-memory broker that records the messages it receives."""
     return MemoryPublisher()

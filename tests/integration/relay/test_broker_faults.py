@@ -1,4 +1,4 @@
-"""Brokers that answer slowly, never, or after the lease, and outages with a backlog: nothing lost, nobody charged."""
+"""Slow or unresponsive brokers and outages with a backlog lose no events and count no attempts."""
 
 import os
 import time
@@ -18,7 +18,7 @@ from pillarbox_lab.conformance.store_harness import event
 from services.process import ServiceError
 from tests.crash.relay_harness import Lab
 from tests.crash.relay_order import in_topic
-from tests.integration.relay.working import relay, wrong
+from tests.integration.relay.helpers import find_delivery_problems, running_relay
 from tests.kafka_broker import kafka_broker
 from tests.rabbitmq_broker import rabbit_broker
 from tests.servers import unique
@@ -27,8 +27,8 @@ from tests.waiting import wait_until
 LEASE = 3.0
 
 
-class Place(NamedTuple):
-    """A broker behind a proxy: its URL, where events go, and how to read all that arrived, by event id and key."""
+class ProxiedBroker(NamedTuple):
+    """A broker behind a fault proxy. ``arrived`` returns the event ID and key of every message that it received."""
 
     proxy: FaultProxy
     url: str
@@ -38,27 +38,27 @@ class Place(NamedTuple):
 
 
 @pytest.fixture(params=["rabbitmq", pytest.param("kafka", marks=pytest.mark.long)])
-def place(request: pytest.FixtureRequest) -> Iterator[Place]:
-    with _rabbitmq(request) if request.param == "rabbitmq" else _kafka() as found:
-        yield found
+def proxied(request: pytest.FixtureRequest) -> Iterator[ProxiedBroker]:
+    with _rabbitmq(request) if request.param == "rabbitmq" else _kafka() as broker:
+        yield broker
 
 
 @contextmanager
-def _rabbitmq(request: pytest.FixtureRequest) -> Iterator[Place]:
+def _rabbitmq(request: pytest.FixtureRequest) -> Iterator[ProxiedBroker]:
     with rabbit_broker(request.getfixturevalue("rabbitmq_url")) as broker:
 
         def arrived() -> list[tuple[str, str | None]]:
-            return [(one.headers["id"], one.key) for one in broker.arrived()]
+            return [(message.headers["id"], message.key) for message in broker.arrived()]
 
-        yield Place(broker.proxy, broker.url, "", "events", arrived)
+        yield ProxiedBroker(broker.proxy, broker.url, "", "events", arrived)
 
 
 @contextmanager
-def _kafka() -> Iterator[Place]:
+def _kafka() -> Iterator[ProxiedBroker]:
     try:
         with kafka_broker() as broker:
             topic = broker.topic(unique("t"), 3)
-            yield Place(broker.proxy, broker.url, topic, None, lambda: _in_topic(broker.direct, topic))
+            yield ProxiedBroker(broker.proxy, broker.url, topic, None, lambda: _in_topic(broker.direct, topic))
     except (FileNotFoundError, ServiceError) as error:  # no Java, or no jars and no way to get them
         if os.environ.get("PILLARBOX_REQUIRE_SERVICES") == "1":
             raise
@@ -66,27 +66,29 @@ def _kafka() -> Iterator[Place]:
 
 
 def _in_topic(bootstrap: str, topic: str) -> list[tuple[str, str | None]]:
-    return [(one.event_id, one.key) for one in in_topic(bootstrap, topic)]
+    return [(message.event_id, message.key) for message in in_topic(bootstrap, topic)]
 
 
-def backlog(lab: Lab, place: Place, count: int) -> None:
-    """So many events of 200 keys, committed."""
+def add_backlog(lab: Lab, proxied: ProxiedBroker, count: int) -> None:
+    """Commit ``count`` events, spread over 200 keys."""
     for start in range(0, count, 1_000):
         rows = [
-            insert.build_row(event(key=f"k{n % 200}", destination=place.destination, routing_key=place.routing_key), ())
+            insert.build_row(
+                event(key=f"k{n % 200}", destination=proxied.destination, routing_key=proxied.routing_key), ()
+            )
             for n in range(start, min(count, start + 1_000))
         ]
         with lab.world.engine.begin() as connection:
             insert.insert(connection, rows)
 
 
-def judged(lab: Lab, place: Place) -> list[str]:
-    """What is wrong with what arrived."""
-    return wrong(lab, [event(event_id=event_id, key=key) for event_id, key in place.arrived()])
+def delivery_problems(lab: Lab, proxied: ProxiedBroker) -> list[str]:
+    """Describe the lost events, dead letters and ordering errors."""
+    return find_delivery_problems(lab, [event(event_id=event_id, key=key) for event_id, key in proxied.arrived()])
 
 
-def charged(lab: Lab) -> int:
-    """The most attempts that anything waiting has, and how much is dead."""
+def counted_failures(lab: Lab) -> int:
+    """Return 0 if no event has a counted attempt and there are no dead letters."""
     return int(
         lab.one("SELECT COALESCE(MAX(attempts), 0) FROM outbox_ready")
         + lab.one("SELECT COALESCE(MAX(attempts), 0) FROM outbox_parked")
@@ -95,28 +97,30 @@ def charged(lab: Lab) -> int:
 
 
 @contextmanager
-def at_work(lab: Lab, place: Place) -> Iterator[Relay]:
-    with relay(lab.url, make_publisher(place.url, deadline=LEASE / 3), lease=LEASE, batch=500) as one:
-        yield one
+def relay_through_proxy(lab: Lab, proxied: ProxiedBroker) -> Iterator[Relay]:
+    with running_relay(
+        lab.url, make_publisher(proxied.url, deadline=LEASE / 3), lease=LEASE, batch=500
+    ) as active_relay:
+        yield active_relay
 
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("database_name", ["postgres", pytest.param("mysql", marks=pytest.mark.long)], indirect=True)
-def test_a_broker_that_answers_after_the_lease_or_never_loses_nothing_and_keeps_the_order(
-    lab: Lab, place: Place
+def test_broker_that_responds_late_or_never_loses_no_events_and_keeps_their_order(
+    lab: Lab, proxied: ProxiedBroker
 ) -> None:
-    """Frozen for longer than a lease; deaf, so that what it took is not known; and gone."""
-    with at_work(lab, place) as one:
-        for fault in (place.proxy.freeze, place.proxy.drop_responses, place.proxy.refuse):
-            backlog(lab, place, 500)
+    """The broker freezes for longer than a lease, then its responses are dropped, then it refuses connections."""
+    with relay_through_proxy(lab, proxied) as active_relay:
+        for fault in (proxied.proxy.freeze, proxied.proxy.drop_responses, proxied.proxy.refuse):
+            add_backlog(lab, proxied, 500)
             sent = lab.sent()
-            wait_until(lambda sent=sent: lab.sent() > sent, 30, "the beginning")
+            wait_until(lambda sent=sent: lab.sent() > sent, 30, "the first events to be published")
             fault()
-            backlog(lab, place, 100)
-            time.sleep(LEASE + 0.5)  # not for a result: so long the broker is away
-            place.proxy.heal()
-            wait_until(lambda: lab.waiting() == 0, 40, f"the end of it, {one.stats}")
-    assert judged(lab, place) == []
+            add_backlog(lab, proxied, 100)
+            time.sleep(LEASE + 0.5)  # the duration of the fault
+            proxied.proxy.heal()
+            wait_until(lambda: lab.waiting() == 0, 40, f"all events to be published, {active_relay.stats}")
+    assert delivery_problems(lab, proxied) == []
 
 
 @pytest.mark.timeout(240)
@@ -124,8 +128,8 @@ def test_a_broker_that_answers_after_the_lease_or_never_loses_nothing_and_keeps_
     ("count", "seconds"), [(6_000, 4.0), pytest.param(20_000, 10.0, marks=pytest.mark.long)], ids=["small", "large"]
 )
 @pytest.mark.parametrize("database_name", ["postgres", pytest.param("mysql", marks=pytest.mark.long)], indirect=True)
-def test_after_an_outage_the_backlog_goes_out_in_full_batches_and_no_attempt_is_counted(
-    lab: Lab, place: Place, count: int, seconds: float, monkeypatch: pytest.MonkeyPatch
+def test_backlog_is_published_in_full_batches_after_an_outage_and_no_attempt_is_counted(
+    lab: Lab, proxied: ProxiedBroker, count: int, seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     batch_sizes: list[int] = []
     submit = Sender.submit
@@ -135,18 +139,18 @@ def test_after_an_outage_the_backlog_goes_out_in_full_batches_and_no_attempt_is_
         submit(sender, batch)
 
     monkeypatch.setattr(Sender, "submit", record_size)
-    backlog(lab, place, count // 2)
-    with at_work(lab, place):
+    add_backlog(lab, proxied, count // 2)
+    with relay_through_proxy(lab, proxied):
         wait_until(lambda: lab.sent() > count // 4, 60, "sending")
-        place.proxy.refuse()
-        backlog(lab, place, count - lab.waiting())
-        until = time.monotonic() + seconds
-        while time.monotonic() < until:
-            assert charged(lab) == 0
+        proxied.proxy.refuse()
+        add_backlog(lab, proxied, count - lab.waiting())
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
+            assert counted_failures(lab) == 0
             time.sleep(0.2)
         batch_sizes.clear()
-        place.proxy.heal()
-        wait_until(lambda: lab.waiting() == 0, 60, "the end")
+        proxied.proxy.heal()
+        wait_until(lambda: lab.waiting() == 0, 60, "all events to be published")
     assert sum(size for size in batch_sizes if size >= 100) > 0.8 * count, batch_sizes
-    assert charged(lab) == 0
-    assert judged(lab, place) == []
+    assert counted_failures(lab) == 0
+    assert delivery_problems(lab, proxied) == []

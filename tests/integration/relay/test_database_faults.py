@@ -1,5 +1,7 @@
-"""Databases that cut connections, refuse writes, lock rows, lose the relay's own tables, and whose clock jumps: nothing
-is lost, nothing is given up, and the order of each key holds."""
+"""Database faults lose no events, create no dead letters, and preserve the order of each key.
+
+The faults are terminated connections, rejected writes, locked rows, damaged relay tables and clock jumps.
+"""
 
 import secrets
 import time
@@ -17,54 +19,56 @@ from pillarbox.brokers.publishing import Rejected
 from pillarbox.db.schema import SCHEMA_VERSION
 from pillarbox.events.partitions import PARTITIONS
 from tests.crash.relay_harness import Lab
-from tests.integration.relay.working import relay, wrong
+from tests.integration.relay.helpers import find_delivery_problems, running_relay
 from tests.waiting import wait_until
 
 CUTS = 30
 
 
-def at_work(lab: Lab, broker: MemoryPublisher, disturb: Callable[[], object], *names: str, lease: float = 2.0) -> None:
-    """Relays under load, which is disturbed; in the end all is sent, in order, and shared fairly."""
+def run_with_fault(
+    lab: Lab, broker: MemoryPublisher, inject_fault: Callable[[], object], *names: str, lease: float = 2.0
+) -> None:
+    """Inject a fault while relays run under load. Assert ordered delivery of all events and a fair assignment."""
     names = names or ("a",)
-    relays = [relay(lab.url, broker, name, lease=lease, locks=1) for name in names]
-    entered = [one.__enter__() for one in relays]
+    relays = [running_relay(lab.url, broker, name, lease=lease, locks=1) for name in names]
+    entered = [context.__enter__() for context in relays]
     try:
         with lab.load():
-            wait_until(lambda: lab.sent() > 50 and fairly_shared(lab, names), 20, "the beginning")
-            disturb()
+            wait_until(lambda: lab.sent() > 50 and fairly_shared(lab, names), 20, "the first events to be published")
+            inject_fault()
             sent = lab.sent()
-            wait_until(lambda: lab.sent() > sent + 50, lease + 15, "going on")
-        wait_until(lambda: lab.waiting() == 0, lease + 20, "the end")
-        wait_until(lambda: fairly_shared(lab, names), lease + 15, "sharing")
-        assert wrong(lab, broker) == []
-        assert [one.stats.dead for one in entered] == [0] * len(names)
+            wait_until(lambda: lab.sent() > sent + 50, lease + 15, "publishing to continue")
+        wait_until(lambda: lab.waiting() == 0, lease + 20, "all events to be published")
+        wait_until(lambda: fairly_shared(lab, names), lease + 15, "a fair assignment")
+        assert find_delivery_problems(lab, broker) == []
+        assert [started.stats.dead for started in entered] == [0] * len(names)
     finally:
-        for one in reversed(relays):
-            one.__exit__(None, None, None)
+        for context in reversed(relays):
+            context.__exit__(None, None, None)
 
 
 def fairly_shared(lab: Lab, names: tuple[str, ...]) -> bool:
-    each = [lab.owned_by(name) for name in names]
-    return sum(each) == lab.one("SELECT COUNT(*) FROM outbox_partition") and max(each) - min(each) <= 1
+    counts = [lab.owned_by(name) for name in names]
+    return sum(counts) == lab.one("SELECT COUNT(*) FROM outbox_partition") and max(counts) - min(counts) <= 1
 
 
-def test_connections_that_are_cut_thirty_times_at_any_moment_lose_nothing(lab: Lab, broker: MemoryPublisher) -> None:
+def test_terminating_connections_thirty_times_loses_no_events(lab: Lab, broker: MemoryPublisher) -> None:
     def cut() -> None:
-        dice = Random(3)
-        assert sum(lab.world.cut() for _ in range(CUTS) if time.sleep(dice.random() * 0.2) is None) >= CUTS
+        rng = Random(3)
+        assert sum(lab.world.cut() for _ in range(CUTS) if time.sleep(rng.random() * 0.2) is None) >= CUTS
 
-    at_work(lab, broker, cut, "a", "b")
+    run_with_fault(lab, broker, cut, "a", "b")
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
-def test_a_database_that_takes_no_writes_for_a_while_is_waited_for(lab: Lab, broker: MemoryPublisher) -> None:
-    """As after a failover to a standby; on MySQL that is a setting of the whole server (fault tests)."""
+def test_relay_waits_while_the_database_is_read_only(lab: Lab, broker: MemoryPublisher) -> None:
+    """This resembles a failover to a standby. test_own_mysql.py covers MySQL, where the setting is server-wide."""
     name = lab.world.engine.url.database
 
     def read_only() -> None:
         lab.execute(f"ALTER DATABASE {name} SET default_transaction_read_only = on")
         lab.world.cut()
-        time.sleep(1.5)  # not for a result: so long it takes no writes
+        time.sleep(1.5)  # the duration of the fault
         with lab.world.engine.connect() as connection:
             connection.exec_driver_sql("SET default_transaction_read_only = off")
             connection.commit()
@@ -72,7 +76,7 @@ def test_a_database_that_takes_no_writes_for_a_while_is_waited_for(lab: Lab, bro
             connection.commit()
         lab.world.cut()
 
-    at_work(lab, broker, read_only)
+    run_with_fault(lab, broker, read_only)
 
 
 def lock_all_rows(connection: Connection, table: str) -> bool:
@@ -87,31 +91,31 @@ def lock_all_rows(connection: Connection, table: str) -> bool:
     return True
 
 
-def test_rows_that_a_foreign_session_keeps_locked_are_waited_for(lab: Lab, broker: MemoryPublisher) -> None:
-    """Longer than the lock time-out, and longer than half a lease."""
+def test_relay_waits_for_rows_locked_by_another_session(lab: Lab, broker: MemoryPublisher) -> None:
+    """The locks are held for longer than the lock timeout and longer than half a lease."""
 
     def lock() -> None:
         for table in ("outbox_partition", "outbox_ready"):
-            with lab.world.engine.connect() as foreign:
-                wait_until(partial(lock_all_rows, foreign, table), 30, f"locking {table}")
-                time.sleep(1.5)  # not for a result: so long it keeps them
-                foreign.rollback()
+            with lab.world.engine.connect() as other_session:
+                wait_until(partial(lock_all_rows, other_session, table), 30, f"locking {table}")
+                time.sleep(1.5)  # how long the locks are held
+                other_session.rollback()
 
-    at_work(lab, broker, lock)
+    run_with_fault(lab, broker, lock)
 
 
 @pytest.mark.matrix("each_case_and_database")
-def test_deadlocks_with_a_foreign_session_are_tried_again(lab: Lab, broker: MemoryPublisher) -> None:
-    """It locks what waits, and then the partitions: the other way round than a relay."""
+def test_deadlocks_with_another_session_are_retried(lab: Lab, broker: MemoryPublisher) -> None:
+    """The other session locks the ready rows before the partitions, which is the opposite of the relay's order."""
 
     def provoke() -> None:
         for _ in range(10):
-            # It may be the victim itself.
-            with suppress(DBAPIError), lab.world.engine.begin() as foreign:
-                foreign.exec_driver_sql("SELECT id FROM outbox_ready FOR UPDATE").all()
-                foreign.exec_driver_sql("UPDATE outbox_partition SET lease_ms = lease_ms")
+            # The server may choose this session as the deadlock victim.
+            with suppress(DBAPIError), lab.world.engine.begin() as other_session:
+                other_session.exec_driver_sql("SELECT id FROM outbox_ready FOR UPDATE").all()
+                other_session.exec_driver_sql("UPDATE outbox_partition SET lease_ms = lease_ms")
 
-    at_work(lab, broker, provoke)
+    run_with_fault(lab, broker, provoke)
 
 
 EDITS = [
@@ -126,47 +130,47 @@ EDITS = [
 ]
 
 
-def test_the_relay_s_own_tables_edited_by_hand_lose_nothing(lab: Lab, broker: MemoryPublisher) -> None:
-    """Tables emptied, owners made up, marks too high, another number of partitions: one after the other."""
+def test_manual_edits_to_the_relay_tables_lose_no_events(lab: Lab, broker: MemoryPublisher) -> None:
+    """The edits empty tables, invent owners, raise watermarks too far, and change the number of partitions."""
 
     def edit() -> None:
         for sql in EDITS:
             sent = lab.sent()
             lab.execute(sql)
-            wait_until(lambda sent=sent: lab.sent() > sent + 50, 15, f"going on after {sql}")
+            wait_until(lambda sent=sent: lab.sent() > sent + 50, 15, f"publishing to continue after {sql}")
 
-    at_work(lab, broker, edit)
+    run_with_fault(lab, broker, edit)
 
 
-def test_held_events_whose_hold_was_deleted_go_out_with_the_next_sweep(lab: Lab) -> None:
+def test_held_events_whose_hold_was_deleted_are_published_after_the_next_sweep(lab: Lab) -> None:
     broker = MemoryPublisher(lambda message: Rejected("no", permanent=True) if message.payload == b"bad" else None)
     lab.add("k", payload=b"bad")
     lab.add("k", "k", "k")
-    with relay(lab.url, broker):
+    with running_relay(lab.url, broker):
         wait_until(lambda: lab.one("SELECT COUNT(*) FROM outbox_parked WHERE state = 'HELD'") == 3, 10, "the hold")
     lab.execute("DELETE FROM outbox_hold")
-    with relay(lab.url, broker):  # its first housekeeping has a sweep
-        wait_until(lambda: lab.sent() == 3, 10, "the three")
+    with running_relay(lab.url, broker):  # a new relay starts with a sweep
+        wait_until(lambda: lab.sent() == 3, 10, "the held events")
     assert lab.one("SELECT COUNT(*) FROM outbox_parked WHERE state = 'DEAD'") == 1
 
 
-def test_the_database_s_clock_jumps_by_an_hour_and_back(lab: Lab, broker: MemoryPublisher) -> None:
-    """Seen from its new time, leases ended an hour ago, or end in an hour, which no relay can have written."""
+def test_relays_survive_the_database_clock_jumping_by_an_hour_and_back(lab: Lab, broker: MemoryPublisher) -> None:
+    """After a jump, the leases appear to have expired an hour ago, or to last an hour longer than is possible."""
     hour = "interval '1 hour'" if lab.world.is_postgres else "INTERVAL 1 HOUR"
 
     def jump() -> None:
-        for way in "-+":
+        for sign in "-+":
             with lab.world.engine.begin() as connection:
-                # In the order in which a relay renews, lest the two deadlock.
-                connection.exec_driver_sql(f"UPDATE outbox_relay SET alive_until = alive_until {way} {hour}")
-                connection.exec_driver_sql(f"UPDATE outbox_partition SET leased_until = leased_until {way} {hour}")
+                # Update the tables in the same order as a renewal, to avoid a deadlock.
+                connection.exec_driver_sql(f"UPDATE outbox_relay SET alive_until = alive_until {sign} {hour}")
+                connection.exec_driver_sql(f"UPDATE outbox_partition SET leased_until = leased_until {sign} {hour}")
             sent = lab.sent()
-            wait_until(lambda sent=sent: lab.sent() > sent + 50, 15, "going on")
+            wait_until(lambda sent=sent: lab.sent() > sent + 50, 15, "publishing to continue")
 
-    at_work(lab, broker, jump, "a", "b")
+    run_with_fault(lab, broker, jump, "a", "b")
 
 
-MADE = {
+CREATE_ACCOUNT = {
     "mysql": ("CREATE USER {0} IDENTIFIED BY 'x'", "GRANT ALL ON *.* TO {0}"),
     "postgres": (
         "CREATE ROLE {0} LOGIN",
@@ -174,7 +178,7 @@ MADE = {
         "GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {0}",
     ),
 }
-ACCOUNTS = {
+ACCOUNT_FAULTS = {
     "locked": {
         "mysql": ("ALTER USER {0} ACCOUNT LOCK", "ALTER USER {0} ACCOUNT UNLOCK"),
         "postgres": ("ALTER ROLE {0} NOLOGIN", "ALTER ROLE {0} LOGIN"),
@@ -186,37 +190,41 @@ ACCOUNTS = {
 }
 
 
-@pytest.mark.parametrize("how", ACCOUNTS)
-def test_an_account_that_is_locked_or_has_no_connection_left_is_waited_for(
-    lab: Lab, broker: MemoryPublisher, database_name: str, how: str
+@pytest.mark.parametrize("fault", ACCOUNT_FAULTS)
+def test_relay_waits_while_its_account_is_locked_or_out_of_connections(
+    lab: Lab, broker: MemoryPublisher, database_name: str, fault: str
 ) -> None:
     user = f"u{secrets.token_hex(4)}"
-    shut, open_again = (sql.format(user) for sql in ACCOUNTS[how][database_name])
-    for sql in MADE[database_name]:
+    block, unblock = (sql.format(user) for sql in ACCOUNT_FAULTS[fault][database_name])
+    for sql in CREATE_ACCOUNT[database_name]:
         lab.execute(sql.format(user))
     url = make_url(lab.url).set(username=user, password="x").render_as_string(hide_password=False)
     try:
-        with relay(url, broker) as one:
+        with running_relay(url, broker) as active_relay:
             lab.add("k0")
-            wait_until(lambda: one.stats.sent == 1, 20, "the first")
-            lab.execute(shut)
+            wait_until(lambda: active_relay.stats.sent == 1, 20, "the first event")
+            lab.execute(block)
             lab.world.cut()
             with suppress(DBAPIError):  # the test's own connection was cut, too
                 lab.add("k0")
             lab.add("k0")
-            wait_until(lambda: bool(one.health().details["waits_for"]) and not one.health().ready, 20, "a refusal")
-            lab.execute(open_again)
-            wait_until(lambda: lab.waiting() == 0 and one.health().ready, 30, "going on")
+            wait_until(
+                lambda: bool(active_relay.health().details["waits_for"]) and not active_relay.health().ready,
+                20,
+                "a refusal",
+            )
+            lab.execute(unblock)
+            wait_until(lambda: lab.waiting() == 0 and active_relay.health().ready, 30, "publishing to continue")
     finally:
         if database_name == "postgres":
             lab.execute(f"DROP OWNED BY {user}")
         lab.execute(f"DROP USER {user}")
 
 
-def test_tables_of_another_version_are_waited_for(lab: Lab, broker: MemoryPublisher) -> None:
+def test_relay_waits_while_the_schema_has_another_version(lab: Lab, broker: MemoryPublisher) -> None:
     lab.execute("UPDATE outbox_meta SET schema_version = 1")
-    with relay(lab.url, broker) as one:
+    with running_relay(lab.url, broker) as active_relay:
         lab.add("k0")
-        wait_until(lambda: "PB-007" in str(one.health().details["waits_for"]), 20, "a refusal")
+        wait_until(lambda: "PB-007" in str(active_relay.health().details["waits_for"]), 20, "a refusal")
         lab.execute(f"UPDATE outbox_meta SET schema_version = {SCHEMA_VERSION}")
-        wait_until(lambda: one.stats.sent == 1, 20, "going on")
+        wait_until(lambda: active_relay.stats.sent == 1, 20, "publishing to continue")

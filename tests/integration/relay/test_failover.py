@@ -1,5 +1,7 @@
-"""A failover that closes no connection: the old writer goes on answering, takes no writes, and gets no more data, while
-the name leads new connections to another server."""
+"""A failover that closes no connections.
+
+The old primary keeps responding but is read-only, while the cluster's host name sends new connections to the new one.
+"""
 
 import os
 from collections.abc import Iterator
@@ -17,7 +19,7 @@ from pillarbox.db.schema import outbox_metadata
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.testing.proxy import FaultProxy
 from services.process import ServiceError
-from tests.integration.relay.working import relay
+from tests.integration.relay.helpers import running_relay
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres
 from tests.waiting import wait_until
@@ -32,7 +34,7 @@ FENCE = {
 
 
 class Cluster(NamedTuple):
-    """``name`` leads to the writer, as a cluster's DNS name does."""
+    """Two servers. The proxy ``name`` forwards to the primary, like a cluster's DNS name."""
 
     name: FaultProxy
     url: str
@@ -40,39 +42,39 @@ class Cluster(NamedTuple):
     new: Engine
 
     def fail_over(self) -> None:
-        """The new writer has all that was committed. Open connections stay where they are."""
+        """Copy all committed data to the new primary and redirect new connections. Open ones are not affected."""
         with self.old.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
             for sql in FENCE[self.old.dialect.name]:
                 connection.execute(text(sql))
         install(self.new)
-        with self.old.connect() as source, self.new.begin() as destination_hash:
+        with self.old.connect() as source, self.new.begin() as target:
             for table in reversed(outbox_metadata.sorted_tables):
-                destination_hash.execute(table.delete())
+                target.execute(table.delete())
             for table in outbox_metadata.sorted_tables:
                 if rows := source.execute(select(table)).mappings().all():
-                    destination_hash.execute(table.insert(), [dict(row) for row in rows])
-            if destination_hash.dialect.name == "postgresql":
-                destination_hash.execute(text("SELECT setval(pg_get_serial_sequence('outbox_event', 'id'), 1000)"))
+                    target.execute(table.insert(), [dict(row) for row in rows])
+            if target.dialect.name == "postgresql":
+                target.execute(text("SELECT setval(pg_get_serial_sequence('outbox_event', 'id'), 1000)"))
         self.name._target = ("127.0.0.1", self.new.url.port or 0)
 
 
 @pytest.fixture
 def cluster(database_name: str, database_url: str) -> Iterator[Cluster]:
-    """The old writer is a server of its own, the new one the shared server."""
+    """Yield a cluster whose old primary is a dedicated server and whose new primary is the shared server."""
     name = make_url(database_url).database
     with ExitStack() as cleanup:
         try:
-            own = cleanup.enter_context(own_mysql() if database_name == "mysql" else own_postgres())
+            server = cleanup.enter_context(own_mysql() if database_name == "mysql" else own_postgres())
             if database_name == "postgres":
-                own.start()
+                server.start()
         except (FileNotFoundError, ServiceError) as error:
             if os.environ.get("PILLARBOX_REQUIRE_SERVICES") == "1":
                 raise
-            pytest.skip(f"the server's programs are not there: {error}")
-        with create_engine(own.url, isolation_level="AUTOCOMMIT").connect() as connection:
+            pytest.skip(f"the server's executables are not installed: {error}")
+        with create_engine(server.url, isolation_level="AUTOCOMMIT").connect() as connection:
             connection.execute(text(f"CREATE DATABASE {name}"))
             connection.detach()
-        old = make_url(own.url).set(database=name)
+        old = make_url(server.url).set(database=name)
         proxy = cleanup.enter_context(FaultProxy("127.0.0.1", old.port or 0))
         engines = [create_engine(url) for url in (old, database_url)]
         for engine in engines:
@@ -80,7 +82,7 @@ def cluster(database_name: str, database_url: str) -> Iterator[Cluster]:
         yield Cluster(proxy, proxy.through(old.render_as_string(hide_password=False)), *engines)
 
 
-def test_relay_and_application_find_the_new_writer_though_the_old_one_still_answers(cluster: Cluster) -> None:
+def test_relay_and_application_find_the_new_primary_although_the_old_one_still_responds(cluster: Cluster) -> None:
     install(cluster.old)
     engine = create_engine(cluster.url, pool_size=5)
     outbox, publisher = Outbox(bind=engine), MemoryPublisher()
@@ -90,16 +92,16 @@ def test_relay_and_application_find_the_new_writer_though_the_old_one_still_answ
             outbox.add(session, Event({}, type="order.created"), to="orders")
 
     try:
-        for one in [engine.connect() for _ in range(5)]:  # so many are open when it happens
-            one.close()
-        with relay(cluster.url, publisher, lease=LEASE) as working:
+        for connection in [engine.connect() for _ in range(5)]:  # fill the pool before the failover
+            connection.close()
+        with running_relay(cluster.url, publisher, lease=LEASE) as active_relay:
             add()
-            wait_until(lambda: working.stats.sent == 1 and working.health().ready)
+            wait_until(lambda: active_relay.stats.sent == 1 and active_relay.health().ready)
             cluster.fail_over()
             with pytest.raises((DBAPIError, DatabaseUnavailableError), match=r"read.only"):
                 add()
-            add()  # one refusal, and the whole pool is new
+            add()  # the first error replaced all pooled connections
             wait_until(lambda: len(publisher.arrived) == 2, 2 * LEASE + 10)
-            wait_until(lambda: working.health().ready)
+            wait_until(lambda: active_relay.health().ready)
     finally:
         engine.dispose()

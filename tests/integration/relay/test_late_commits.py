@@ -1,4 +1,4 @@
-"""Transactions that commit later than they drew ids, or never: all that is committed is sent, in order."""
+"""When transactions commit out of row ID order or roll back, every committed event is published in order."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -13,10 +13,10 @@ from pillarbox.outbox.sql import insert
 from pillarbox.relay import Relay, housekeeping
 from pillarbox_lab.conformance.store_harness import event
 from tests.crash.relay_harness import Lab
-from tests.integration.relay.working import out_of_order, relay, wrong
+from tests.integration.relay.helpers import find_delivery_problems, out_of_order, running_relay
 from tests.waiting import wait_until
 
-CYCLES = 2.0  # seconds; a watermark needs about 0.8
+SEVERAL_WATERMARK_CYCLES = 2.0  # seconds; a watermark needs about 0.8
 
 
 def add(connection: Connection, key: str, count: int = 1) -> None:
@@ -24,28 +24,30 @@ def add(connection: Connection, key: str, count: int = 1) -> None:
 
 
 @contextmanager
-def steady(lab: Lab) -> Iterator[None]:
-    """Other keys' events all the time, so that watermarks rise."""
+def background_load(lab: Lab) -> Iterator[None]:
+    """Keep adding events of other keys, so that the watermarks advance."""
     with lab.load(0.02):
         yield
 
 
-def marks_rise(lab: Lab) -> Callable[[], bool]:
-    """Whether the watermarks have risen since now."""
+def watermarks_advance(lab: Lab) -> Callable[[], bool]:
+    """Return a function that checks whether the watermarks have advanced since this call."""
     before = int(lab.one("SELECT SUM(low_watermark) FROM outbox_partition"))
     return lambda: int(lab.one("SELECT SUM(low_watermark) FROM outbox_partition")) > before
 
 
-def end(lab: Lab, one: Relay, broker: MemoryPublisher) -> None:
-    """All is sent, nothing had to be swept up, and the order held."""
-    wait_until(lambda: lab.waiting() == 0, 20, "the end")
-    assert wrong(lab, broker) == []
-    assert one.stats.stragglers == 0
+def assert_all_published_in_order(lab: Lab, active_relay: Relay, broker: MemoryPublisher) -> None:
+    """Assert that all events were published in order, and that none was found below a watermark."""
+    wait_until(lambda: lab.waiting() == 0, 20, "all events to be published")
+    assert find_delivery_problems(lab, broker) == []
+    assert active_relay.stats.stragglers == 0
 
 
-def test_the_trap_of_5_7_and_8(lab: Lab, broker: MemoryPublisher) -> None:
-    """C012: 5 is drawn, 7 of another key is committed and sent, 5 is committed, then 8 of its key."""
-    with relay(lab.url, broker) as one:
+def test_event_that_commits_after_a_higher_row_id_was_published_keeps_its_order(
+    lab: Lab, broker: MemoryPublisher
+) -> None:
+    """Row 5 is inserted, row 7 of another key is published, and then row 5 commits, followed by row 8 of its key."""
+    with running_relay(lab.url, broker) as active_relay:
         for _ in range(5):
             sent = len(broker.arrived)
             with lab.world.engine.begin() as connection:
@@ -53,101 +55,102 @@ def test_the_trap_of_5_7_and_8(lab: Lab, broker: MemoryPublisher) -> None:
                 lab.add("other")
                 wait_until(lambda sent=sent: len(broker.arrived) > sent)
             lab.add("k")
-        end(lab, one, broker)
+        assert_all_published_in_order(lab, active_relay, broker)
 
 
-def test_transactions_that_stay_open_for_several_cycles_hold_up_nobody_and_lose_nothing(
-    lab: Lab, broker: MemoryPublisher
-) -> None:
-    """C012: one ends with a commit, one with a rollback; meanwhile the others go on."""
-    with relay(lab.url, broker) as one:
-        with steady(lab), lab.world.engine.connect() as late, lab.world.engine.connect() as withdrawn:
-            wait_until(lambda: one.stats.sent > 20)
+def test_long_open_transactions_do_not_block_other_keys_and_lose_no_events(lab: Lab, broker: MemoryPublisher) -> None:
+    """One transaction commits and the other rolls back. Other events are published in the meantime."""
+    with running_relay(lab.url, broker) as active_relay:
+        with background_load(lab), lab.world.engine.connect() as late, lab.world.engine.connect() as rolled_back:
+            wait_until(lambda: active_relay.stats.sent > 20)
             add(late, "late", 3)
-            add(withdrawn, "late", 3)
-            sent = one.stats.sent
-            time.sleep(CYCLES)  # not for a result: so long it has to stay open
-            assert one.stats.sent > sent + 20
-            withdrawn.rollback()
+            add(rolled_back, "late", 3)
+            sent = active_relay.stats.sent
+            time.sleep(SEVERAL_WATERMARK_CYCLES)  # how long the transactions stay open
+            assert active_relay.stats.sent > sent + 20
+            rolled_back.rollback()
             late.commit()
             lab.add("late")
-            if lab.world.is_postgres:  # on MySQL, other tests' transactions on this server hold up the mark
-                wait_until(marks_rise(lab), 10, "the low mark")
-        end(lab, one, broker)
+            if lab.world.is_postgres:  # on MySQL, transactions of other tests delay the watermark
+                wait_until(watermarks_advance(lab), 10, "the watermark to advance")
+        assert_all_published_in_order(lab, active_relay, broker)
     assert sum(message.key == "late" for message in broker.arrived) == 4
 
 
 @pytest.mark.marks_go_wrong
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
-def test_ids_that_sessions_draw_fifty_at_once_lose_nothing(
+def test_sequence_that_caches_fifty_ids_loses_no_events(
     lab: Lab, broker: MemoryPublisher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """C014: until a running relay notices the altered sequence and stops, order may be lost, but no event is."""
-    monkeypatch.setattr(housekeeping, "SWEEP_INTERVAL", 2.0)  # which finds what was committed below the mark
-    monkeypatch.setattr("pillarbox.relay.polling.connection.FRESH", 3600.0)  # the relay does not check again
-    with relay(lab.url, broker) as one:
-        wait_until(lambda: one.stats.acquired)
+    """Until a running relay notices the altered sequence and stops, order may be lost, but no event is."""
+    monkeypatch.setattr(housekeeping, "SWEEP_INTERVAL", 2.0)  # the sweep finds events below the watermark
+    # Prevent the relay from reconnecting and checking the sequence again.
+    monkeypatch.setattr("pillarbox.relay.polling.connection.MAX_CONNECTION_AGE", 3600.0)
+    with running_relay(lab.url, broker) as active_relay:
+        wait_until(lambda: active_relay.stats.acquired)
         lab.execute("ALTER SEQUENCE outbox_event_id_seq CACHE 50")
         with lab.world._writers.connect() as first, lab.world._writers.connect() as second:
             for _ in range(60):
                 for connection in (second, first):
                     add(connection, "k")
                     connection.commit()
-            add(first, "k")  # a low id, committed when much higher ones are sent and the mark is above it
-            wait_until(lambda: one.stats.sent >= 120)
+            add(first, "k")  # a low row ID that commits after the watermark has passed it
+            wait_until(lambda: active_relay.stats.sent >= 120)
             first.commit()
-        wait_until(lambda: lab.waiting() == 0, 20, "the end")
-        ids = {one.event_id for one in broker.arrived}
+        wait_until(lambda: lab.waiting() == 0, 20, "all events to be published")
+        ids = {message.event_id for message in broker.arrived}
         assert len(ids) == 121 == lab.sent()
     print("out of order, as documented:", bool(out_of_order(lab, broker.arrived)))
 
 
-def test_a_foreign_transaction_that_stays_open_holds_up_nothing(lab: Lab, broker: MemoryPublisher) -> None:
-    """C015: it wrote to another table of the same database, and then sleeps for as long as the test takes."""
+def test_long_open_transaction_on_another_table_does_not_block_the_relay(lab: Lab, broker: MemoryPublisher) -> None:
+    """The transaction writes to another table of the same database and stays open for the whole test."""
     lab.execute("CREATE TABLE business (id INT PRIMARY KEY, note VARCHAR(20))")
-    with lab.world.engine.connect() as foreign:
-        foreign.exec_driver_sql("INSERT INTO business VALUES (1, 'open')")
-        with relay(lab.url, broker) as one:
-            with steady(lab):
+    with lab.world.engine.connect() as unrelated:
+        unrelated.exec_driver_sql("INSERT INTO business VALUES (1, 'open')")
+        with running_relay(lab.url, broker) as active_relay:
+            with background_load(lab):
                 for _ in range(5):
-                    sent = one.stats.sent
-                    wait_until(lambda sent=sent: one.stats.sent > sent + 20, 30, "delivery")
+                    sent = active_relay.stats.sent
+                    wait_until(lambda sent=sent: active_relay.stats.sent > sent + 20, 30, "delivery")
                 if lab.world.is_postgres:
-                    wait_until(marks_rise(lab), 10, "the low mark")
-            end(lab, one, broker)
-        foreign.rollback()
+                    wait_until(watermarks_advance(lab), 10, "the watermark to advance")
+            assert_all_published_in_order(lab, active_relay, broker)
+        unrelated.rollback()
 
 
 def test_a_prepared_transaction_is_found_when_it_is_committed(lab: Lab, broker: MemoryPublisher) -> None:
-    """Its session is gone for a while; nobody but the coordinator can end it."""
+    """The transaction's session has ended, so only the coordinator can commit it."""
     if lab.world.is_postgres and int(lab.one("SHOW max_prepared_transactions")) == 0:
         pytest.skip("max_prepared_transactions is 0")
-    with relay(lab.url, broker) as one:
-        with steady(lab):
-            wait_until(lambda: one.stats.sent > 20)
-            with prepared(lab):
-                sent = one.stats.sent
-                time.sleep(CYCLES)  # not for a result: so long it has to stay prepared
-                assert one.stats.sent > sent + 20
+    with running_relay(lab.url, broker) as active_relay:
+        with background_load(lab):
+            wait_until(lambda: active_relay.stats.sent > 20)
+            with prepared_transaction(lab):
+                sent = active_relay.stats.sent
+                time.sleep(SEVERAL_WATERMARK_CYCLES)  # how long the transaction stays prepared
+                assert active_relay.stats.sent > sent + 20
             lab.add("late")
-        end(lab, one, broker)
+        assert_all_published_in_order(lab, active_relay, broker)
     assert sum(message.key == "late" for message in broker.arrived) == 2
 
 
 @pytest.mark.marks_go_wrong
-def test_ids_that_begin_again_are_sent_at_once_and_in_order(lab: Lab, broker: MemoryPublisher) -> None:
-    """After a TRUNCATE under a relay at work; its marks are far beyond the new ids."""
-    number = partition_of(hash_of("k"))
+def test_restarted_row_ids_are_published_promptly_and_in_order(lab: Lab, broker: MemoryPublisher) -> None:
+    """The tables are truncated while the relay runs, so its watermarks are far above the new row IDs."""
+    partition_no = partition_of(hash_of("k"))
     restart = "ALTER SEQUENCE outbox_event_id_seq RESTART WITH {}" if lab.world.is_postgres else None
     lab.execute((restart or "ALTER TABLE outbox_event AUTO_INCREMENT = {}").format(2_000))
-    with relay(lab.url, broker):
+    with running_relay(lab.url, broker):
         with lab.load(0.02):
             wait_until(
-                lambda: lab.one(f"SELECT low_watermark FROM outbox_partition WHERE partition_no = {number}") > 2_000,
+                lambda: (
+                    lab.one(f"SELECT low_watermark FROM outbox_partition WHERE partition_no = {partition_no}") > 2_000
+                ),
                 30,
-                "the low mark",
+                "the watermark to advance",
             )
-        wait_until(lambda: lab.waiting() == 0, 20, "the first ones")
+        wait_until(lambda: lab.waiting() == 0, 20, "the first events")
         for table in ("outbox_ready", "outbox_receipt", "outbox_event"):
             lab.execute(f"TRUNCATE TABLE {table}")
         if restart:
@@ -155,18 +158,18 @@ def test_ids_that_begin_again_are_sent_at_once_and_in_order(lab: Lab, broker: Me
         broker.arrived.clear()
         for _ in range(40):
             lab.add("k", "k", "k")
-        wait_until(lambda: lab.waiting() == 0, 10, "those with low ids")
-        assert wrong(lab, broker) == []
+        wait_until(lambda: lab.waiting() == 0, 10, "the events with restarted IDs")
+        assert find_delivery_problems(lab, broker) == []
 
 
 @contextmanager
-def prepared(lab: Lab) -> Iterator[None]:
-    """An event of a prepared transaction, which is committed at the end whatever happens: else it would stay."""
+def prepared_transaction(lab: Lab) -> Iterator[None]:
+    """Add an event in a prepared transaction, and always commit it afterwards, because it would otherwise remain."""
     name = f"'{lab.world.engine.url.database}'"
-    before = ("BEGIN", f"PREPARE TRANSACTION {name}", f"COMMIT PREPARED {name}")
+    statements = ("BEGIN", f"PREPARE TRANSACTION {name}", f"COMMIT PREPARED {name}")
     if not lab.world.is_postgres:
-        before = (f"XA START {name}", f"XA END {name}; XA PREPARE {name}", f"XA COMMIT {name}")
-    begin, prepare, commit = before
+        statements = (f"XA START {name}", f"XA END {name}; XA PREPARE {name}", f"XA COMMIT {name}")
+    begin, prepare, commit = statements
     autocommit = lab.world.engine.execution_options(isolation_level="AUTOCOMMIT")
     with autocommit.connect() as connection:
         connection.exec_driver_sql(begin)

@@ -1,4 +1,4 @@
-"""Very many events that wait: parked by few statements, out of the way of others, and drained in order."""
+"""Large numbers of held events are parked in bulk, do not delay other keys, and are released in order."""
 
 import resource
 from collections.abc import Iterator
@@ -19,16 +19,16 @@ from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_harness import event
 from tests.crash.relay_harness import Lab
-from tests.integration.relay.working import relay, settings, wrong
+from tests.integration.relay.helpers import find_delivery_problems, running_relay, settings
 from tests.waiting import wait_until
 
-MIB = 1024
+KIB_PER_MIB = 1024
 EVENTS = 1_000
-LONG = 200
+LONG_ERRORS = 200
 SMALL_PACKET = 1024 * 1024
 
 
-def written(lab: Lab, key: str, count: int, payload: bytes = b"{}") -> None:
+def add_events(lab: Lab, key: str, count: int, payload: bytes = b"{}") -> None:
     for start in range(0, count, 1_000):
         rows = [
             insert.build_row(event(key=key, payload=payload, destination="orders"), ())
@@ -40,24 +40,24 @@ def written(lab: Lab, key: str, count: int, payload: bytes = b"{}") -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("count", [5_000, pytest.param(100_000, marks=pytest.mark.long)])
-def test_successors_of_a_dead_event_are_parked_and_drained_in_order(
+def test_events_behind_a_dead_letter_are_parked_and_released_in_order(
     lab: Lab, broker: MemoryPublisher, count: int
 ) -> None:
     """Events are parked and released in bulk, not with a statement each, and other keys are still published."""
-    broker.answer = lambda one: Rejected("no", permanent=True) if one.payload == b"poison" else None
-    written(lab, "k", 1, b"poison")
-    written(lab, "k", count)
+    broker.answer = lambda message: Rejected("no", permanent=True) if message.payload == b"poison" else None
+    add_events(lab, "k", 1, b"poison")
+    add_events(lab, "k", count)
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    with writes_of_relays() as writes, relay(lab.url, broker) as one:
-        wait_until(lambda: one.stats.held > 0, 20, "parking")
+    with writes_of_relays() as writes, running_relay(lab.url, broker) as active_relay:
+        wait_until(lambda: active_relay.stats.held > 0, 20, "parking")
         lab.add("other")
         wait_until(lambda: any(message.key == "other" for message in broker.arrived), 20, "another key")
         wait_until(lambda: lab.one("SELECT COUNT(*) FROM outbox_parked WHERE state = 'HELD'") == count, 120, "parking")
         broker.answer = None
         assert lab.world.replay_dead() == 1
         wait_until(lambda: lab.waiting() == 0, 120, "draining")
-    assert wrong(lab, broker) == []
-    assert (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / MIB < 150
+    assert find_delivery_problems(lab, broker) == []
+    assert (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / KIB_PER_MIB < 150
     assert 0 < len(writes) < count / 10
 
 
@@ -79,71 +79,75 @@ def writes_of_relays() -> Iterator[list[str]]:
 
 
 @contextmanager
-def statements(one: object) -> Iterator[list[str]]:
-    """Everything that a relay's store executes inside the block."""
-    engine = one._store._engine  # type: ignore[attr-defined]
-    found: list[str] = []
+def statements(active_relay: object) -> Iterator[list[str]]:
+    """Collect the statements that the relay's store executes inside the block."""
+    engine = active_relay._store._engine  # type: ignore[attr-defined]
+    executed: list[str] = []
 
-    def note(_connection, _cursor, statement, *_) -> None:  # type: ignore[no-untyped-def]
-        found.append(statement)
+    def record(_connection, _cursor, statement, *_) -> None:  # type: ignore[no-untyped-def]
+        executed.append(statement)
 
-    sqlalchemy_event.listen(engine, "before_cursor_execute", note)
-    yield found
-    sqlalchemy_event.remove(engine, "before_cursor_execute", note)
+    sqlalchemy_event.listen(engine, "before_cursor_execute", record)
+    yield executed
+    sqlalchemy_event.remove(engine, "before_cursor_execute", record)
 
 
-def test_in_normal_running_nothing_is_written_for_crashes(lab: Lab, broker: MemoryPublisher) -> None:
-    """How far events were handed out rides on the settlement before: a few writes for a batch, none for an event."""
-    with relay(lab.url, broker, batch=500) as one:
-        written(lab, "warm", 10)
+def test_crash_tracking_needs_no_write_per_event(lab: Lab, broker: MemoryPublisher) -> None:
+    """The in-flight marker is written with the previous settlement, so it costs only a few writes per batch."""
+    with running_relay(lab.url, broker, batch=500) as active_relay:
+        add_events(lab, "warm", 10)
         wait_until(lambda: lab.sent() == 10)
-        with statements(one) as found:
+        with statements(active_relay) as executed:
             for start in range(0, 5_000, 100):
                 with lab.world.engine.begin() as connection:
                     messages = [event(key=f"k{n}", destination="orders") for n in range(start, start + 100)]
                     insert.insert(connection, [insert.build_row(message, ()) for message in messages])
             wait_until(lambda: lab.sent() == 5_010)
             calls = broker.calls
-        assert one.stats.sent == 5_010
+        assert active_relay.stats.sent == 5_010
     writes = [
-        sql for sql in found if not sql.lstrip().upper().startswith(("SELECT", "BEGIN", "COMMIT", "SET", "START"))
+        sql for sql in executed if not sql.lstrip().upper().startswith(("SELECT", "BEGIN", "COMMIT", "SET", "START"))
     ]
     print(f"{len(writes)} writing statements for 5,000 events in {calls} batches")
     assert not [sql for sql in writes if "claims" in sql and "UPDATE outbox_ready" in sql]
-    bounds = [sql for sql in writes if sql.lstrip().startswith("UPDATE") and "outbox_partition" in sql]
-    assert len(bounds) <= 2 * calls + 60  # the settlements and renewals, and once for each partition
+    partition_updates = [sql for sql in writes if sql.lstrip().startswith("UPDATE") and "outbox_partition" in sql]
+    assert len(partition_updates) <= 2 * calls + 60  # the settlements and renewals, and once for each partition
 
 
-def test_a_thousand_events_are_parked_by_few_statements_and_long_reasons_by_small_ones(lab: Lab) -> None:
-    reason = "'\\ü€𝄞" * 400  # 2,000 characters, the most that is kept
-    taken, *others = islice((key for key in map(str, count_up()) if place(key) == place("k")), LONG + 1)
-    lab.add(*(["k"] * (EVENTS - LONG)), *others, taken)  # of one partition, and so in one batch
+def test_thousand_events_are_parked_with_few_statements_of_limited_size(lab: Lab) -> None:
+    reason = "'\\ü€𝄞" * 400  # 2,000 characters, the maximum that is stored
+    accepted_key, *others = islice(
+        (key for key in map(str, count_up()) if partition_of_key(key) == partition_of_key("k")), LONG_ERRORS + 1
+    )
+    lab.add(
+        *(["k"] * (EVENTS - LONG_ERRORS)), *others, accepted_key
+    )  # all in one partition, and therefore in one batch
     broker = MemoryPublisher(
         lambda message: (
-            None if message.key == taken else Rejected(reason if message.key != "k" else "no", permanent=True)
+            None if message.key == accepted_key else Rejected(reason if message.key != "k" else "no", permanent=True)
         )
     )
     engine = relay_engine(lab.world.url, pool_size=2)
     parked: list[int] = []
     sqlalchemy_event.listen(
-        engine, "after_cursor_execute", lambda c, cursor, sql, *rest: parked.extend(sizes(cursor, sql))
+        engine, "after_cursor_execute", lambda c, cursor, sql, *rest: parked.extend(park_statement_sizes(cursor, sql))
     )
     RelayLoop(PollingStore(engine, relay_id="a", lease=3.0), broker, settings()).run(until_empty=True)
     states = dict(lab.rows("SELECT state, COUNT(*) FROM outbox_parked GROUP BY state"))
-    assert states == {"DEAD": LONG + 1, "HELD": EVENTS - LONG - 1}
+    assert states == {"DEAD": LONG_ERRORS + 1, "HELD": EVENTS - LONG_ERRORS - 1}
     assert lab.one("SELECT MAX(CHAR_LENGTH(error)) FROM outbox_parked") >= 1_900
     if not lab.world.is_postgres:
         assert max(parked) < SMALL_PACKET
         assert len(parked) <= 4
 
 
-def place(key: str) -> int:
+def partition_of_key(key: str) -> int:
     return partition_of(hash_of(key))
 
 
-def sizes(cursor: object, sql: str) -> list[int]:
-    """Bytes of the statement as it was sent, if it parked rows."""
-    sent = getattr(cursor, "_executed", None)  # PyMySQL's
+def park_statement_sizes(cursor: object, sql: str) -> list[int]:
+    """Return the statement's size in bytes as a one-element list if it parks rows, and an empty list otherwise."""
+    sent = getattr(cursor, "_executed", None)  # an attribute of PyMySQL
     if not sql.startswith("INSERT INTO outbox_parked") or sent is None:
         return []
     return [len(sent if isinstance(sent, bytes) else sent.encode())]

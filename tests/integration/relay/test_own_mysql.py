@@ -1,5 +1,7 @@
-"""A MySQL server that crashes, refuses writes and runs out of disk under either kind of relay: it is waited for,
-nothing is lost, nothing is charged, and the relay goes on by itself."""
+"""The relay on a dedicated MySQL server that crashes, rejects writes, runs out of disk or has unusual settings.
+
+The relay waits and then continues by itself. It loses no events and counts no attempts.
+"""
 
 import os
 import time
@@ -20,8 +22,8 @@ from pillarbox.retention.pruner import Pruner, PruneSettings, run
 from services.process import ServiceError
 from tests.crash.relay_harness import Lab
 from tests.integration.db.migrations.revisions import add_second_revision
-from tests.integration.relay.test_late_commits import prepared
-from tests.integration.relay.working import relay, wrong
+from tests.integration.relay.helpers import find_delivery_problems, running_relay
+from tests.integration.relay.test_late_commits import prepared_transaction
 from tests.own_mysql import OwnMySQL, own_mysql
 from tests.waiting import wait_until
 
@@ -36,168 +38,169 @@ def server() -> Iterator[OwnMySQL]:
     except (FileNotFoundError, ServiceError) as error:
         if os.environ.get("PILLARBOX_REQUIRE_SERVICES") == "1":
             raise
-        pytest.skip(f"MySQL's programs are not there: {error}")
+        pytest.skip(f"MySQL is not installed: {error}")
 
 
 @pytest.fixture
-def own(server: OwnMySQL, tmp_path: Path) -> Iterator[Lab]:
-    """An empty database on it."""
+def lab(server: OwnMySQL, tmp_path: Path) -> Iterator[Lab]:
+    """Yield an empty database on the dedicated server."""
     lab = Lab(server.url, "orders", tmp_path)
     yield lab
     lab.close()
     server.execute("DROP DATABASE pillarbox", "CREATE DATABASE pillarbox")
 
 
-def going_on(own: Lab) -> None:
-    sent = own.sent()
-    wait_until(lambda: own.sent() > sent + 50, 30, "going on")
+def wait_for_progress(lab: Lab) -> None:
+    sent = lab.sent()
+    wait_until(lambda: lab.sent() > sent + 50, 30, "publishing to continue")
 
 
-def is_well(own: Lab, broker: MemoryPublisher) -> None:
-    """All is sent, nothing was given up, and the order held."""
-    wait_until(lambda: own.waiting() == 0, 30, "the end")
-    assert wrong(own, broker) == []
+def assert_all_published_in_order(lab: Lab, broker: MemoryPublisher) -> None:
+    """Assert that all events were published in order and that there are no dead letters."""
+    wait_until(lambda: lab.waiting() == 0, 30, "all events to be published")
+    assert find_delivery_problems(lab, broker) == []
 
 
 def test_a_server_that_is_killed_twice_under_load_loses_nothing(
-    server: OwnMySQL, own: Lab, broker: MemoryPublisher
+    server: OwnMySQL, lab: Lab, broker: MemoryPublisher
 ) -> None:
-    with relay(own.url, broker, "a") as one, relay(own.url, broker, "b"):
-        with own.load() as load:
+    with running_relay(lab.url, broker, "a") as active_relay, running_relay(lab.url, broker, "b"):
+        with lab.load() as load:
             for _ in range(2):
-                going_on(own)
+                wait_for_progress(lab)
                 server.kill()
                 wait_until(lambda: load.lost > 0, 10, "a lost server")
                 server.start()
                 load.lost = 0
-            going_on(own)
-        is_well(own, broker)
-    assert one.stats.database_errors > 0
-    assert one.stats.retried == one.stats.dead == 0
+            wait_for_progress(lab)
+        assert_all_published_in_order(lab, broker)
+    assert active_relay.stats.database_errors > 0
+    assert active_relay.stats.retried == active_relay.stats.dead == 0
 
 
-def test_a_prepared_transaction_that_outlives_its_server_keeps_its_place(
-    server: OwnMySQL, own: Lab, broker: MemoryPublisher
+def test_prepared_transaction_that_survives_a_restart_keeps_its_order(
+    server: OwnMySQL, lab: Lab, broker: MemoryPublisher
 ) -> None:
-    """After the restart it has another name; whoever forgot it would read on behind its event."""
-    with relay(own.url, broker, lease=10.0) as one:
-        with own.load() as load:
-            going_on(own)
-            with prepared(own):
-                going_on(own)
+    """The restart changes the transaction's ID. A relay that lost track of it would advance past its event."""
+    with running_relay(lab.url, broker, lease=10.0) as active_relay:
+        with lab.load() as load:
+            wait_for_progress(lab)
+            with prepared_transaction(lab):
+                wait_for_progress(lab)
                 server.kill()
                 wait_until(lambda: load.lost > 0, 10, "a lost server")
                 server.start()
-                going_on(own)
-                time.sleep(3)  # not for a result: so long a watermark needs to pass it
-            own.add("late")
-            going_on(own)
-        is_well(own, broker)
-    assert one.stats.stragglers == 0
+                wait_for_progress(lab)
+                time.sleep(3)  # long enough for a watermark to pass the event
+            lab.add("late")
+            wait_for_progress(lab)
+        assert_all_published_in_order(lab, broker)
+    assert active_relay.stats.stragglers == 0
 
 
-def test_a_server_that_takes_no_writes_for_a_while_is_waited_for(
-    server: OwnMySQL, own: Lab, broker: MemoryPublisher
-) -> None:
-    """As after a failover to a replica: its connections stay, and error 1290 meets every write."""
-    with relay(own.url, broker) as one:
-        with own.load() as load:
-            going_on(own)
+def test_relay_waits_while_the_server_is_read_only(server: OwnMySQL, lab: Lab, broker: MemoryPublisher) -> None:
+    """As after a failover to a replica, connections stay open and every write fails with error 1290."""
+    with running_relay(lab.url, broker) as active_relay:
+        with lab.load() as load:
+            wait_for_progress(lab)
             server.execute("SET GLOBAL super_read_only = ON")
-            wait_until(lambda: load.lost > 0 and one.stats.database_errors > 1, 20, "a refused write")
-            before = own.sent()
-            time.sleep(1)  # not for a result: longer than a third of the lease without a write
-            assert own.sent() == before
+            wait_until(lambda: load.lost > 0 and active_relay.stats.database_errors > 1, 20, "a refused write")
+            before = lab.sent()
+            time.sleep(1)  # longer than a third of the lease
+            assert lab.sent() == before
             server.execute("SET GLOBAL super_read_only = OFF", "SET GLOBAL read_only = OFF")
-            going_on(own)
-        is_well(own, broker)
-    assert one.stats.retried == one.stats.dead == 0
+            wait_for_progress(lab)
+        assert_all_published_in_order(lab, broker)
+    assert active_relay.stats.retried == active_relay.stats.dead == 0
 
 
-def test_a_server_that_cuts_answers_short_cuts_none_of_ours(
-    server: OwnMySQL, own: Lab, broker: MemoryPublisher
-) -> None:
+def test_sql_select_limit_does_not_truncate_results(server: OwnMySQL, lab: Lab, broker: MemoryPublisher) -> None:
     server.execute("SET GLOBAL sql_select_limit = 3")
-    engine = create_engine(own.url)
+    engine = create_engine(lab.url)
     try:
         install(engine)
         events = [Event({}, type="order.created", aggregate=("order", str(n))) for n in range(60)]
         ids = [f"e{n}" for n in range(20)]
         with engine.begin() as connection:
             Outbox().add_all(connection, events, to="orders")
-            for one in ids:
-                inbox.insert_record(connection, "stock", one)
+            for event_id in ids:
+                inbox.insert_record(connection, "stock", event_id)
             assert inbox.find_records(connection, "stock", ids) == set(ids)
-        with relay(own.url, broker) as working:
-            wait_until(lambda: working.stats.sent == 60)
+        with running_relay(lab.url, broker) as active_relay:
+            wait_until(lambda: active_relay.stats.sent == 60)
     finally:
         server.execute("SET GLOBAL sql_select_limit = DEFAULT")
         engine.dispose()
 
 
-def test_a_server_that_protects_people_at_a_prompt_does_not_stop_us(
-    server: OwnMySQL, own: Lab, broker: MemoryPublisher, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_sql_safe_updates_does_not_block_any_statement(
+    server: OwnMySQL, lab: Lab, broker: MemoryPublisher, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """With sql_safe_updates it refuses each UPDATE and DELETE in which it sees no key (error 1175)."""
+    """With sql_safe_updates, MySQL rejects each UPDATE and DELETE that does not use a key (error 1175)."""
     server.execute("SET GLOBAL sql_safe_updates = 1")
     try:
-        with relay(own.url, broker) as one:
-            with own.load():
-                going_on(own)
-            is_well(own, broker)
-        assert one.stats.database_errors == 0
-        pruner = Pruner(relay_engine(own.url), PruneSettings(RetentionPeriods(sent=0, dead=0)))
+        with running_relay(lab.url, broker) as active_relay:
+            with lab.load():
+                wait_for_progress(lab)
+            assert_all_published_in_order(lab, broker)
+        assert active_relay.stats.database_errors == 0
+        pruner = Pruner(relay_engine(lab.url), PruneSettings(RetentionPeriods(sent=0, dead=0)))
         assert run(pruner).finished
         assert pruner.removed > 50
         add_second_revision(monkeypatch, tmp_path)
-        assert install(relay_engine(own.url))[0].startswith("Migrated")
+        assert install(relay_engine(lab.url))[0].startswith("Migrated")
     finally:
         server.execute("SET GLOBAL sql_safe_updates = 0")
 
 
-def test_a_server_without_autocommit_misleads_neither_outbox_nor_relay(server: OwnMySQL, own: Lab) -> None:
-    """It tells each new connection that autocommit is on."""
+def test_autocommit_is_detected_correctly_when_it_is_globally_disabled(server: OwnMySQL, lab: Lab) -> None:
+    """The server's handshake wrongly reports to each new connection that autocommit is on."""
     server.execute("SET GLOBAL autocommit = 0")
-    theirs, ours = create_engine(own.url), relay_engine(own.url)
+    app_engine, pillarbox_engine = create_engine(lab.url), relay_engine(lab.url)
     try:
-        with theirs.begin() as connection:
+        with app_engine.begin() as connection:
             Outbox().add(connection, Event({}, type="t"), to="orders")
-        with ours.connect().execution_options(isolation_level="AUTOCOMMIT") as kept, ours.connect() as other:
-            assert [one.exec_driver_sql("SELECT @@autocommit").scalar() for one in (kept, other)] == [1, 0]
+        with (
+            pillarbox_engine.connect().execution_options(isolation_level="AUTOCOMMIT") as autocommit,
+            pillarbox_engine.connect() as other,
+        ):
+            assert [
+                connection.exec_driver_sql("SELECT @@autocommit").scalar() for connection in (autocommit, other)
+            ] == [1, 0]
     finally:
         server.execute("SET GLOBAL autocommit = 1")
-        theirs.dispose()
-        ours.dispose()
+        app_engine.dispose()
+        pillarbox_engine.dispose()
 
 
-def test_a_disk_that_is_full_for_a_while_is_waited_for(server: OwnMySQL, own: Lab, broker: MemoryPublisher) -> None:
-    """Error 1114 from a settlement: its receipts have no room, and writers go on."""
+def test_relay_waits_while_the_disk_is_full(server: OwnMySQL, lab: Lab, broker: MemoryPublisher) -> None:
+    """A settlement fails with error 1114 because there is no space for receipts, while writers continue."""
     space = server.small_tablespace()
-    own.execute(f"ALTER TABLE outbox_receipt TABLESPACE {space}")
+    lab.execute(f"ALTER TABLE outbox_receipt TABLESPACE {space}")
     try:
-        with relay(own.url, broker) as one:
-            with own.load():
-                going_on(own)
-                fill(own, space)
-                wait_until(lambda: one.stats.database_errors > 0, 30, "a full disk")
-                own.execute("DROP TABLE filler")
-                going_on(own)
-            is_well(own, broker)
-        assert one.stats.retried == one.stats.dead == 0
+        with running_relay(lab.url, broker) as active_relay:
+            with lab.load():
+                wait_for_progress(lab)
+                fill_tablespace(lab, space)
+                wait_until(lambda: active_relay.stats.database_errors > 0, 30, "a full disk")
+                lab.execute("DROP TABLE filler")
+                wait_for_progress(lab)
+            assert_all_published_in_order(lab, broker)
+        assert active_relay.stats.retried == active_relay.stats.dead == 0
     finally:
-        own.execute("DROP TABLE IF EXISTS filler")
-        own.execute("DROP TABLE outbox_receipt")
+        lab.execute("DROP TABLE IF EXISTS filler")
+        lab.execute("DROP TABLE outbox_receipt")
         server.drop_small_tablespace()
 
 
-def fill(own: Lab, space: str) -> None:
-    """Large pieces, and then smaller ones, until no page is left."""
-    own.execute(f"CREATE TABLE filler (id INT AUTO_INCREMENT PRIMARY KEY, f LONGBLOB) TABLESPACE {space}")
+def fill_tablespace(lab: Lab, space: str) -> None:
+    """Insert large rows and then smaller ones until the tablespace is full."""
+    lab.execute(f"CREATE TABLE filler (id INT AUTO_INCREMENT PRIMARY KEY, f LONGBLOB) TABLESPACE {space}")
     for size in (60_000, 10_000, 200):
         with pytest.raises(DBAPIError, match="1114"):
-            insert_for_ever(own, size)
+            insert_until_full(lab, size)
 
 
-def insert_for_ever(own: Lab, size: int) -> None:
+def insert_until_full(lab: Lab, size: int) -> None:
     while True:
-        own.execute(f"INSERT INTO filler (f) VALUES (REPEAT('x', {size}))")
+        lab.execute(f"INSERT INTO filler (f) VALUES (REPEAT('x', {size}))")

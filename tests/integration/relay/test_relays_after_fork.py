@@ -1,4 +1,4 @@
-"""PB-028: what was made before a fork refuses to work in the child and goes on in the parent: `gunicorn --preload`."""
+"""Objects created before a fork, as with `gunicorn --preload`, raise PB-028 in the child and work in the parent."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable
@@ -34,7 +33,7 @@ REFUSED, WORKED, OTHER = 0, 1, 2
 
 
 def in_child(use: Callable[[], object]) -> int:
-    """Run it in a forked child."""
+    """Call the function in a forked child, and return REFUSED, WORKED or OTHER."""
     child = os.fork()
     if child == 0:
         status = OTHER
@@ -57,7 +56,7 @@ def urls(tmp_path: Path) -> tuple[str, str]:
     return database, f"embedded:///{tmp_path / 'log.db'}"
 
 
-def test_a_relay_that_runs_is_refused_in_the_child_and_goes_on_in_the_parent(urls: tuple[str, str]) -> None:
+def test_running_relay_is_refused_in_the_child_and_continues_in_the_parent(urls: tuple[str, str]) -> None:
     relay = relay_for(*urls)
     engine = relay_engine(urls[0])
     with relay.started():
@@ -66,9 +65,7 @@ def test_a_relay_that_runs_is_refused_in_the_child_and_goes_on_in_the_parent(url
         with engine.begin() as connection:
             Outbox().add(connection, Event({}, type="t", aggregate=("a", 1)), to="orders")
         relay.wake()
-        deadline = time.monotonic() + 20
-        while relay.stats.sent == 0 and time.monotonic() < deadline:
-            time.sleep(0.02)
+        wait_until(lambda: relay.stats.sent, 20)
     assert relay.stats.sent == 1
     engine.dispose()
 
@@ -101,18 +98,18 @@ def app(environ, start_response):
     if environ["PATH_INFO"] == "/mistake":
         try:
             relay.health()
-            said = "worked"
+            body = "worked"
         except Exception as error:
-            said = str(error)
+            body = str(error)
     else:
         with Session(engine) as session, session.begin():
-            said = str(outbox.add(session, Event({{}}, type="t", aggregate=("a", os.getpid())), to="orders").id)
+            body = str(outbox.add(session, Event({{}}, type="t", aggregate=("a", os.getpid())), to="orders").id)
     start_response("200 OK", [("Content-Type", "text/plain")])
-    return [said.encode()]
+    return [body.encode()]
 """
 
 
-def test_gunicorn_with_preload_runs_a_relay_in_each_worker_and_refuses_the_one_made_before(
+def test_gunicorn_with_preload_runs_a_relay_per_worker_and_refuses_the_preloaded_one(
     urls: tuple[str, str], tmp_path: Path
 ) -> None:
     database, broker = urls
@@ -125,14 +122,14 @@ def test_gunicorn_with_preload_runs_a_relay_in_each_worker_and_refuses_the_one_m
         server = subprocess.Popen([sys.executable, *command], cwd=tmp_path, env=env, stdout=log, stderr=log)
     engine = relay_engine(database)
     try:
-        until(lambda: "PB-028" in fetch(port, "/mistake"), tmp_path)
-        until(lambda: count(engine, "SELECT COUNT(*) FROM outbox_relay") == 2, tmp_path)
+        wait_for_gunicorn(lambda: "PB-028" in fetch(port, "/mistake"), tmp_path)
+        wait_for_gunicorn(lambda: count(engine, "SELECT COUNT(*) FROM outbox_relay") == 2, tmp_path)
         for _ in range(10):
             fetch(port, "/add")
-        until(lambda: count(engine, "SELECT COUNT(*) FROM outbox_receipt") == 10, tmp_path)
+        wait_for_gunicorn(lambda: count(engine, "SELECT COUNT(*) FROM outbox_receipt") == 10, tmp_path)
         server.send_signal(signal.SIGTERM)
         assert server.wait(30) == 0
-        assert count(engine, "SELECT COUNT(*) FROM outbox_relay") == 0, "both relays have left in order"
+        assert count(engine, "SELECT COUNT(*) FROM outbox_relay") == 0, "a relay did not deregister"
     finally:
         server.kill()
         server.wait(10)
@@ -141,8 +138,8 @@ def test_gunicorn_with_preload_runs_a_relay_in_each_worker_and_refuses_the_one_m
 
 def fetch(port: int, path: str) -> str:
     try:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=10) as answer:
-            return str(answer.read().decode())
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=10) as response:
+            return str(response.read().decode())
     except urllib.error.URLError as error:
         return str(error)
 
@@ -152,5 +149,5 @@ def count(engine: object, statement: str) -> int:
         return int(connection.execute(text(statement)).scalar_one())
 
 
-def until(condition: Callable[[], bool], folder: Path) -> None:
+def wait_for_gunicorn(condition: Callable[[], bool], folder: Path) -> None:
     wait_until(condition, what=lambda: f"Gunicorn, whose log ends: {(folder / 'gunicorn.log').read_text()[-3000:]}")

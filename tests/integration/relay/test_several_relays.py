@@ -1,4 +1,4 @@
-"""Relays beside each other: a predecessor of the same name, a second one of it, and one without a partition."""
+"""Several relays together: a restart with the same ID, a duplicate ID, and a relay without a partition."""
 
 import threading
 import time
@@ -13,7 +13,7 @@ from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_harness import Owner
 from tests.crash.relay_harness import Lab
-from tests.integration.relay.working import relay, settings
+from tests.integration.relay.helpers import running_relay, settings
 from tests.waiting import wait_until
 
 LEASE = 2.0
@@ -23,33 +23,37 @@ def store(lab: Lab, name: str, lease: float = 60.0) -> PollingStore:
     return PollingStore(relay_engine(lab.world.url, pool_size=2), relay_id=name, lease=lease)
 
 
-def test_a_relay_started_again_under_its_name_takes_over_when_the_leases_end(lab: Lab, broker: MemoryPublisher) -> None:
-    died = Owner(store(lab, "a", LEASE), LEASE).enter()
-    assert len(died.owned) == PARTITIONS
+def test_relay_restarted_with_the_same_id_takes_over_when_the_leases_expire(lab: Lab, broker: MemoryPublisher) -> None:
+    crashed = Owner(store(lab, "a", LEASE), LEASE).enter()
+    assert len(crashed.owned) == PARTITIONS
     lease_end = lab.one("SELECT MIN(leased_until) FROM outbox_partition")
     lab.add("k")
-    with relay(lab.world.url, broker, "a", lease=LEASE) as again:
-        wait_until(lambda: lab.sent() == 1 and again.stats.partitions == PARTITIONS, 20)
-        time.sleep(LEASE * 2)  # not for a result: so long it must not be taken for two
+    with running_relay(lab.world.url, broker, "a", lease=LEASE) as restarted:
+        wait_until(lambda: lab.sent() == 1 and restarted.stats.partitions == PARTITIONS, 20)
+        time.sleep(LEASE * 2)  # long enough to be wrongly detected as a duplicate
         lab.add("k")
         wait_until(lambda: lab.sent() == 2, 20)
     assert lab.one("SELECT MIN(sent_at) FROM outbox_receipt") >= lease_end
-    died.store.close()
+    crashed.store.close()
 
 
-def test_a_second_living_relay_with_the_same_name_ends_and_the_first_goes_on(lab: Lab, broker: MemoryPublisher) -> None:
-    with relay(lab.world.url, broker, "a", lease=LEASE) as first:
+def test_second_running_relay_with_the_same_id_exits_and_the_first_continues(lab: Lab, broker: MemoryPublisher) -> None:
+    with running_relay(lab.world.url, broker, "a", lease=LEASE) as first:
         wait_until(lambda: first.stats.partitions == PARTITIONS)
-        with pytest.raises(DuplicateRelayIdError) as refused, relay(lab.world.url, broker, "a", lease=LEASE):
-            wait_until(lambda: sum(one.name == "relay-a" for one in threading.enumerate()) == 1, 30, "its end")
-        assert refused.value.code == "PB-034"
+        with pytest.raises(DuplicateRelayIdError) as error, running_relay(lab.world.url, broker, "a", lease=LEASE):
+            wait_until(
+                lambda: sum(thread.name == "relay-a" for thread in threading.enumerate()) == 1,
+                30,
+                "the duplicate to exit",
+            )
+        assert error.value.code == "PB-034"
         lab.add("k")
         wait_until(lambda: lab.sent() == 1)
         assert first.stats.partitions == PARTITIONS
         assert first.stats.partitions_lost == 0
 
 
-def test_a_relay_without_a_partition_ends_when_the_whole_outbox_is_empty(lab: Lab, broker: MemoryPublisher) -> None:
+def test_relay_without_a_partition_exits_when_the_whole_outbox_is_empty(lab: Lab, broker: MemoryPublisher) -> None:
     lab.add("k")
     owner = Owner(store(lab, "a")).enter()
     for number in range(1, PARTITIONS):  # one relay for each partition, so that the last one by name has none

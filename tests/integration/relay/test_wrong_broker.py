@@ -132,7 +132,7 @@ def test_a_recreated_broker_is_used_and_reported_until_the_finding_is_closed(
     assert "broker-changed" not in findings(harness)
 
 
-def test_kafka_is_recognised_by_its_cluster_id(harness: CdcHarness, kafka_url: str) -> None:
+def test_kafka_is_recognized_by_its_cluster_id(harness: CdcHarness, kafka_url: str) -> None:
     first, second, _ = bootstrap_of(kafka_url).split(",")
     drain(harness, f"kafka://{first}")
     drain(harness, f"kafka://{second}")
@@ -141,7 +141,7 @@ def test_kafka_is_recognised_by_its_cluster_id(harness: CdcHarness, kafka_url: s
         drain(harness, "kafka://127.0.0.1:1?test.mock.num.brokers=1")
 
 
-def test_rabbitmq_is_recognised_behind_a_proxy_but_not_with_another_virtual_host(
+def test_rabbitmq_is_recognized_behind_a_proxy_but_not_with_another_virtual_host(
     harness: CdcHarness, rabbitmq_url: str
 ) -> None:
     drain(harness, f"{rabbitmq_url}?heartbeat=33")
@@ -176,7 +176,7 @@ def test_a_broker_that_is_unreachable_at_start_up_is_checked_before_the_first_pu
             assert (harness.states(), harness.count("outbox_parked")) == ({"PENDING": 1}, 0)
 
 
-def test_nats_is_recognised_by_its_configured_name(harness: CdcHarness, nats_url: str) -> None:
+def test_nats_is_recognized_by_its_configured_name(harness: CdcHarness, nats_url: str) -> None:
     drain(harness, nats_url)
     with proxy_for(nats_url) as proxy:
         drain(harness, proxy.through(nats_url))

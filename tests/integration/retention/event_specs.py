@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pillarbox.events.destination import Topic
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox_lab.conformance.store_harness import event
-from tests.sql_outbox import EARLIER, SqlOutbox
+from tests.sql_outbox import SUBTRACT_SECONDS, SqlOutbox
 
 DAY = 86_400
 NOW = {"postgresql": "clock_timestamp()", "mysql": "UTC_TIMESTAMP(6)", "sqlite": "'now'"}
@@ -111,7 +111,7 @@ def _insert_delivery(outbox, execute, spec: EventSpec, destination_no: int, stat
 def _ago(outbox: SqlOutbox, days: int) -> str:
     if outbox.dialect == "sqlite":
         return f"strftime('%Y-%m-%d %H:%M:%f', 'now', '{-days} days', '-1 seconds')"
-    return EARLIER[outbox.dialect].format(column=NOW[outbox.dialect], seconds=days * DAY + 1)
+    return SUBTRACT_SECONDS[outbox.dialect].format(column=NOW[outbox.dialect], seconds=days * DAY + 1)
 
 
 def snapshot_tables(outbox: SqlOutbox) -> dict[str, list[tuple[object, ...]]]:

@@ -83,12 +83,12 @@ def actions(connection: Connection) -> Iterator[tuple[str, Action, int]]:
     """Yield each action with its name and its limit of examined rows. MySQL counts a list of keys twice."""
     scopes: list[PruneScope] = []
 
-    yield "bounds", lambda c: scopes.append(read_scope(c, RetentionPeriods(0, 0))), FIXED_LOOKUPS
+    yield "read scope", lambda c: scopes.append(read_scope(c, RetentionPeriods(0, 0))), FIXED_LOOKUPS
     scope = scopes[0]
-    yield "walk", lambda c: scan_receipts(c, 0, scope, BATCH), BATCH
+    yield "scan receipts", lambda c: scan_receipts(c, 0, scope, BATCH), BATCH
     receipts = scan_receipts(connection, 0, scope, BATCH)
     assert (len(receipts), receipts[0].id) == (BATCH, ROWS_PER_STATE + 1)
-    yield "lock and look", lambda c: find_prunable_sent(c, receipts, scope, lock=True), 3 * BATCH + FIXED_LOOKUPS
+    yield "lock sent events", lambda c: find_prunable_sent(c, receipts, scope, lock=True), 3 * BATCH + FIXED_LOOKUPS
     ids = [event_row.id for event_row in find_prunable_sent(connection, receipts, scope, lock=True).events]
     assert len(ids) == BATCH
     yield "remove events", lambda c: delete_events(c, ids), 6 * BATCH
@@ -98,9 +98,9 @@ def actions(connection: Connection) -> Iterator[tuple[str, Action, int]]:
         lambda c: delete_sent_events(c, [(n, 0) for n in ids], 16, scope.lock_clause),
         8 * BATCH + 2,
     )
-    yield "walk the dead", lambda c: scan_dead_letters(c, "DEAD", 0, scope, BATCH), BATCH
+    yield "scan dead letters", lambda c: scan_dead_letters(c, "DEAD", 0, scope, BATCH), BATCH
     dead = [number for number, _ in scan_dead_letters(connection, "DEAD", 0, scope, BATCH)]
-    yield "lock the dead", lambda c: find_prunable_dead(c, dead, scope, lock=True), 12 * BATCH + FIXED_LOOKUPS
+    yield "lock dead letters", lambda c: find_prunable_dead(c, dead, scope, lock=True), 12 * BATCH + FIXED_LOOKUPS
 
 
 @on_mysql

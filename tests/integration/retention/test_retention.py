@@ -285,10 +285,10 @@ def test_pruner_does_not_scan_recent_events(outbox: SqlOutbox, engine: Engine) -
     """Events misdated by a wrong clock do not stop the scan early."""
     specs = [EventSpec(["SENT"], [60]) for _ in range(300)]
     insert_events(outbox, specs)
-    first, first_misdated = specs[0].number, specs[100].number
+    first, misdated = specs[0].number, specs[100].number
     with outbox.engine.begin() as connection:
         connection.exec_driver_sql(
-            f"UPDATE outbox_event SET recorded_at = '2099-01-01' WHERE id BETWEEN {first_misdated} AND {first_misdated + 80}"
+            f"UPDATE outbox_event SET recorded_at = '2099-01-01' WHERE id BETWEEN {misdated} AND {misdated + 80}"
         )
         now = {"postgresql": "clock_timestamp()", "mysql": "UTC_TIMESTAMP(6)"}.get(outbox.dialect, "CURRENT_TIMESTAMP")
         connection.exec_driver_sql(f"UPDATE outbox_event SET recorded_at = {now} WHERE id >= {first + 250}")

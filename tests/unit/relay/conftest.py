@@ -1,4 +1,4 @@
-"""What the relays of these tests have in common."""
+"""Fixtures for all relay unit tests."""
 
 import pytest
 
@@ -6,10 +6,11 @@ from pillarbox.relay import crash_recovery
 
 
 @pytest.fixture(autouse=True)
-def quick_to_judge(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a lease of 6 s, a relay lives for 60 ms before it sends a suspect alone, then for 120 and 240.
+def short_crash_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the warm-up of crash recovery, and lengthen the window in which a crash is attributed to an event.
 
-    A busy machine has a whole lease to die of it.
+    With a lease of 6 s, a relay runs for 60 ms (then 120 and 240 ms) before it publishes a suspect in isolation. The
+    window is a whole lease, so that the tests also pass on a busy machine.
     """
     monkeypatch.setattr(crash_recovery, "WARMUP_FRACTION", 0.01)
     monkeypatch.setattr(crash_recovery, "BLAME_WINDOW_FRACTION", 1.0)

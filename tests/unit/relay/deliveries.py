@@ -1,4 +1,4 @@
-"""Deliveries for tests of pure code."""
+"""Sample deliveries for tests that need no store."""
 
 from datetime import UTC, datetime
 
@@ -22,5 +22,5 @@ MESSAGE = Message(
 
 
 def delivery(number: int, *, claims: int = 1, attempts: int = 0) -> Delivery:
-    """One delivery with row id ``number``."""
+    """Return a delivery with the row ID ``number``."""
     return Delivery(DeliveryKey(0, number, 0), 0, attempts, claims, MESSAGE)

@@ -35,7 +35,7 @@ def test_fewer_hosts_a_tunnel_and_a_publisher_without_identity_leave_the_record_
     assert check_broker(RECORD, broker, connected=True) == RECORD
 
 
-def test_an_unreachable_broker_is_not_recorded_and_not_judged_by_its_address() -> None:
+def test_unreachable_broker_is_not_recorded_and_its_address_is_not_compared() -> None:
     typo = KNOWN._replace(addresses=("typo:1",), cluster_id="")
     assert check_broker(None, typo, connected=False) is None
     assert check_broker(RECORD, typo, connected=False) == RECORD

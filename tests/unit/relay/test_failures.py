@@ -1,4 +1,4 @@
-"""The relay when answers of the database are lost, or an outage meets the care after crashes."""
+"""The relay's behavior with lost database responses, unexpected errors, and outages during crash recovery."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.waiting import wait_until
 
-MADE = datetime(2026, 1, 1, tzinfo=UTC)
+OCCURRED_AT = datetime(2026, 1, 1, tzinfo=UTC)
 SETTINGS = RelaySettings(
     lease=0.5,
     broker_deadline=0.2,
@@ -36,91 +36,91 @@ SETTINGS = RelaySettings(
     probe_interval=0.02,
     linger=0.02,
 )
-LATER = RetryPolicy(base=3.0, cap=3.0, max_attempts=50, jitter=False)
+SLOW_RETRY = RetryPolicy(base=3.0, cap=3.0, max_attempts=50, jitter=False)
 
 
 def message(number: int, key: str = "k") -> Message:
-    return Message(f"e-{number}", "t", 1, None, None, key, MADE, None, "text/plain", b"x", "orders", None)
+    return Message(f"e-{number}", "t", 1, None, None, key, OCCURRED_AT, None, "text/plain", b"x", "orders", None)
 
 
-class LostAnswers:
-    """While ``on``, every call of this name commits, and its answer is lost."""
+class ResponseDropper:
+    """A store hook. While ``enabled`` is true, calls to ``method`` commit and then raise a connection error."""
 
-    def __init__(self, of: str = "settle") -> None:
-        self.of = of
-        self.on = False
+    def __init__(self, method: str = "settle") -> None:
+        self.method = method
+        self.enabled = False
         self.count = 0
 
     def __call__(self, name: str, when: str) -> None:
-        if self.on and name == self.of and when == "after":
+        if self.enabled and name == self.method and when == "after":
             self.count += 1
-            raise DatabaseUnavailableError("the answer was lost")
+            raise DatabaseUnavailableError("the response was lost")
 
 
-def test_a_hold_whose_settlement_was_never_heard_of_is_found_again_before_anything_of_its_key_is_sent() -> None:
-    outbox, lost = MemoryOutbox(), LostAnswers()
-    refuses = True
+def test_hold_from_a_settlement_with_a_lost_response_is_reloaded_before_its_key_is_published() -> None:
+    outbox, dropper = MemoryOutbox(), ResponseDropper()
+    rejecting = True
 
-    def answer(one: Message) -> Outcome | None:
-        if refuses and one.event_id == "e-1":
-            lost.on = True
+    def answer(published: Message) -> Outcome | None:
+        if rejecting and published.event_id == "e-1":
+            dropper.enabled = True
             return Rejected("not now", permanent=False)
         return None
 
     publisher = MemoryPublisher(answer)
-    relay = RelayLoop(MemoryStore(outbox, relay_id="a", lease=0.5, fault=lost), publisher, SETTINGS)
+    relay = RelayLoop(MemoryStore(outbox, relay_id="a", lease=0.5, fault=dropper), publisher, SETTINGS)
     with relay.started():
         outbox.add([message(1)])
-        wait_until(lambda: relay.stats.unrecorded > 0)  # tried for as long as the lease, and given up
+        wait_until(lambda: relay.stats.unrecorded > 0)  # the relay retried for a whole lease and stopped
         outbox.add([message(2)])
-        refuses = lost.on = False
+        rejecting = dropper.enabled = False
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
-    assert [one.event_id for one in publisher.arrived] == ["e-1", "e-2"]
+    assert [published.event_id for published in publisher.arrived] == ["e-1", "e-2"]
 
 
-def test_answers_that_are_lost_for_longer_than_the_lease_end_neither_the_run_nor_other_batches() -> None:
-    outbox, lost = MemoryOutbox(), LostAnswers()
+def test_relay_continues_after_responses_are_lost_for_longer_than_the_lease() -> None:
+    outbox, dropper = MemoryOutbox(), ResponseDropper()
 
-    def answer(one: Message) -> Outcome | None:
-        lost.on = one.event_id == "e-20" or lost.on
+    def answer(published: Message) -> Outcome | None:
+        dropper.enabled = published.event_id == "e-20" or dropper.enabled
         return None
 
     publisher = MemoryPublisher(answer)
-    relay = RelayLoop(MemoryStore(outbox, relay_id="a", lease=0.5, fault=lost), publisher, SETTINGS)
+    relay = RelayLoop(MemoryStore(outbox, relay_id="a", lease=0.5, fault=dropper), publisher, SETTINGS)
     with relay.started():
         outbox.add([message(number, f"k{number}") for number in range(40)])
         wait_until(lambda: relay.stats.unrecorded > 0)
-        lost.on, publisher.answer = False, None
+        dropper.enabled, publisher.answer = False, None
         outbox.add([message(100 + number, f"k{number}") for number in range(40)])
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
 
 
-def test_what_came_due_without_the_relay_hearing_of_it_is_read_below_the_watermark() -> None:
-    outbox, lost = MemoryOutbox(), LostAnswers("move_due")
+def test_retry_moved_below_the_watermark_is_published_although_the_response_was_lost() -> None:
+    outbox, dropper = MemoryOutbox(), ResponseDropper("move_due")
     failures = iter([Rejected("not now", permanent=False)])
-    publisher = MemoryPublisher(lambda one: next(failures, None) if one.event_id == "e-1" else None)
-    store = MemoryStore(outbox, relay_id="a", lease=0.5, fault=lost)
-    relay = RelayLoop(store, publisher, replace(SETTINGS, on_failure="skip", retry=LATER))
+    publisher = MemoryPublisher(lambda published: next(failures, None) if published.event_id == "e-1" else None)
+    store = MemoryStore(outbox, relay_id="a", lease=0.5, fault=dropper)
+    relay = RelayLoop(store, publisher, replace(SETTINGS, on_failure="skip", retry=SLOW_RETRY))
     with relay.started():
         outbox.add([message(1), message(2), message(3)])
         numbers = itertools.count(4)
-        wait_until(  # the watermark moves as events come
+        wait_until(  # the watermark advances only when new events arrive
             lambda: (
-                any(one.low_watermark >= 3 for one in list(relay._partitions))
+                any(partition.low_watermark >= 3 for partition in list(relay._partitions))
                 or not outbox.add([message(next(numbers))])
             )
         )
-        lost.on = True
-        wait_until(lambda: lost.count > 0)
-        lost.on = False
+        dropper.enabled = True
+        wait_until(lambda: dropper.count > 0)
+        dropper.enabled = False
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
     assert relay.stats.stragglers == 0
 
 
-def test_an_outage_while_events_are_sent_alone_after_crashes_gives_nobody_up() -> None:
+def test_outage_during_crash_recovery_creates_no_dead_letters() -> None:
     outbox, publisher = MemoryOutbox(), MemoryPublisher()
     outbox.add([message(1)])
-    for row in outbox.tables.partitions.values():  # as so many relays left it that died with the event on its way
+    for row in outbox.tables.partitions.values():  # the state after repeated crashes with the event in flight
         row.owner, row.in_flight_max_id = "dead", 1
         row.leased_until, row.lease = datetime.now(UTC) - timedelta(seconds=1), 0.5
         row.crashes, row.recovery_max_id = len(crash_recovery.GROUP_SIZES), 1
@@ -133,8 +133,8 @@ def test_an_outage_while_events_are_sent_alone_after_crashes_gives_nobody_up() -
         wait_until(lambda: outbox.states() == {(1, 0): "SENT"})
 
 
-class Calls:
-    """Counts the calls of each name; ``before`` and ``after`` say what a name does then."""
+class CallHooks:
+    """A store hook that counts calls by method name, and runs the callbacks in ``before`` and ``after``."""
 
     def __init__(self) -> None:
         self.count: Counter[str] = Counter()
@@ -153,21 +153,23 @@ def raises(error: Exception) -> Callable[[], None]:
     return do
 
 
-def relay_on(outbox: MemoryOutbox, publisher: MemoryPublisher, calls: Calls, name: str = "a") -> Relay:
+def relay_on(outbox: MemoryOutbox, publisher: MemoryPublisher, calls: CallHooks, name: str = "a") -> Relay:
     return RelayLoop(MemoryStore(outbox, relay_id=name, lease=0.5, fault=calls), publisher, SETTINGS)
 
 
-def dead_head(outbox: MemoryOutbox) -> None:
-    """Event 1 is dead, 2 and 3 wait behind it, and nobody owns anything."""
-    publisher = MemoryPublisher(lambda one: Rejected("no", permanent=True) if one.event_id == "e-1" else None)
-    with relay_on(outbox, publisher, Calls(), "before").started():
+def add_dead_letter_with_held_events(outbox: MemoryOutbox) -> None:
+    """Make event 1 a dead letter that holds events 2 and 3, and leave all partitions unowned."""
+    publisher = MemoryPublisher(
+        lambda published: Rejected("no", permanent=True) if published.event_id == "e-1" else None
+    )
+    with relay_on(outbox, publisher, CallHooks(), "before").started():
         outbox.add([message(number) for number in (1, 2, 3)])
         wait_until(lambda: sorted(outbox.states().values()) == ["DEAD", "HELD", "HELD"])
 
 
-def test_a_parked_event_that_somebody_deleted_is_dead_and_keeps_nobody_busy() -> None:
-    outbox, calls = MemoryOutbox(), Calls()
-    dead_head(outbox)
+def test_deleted_parked_event_becomes_a_dead_letter_and_is_not_retried() -> None:
+    outbox, calls = MemoryOutbox(), CallHooks()
+    add_dead_letter_with_held_events(outbox)
     outbox.forget_event(2)
     outbox.replay(1)
     with relay_on(outbox, MemoryPublisher(), calls).started():
@@ -178,9 +180,9 @@ def test_a_parked_event_that_somebody_deleted_is_dead_and_keeps_nobody_busy() ->
         assert calls.count["settle"] <= before + 1
 
 
-def test_a_partition_lost_before_its_parked_events_are_sent_ends_no_relay() -> None:
-    outbox, calls = MemoryOutbox(), Calls()
-    dead_head(outbox)
+def test_relay_survives_losing_a_partition_before_its_parked_events_are_published() -> None:
+    outbox, calls = MemoryOutbox(), CallHooks()
+    add_dead_letter_with_held_events(outbox)
     outbox.replay(1)
 
     def another_relay_takes_over() -> None:
@@ -195,58 +197,58 @@ def test_a_partition_lost_before_its_parked_events_are_sent_ends_no_relay() -> N
 
 @pytest.mark.parametrize("call", ["register", "renew", "has_work", "read", "settle"])
 @pytest.mark.parametrize("error", [SchemaMismatchError("migrated"), RuntimeError("a bug")], ids=["migrated", "bug"])
-def test_no_error_ends_a_relay_that_can_go_on_once_it_is_over(
+def test_relay_survives_unexpected_errors_and_resumes_when_they_stop(
     error: Exception, call: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    outbox, calls, publisher = MemoryOutbox(), Calls(), MemoryPublisher()
+    outbox, calls, publisher = MemoryOutbox(), CallHooks(), MemoryPublisher()
     calls.before[call] = raises(error)
     relay = relay_on(outbox, publisher, calls)
     with relay.started():
         outbox.add([message(1)])
-        wait_until(lambda: str(error) in str((found := relay.health()).details["waits_for"]) and not found.ready)
+        wait_until(lambda: str(error) in str((health := relay.health()).details["waits_for"]) and not health.ready)
         assert relay.health().live
         calls.before.clear()
         wait_until(lambda: set(outbox.states().values()) == {"SENT"} and relay.health().ready)
-    assert sum(str(error) in one.getMessage() for one in caplog.records) == 1
+    assert sum(str(error) in record.getMessage() for record in caplog.records) == 1
 
 
 @pytest.mark.parametrize("call", ["open", "register", "has_work"])
-def test_an_application_ends_without_waiting_for_a_server_that_does_not_answer(call: str) -> None:
-    asked, answers = threading.Event(), threading.Event()
+def test_application_exits_without_waiting_for_an_unresponsive_server(call: str) -> None:
+    called, unblocked = threading.Event(), threading.Event()
 
     def wait() -> None:
-        asked.set()
-        answers.wait(30)
+        called.set()
+        unblocked.wait(30)
 
-    class Slow(MemoryPublisher):
+    class HangingPublisher(MemoryPublisher):
         def open(self) -> None:
             calls("open", "before")
 
-    calls = Calls()
+    calls = CallHooks()
     calls.before[call] = wait
     try:
-        with relay_on(MemoryOutbox(), Slow(), calls).started():
-            assert asked.wait(10)
-        assert not answers.is_set()
-        assert any(thread.name == "pillarbox-relay" for thread in threading.enumerate()), "it is left behind"
+        with relay_on(MemoryOutbox(), HangingPublisher(), calls).started():
+            assert called.wait(10)
+        assert not unblocked.is_set()
+        assert any(thread.name == "pillarbox-relay" for thread in threading.enumerate()), "the thread was joined"
     finally:
-        answers.set()
+        unblocked.set()
 
 
-def test_wrong_usage_ends_a_relay() -> None:
-    calls = Calls()
+def test_usage_error_stops_the_relay() -> None:
+    calls = CallHooks()
     calls.before["register"] = raises(InvalidUrlError("nonsense"))
     with pytest.raises(InvalidUrlError):
         relay_on(MemoryOutbox(), MemoryPublisher(), calls).run()
 
 
-def test_a_relay_is_not_ready_for_as_long_as_the_database_is_away() -> None:
-    outbox, calls, publisher = MemoryOutbox(), Calls(), MemoryPublisher()
+def test_relay_is_not_ready_while_the_database_is_unavailable() -> None:
+    outbox, calls, publisher = MemoryOutbox(), CallHooks(), MemoryPublisher()
     relay = relay_on(outbox, publisher, calls)
     with relay.started():
         wait_until(lambda: relay.health().ready)
         calls.before.update(
-            dict.fromkeys(("renew", "has_work", "members", "read"), raises(DatabaseUnavailableError("away")))
+            dict.fromkeys(("renew", "has_work", "members", "read"), raises(DatabaseUnavailableError("unavailable")))
         )
         wait_until(lambda: not relay.health().ready)
         for _ in range(40):
@@ -257,11 +259,11 @@ def test_a_relay_is_not_ready_for_as_long_as_the_database_is_away() -> None:
 
 
 def test_a_relay_is_not_ready_while_it_cannot_record_what_it_sent() -> None:
-    outbox, calls, publisher = MemoryOutbox(), Calls(), MemoryPublisher()
+    outbox, calls, publisher = MemoryOutbox(), CallHooks(), MemoryPublisher()
     relay = relay_on(outbox, publisher, calls)
 
     def answer(_: Message) -> None:
-        calls.before["settle"] = raises(DatabaseUnavailableError("away"))
+        calls.before["settle"] = raises(DatabaseUnavailableError("unavailable"))
 
     publisher.answer = answer
     with relay.started():
@@ -273,48 +275,48 @@ def test_a_relay_is_not_ready_while_it_cannot_record_what_it_sent() -> None:
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
 
 
-def test_a_relay_that_has_left_sends_nothing_of_what_waited_behind_a_broker_that_did_not_answer() -> None:
-    outbox, answers = MemoryOutbox(), threading.Event()
+def test_stopped_relay_does_not_publish_batches_queued_behind_a_hanging_publish() -> None:
+    outbox, unblocked = MemoryOutbox(), threading.Event()
     tried: list[str] = []
 
-    def answer(one: Message) -> Outcome | None:
-        tried.append(one.event_id)
-        answers.wait(10)
+    def answer(published: Message) -> Outcome | None:
+        tried.append(published.event_id)
+        unblocked.wait(10)
         return None
 
-    outbox.add([message(1, key_of(0)), message(2, key_of(1))])
+    outbox.add([message(1, key_in_partition(0)), message(2, key_in_partition(1))])
     store = MemoryStore(outbox, relay_id="a", lease=SETTINGS.lease)
     relay = RelayLoop(store, MemoryPublisher(answer), replace(SETTINGS, batch=1))
     with relay.started():
         wait_until(lambda: relay._sender.in_flight == 2)
-    assert not any(row.owner for row in outbox.tables.partitions.values()), "it has given them up"
-    answers.set()
+    assert not any(row.owner for row in outbox.tables.partitions.values()), "the partitions were not released"
+    unblocked.set()
     relay._sender._thread.join(5)
     assert tried == ["e-1"]
 
 
-def test_what_was_confirmed_before_a_publisher_broke_is_recorded_before_the_relay_ends() -> None:
-    class Breaks(MemoryPublisher):
+def test_batch_confirmed_before_a_publisher_error_is_returned_before_the_error() -> None:
+    class BreakingPublisher(MemoryPublisher):
         def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
             if self.calls:
                 raise RuntimeError("a defect")
             return super().publish(messages, unordered)
 
-    sender = Sender(Breaks())
+    sender = Sender(BreakingPublisher())
     first = Batch({}, [])
     sender.submit(first)
     sender.submit(Batch({}, []))
     sender.start()
     sender._thread.join(5)
-    assert [one.batch for one in sender.take_published(1)] == [first]
+    assert [result.batch for result in sender.take_published(1)] == [first]
     with pytest.raises(RuntimeError, match="a defect"):
         sender.take_published(1)
 
 
-def test_one_look_ends_the_care_for_all_partitions_with_nothing_left_of_a_crash(
+def test_single_read_ends_crash_recovery_for_all_partitions_without_suspects(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    outbox, calls = MemoryOutbox(), Calls()
+    outbox, calls = MemoryOutbox(), CallHooks()
     outbox.add([message(number, f"k{number}") for number in range(100)])
     relay_on(outbox, MemoryPublisher(), calls, "before").run(until_empty=True)
     for row in outbox.tables.partitions.values():
@@ -324,13 +326,13 @@ def test_one_look_ends_the_care_for_all_partitions_with_nothing_left_of_a_crash(
         wait_until(lambda: relay.stats.crashes_seen == len(outbox.tables.partitions))
         outbox.add([message(1_000, "k0")])
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
-        assert not any(one.in_recovery for one in relay._partitions)
+        assert not any(partition.in_recovery for partition in relay._partitions)
     assert caplog.text.count("the previous owner crashed") == 1
 
 
-def test_dead_events_without_a_key_hold_nothing_and_go_again_when_they_are_replayed() -> None:
+def test_dead_letters_without_a_key_create_no_hold_and_can_be_replayed() -> None:
     outbox, publisher = MemoryOutbox(), MemoryPublisher(lambda _: Rejected("no", permanent=True))
-    relay = relay_on(outbox, publisher, Calls())
+    relay = relay_on(outbox, publisher, CallHooks())
     with relay.started():
         outbox.add([message(number)._replace(key=None) for number in range(20)])
         wait_until(lambda: set(outbox.states().values()) == {"DEAD"})
@@ -342,30 +344,30 @@ def test_dead_events_without_a_key_hold_nothing_and_go_again_when_they_are_repla
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
 
 
-def test_attempts_keep_their_distance_while_a_destination_recovers_though_failed_ones_are_skipped() -> None:
-    outbox, well = MemoryOutbox(), threading.Event()
-    tries: list[float] = []
+def test_backoff_is_respected_under_the_skip_policy_while_a_destination_recovers() -> None:
+    outbox, healthy = MemoryOutbox(), threading.Event()
+    attempt_times: list[float] = []
 
-    def answer(one: Message) -> Outcome | None:
-        if not well.is_set():
+    def answer(published: Message) -> Outcome | None:
+        if not healthy.is_set():
             return Unavailable("no leader", broker_reachable=True)
-        if one.event_id == "e-1":
-            tries.append(time.monotonic())
+        if published.event_id == "e-1":
+            attempt_times.append(time.monotonic())
             return Rejected("busy", permanent=False)
         return None
 
     store = MemoryStore(outbox, relay_id="a", lease=5.0)
-    slow = replace(SETTINGS, on_failure="skip", retry=replace(LATER, base=0.2, cap=0.2))
+    slow = replace(SETTINGS, on_failure="skip", retry=replace(SLOW_RETRY, base=0.2, cap=0.2))
     with RelayLoop(store, MemoryPublisher(answer), slow).started():
         outbox.add([message(1), message(2)])
         wait_until(lambda: bool(outbox.tables.holds))
-        well.set()
-        wait_until(lambda: len(tries) >= 3)
-    assert min(later - earlier for earlier, later in itertools.pairwise(tries)) > 0.15
+        healthy.set()
+        wait_until(lambda: len(attempt_times) >= 3)
+    assert min(later - earlier for earlier, later in itertools.pairwise(attempt_times)) > 0.15
 
 
-def test_a_transaction_that_stays_open_costs_an_idle_relay_hardly_anything() -> None:
-    outbox, calls = MemoryOutbox(), Calls()
+def test_long_open_transaction_causes_few_extra_queries_for_an_idle_relay() -> None:
+    outbox, calls = MemoryOutbox(), CallHooks()
     late = outbox.begin()
     late.add([message(0)])
     with relay_on(outbox, MemoryPublisher(), calls).started() as relay:
@@ -373,53 +375,58 @@ def test_a_transaction_that_stays_open_costs_an_idle_relay_hardly_anything() -> 
         wait_until(lambda: relay._housekeeping._watermarks.has_candidates or not outbox.add([message(next(numbers))]))
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
         time.sleep(0.1)
-        before, looks = calls.count["open_transactions"], calls.count["has_work"]
-        wait_until(lambda: calls.count["has_work"] > looks + 20)
+        before, polls = calls.count["open_transactions"], calls.count["has_work"]
+        wait_until(lambda: calls.count["has_work"] > polls + 20)
         assert calls.count["open_transactions"] <= before + 1
         late.commit()
 
 
-def key_of(partition: int, place: int = 0) -> str:
-    found = (key for key in map(str, itertools.count()) if partition_of(hash_of(key)) == partition)
-    return next(itertools.islice(found, place, None))
+def key_in_partition(partition: int, index: int = 0) -> str:
+    keys = (key for key in map(str, itertools.count()) if partition_of(hash_of(key)) == partition)
+    return next(itertools.islice(keys, index, None))
 
 
-def test_partitions_take_turns_when_parked_events_of_several_go_again() -> None:
+def test_partitions_take_turns_when_their_parked_events_are_released() -> None:
     outbox = MemoryOutbox()
-    publisher = MemoryPublisher(lambda one: Rejected("no", True) if one.event_id in ("e-0", "e-1000") else None)
-    with relay_on(outbox, publisher, Calls(), "before").started():
-        long, *_ = outbox.add([message(number, key_of(0)) for number in range(500)])
-        (short,) = outbox.add([message(1_000, key_of(1))])
+    publisher = MemoryPublisher(
+        lambda published: Rejected("no", True) if published.event_id in ("e-0", "e-1000") else None
+    )
+    with relay_on(outbox, publisher, CallHooks(), "before").started():
+        long, *_ = outbox.add([message(number, key_in_partition(0)) for number in range(500)])
+        (short,) = outbox.add([message(1_000, key_in_partition(1))])
         wait_until(lambda: set(outbox.states().values()) == {"HELD", "DEAD"})
     publisher.answer = None
     outbox.replay(long)
     outbox.replay(short)
-    outbox.add([message(number, key_of(2)) for number in range(2_000, 3_000)])
+    outbox.add([message(number, key_in_partition(2)) for number in range(2_000, 3_000)])
     store = MemoryStore(outbox, relay_id="a", lease=5.0)
     with RelayLoop(store, publisher, replace(SETTINGS, batch=10)).started():
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
-    arrived = [one.event_id for one in publisher.arrived]
+    arrived = [published.event_id for published in publisher.arrived]
     assert arrived.index("e-1000") < arrived.index("e-250")
 
 
-def test_a_long_tail_that_is_sent_keeps_no_other_key_of_its_partition_waiting() -> None:
+def test_draining_a_long_hold_does_not_delay_other_keys_of_its_partition() -> None:
     outbox = MemoryOutbox()
-    tails, head = [key_of(0, place) for place in range(2)], key_of(0, 2)
-    publisher = MemoryPublisher(lambda one: Rejected("no", True) if one.event_id in ("e-0", "e-1000") else None)
-    with relay_on(outbox, publisher, Calls(), "before").started():
-        firsts = [
-            outbox.add([message(1_000 * n + number, key) for number in range(500)])[0] for n, key in enumerate(tails)
+    long_keys, head = [key_in_partition(0, index) for index in range(2)], key_in_partition(0, 2)
+    publisher = MemoryPublisher(
+        lambda published: Rejected("no", True) if published.event_id in ("e-0", "e-1000") else None
+    )
+    with relay_on(outbox, publisher, CallHooks(), "before").started():
+        first_ids = [
+            outbox.add([message(1_000 * n + number, key) for number in range(500)])[0]
+            for n, key in enumerate(long_keys)
         ]
         wait_until(lambda: set(outbox.states().values()) == {"HELD", "DEAD"})
     failures = iter([Rejected("busy", permanent=False)] * 3)
-    publisher.answer = lambda one: next(failures, None) if one.key == head else None
-    for number in firsts:
+    publisher.answer = lambda published: next(failures, None) if published.key == head else None
+    for number in first_ids:
         outbox.replay(number)
     outbox.add([message(2_000, head)])
     store = MemoryStore(outbox, relay_id="a", lease=5.0)
-    quick = replace(SETTINGS, batch=10, retry=replace(LATER, base=0.001, cap=0.001))
+    quick = replace(SETTINGS, batch=10, retry=replace(SLOW_RETRY, base=0.001, cap=0.001))
     with RelayLoop(store, publisher, quick).started():
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
-    arrived = [one.event_id for one in publisher.arrived]
+    arrived = [published.event_id for published in publisher.arrived]
     for other in ("e-0", "e-1000", "e-2000"):
         assert arrived.index(other) < min(arrived.index("e-250"), arrived.index("e-1250"))

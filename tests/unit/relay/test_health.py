@@ -1,7 +1,4 @@
-"""Alive and ready: one rule for every relay."""
-
-import threading
-import time
+"""The rules for a relay's liveness and readiness."""
 
 import pytest
 
@@ -11,61 +8,58 @@ from pillarbox.relay.health import HealthInputs, LivenessTracker, evaluate_healt
 from pillarbox.relay.loop import RelayLoop
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from tests.waiting import wait_until
 
-WELL = HealthInputs(True, 0.1, True, True, owned=4, fair_share=4)
+HEALTHY = HealthInputs(True, 0.1, True, True, owned=4, fair_share=4)
 
 
-def test_a_relay_that_works_is_live_and_ready() -> None:
-    assert evaluate_health(WELL, timeout=60)[:3] == (True, True, ())
+def test_healthy_relay_is_live_and_ready() -> None:
+    assert evaluate_health(HEALTHY, timeout=60)[:3] == (True, True, ())
 
 
 @pytest.mark.parametrize(
-    ("vitals", "live"),
+    ("inputs", "live"),
     [
-        (WELL._replace(running=False), False),
-        (WELL._replace(last_iteration_age=61), False),
-        (WELL._replace(last_iteration_age=None), True),
-        (WELL._replace(database_reachable=False), True),
-        (WELL._replace(broker_reachable=False), True),
-        (WELL._replace(owned=0), True),
-        (WELL._replace(owned=0, fair_share=None), True),
+        (HEALTHY._replace(running=False), False),
+        (HEALTHY._replace(last_iteration_age=61), False),
+        (HEALTHY._replace(last_iteration_age=None), True),
+        (HEALTHY._replace(database_reachable=False), True),
+        (HEALTHY._replace(broker_reachable=False), True),
+        (HEALTHY._replace(owned=0), True),
+        (HEALTHY._replace(owned=0, fair_share=None), True),
     ],
 )
-def test_only_a_loop_that_stands_still_is_dead_and_everything_else_is_not_ready(
-    vitals: HealthInputs, live: bool
-) -> None:
-    found = evaluate_health(vitals, timeout=60)
-    assert (found.live, found.ready, len(found.problems)) == (live, False, 1)
+def test_only_a_stalled_loop_fails_liveness_and_other_problems_fail_readiness(inputs: HealthInputs, live: bool) -> None:
+    health = evaluate_health(inputs, timeout=60)
+    assert (health.live, health.ready, len(health.problems)) == (live, False, 1)
 
 
-def test_a_relay_in_excess_is_ready_to_step_in() -> None:
-    assert evaluate_health(WELL._replace(owned=0, fair_share=0), timeout=60).ready
-    assert evaluate_health(WELL._replace(owned=None, fair_share=None), timeout=60).ready
+def test_standby_relay_without_partitions_is_ready() -> None:
+    assert evaluate_health(HEALTHY._replace(owned=0, fair_share=0), timeout=60).ready
+    assert evaluate_health(HEALTHY._replace(owned=None, fair_share=None), timeout=60).ready
 
 
-def test_a_pulse_tells_how_long_the_loop_stood_still() -> None:
+def test_liveness_tracker_reports_how_long_the_loop_has_stalled() -> None:
     clock = FakeClock()
-    pulse = LivenessTracker(60, clock)
-    with pulse.running():
-        pulse.record_iteration()
+    tracker = LivenessTracker(60, clock)
+    with tracker.running():
+        tracker.record_iteration()
         clock.advance(4)
-        assert pulse.health(broker_reachable=True).ready
+        assert tracker.health(broker_reachable=True).ready
         clock.advance(55)
-        found = pulse.health(broker_reachable=True)
-        assert (found.live, found.ready) == (True, False), "a frozen server is no reason to restart"
+        health = tracker.health(broker_reachable=True)
+        assert (health.live, health.ready) == (True, False), "a frozen server is no reason to restart"
         clock.advance(2)
-        found = pulse.health(broker_reachable=True)
-    assert not found.live
-    assert found.problems == ("the loop has made no progress for 61 s",)
-    assert found.details["moved_seconds_ago"] == 61
+        health = tracker.health(broker_reachable=True)
+    assert not health.live
+    assert health.problems == ("the loop has made no progress for 61 s",)
+    assert health.details["moved_seconds_ago"] == 61
 
 
 def test_a_relay_is_ready_while_it_runs_and_not_live_afterwards() -> None:
     relay = RelayLoop(MemoryStore(MemoryOutbox()), MemoryPublisher())
     assert not relay.health().live
     with relay.started():
-        deadline = time.monotonic() + 10
-        while not relay.health().ready and time.monotonic() < deadline:
-            threading.Event().wait(0.01)
+        wait_until(lambda: relay.health().ready, 10)
         assert relay.health().ready
     assert relay.health().problems[0] == "the relay is not running"

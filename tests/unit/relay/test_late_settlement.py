@@ -1,4 +1,4 @@
-"""A settlement that is repeated because its answer was lost, after an operator has acted on what it wrote."""
+"""A settlement is repeated because its response was lost, and an operator has acted on its result in between."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -21,15 +21,15 @@ from pillarbox_lab.memory_store.store import MemoryStore
 HEAD = Message("e-1", "t", 1, None, None, "k", datetime(2026, 1, 1, tzinfo=UTC), None, "x/y", b"x", "orders", None)
 
 
-class Place(Protocol):
-    """An outbox with the event HEAD in it."""
+class Harness(Protocol):
+    """An outbox that contains the event HEAD."""
 
     store: Store
 
     def replay(self) -> None: ...
 
 
-class InMemory:
+class MemoryHarness:
     def __init__(self) -> None:
         self._outbox = MemoryOutbox()
         self._outbox.add([HEAD])
@@ -39,7 +39,7 @@ class InMemory:
         self._outbox.replay(1)
 
 
-class OnSqlite:
+class SqliteHarness:
     def __init__(self, path: Path) -> None:
         self.engine = relay_engine(f"sqlite:///{path / 'outbox.db'}")
         install(self.engine, ["outbox"])
@@ -53,25 +53,25 @@ class OnSqlite:
 
 
 @pytest.fixture(params=["memory", "sqlite"])
-def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Place]:
+def harness(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Harness]:
     if request.param == "memory":
-        yield InMemory()
+        yield MemoryHarness()
         return
-    on_sqlite = OnSqlite(tmp_path)
+    on_sqlite = SqliteHarness(tmp_path)
     yield on_sqlite
     on_sqlite.engine.dispose()
 
 
-def test_it_does_not_hold_again_what_was_replayed_since(place: Place) -> None:
-    """Else the key would wait for ever, for a head that nobody has given up."""
-    relay = Owner(place.store).enter()
+def test_repeated_settlement_does_not_restore_the_hold_of_a_replayed_event(harness: Harness) -> None:
+    """Otherwise the key would be blocked forever by an event that is no longer a dead letter."""
+    relay = Owner(harness.store).enter()
     (head,) = relay.read()
     ordering_key = ordering_key_of(head)
     settlement = relay.settlement(parked=[park(head, "DEAD")], holds=[hold_on(head, "dead")])
-    place.store.settle(settlement)
-    place.replay()
+    harness.store.settle(settlement)
+    harness.replay()
 
-    place.store.settle(settlement)
+    harness.store.settle(settlement)
 
-    assert [hold.mode for hold in place.store.holds([ordering_key.partition_no], drain_only=False)] == ["drain"]
-    assert [one.key for one in place.store.read_parked(ordering_key, 10, 1_000).deliveries] == [head.key]
+    assert [hold.mode for hold in harness.store.holds([ordering_key.partition_no], drain_only=False)] == ["drain"]
+    assert [delivery.key for delivery in harness.store.read_parked(ordering_key, 10, 1_000).deliveries] == [head.key]

@@ -1,4 +1,4 @@
-"""An event that kills its relay, parked behind others: the care after a crash goes on while it waits for them."""
+"""Crash recovery stays active while a poison event is parked behind other events."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from pillarbox.relay.loop import RelayLoop
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
-from tests.unit.relay.test_after_crashes import SETTINGS, of_key, states
+from tests.unit.relay.test_crash_recovery import SETTINGS, events_of_key, states
 
-PATIENT = replace(SETTINGS, retry=RetryPolicy(0.1, 0.1, 100, jitter=False))
-"""The care could end while the head waits."""
+SLOW_RETRY_SETTINGS = replace(SETTINGS, retry=RetryPolicy(0.1, 0.1, 100, jitter=False))
+"""These retries wait long enough that crash recovery could wrongly end in the meantime."""
 LONG_AGO = datetime(2026, 1, 1, tzinfo=UTC)
 
 
 class Killed(BaseException):
-    """What a process does not survive."""
+    """Simulates a crash of the relay process."""
 
 
-class Life:
-    """One relay's life with a broker that refuses the first event once, and a poison that ends it.
+class RelayRun:
+    """One run of a relay, whose broker rejects the first event once and which crashes on the poison event.
 
-    ``killed_after`` so many seconds it ends for reasons of its own.
+    If ``killed_after`` is given, the relay also crashes after that many seconds, independently of any event.
     """
 
     def __init__(self, outbox: MemoryOutbox, poison: str, killed_after: float | None = None) -> None:
@@ -43,24 +43,24 @@ class Life:
         self.publisher = MemoryPublisher(self._answer)
         self._refused = False
         self._poison = poison
-        self._dead = False
+        self._crashed = False
         store = MemoryStore(outbox, relay_id="a", lease=6.0, fault=self._fault)
-        self._relay = RelayLoop(store, self.publisher, PATIENT)
+        self._relay = RelayLoop(store, self.publisher, SLOW_RETRY_SETTINGS)
 
     def survived(self, settled: Callable[[], bool]) -> bool:
-        """Run until all is settled, or, False, until the poison has ended it."""
+        """Run the relay. Return True once ``settled`` is true, or False if the relay crashes first."""
         thread = threading.Thread(target=self._run)
         thread.start()
-        began = time.monotonic()
+        started_at = time.monotonic()
         while thread.is_alive() and not settled():
-            if self._killed_after is not None and time.monotonic() > began + self._killed_after:
-                self._dead = True
+            if self._killed_after is not None and time.monotonic() > started_at + self._killed_after:
+                self._crashed = True
                 break
-            assert time.monotonic() < began + 10, "neither settled nor dead"
+            assert time.monotonic() < started_at + 10, "the relay neither finished nor crashed"
             time.sleep(0.002)
         self._relay.stop()
         thread.join(10)
-        return not self._dead
+        return not self._crashed
 
     def _run(self) -> None:
         with suppress(Killed):
@@ -68,7 +68,7 @@ class Life:
 
     def _answer(self, message: Message) -> Outcome | None:
         if message.event_id == self._poison:
-            self._dead = True
+            self._crashed = True
             raise Killed
         if not self._refused:
             self._refused = True
@@ -76,48 +76,46 @@ class Life:
         return None
 
     def _fault(self, name: str, when: str) -> None:
-        if self._dead:  # a killed process writes nothing any more
+        if self._crashed:  # a crashed process cannot write
             raise DatabaseUnavailableError("killed")
 
 
-def leases_end(outbox: MemoryOutbox) -> None:
+def expire_leases(outbox: MemoryOutbox) -> None:
     for row in outbox.tables.partitions.values():
         row.leased_until = LONG_AGO
     outbox.tables.relays.clear()
 
 
-def deaths_until(outbox: MemoryOutbox, poison: str, wanted: list[str]) -> int:
-    """How many relays it takes along until the events are in these states."""
-    deaths = 0
-    while not Life(outbox, poison).survived(lambda: states(outbox) == wanted):
-        deaths += 1
-        assert deaths < 30
-        leases_end(outbox)
-    return deaths
+def count_crashes_until(outbox: MemoryOutbox, poison: str, wanted: list[str]) -> int:
+    """Restart the relay until the events are in the wanted states, and return the number of crashes."""
+    crashes = 0
+    while not RelayRun(outbox, poison).survived(lambda: states(outbox) == wanted):
+        crashes += 1
+        assert crashes < 30
+        expire_leases(outbox)
+    return crashes
 
 
-@pytest.mark.parametrize("place", [0, 1, 7, 20])
-def test_a_poison_behind_events_that_have_to_wait_is_found_within_ten_crashes(place: int) -> None:
-    """In each life the head has to wait first; care that ended meanwhile would begin anew with the next crash."""
+@pytest.mark.parametrize("position", [0, 1, 7, 20])
+def test_poison_event_behind_retrying_events_is_found_within_ten_crashes(position: int) -> None:
+    """In every run the first event is retried. If recovery ended during that wait, each crash would restart it."""
     outbox = MemoryOutbox()
-    events = of_key(60)
+    events = events_of_key(60)
     outbox.add(events)
-    wanted = ["SENT"] * place + ["DEAD"] + ["HELD"] * (59 - place)
-    assert deaths_until(outbox, events[place].event_id, wanted) <= 10
+    wanted = ["SENT"] * position + ["DEAD"] + ["HELD"] * (59 - position)
+    assert count_crashes_until(outbox, events[position].event_id, wanted) <= 10
 
 
 @pytest.mark.parametrize("age", [None, 0.15], ids=["at any age", "always at the same age"])
-def test_relays_that_die_for_reasons_of_their_own_blame_no_event(
-    age: float | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The broker never answers, so that something is on its way all the time."""
+def test_crashes_unrelated_to_events_create_no_dead_letters(age: float | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The broker is unavailable, so an event is always in flight."""
     monkeypatch.setattr(crash_recovery, "WARMUP_FRACTION", 0.02)  # 120, 240, 480 ms
     monkeypatch.setattr(crash_recovery, "BLAME_WINDOW_FRACTION", 0.005)
-    outbox, dice = MemoryOutbox(), random.Random(7)
-    outbox.add(of_key(5))
+    outbox, rng = MemoryOutbox(), random.Random(7)
+    outbox.add(events_of_key(5))
     for _ in range(20):
-        life = Life(outbox, "", killed_after=age or dice.uniform(0.0, 0.5))
-        life.publisher.down = True
-        assert not life.survived(lambda: False)
-        leases_end(outbox)
+        run = RelayRun(outbox, "", killed_after=age or rng.uniform(0.0, 0.5))
+        run.publisher.down = True
+        assert not run.survived(lambda: False)
+        expire_leases(outbox)
         assert states(outbox) == ["PENDING"] * 5

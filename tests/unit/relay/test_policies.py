@@ -1,4 +1,4 @@
-"""Backoff, failure classes and the breaker: pure decisions."""
+"""Backoff, the classification of failures, and the circuit breaker."""
 
 import pytest
 from hypothesis import given
@@ -16,34 +16,33 @@ def test_backoff_doubles_up_to_its_cap() -> None:
 
 
 @given(st.integers(1, 10_000), st.floats(0, 1, exclude_max=True))
-def test_jitter_spreads_a_delay_between_nothing_and_the_full_backoff(attempts: int, chance: float) -> None:
-    assert 0 <= RetryPolicy().delay(attempts, chance) <= RetryPolicy(jitter=False).delay(attempts, 0)
+def test_jitter_keeps_the_delay_between_zero_and_the_full_backoff(attempts: int, random_value: float) -> None:
+    assert 0 <= RetryPolicy().delay(attempts, random_value) <= RetryPolicy(jitter=False).delay(attempts, 0)
 
 
-def test_a_policy_that_cannot_work_is_refused() -> None:
+def test_invalid_retry_policy_is_rejected() -> None:
     with pytest.raises(ConfigError):
         RetryPolicy(base=0)
     with pytest.raises(ConfigError):
         RetryPolicy(max_attempts=0)
 
 
-def test_a_permanent_refusal_is_dead_at_once() -> None:
+def test_permanent_rejection_creates_a_dead_letter_immediately() -> None:
     assert next_state("permanent", 0, RetryPolicy(), 0.5).state == "DEAD"
 
 
-def test_a_retryable_refusal_is_dead_only_after_the_attempt_limit() -> None:
+def test_retryable_rejection_creates_a_dead_letter_only_at_the_attempt_limit() -> None:
     policy = RetryPolicy(max_attempts=3)
     assert [next_state("retryable", n, policy, 0.5).state for n in range(3)] == ["RETRY", "RETRY", "DEAD"]
 
 
 @pytest.mark.parametrize("kind", ["unavailable", "unknown-in-outage"])
-def test_an_outage_is_never_charged_to_an_event(kind: str) -> None:
-    """C059: a broker that is down must not burn attempts."""
-    verdict = next_state(kind, 9, RetryPolicy(max_attempts=10), 0.5)  # type: ignore[arg-type]
-    assert (verdict.state, verdict.attempts, verdict.outage) == ("UNCHANGED", 9, True)
+def test_outage_does_not_count_as_an_attempt(kind: str) -> None:
+    result = next_state(kind, 9, RetryPolicy(max_attempts=10), 0.5)  # type: ignore[arg-type]
+    assert (result.state, result.attempts, result.outage) == ("UNCHANGED", 9, True)
 
 
-def test_no_answer_from_a_healthy_destination_is_charged() -> None:
+def test_missing_response_from_a_healthy_destination_counts_as_an_attempt() -> None:
     assert next_state("unknown", 0, RetryPolicy(), 0.5)[:2] == ("RETRY", 1)
 
 
@@ -59,7 +58,7 @@ def test_the_breaker_lets_one_probe_through_per_interval() -> None:
     assert breaker.permit(13) == "full"
 
 
-def test_the_breaker_knows_how_long_an_outage_lasts_and_forgets_it_with_its_end() -> None:
+def test_breaker_tracks_the_duration_of_an_outage_until_it_ends() -> None:
     breaker = CircuitBreaker(interval=2)
     assert breaker.outage_duration(5) == 0
     breaker.record_failure(10)
@@ -69,7 +68,7 @@ def test_the_breaker_knows_how_long_an_outage_lasts_and_forgets_it_with_its_end(
     assert breaker.outage_duration(71) == 0
 
 
-def test_an_event_without_answer_has_a_limit_of_its_own() -> None:
+def test_unknown_outcomes_have_their_own_attempt_limit() -> None:
     policy = RetryPolicy(max_attempts=2, max_unknown=4)
     assert next_state("unknown", 1, policy, 0.5).state == "RETRY"
     assert next_state("unknown", 3, policy, 0.5).state == "DEAD"

@@ -1,4 +1,4 @@
-"""A relay that was told to end waits for an absent broker as long as it may; what repeats is said once a minute."""
+"""The broker timeout of a relay that runs until the outbox is empty, and the rate limit for repeated log messages."""
 
 from __future__ import annotations
 
@@ -15,59 +15,58 @@ from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.settling import LOG_REPEAT_INTERVAL, MAX_LOG_SUBJECTS, LogRateLimiter
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
-from tests.unit.relay.test_relay import message, messages, running, settings
-from tests.unit.relay.test_relay import relay as relay_on
+from tests.unit.relay.test_relay import make_relay, message, messages, running, settings
 from tests.waiting import wait_until
 
 
-def draining(publisher: MemoryPublisher) -> Relay:
+def relay_with_pending_events(publisher: MemoryPublisher) -> Relay:
     outbox = MemoryOutbox()
     outbox.add(messages(3, 1))
     return RelayLoop(MemoryStore(outbox, relay_id="a", lease=3.0), publisher, settings())
 
 
-def test_a_drain_without_its_broker_ends_with_an_error_when_its_patience_is_over() -> None:
+def test_until_empty_run_fails_after_the_broker_timeout() -> None:
     publisher = MemoryPublisher()
     publisher.down = True
-    relay = draining(publisher)
+    relay = relay_with_pending_events(publisher)
     with pytest.raises(BrokerUnavailableError, match=r"unreachable for 0 s\. The remaining events stay in the outbox"):
         relay.run(until_empty=True, broker_timeout=0.3)
     assert relay.stats.outages == 1
     assert relay.stats.dead == 0
 
 
-def test_a_broker_that_comes_back_in_time_is_all_that_is_needed() -> None:
+def test_until_empty_run_succeeds_when_the_broker_recovers_in_time() -> None:
     publisher = MemoryPublisher()
     publisher.down = True
-    relay = draining(publisher)
-    back = threading.Timer(0.2, lambda: setattr(publisher, "down", False))
-    back.start()
+    relay = relay_with_pending_events(publisher)
+    recovery = threading.Timer(0.2, lambda: setattr(publisher, "down", False))
+    recovery.start()
     relay.run(until_empty=True, broker_timeout=20)
-    back.join()
+    recovery.join()
     assert len(publisher.arrived) == 3
 
 
-def test_what_repeats_is_said_once_a_minute_with_the_number_of_what_was_not_said() -> None:
-    repeats = LogRateLimiter()
-    assert [repeats.allow("x", float(now)) for now in (0, 1, 2, 3)] == [0, None, None, None]
-    assert repeats.allow("y", 3.0) == 0, "another thing is said at once"
-    assert repeats.allow("x", LOG_REPEAT_INTERVAL) == 3
-    assert repeats.allow("x", 2 * LOG_REPEAT_INTERVAL) == 0
+def test_repeated_message_is_logged_once_a_minute_with_the_suppressed_count() -> None:
+    limiter = LogRateLimiter()
+    assert [limiter.allow("x", float(now)) for now in (0, 1, 2, 3)] == [0, None, None, None]
+    assert limiter.allow("y", 3.0) == 0, "a different subject must be logged immediately"
+    assert limiter.allow("x", LOG_REPEAT_INTERVAL) == 3
+    assert limiter.allow("x", 2 * LOG_REPEAT_INTERVAL) == 0
 
 
-def test_as_many_different_things_as_there_may_be_cost_no_more_memory() -> None:
-    repeats = LogRateLimiter()
+def test_rate_limiter_tracks_a_bounded_number_of_subjects() -> None:
+    limiter = LogRateLimiter()
     for number in range(3 * MAX_LOG_SUBJECTS):
-        assert repeats.allow(number, 1.0) == 0
-    assert len(repeats._subjects) <= MAX_LOG_SUBJECTS
+        assert limiter.allow(number, 1.0) == 0
+    assert len(limiter._subjects) <= MAX_LOG_SUBJECTS
 
 
-def test_a_missing_exchange_is_one_line_and_not_one_for_each_event(caplog: pytest.LogCaptureFixture) -> None:
+def test_missing_exchange_is_logged_once_and_not_for_each_event(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "pillarbox.relay")
     outbox = MemoryOutbox()
     outbox.add([message(f"k{number}", number) for number in range(20)] + [message("other", 99, "payments")])
-    publisher = MemoryPublisher(lambda one: Rejected(f"no exchange {one.destination!r}", permanent=False))
-    with running(working := relay_on(outbox, publisher)):
-        wait_until(lambda: working.stats.retried >= 21)
-    said = [one.getMessage() for one in caplog.records if ": RETRY, " in one.getMessage()]
-    assert sorted(one.split(" for ")[1].split(":")[0] for one in said) == ["'orders'", "'payments'"]
+    publisher = MemoryPublisher(lambda rejected: Rejected(f"no exchange {rejected.destination!r}", permanent=False))
+    with running(relay := make_relay(outbox, publisher)):
+        wait_until(lambda: relay.stats.retried >= 21)
+    lines = [record.getMessage() for record in caplog.records if ": RETRY, " in record.getMessage()]
+    assert sorted(line.split(" for ")[1].split(":")[0] for line in lines) == ["'orders'", "'payments'"]

@@ -1,4 +1,4 @@
-"""A signal handler runs between any two lines of the thread that it stops."""
+"""stop() is safe to call from a signal handler, which can run between any two lines of the relay's thread."""
 
 import itertools
 import sys

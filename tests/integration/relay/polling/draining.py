@@ -1,4 +1,4 @@
-"""One relay process of the many in test_processes.py: imported by a process that knows nothing else."""
+"""The code that each relay process of test_processes.py runs. It is separate to keep the imports small."""
 
 import time
 from random import Random
@@ -9,30 +9,30 @@ from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Span
 from pillarbox_lab.conformance.store_harness import PARTITIONS, Owner
 
-EVERYTHING = [Span(number, 0) for number in range(PARTITIONS)]
+ALL_PARTITIONS = [Span(number, 0) for number in range(PARTITIONS)]
 
 
 def ready() -> None:
-    """Only shows that the process is up."""
+    """Do nothing. The test calls this function to wait until a process has started."""
 
 
 def drain(url: str, name: str, skew: float) -> list[str]:
-    """Take a few partitions, send what is in them, and give them up, until nothing is left anywhere; the event ids.
+    """Repeatedly claim, publish and release a few partitions until the outbox is empty. Return the event IDs.
 
-    This process's clock is ``skew`` seconds wrong.
+    The clock of this process is off by ``skew`` seconds.
     """
     store = PollingStore(relay_engine(url), relay_id=name, lease=60.0)
-    dice, taken, right = Random(name), list[str](), time.time
-    with patch("time.time", lambda: right() + skew):
-        while store.has_work(EVERYTHING).ready:
+    rng, event_ids, real_time = Random(name), list[str](), time.time
+    with patch("time.time", lambda: real_time() + skew):
+        while store.has_work(ALL_PARTITIONS).ready:
             relay = Owner(store)
             store.register(60.0)
-            relay.acquire(dice.sample(range(PARTITIONS), 3))
+            relay.acquire(rng.sample(range(PARTITIONS), 3))
             spans = [Span(number, 0) for number in relay.owned]
-            found = store.read(spans, 50, 10**7, ()).deliveries
-            taken += [one.message.event_id for one in found]
-            settled = relay.settle(sent=found)
-            assert settled.sent == len(found), settled
+            deliveries = store.read(spans, 50, 10**7, ()).deliveries
+            event_ids += [delivery.message.event_id for delivery in deliveries]
+            settled = relay.settle(sent=deliveries)
+            assert settled.sent == len(deliveries), settled
             relay.leave()
     store.close()
-    return taken
+    return event_ids

@@ -1,4 +1,4 @@
-"""A relay's hot statements read what they need and no more, whatever lies around and statistics say."""
+"""The relay's frequent statements read only the rows they need, even with large tables and outdated statistics."""
 
 import json
 import re
@@ -20,22 +20,22 @@ from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import _need
 from tests.sql_outbox import SqlOutbox
 
-CROWD = 20_000
+ROWS_PER_STATE = 20_000
 BATCH = 200
-MOST = 40  # how many rows any of these statements is about, at most, apart from the read
+MAX_ROWS = 40  # the most rows that any statement other than the read affects
 
 pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_and_database")]
 
 
-class Crowded:
-    """20,000 ready rows, as many dead ones and held ones under 1,000 holds, 2,000 not due; and what the test adds."""
+class LargeOutbox:
+    """An outbox with 20,000 ready rows, 20,000 dead letters, 18,000 held events, 1,000 holds and 2,000 retries."""
 
     def __init__(self, url: str) -> None:
         self.outbox = SqlOutbox(url)
         self.dialect = self.outbox.dialect
         self.engine = relay_engine(url)
         with self.outbox.engine.begin() as connection:
-            crowd(connection)
+            fill_tables(connection)
         self.store = PollingStore(self.engine, relay_id="a", lease=600.0)
         self.relay = Owner(self.store, 600.0).enter()
         self.spans = [Span(number, 0) for number in range(16)]
@@ -47,16 +47,16 @@ class Crowded:
 
 
 @pytest.fixture(scope="module", params=DATABASES)
-def crowded(request: pytest.FixtureRequest) -> Iterator[Crowded]:
+def large_outbox(request: pytest.FixtureRequest) -> Iterator[LargeOutbox]:
     with fresh_database(_need(request, request.param).url) as url:
-        place = Crowded(url)
-        yield place
-        place.close()
+        large = LargeOutbox(url)
+        yield large
+        large.close()
 
 
-def crowd(connection: Connection) -> None:
+def fill_tables(connection: Connection) -> None:
     postgres = connection.dialect.name == "postgresql"
-    if postgres:  # analysed while it was empty, and not since: what a queue's statistics look like after a quiet night
+    if postgres:  # analyze only the empty tables, as after a quiet night
         for table in ("outbox_ready", "outbox_parked", "outbox_event", "outbox_hold"):
             connection.exec_driver_sql(f"ALTER TABLE {table} SET (autovacuum_enabled = off)")
         connection.exec_driver_sql("ANALYZE")
@@ -68,23 +68,28 @@ def crowd(connection: Connection) -> None:
     into_events = f"INSERT INTO outbox_event ({columns})"
     connection.exec_driver_sql(f"{into_events} VALUES (1, 'e1', {rest})")
     size = 1
-    while size < 3 * CROWD:
-        grow = min(size, 3 * CROWD - size)
+    while size < 3 * ROWS_PER_STATE:
+        grow = min(size, 3 * ROWS_PER_STATE - size)
         more = f"SELECT id + {size}, CONCAT('e', id + {size}), {rest} FROM outbox_event WHERE id <= {grow}"
         connection.exec_driver_sql(f"{into_events} {more}")
         size += grow
     if postgres:
-        connection.exec_driver_sql(f"SELECT setval(pg_get_serial_sequence('outbox_event', 'id'), {3 * CROWD + 1})")
+        connection.exec_driver_sql(
+            f"SELECT setval(pg_get_serial_sequence('outbox_event', 'id'), {3 * ROWS_PER_STATE + 1})"
+        )
     destination_hash = hash_of("things")
     connection.exec_driver_sql(
         "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash)"
-        f" SELECT id %% 16, id, 0, id FROM outbox_event WHERE id <= {CROWD}"
+        f" SELECT id %% 16, id, 0, id FROM outbox_event WHERE id <= {ROWS_PER_STATE}"
     )
-    parked = "INSERT INTO outbox_parked (partition_no, id, destination_no, key_hash, state, due_at, attempts, destination_hash, error, error_at) "
+    parked = (
+        "INSERT INTO outbox_parked (partition_no, id, destination_no, key_hash, state, due_at, attempts,"
+        " destination_hash, error, error_at) "
+    )
     for first, state, due, count, key_hash in (
-        (CROWD, "DEAD", "NULL", CROWD, "id"),
-        (2 * CROWD, "HELD", "NULL", CROWD - 2_000, f"{CROWD + 16} + id %% 976"),
-        (3 * CROWD - 2_000, "RETRY", future, 2_000, "id"),
+        (ROWS_PER_STATE, "DEAD", "NULL", ROWS_PER_STATE, "id"),
+        (2 * ROWS_PER_STATE, "HELD", "NULL", ROWS_PER_STATE - 2_000, f"{ROWS_PER_STATE + 16} + id %% 976"),
+        (3 * ROWS_PER_STATE - 2_000, "RETRY", future, 2_000, "id"),
     ):
         connection.exec_driver_sql(
             f"{parked} SELECT id %% 16, id, 0, {key_hash}, '{state}', {due}, 1, {destination_hash}, '', {past}"
@@ -93,99 +98,111 @@ def crowd(connection: Connection) -> None:
     connection.exec_driver_sql(
         "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
         f" SELECT id %% 16, id, {destination_hash}, 'dead', id, {past}, 'things', '' FROM outbox_event"
-        f" WHERE id > {CROWD} AND id <= {CROWD + 1_000}"
+        f" WHERE id > {ROWS_PER_STATE} AND id <= {ROWS_PER_STATE + 1_000}"
     )
 
 
 Action = Callable[[], object]
 
 
-def actions(place: Crowded) -> Iterator[tuple[str, Action, int]]:
-    """Name, what to do, and how many rows it may examine beyond a fixed few."""
-    store, relay, spans = place.store, place.relay, place.spans
+def actions(large: LargeOutbox) -> Iterator[tuple[str, Action, int]]:
+    """Yield each action with its name and the number of rows it may examine in addition to SLACK."""
+    store, relay, spans = large.store, large.relay, large.spans
     yield "claim", lambda: (store.release(relay.progress(relay.owned)), relay.acquire()), 6 * 16 + 1_000
     yield "renew", lambda: store.renew(600.0, relay.leases), 3 * 16
     yield "read", lambda: store.read(spans, BATCH, 10**7, ()), 2 * BATCH
-    yield "read far on", lambda: store.read([Span(n, CROWD - 640) for n in range(16)], BATCH, 10**7, ()), 2 * BATCH
-    yield "look", lambda: store.has_work(spans), 16
-    yield "look at nothing", lambda: store.has_work([Span(n, 10**9) for n in range(16)]), 0
-    pages = 16 * SCAN_PAGE_SIZE * 5  # rows, twice through MySQL's temporary tables, and two looks for the hold of each
+    yield (
+        "read from a high watermark",
+        lambda: store.read([Span(n, ROWS_PER_STATE - 640) for n in range(16)], BATCH, 10**7, ()),
+        2 * BATCH,
+    )
+    yield "poll", lambda: store.has_work(spans), 16
+    yield "poll without work", lambda: store.has_work([Span(n, 10**9) for n in range(16)]), 0
+    pages = 16 * SCAN_PAGE_SIZE * 5  # each row: one read, two in temporary tables, two hold lookups
     yield "stragglers", lambda: store.find_stragglers([Span(n, 50) for n in range(16)]), 16 + pages
-    yield "stragglers of nothing", lambda: store.find_stragglers(spans), pages
-    yield "nothing due", lambda: store.move_due(relay.leases, MOST), 0
-    place.outbox.add([message(key="one") for _ in range(MOST)])
-    own = list(store.read([Span(n, 3 * CROWD) for n in range(16)], BATCH, 10**7, ()).deliveries)
-    assert len(own) == MOST
-    holds = [hold_on(own[0], "backoff", 1e9)]
-    yield "park", lambda: relay.settle(parked=[park(one, "HELD") for one in own], holds=holds), 4 * MOST
-    ordering_key = ordering_key_of(own[0])
-    yield "read parked", lambda: store.read_parked(ordering_key, MOST, 10**7), 2 * MOST
-    yield "drain", lambda: relay.settle(sent_parked=own, freed=[ordering_key]), 3 * MOST
-    found = list(store.read(spans, MOST, 10**7, ()).deliveries)
-    yield "settle", lambda: relay.settle(sent=found), 3 * MOST
-    found = list(store.read(spans, MOST, 10**7, ()).deliveries)
-    yield "put off", lambda: relay.settle(parked=[park(one, "RETRY", 0.0) for one in found]), 3 * MOST
-    yield "move due", lambda: store.move_due(relay.leases, MOST), 5 * MOST
+    yield "no stragglers", lambda: store.find_stragglers(spans), pages
+    yield "nothing due", lambda: store.move_due(relay.leases, MAX_ROWS), 0
+    large.outbox.add([message(key="one") for _ in range(MAX_ROWS)])
+    deliveries = list(store.read([Span(n, 3 * ROWS_PER_STATE) for n in range(16)], BATCH, 10**7, ()).deliveries)
+    assert len(deliveries) == MAX_ROWS
+    holds = [hold_on(deliveries[0], "backoff", 1e9)]
+    yield (
+        "park",
+        lambda: relay.settle(parked=[park(delivery, "HELD") for delivery in deliveries], holds=holds),
+        4 * MAX_ROWS,
+    )
+    ordering_key = ordering_key_of(deliveries[0])
+    yield "read parked", lambda: store.read_parked(ordering_key, MAX_ROWS, 10**7), 2 * MAX_ROWS
+    yield "drain", lambda: relay.settle(sent_parked=deliveries, freed=[ordering_key]), 3 * MAX_ROWS
+    deliveries = list(store.read(spans, MAX_ROWS, 10**7, ()).deliveries)
+    yield "settle", lambda: relay.settle(sent=deliveries), 3 * MAX_ROWS
+    deliveries = list(store.read(spans, MAX_ROWS, 10**7, ()).deliveries)
+    yield (
+        "schedule retries",
+        lambda: relay.settle(parked=[park(delivery, "RETRY", 0.0) for delivery in deliveries]),
+        3 * MAX_ROWS,
+    )
+    yield "move due", lambda: store.move_due(relay.leases, MAX_ROWS), 5 * MAX_ROWS
 
 
-SLACK = 120  # partitions, relays, the ends of ranges
+SLACK = 120  # partitions, relays and range boundaries
 
 
-def test_no_statement_examines_more_rows_than_it_is_about(crowded: Crowded) -> None:
-    """C046, C082: by MySQL's own counters, and by EXPLAIN ANALYZE of the very statements on PostgreSQL."""
+def test_no_statement_examines_more_rows_than_it_needs(large_outbox: LargeOutbox) -> None:
+    """The rows are counted by MySQL's Handler_read counters, or by EXPLAIN ANALYZE on PostgreSQL."""
     examined: dict[str, tuple[int, int]] = {}
-    for name, act, most in actions(crowded):
-        count = examined_by(crowded, act)
-        examined[name] = (count, most)
-    assert {name: found for name, found in examined.items() if found[0] > found[1] + SLACK} == {}
+    for name, action, limit in actions(large_outbox):
+        count = examined_by(large_outbox, action)
+        examined[name] = (count, limit)
+    assert {name: counts for name, counts in examined.items() if counts[0] > counts[1] + SLACK} == {}
 
 
-def examined_by(place: Crowded, act: Action) -> int:
-    if place.dialect == "postgresql":
-        return sum(rows_in_plan(plan) for *_, plan in statements_of(place, act))
-    before = handler_reads(place)
-    act()
-    return handler_reads(place) - before
+def examined_by(large: LargeOutbox, action: Action) -> int:
+    if large.dialect == "postgresql":
+        return sum(rows_in_plan(plan) for *_, plan in statements_of(large, action))
+    before = handler_reads(large)
+    action()
+    return handler_reads(large) - before
 
 
-def handler_reads(place: Crowded) -> int:
-    """Of the store's own connection."""
-    rows = place.store.database.read(
+def handler_reads(large: LargeOutbox) -> int:
+    """Return the number of rows that the store's connection has read."""
+    rows = large.store.database.read(
         lambda connection: connection.exec_driver_sql("SHOW SESSION STATUS LIKE 'Handler_read%%'").all()
     )
     return sum(int(value) for _, value in rows)
 
 
-def statements_of(place: Crowded, act: Action) -> list[tuple[str, Any, Any]]:
-    """What ``act`` executes, each with its plan, which is taken just before it runs."""
-    heard: list[tuple[str, Any, Any]] = []
+def statements_of(large: LargeOutbox, action: Action) -> list[tuple[str, Any, Any]]:
+    """Return the action's statements with their parameters and plans. Each plan is taken just before execution."""
+    statements: list[tuple[str, Any, Any]] = []
 
     def listen(connection: Connection, cursor: Any, statement: str, parameters: Any, *rest: object) -> None:
-        if not re.match("WITH|SELECT|INSERT|UPDATE|DELETE", statement) or (heard and heard[-1][0] == "busy"):
+        if not re.match("WITH|SELECT|INSERT|UPDATE|DELETE", statement) or (statements and statements[-1][0] == "busy"):
             return
-        if isinstance(parameters, list):  # an INSERT of many rows: it reads none
+        if isinstance(parameters, list):  # a multi-row INSERT, which reads no rows
             return
-        heard.append(("busy", None, None))
+        statements.append(("busy", None, None))
         driver = connection.connection.driver_connection
-        with driver.transaction(force_rollback=True), driver.cursor() as own:
-            own.execute(f"EXPLAIN (ANALYZE, FORMAT JSON) {statement}", parameters)
-            heard[-1] = (statement, parameters, own.fetchone()[0])
+        with driver.transaction(force_rollback=True), driver.cursor() as explain_cursor:
+            explain_cursor.execute(f"EXPLAIN (ANALYZE, FORMAT JSON) {statement}", parameters)
+            statements[-1] = (statement, parameters, explain_cursor.fetchone()[0])
 
-    sqlalchemy_event.listen(place.engine, "before_cursor_execute", listen)
+    sqlalchemy_event.listen(large.engine, "before_cursor_execute", listen)
     try:
-        act()
+        action()
     finally:
-        sqlalchemy_event.remove(place.engine, "before_cursor_execute", listen)
-    assert heard
-    return heard
+        sqlalchemy_event.remove(large.engine, "before_cursor_execute", listen)
+    assert statements
+    return statements
 
 
 def rows_in_plan(plan: Any) -> int:
-    """Of EXPLAIN (ANALYZE, FORMAT JSON): how many rows its scans read."""
+    """Return the number of rows read by the scans in the output of EXPLAIN (ANALYZE, FORMAT JSON)."""
     top = (json.loads(plan) if isinstance(plan, str) else plan)[0]["Plan"]
 
     def scans(node: dict[str, Any]) -> Iterator[int]:
-        # Function and CTE scans are our own arrays.
+        # Function and CTE scans read only the statement's array parameters.
         if node["Node Type"] in {"Seq Scan", "Index Scan", "Index Only Scan", "Tid Scan", "Bitmap Heap Scan"}:
             removed = node.get("Rows Removed by Filter", 0) + node.get("Rows Removed by Index Recheck", 0)
             yield round((node["Actual Rows"] + removed) * node["Actual Loops"])

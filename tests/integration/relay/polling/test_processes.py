@@ -19,7 +19,7 @@ EVENTS = 4_000
 
 @pytest.fixture(scope="module")
 def processes() -> Iterator[ProcessPoolExecutor]:
-    """Started once for all databases. They come from a fork server, so they share nothing with this process."""
+    """Yield a process pool for all databases. A fork server starts the processes, so they share no state."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["tests.integration.relay.polling.draining"])
     with ProcessPoolExecutor(PROCESSES, context) as pool:
@@ -29,13 +29,13 @@ def processes() -> Iterator[ProcessPoolExecutor]:
 
 
 def test_eight_processes_take_each_event_once(outbox: SqlOutbox, processes: ProcessPoolExecutor) -> None:
-    """C025, C086: leases live, clocks differ by up to a minute, nobody is killed: no event is taken twice."""
+    """With valid leases and no crashes, no event is read twice, even if the clocks differ by up to a minute."""
     messages = [event(key=f"key-{n % 500}") for n in range(EVENTS)]
     outbox.add(messages)
     skews = [-30.0, 0.0, 30.0]
     running = [processes.submit(drain, outbox.url, f"relay-{n}", skews[n % len(skews)]) for n in range(PROCESSES)]
     taken = Counter(event_id for process in running for event_id in process.result(90))
     assert {event_id: count for event_id, count in taken.items() if count > 1} == {}
-    assert taken.keys() == {one.event_id for one in messages}
+    assert taken.keys() == {message.event_id for message in messages}
     assert Counter(outbox.states().values()) == {"SENT": EVENTS}
-    assert len({one.relay for one in outbox.receipts().values()}) > 1
+    assert len({receipt.relay for receipt in outbox.receipts().values()}) > 1

@@ -1,4 +1,4 @@
-"""Who counts as a writer of events, on servers with transactions of others open (C014, C015)."""
+"""Which open transactions count as writers that the low watermark must wait for."""
 
 import time
 from collections.abc import Callable
@@ -16,18 +16,18 @@ from tests.sql_outbox import SqlOutbox
 pytestmark = [pytest.mark.services, pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)]
 
 
-def eventually(look: Callable[[], Any], condition: Callable[[Any], bool]) -> Any:
+def eventually(read: Callable[[], Any], condition: Callable[[Any], bool]) -> Any:
     deadline = time.monotonic() + 5.0
-    while not condition(found := look()):
-        assert time.monotonic() < deadline, f"still {found} after 5 s"
+    while not condition(transactions := read()):
+        assert time.monotonic() < deadline, f"still {transactions} after 5 s"
         time.sleep(0.02)
-    return found
+    return transactions
 
 
 def test_a_transaction_that_only_reads_is_no_writer(outbox: SqlOutbox) -> None:
-    """C015: neither is one that never touched the outbox."""
+    """Neither is a transaction that writes only to other tables."""
     if outbox.dialect != "postgresql":
-        pytest.skip("this server lists the transactions of all databases: those of other tests, too")
+        pytest.skip("this server lists the transactions of all databases, including those of other tests")
     relay = outbox.relay()
     outbox.run("CREATE TABLE IF NOT EXISTS business (id INT)")
     with outbox.engine.connect() as other:
@@ -36,8 +36,7 @@ def test_a_transaction_that_only_reads_is_no_writer(outbox: SqlOutbox) -> None:
         assert relay.store.open_transactions() == frozenset()
 
 
-def test_a_writer_keeps_a_name_until_its_transaction_ends_also_when_prepared(outbox: SqlOutbox) -> None:
-    """C014."""
+def test_writer_stays_listed_until_its_transaction_ends_even_when_prepared(outbox: SqlOutbox) -> None:
     relay = outbox.relay()
     engine = create_engine(outbox.url, isolation_level="AUTOCOMMIT")
     postgres = outbox.dialect == "postgresql"
@@ -48,11 +47,14 @@ def test_a_writer_keeps_a_name_until_its_transaction_ends_also_when_prepared(out
     )
     with engine.connect() as writer:
         others = relay.store.open_transactions() or frozenset()
-        time.sleep(0 if postgres else 1.1)  # MySQL names a transaction by the second in which it began
+        time.sleep(0 if postgres else 1.1)  # MySQL identifies a transaction by its start second
         for sql in begin:
             writer.exec_driver_sql(sql)
         insert.insert(writer, [insert.build_row(event(key="k"))])
-        named = eventually(relay.store.open_transactions, lambda found: (found or frozenset()) - others) - others
+        writer_ids = (
+            eventually(relay.store.open_transactions, lambda transactions: (transactions or frozenset()) - others)
+            - others
+        )
         for sql in end:
             writer.exec_driver_sql(sql)
         try:
@@ -60,25 +62,30 @@ def test_a_writer_keeps_a_name_until_its_transaction_ends_also_when_prepared(out
         except DBAPIError as error:
             engine.dispose()
             pytest.skip(f"this server prepares no transactions: {error.orig}")
-        assert eventually(relay.store.open_transactions, lambda found: (found or frozenset()) & named)
+        assert eventually(
+            relay.store.open_transactions, lambda transactions: (transactions or frozenset()) & writer_ids
+        )
         assert relay.read() == []
         writer.exec_driver_sql(commit)
     engine.dispose()
-    eventually(relay.store.open_transactions, lambda found: found is not None and named.isdisjoint(found))
+    eventually(
+        relay.store.open_transactions,
+        lambda transactions: transactions is not None and writer_ids.isdisjoint(transactions),
+    )
     assert len(relay.read()) == 1
 
 
-def test_a_list_of_transactions_that_others_keep_stale_is_not_believed(outbox: SqlOutbox) -> None:
-    """InnoDB makes the list anew only when nobody read it for 0.1 s; who reads it more often gets the old one."""
+def test_stale_list_of_transactions_is_not_trusted(outbox: SqlOutbox) -> None:
+    """InnoDB refreshes the list only after 0.1 s without a read, so frequent readers keep it stale."""
     if outbox.dialect == "postgresql":
         pytest.skip("PostgreSQL keeps no such list")
     relay = outbox.relay()
     with outbox.engine.connect() as other, outbox.engine.connect() as writer:
-        look = text("SELECT COUNT(*) FROM information_schema.innodb_trx")
+        query = text("SELECT COUNT(*) FROM information_schema.innodb_trx")
         store = relay.store
-        other.execute(look).all()
+        other.execute(query).all()
         insert.insert(writer, [insert.build_row(event(key="k"))])
-        other.execute(look).all()
-        found = store.open_transactions()
-        assert found is None or found
+        other.execute(query).all()
+        transactions = store.open_transactions()
+        assert transactions is None or transactions
         writer.rollback()

@@ -1,4 +1,4 @@
-"""Breadth first over every interleaving, each state once."""
+"""A breadth-first search over all interleavings, which visits each state once."""
 
 from array import array
 from collections.abc import Callable, Iterable
@@ -9,17 +9,17 @@ from tests.unit.relay.model.state import State
 Step = tuple[str, State]
 
 
-class Wrong(Exception):
-    """A rule was broken by a step; the message says which."""
+class InvariantError(Exception):
+    """A step violated an invariant. The message describes the violation."""
 
 
-class Found(NamedTuple):
-    """What an exploration came to. ``wrong`` is empty when nothing is; ``path`` then leads there."""
+class SearchResult(NamedTuple):
+    """The result of a search. ``violation`` is empty on success. Otherwise, ``path`` lists the steps that cause it."""
 
     states: int
     steps: int
     ends: int
-    wrong: str
+    violation: str
     path: list[str]
 
 
@@ -29,67 +29,71 @@ def explore(
     check: Callable[[State], str],
     is_good_end: Callable[[State], bool],
     limit: int = 2_000_000,
-) -> Found:
-    """Follow all steps from ``start``. ``check`` names what is wrong with a state, or is empty.
+) -> SearchResult:
+    """Explore all states that are reachable from ``start``.
 
-    At last, from every state a good end must be in reach: a state that no step leaves, and ``is_good_end``.
+    ``check`` returns the violation in a state, or an empty string. In addition, every state must be able to reach a
+    valid final state, which is a state without further steps that satisfies ``is_good_end``.
     """
-    numbers = {start: 0}
-    order = [start]
-    came: list[tuple[int, str]] = [(-1, "")]
-    back: list[array[int]] = [array("i")]
-    taken, ends, good = 0, 0, []
-    at = 0
-    while at < len(order):
-        state, any_step = order[at], False
+    indexes = {start: 0}
+    states = [start]
+    parents: list[tuple[int, str]] = [(-1, "")]
+    predecessors: list[array[int]] = [array("i")]
+    step_count, ends, valid_ends = 0, 0, []
+    current = 0
+    while current < len(states):
+        state, any_step = states[current], False
         try:
-            for label, following in steps(state):
+            for label, next_state in steps(state):
                 any_step = True
-                taken += 1
-                number = numbers.get(following)
-                if number is None:
-                    number = numbers[following] = len(order)
-                    order.append(following)
-                    came.append((at, label))
-                    back.append(array("i"))
-                    if wrong := check(following):
-                        return Found(len(order), taken, ends, wrong, _path(came, number))
-                back[number].append(at)
-        except Wrong as error:
-            return Found(len(order), taken, ends, str(error), [*_path(came, at), str(error)])
+                step_count += 1
+                index = indexes.get(next_state)
+                if index is None:
+                    index = indexes[next_state] = len(states)
+                    states.append(next_state)
+                    parents.append((current, label))
+                    predecessors.append(array("i"))
+                    if violation := check(next_state):
+                        return SearchResult(len(states), step_count, ends, violation, _path(parents, index))
+                predecessors[index].append(current)
+        except InvariantError as error:
+            return SearchResult(len(states), step_count, ends, str(error), [*_path(parents, current), str(error)])
         if not any_step:
             ends += 1
             if is_good_end(state):
-                good.append(at)
+                valid_ends.append(current)
             else:
-                return Found(len(order), taken, ends, f"a bad end: {state}", _path(came, at))
-        if len(order) > limit:
-            return Found(len(order), taken, ends, f"more than {limit} states", [])
-        at += 1
-    stuck = _cannot_reach(good, back)
+                return SearchResult(
+                    len(states), step_count, ends, f"invalid final state: {state}", _path(parents, current)
+                )
+        if len(states) > limit:
+            return SearchResult(len(states), step_count, ends, f"more than {limit} states", [])
+        current += 1
+    stuck = _cannot_reach(valid_ends, predecessors)
     if stuck is not None:
-        return Found(len(order), taken, ends, f"no end in reach: {order[stuck]}", _path(came, stuck))
-    return Found(len(order), taken, ends, "", [])
+        violation = f"no final state is reachable from: {states[stuck]}"
+        return SearchResult(len(states), step_count, ends, violation, _path(parents, stuck))
+    return SearchResult(len(states), step_count, ends, "", [])
 
 
-def _path(came: list[tuple[int, str]], number: int) -> list[str]:
+def _path(parents: list[tuple[int, str]], index: int) -> list[str]:
     labels = []
-    while number > 0:
-        number, label = came[number]
+    while index > 0:
+        index, label = parents[index]
         labels.append(label)
     return labels[::-1]
 
 
-def _cannot_reach(good: list[int], back: list["array[int]"]) -> int | None:
-    """A state from which no good end can be reached, if there is one."""
-    reaches = bytearray(len(back))
-    todo = list(good)
-    for number in good:
-        reaches[number] = 1
+def _cannot_reach(valid_ends: list[int], predecessors: list["array[int]"]) -> int | None:
+    """Return the index of a state that cannot reach a valid final state, or None."""
+    reaches = bytearray(len(predecessors))
+    todo = list(valid_ends)
+    for index in valid_ends:
+        reaches[index] = 1
     while todo:
-        for before in back[todo.pop()]:
-            if not reaches[before]:
-                reaches[before] = 1
-                todo.append(before)
+        for predecessor in predecessors[todo.pop()]:
+            if not reaches[predecessor]:
+                reaches[predecessor] = 1
+                todo.append(predecessor)
     first = reaches.find(0)
     return None if first < 0 else first

@@ -1,45 +1,56 @@
-"""The algorithm of the relay, as steps from one state to the next.
+"""The relay's algorithm, as transitions from one state to the next.
 
-Phases of a relay: ``-`` owns nothing; ``o`` at rest; ``2`` between two statements of a read (a mutant's); ``h`` about
-to persist that something is on its way; ``p`` publishing, one message a step; ``s`` about to settle.
+A relay is in one of these phases:
+
+- ``-``: It owns no partition.
+- ``o``: It owns the partition and is idle.
+- ``2``: It is between two statements of one read. This happens only if the ``one_snapshot`` rule is disabled.
+- ``h``: It is about to record that events are in flight.
+- ``p``: It is publishing, one message per step.
+- ``s``: It is about to settle the batch.
 """
 
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from tests.unit.relay.model.explore import Step, Wrong
+from tests.unit.relay.model.explore import InvariantError, Step
 from tests.unit.relay.model.settle import settled
 from tests.unit.relay.model.state import KEYS, Relay, State, bits, mask_of, mode_of, with_mode
 
-GROUPS = (256, 64, 16, 4, 1)
-MAX_ALONE = 3
+RECOVERY_BATCH_SIZES = (256, 64, 16, 4, 1)
+MAX_ISOLATED_CRASHES = 3
 
 
 @dataclass(frozen=True)
 class Rules:
-    """The rules that make it right; each one off is a mutant, which the exploration must find."""
+    """The rules that make the algorithm correct. Disabling any one of them must cause a violation."""
 
-    writers_lock: bool = True  # a key's lock is held from before its id is drawn to the commit
-    read_from_low: bool = True  # not from where the last read ended
+    writers_lock: bool = True  # a writer locks its key from before it gets an ID until it commits
+    read_from_watermark: bool = True  # each read starts at the low watermark, not where the last read ended
     one_snapshot: bool = True  # a batch is read by one statement
-    one_round: bool = True  # nothing is read while a round is under way
-    fence_read: bool = True  # who lost the partition reads nothing
-    wait_for_writers: bool = True  # the low mark waits for the transactions that were open
-    read_again: bool = True  # … and for a read after their end
-    withhold: bool = True  # nothing of a stream is sent after one that failed
-    hold_successors: bool = True  # a failed head leaves a hold on its stream
-    free_when_empty: bool = True  # a hold stays while anything waits under it
-    fence_settle: bool = True  # a stale settlement is refused
-    hand_before_send: bool = True  # that something is on its way is known before it is
-    charge: bool = True  # a suspect that is sent alone is charged before
-    charge_once: bool = True  # … once in each lease
-    careful_drains: bool = True  # what waits is worked carefully after a crash, too
+    one_batch_in_flight: bool = True  # a relay does not read while its previous batch is in flight
+    fence_read: bool = True  # a relay that lost the partition reads nothing
+    wait_for_writers: bool = True  # the low watermark waits for all transactions that were open
+    read_again: bool = True  # the low watermark also waits for a read after those transactions
+    withhold: bool = True  # after a failure, later events of that key in the batch are not published
+    hold_successors: bool = True  # a failed event puts a hold on its key
+    free_when_empty: bool = True  # a hold is removed only when no event waits behind it
+    fence_settle: bool = True  # a settlement with an outdated fencing token is rejected
+    record_in_flight: bool = True  # events are recorded as in flight before they are published
+    count_crashes: bool = True  # an isolated suspect's crash count is incremented before it is published
+    count_crashes_once: bool = True  # that count is incremented only once per lease
+    recover_parked: bool = True  # crash recovery also applies to parked events
 
 
 @dataclass(frozen=True)
 class Algorithm:
-    """The steps under some rules. ``poison``: the event that kills whoever sends it. ``kinds`` of failures: R refused
-    for now, U unknown (it arrived), P refused for good, V unavailable, W unavailable but it arrived."""
+    """Generates the possible steps under a set of rules.
+
+    Attributes:
+        poison: The ID of the event that crashes any relay that publishes it, or -1.
+        kinds: The possible broker failures. R is a retryable rejection, P a permanent rejection, U an unknown outcome
+            of a message that arrived, V an unavailable broker, and W an unavailable broker that stored the message.
+    """
 
     rules: Rules = Rules()
     batch: int = 3
@@ -47,7 +58,7 @@ class Algorithm:
     kinds: str = "RUPVW"
 
     def steps(self, state: State) -> Iterator[Step]:
-        """Everything that may happen next."""
+        """Yield every possible next step."""
         yield from self._writers(state)
         yield from self._operator(state)
         for number in range(1 if state.relays[0] == state.relays[1] else 2):
@@ -55,242 +66,301 @@ class Algorithm:
 
     # Writers and operators ----------------------------------------------------------------------------------------
 
-    def _writers(self, s: State) -> Iterator[Step]:
-        for key in sorted(set(s.todo)):
-            if not (self.rules.writers_lock and s.open & mask_of(s, key)):
+    def _writers(self, state: State) -> Iterator[Step]:
+        for key in sorted(set(state.todo)):
+            if not (self.rules.writers_lock and state.open & mask_of(state, key)):
                 yield (
-                    f"a writer draws {len(s.keys)} for {key}",
-                    s._replace(todo=s.todo.replace(key, "", 1), keys=s.keys + key, open=s.open | 1 << len(s.keys)),
+                    f"a writer gets ID {len(state.keys)} for {key}",
+                    state._replace(
+                        todo=state.todo.replace(key, "", 1),
+                        keys=state.keys + key,
+                        open=state.open | 1 << len(state.keys),
+                    ),
                 )
-        for number in bits(s.open):
-            bit = 1 << number
-            yield f"{number} commits", s._replace(open=s.open & ~bit, committed=s.committed | bit, ready=s.ready | bit)
-            if s.rollbacks:
-                yield f"{number} rolls back", s._replace(open=s.open & ~bit, rollbacks=s.rollbacks - 1)
+        for event_id in bits(state.open):
+            bit = 1 << event_id
+            yield (
+                f"{event_id} commits",
+                state._replace(open=state.open & ~bit, committed=state.committed | bit, ready=state.ready | bit),
+            )
+            if state.rollbacks:
+                yield f"{event_id} rolls back", state._replace(open=state.open & ~bit, rollbacks=state.rollbacks - 1)
 
-    def _operator(self, s: State) -> Iterator[Step]:
-        for number in bits(s.dead) if s.operators else ():
-            bit, key = 1 << number, s.keys[number]
-            s2 = s._replace(dead=s.dead & ~bit, operators=s.operators - 1, holds=with_mode(s.holds, key, "r"))
-            claims = (*s.claims[:number], 0, *s.claims[number + 1 :])
-            yield f"{number} is replayed", s2._replace(retry=s.retry | bit, claims=claims)
-            yield f"{number} is discarded", s2._replace(discarded=s.discarded | bit)
+    def _operator(self, state: State) -> Iterator[Step]:
+        for event_id in bits(state.dead) if state.operators else ():
+            bit, key = 1 << event_id, state.keys[event_id]
+            changed = state._replace(
+                dead=state.dead & ~bit, operators=state.operators - 1, holds=with_mode(state.holds, key, "r")
+            )
+            claims = (*state.claims[:event_id], 0, *state.claims[event_id + 1 :])
+            yield f"{event_id} is replayed", changed._replace(retry=state.retry | bit, claims=claims)
+            yield f"{event_id} is discarded", changed._replace(discarded=state.discarded | bit)
 
     # Relays -------------------------------------------------------------------------------------------------------
 
-    def _relay(self, s: State, i: int) -> Iterator[Step]:
-        r = s.relays[i]
-        if r.phase == "-":
-            yield from self._acquire(s, i)
+    def _relay(self, state: State, index: int) -> Iterator[Step]:
+        relay = state.relays[index]
+        if relay.phase == "-":
+            yield from self._acquire(state, index)
             return
-        if s.kills:
-            yield f"relay {i} dies", _put(s, i, Relay(), kills=s.kills - 1)
-        if r.phase == "o":
-            yield from self._rest(s, i, r)
-        elif r.phase == "2":
-            yield from self._second_read(s, i, r)
-        elif r.phase == "h":
-            yield from self._hand(s, i, r)
-        elif r.phase == "p":
-            yield from self._publish(s, i, r)
-        elif r.current or not self.rules.fence_settle:
-            if not self.rules.one_round and r.batch and not r.drains:
-                yield from self._second_read(s, i, r)
-            yield f"relay {i} settles {r.batch} {r.results}", settled(s, i, r, self.rules)
+        if state.kills:
+            yield f"relay {index} crashes", _with_relay(state, index, Relay(), kills=state.kills - 1)
+        if relay.phase == "o":
+            yield from self._idle(state, index, relay)
+        elif relay.phase == "2":
+            yield from self._second_read(state, index, relay)
+        elif relay.phase == "h":
+            yield from self._record_in_flight(state, index, relay)
+        elif relay.phase == "p":
+            yield from self._publish(state, index, relay)
+        elif relay.current or not self.rules.fence_settle:
+            if not self.rules.one_batch_in_flight and relay.batch and not relay.draining_key:
+                yield from self._second_read(state, index, relay)
+            yield f"relay {index} settles {relay.batch} {relay.results}", settled(state, index, relay, self.rules)
         else:
-            yield f"relay {i} is refused", _put(s, i, Relay())
+            yield f"relay {index} is refused", _with_relay(state, index, Relay())
 
-    def _acquire(self, s: State, i: int) -> Iterator[Step]:
-        other = s.relays[1 - i]
-        if other.current and not s.stalls:
+    def _acquire(self, state: State, index: int) -> Iterator[Step]:
+        other = state.relays[1 - index]
+        if other.current and not state.stalls:
             return
-        careful, crashes = s.careful, s.crashes
-        if not s.released and s.handed:
-            crashes, careful = crashes + 1, max(careful, s.committed.bit_length())
-        mine = Relay("o", True, s.low, holds=s.holds, to=s.low, careful=careful, crashes=crashes)
-        relays = (mine, other._replace(current=False)) if i == 0 else (other._replace(current=False), mine)
+        recovery_end, crashes = state.recovery_end, state.crashes
+        if not state.released and state.in_flight:
+            crashes, recovery_end = crashes + 1, max(recovery_end, state.committed.bit_length())
+        owner = Relay(
+            "o",
+            True,
+            state.watermark,
+            holds=state.holds,
+            read_to=state.watermark,
+            recovery_end=recovery_end,
+            crashes=crashes,
+        )
+        relays = (owner, other._replace(current=False)) if index == 0 else (other._replace(current=False), owner)
         yield (
-            f"relay {i} acquires",
-            s._replace(
+            f"relay {index} acquires",
+            state._replace(
                 relays=_sorted(*relays),
-                stalls=s.stalls - other.current,
+                stalls=state.stalls - other.current,
                 released=False,
-                handed=False,
-                careful=careful,
+                in_flight=False,
+                recovery_end=recovery_end,
                 crashes=crashes,
             ),
         )
 
-    def _rest(self, s: State, i: int, r: Relay) -> Iterator[Step]:
-        if not r.current:
-            yield f"relay {i} learns that it lost", _put(s, i, Relay())
+    def _idle(self, state: State, index: int, relay: Relay) -> Iterator[Step]:
+        if not relay.current:
+            yield f"relay {index} learns that it lost", _with_relay(state, index, Relay())
             if self.rules.fence_read:
                 return
-        yield from self._read(s, i, r)
+        yield from self._read(state, index, relay)
         for key in KEYS:
-            if mode_of(r.holds, key) in "br" or mode_of(s.holds, key) == "r":
-                yield from self._drain(s, i, r, key)
-        if r.to > max(r.low, r.mark) and r.mark == 0:
-            watched = s.open if self.rules.wait_for_writers else 0
-            yield f"relay {i} marks {r.to}", _put(s, i, r._replace(mark=r.to, watched=watched))
-        if s.releases and r.current:
-            yield f"relay {i} releases", _put(s, i, Relay(), releases=s.releases - 1, released=True, handed=False)
-        loose = s.retry & sum(mask_of(s, key) for key in KEYS if mode_of(s.holds, key) == "-")
-        if loose and r.current:
-            low = min(r.low, bits(loose)[0])
+            if mode_of(relay.holds, key) in "br" or mode_of(state.holds, key) == "r":
+                yield from self._drain(state, index, relay, key)
+        if relay.read_to > max(relay.watermark, relay.proposed) and relay.proposed == 0:
+            watched = state.open if self.rules.wait_for_writers else 0
             yield (
-                f"relay {i} moves what is due",
-                _put(s, i, r._replace(low=low, to=low), ready=s.ready | loose, retry=s.retry & ~loose, low=low),
+                f"relay {index} proposes the watermark {relay.read_to}",
+                _with_relay(state, index, relay._replace(proposed=relay.read_to, watched=watched)),
+            )
+        if state.releases and relay.current:
+            yield (
+                f"relay {index} releases",
+                _with_relay(state, index, Relay(), releases=state.releases - 1, released=True, in_flight=False),
+            )
+        unheld_retries = state.retry & sum(mask_of(state, key) for key in KEYS if mode_of(state.holds, key) == "-")
+        if unheld_retries and relay.current:
+            watermark = min(relay.watermark, bits(unheld_retries)[0])
+            yield (
+                f"relay {index} moves what is due",
+                _with_relay(
+                    state,
+                    index,
+                    relay._replace(watermark=watermark, read_to=watermark),
+                    ready=state.ready | unheld_retries,
+                    retry=state.retry & ~unheld_retries,
+                    watermark=watermark,
+                ),
             )
 
-    def _size(self, r: Relay, drains: bool = False) -> int:
-        if r.crashes < 1 or (drains and not self.rules.careful_drains):
+    def _size(self, relay: Relay, is_drain: bool = False) -> int:
+        if relay.crashes < 1 or (is_drain and not self.rules.recover_parked):
             return self.batch
-        return min(self.batch, GROUPS[min(r.crashes, len(GROUPS)) - 1])
+        return min(self.batch, RECOVERY_BATCH_SIZES[min(relay.crashes, len(RECOVERY_BATCH_SIZES)) - 1])
 
-    def _read(self, s: State, i: int, r: Relay) -> Iterator[Step]:
-        has_passed = r.mark > 0 and not r.watched & s.open
-        passed = r.mark if has_passed else 0
+    def _read(self, state: State, index: int, relay: Relay) -> Iterator[Step]:
+        has_passed = relay.proposed > 0 and not relay.watched & state.open
+        next_watermark = relay.proposed if has_passed else 0
         if has_passed and not self.rules.read_again:
-            r = r._replace(low=max(r.low, r.mark))
-        rows = [number for number in bits(s.ready) if number >= r.low]
-        if not rows and not passed:
+            relay = relay._replace(watermark=max(relay.watermark, relay.proposed))
+        rows = [event_id for event_id in bits(state.ready) if event_id >= relay.watermark]
+        if not rows and not next_watermark:
             return
-        size = self._size(r) if self.rules.one_snapshot else 1
-        r = r._replace(passed=passed, mark=0 if passed else r.mark, drains="")
-        r = self._taken(s, r, rows[:size], more=len(rows) > size)
-        phase = "2" if not self.rules.one_snapshot else "h" if r.batch else "s"
-        yield f"relay {i} reads {rows[:size]}", _put(s, i, self._skip_hand(r._replace(phase=phase)))
-
-    def _second_read(self, s: State, i: int, r: Relay) -> Iterator[Step]:
-        rows = [number for number in bits(s.ready) if number >= r.last][: self.batch - len(r.batch)]
-        if r.phase == "s" and not rows:
-            return
-        first, phase = r.batch, "p" if r.phase == "s" else "h" if r.batch or rows else "s"
-        r = self._taken(s, r, rows, more=r.more)
-        r = r._replace(batch=first + r.batch, phase=phase)
-        yield f"relay {i} reads on {rows}", _put(s, i, self._skip_hand(r))
-
-    def _taken(self, s: State, r: Relay, rows: list[int], *, more: bool) -> Relay:
-        park = [number for number in rows if mode_of(r.holds, s.keys[number]) != "-"]
-        batch = tuple(number for number in rows if number not in park)
-        return r._replace(
-            batch=batch,
-            park=r.park | sum(1 << number for number in park),
-            last=max(rows[-1] + 1 if rows else 0, r.last if r.phase in "2s" else r.low),
-            more=more,
-            low=r.low if self.rules.read_from_low or not rows else rows[-1] + 1,
+        size = self._size(relay) if self.rules.one_snapshot else 1
+        relay = relay._replace(
+            next_watermark=next_watermark, proposed=0 if next_watermark else relay.proposed, draining_key=""
+        )
+        relay = self._with_rows(state, relay, rows[:size], more=len(rows) > size)
+        phase = "2" if not self.rules.one_snapshot else "h" if relay.batch else "s"
+        yield (
+            f"relay {index} reads {rows[:size]}",
+            _with_relay(state, index, self._skip_recording(relay._replace(phase=phase))),
         )
 
-    def _drain(self, s: State, i: int, r: Relay, key: str) -> Iterator[Step]:
-        rows = bits((s.retry | s.held) & mask_of(s, key))
-        holds = with_mode(r.holds, key, "r" if mode_of(s.holds, key) == "r" else mode_of(r.holds, key))
-        size = 1 if mode_of(holds, key) == "b" else self._size(r, drains=True)
+    def _second_read(self, state: State, index: int, relay: Relay) -> Iterator[Step]:
+        rows = [event_id for event_id in bits(state.ready) if event_id >= relay.last][: self.batch - len(relay.batch)]
+        if relay.phase == "s" and not rows:
+            return
+        first, phase = relay.batch, "p" if relay.phase == "s" else "h" if relay.batch or rows else "s"
+        relay = self._with_rows(state, relay, rows, more=relay.more)
+        relay = relay._replace(batch=first + relay.batch, phase=phase)
+        yield f"relay {index} continues reading {rows}", _with_relay(state, index, self._skip_recording(relay))
+
+    def _with_rows(self, state: State, relay: Relay, rows: list[int], *, more: bool) -> Relay:
+        park = [event_id for event_id in rows if mode_of(relay.holds, state.keys[event_id]) != "-"]
+        batch = tuple(event_id for event_id in rows if event_id not in park)
+        return relay._replace(
+            batch=batch,
+            park=relay.park | sum(1 << event_id for event_id in park),
+            last=max(rows[-1] + 1 if rows else 0, relay.last if relay.phase in "2s" else relay.watermark),
+            more=more,
+            watermark=relay.watermark if self.rules.read_from_watermark or not rows else rows[-1] + 1,
+        )
+
+    def _drain(self, state: State, index: int, relay: Relay, key: str) -> Iterator[Step]:
+        rows = bits((state.retry | state.held) & mask_of(state, key))
+        holds = with_mode(relay.holds, key, "r" if mode_of(state.holds, key) == "r" else mode_of(relay.holds, key))
+        size = 1 if mode_of(holds, key) == "b" else self._size(relay, is_drain=True)
         batch = tuple(rows[:size])
-        r = r._replace(phase="h" if batch else "s", holds=holds, drains=key, batch=batch, more=len(rows) > size)
-        yield f"relay {i} reads {batch}, which wait", _put(s, i, self._skip_hand(r))
+        relay = relay._replace(
+            phase="h" if batch else "s", holds=holds, draining_key=key, batch=batch, more=len(rows) > size
+        )
+        yield (
+            f"relay {index} reads {batch} from the parked events",
+            _with_relay(state, index, self._skip_recording(relay)),
+        )
 
-    def _skip_hand(self, r: Relay) -> Relay:
-        needed = self.rules.hand_before_send and not r.handed
-        return r._replace(phase="p") if r.phase == "h" and not needed and not self._is_alone(r) else r
+    def _skip_recording(self, relay: Relay) -> Relay:
+        needed = self.rules.record_in_flight and not relay.in_flight
+        return (
+            relay._replace(phase="p") if relay.phase == "h" and not needed and not self._is_isolated(relay) else relay
+        )
 
-    def _is_alone(self, r: Relay) -> bool:
-        careful = r.crashes >= len(GROUPS) and (not r.drains or self.rules.careful_drains)
-        return careful and self.rules.charge
+    def _is_isolated(self, relay: Relay) -> bool:
+        in_recovery = relay.crashes >= len(RECOVERY_BATCH_SIZES) and (
+            not relay.draining_key or self.rules.recover_parked
+        )
+        return in_recovery and self.rules.count_crashes
 
-    def _hand(self, s: State, i: int, r: Relay) -> Iterator[Step]:
-        if not r.current:
-            yield f"relay {i} is refused", _put(s, i, Relay())
+    def _record_in_flight(self, state: State, index: int, relay: Relay) -> Iterator[Step]:
+        if not relay.current:
+            yield f"relay {index} is refused", _with_relay(state, index, Relay())
             return
-        number = r.batch[0]
-        bit = 1 << number
-        if not self._is_alone(r) or (r.charged & bit and self.rules.charge_once):
-            yield f"relay {i} hands over", _put(s, i, r._replace(phase="p", handed=True), handed=True)
+        event_id = relay.batch[0]
+        bit = 1 << event_id
+        if not self._is_isolated(relay) or (relay.counted & bit and self.rules.count_crashes_once):
+            yield (
+                f"relay {index} records the batch as in flight",
+                _with_relay(state, index, relay._replace(phase="p", in_flight=True), in_flight=True),
+            )
             return
-        claims = (*s.claims[:number], s.claims[number] + 1, *s.claims[number + 1 :])
-        given_up = claims[number] > MAX_ALONE
-        r = r._replace(phase="s" if given_up else "p", results="X" if given_up else "", handed=True)
-        r = r._replace(charged=r.charged | bit)
-        yield f"relay {i} charges {number}", _put(s, i, r, handed=True, claims=claims)
+        claims = (*state.claims[:event_id], state.claims[event_id] + 1, *state.claims[event_id + 1 :])
+        is_poison = claims[event_id] > MAX_ISOLATED_CRASHES
+        relay = relay._replace(phase="s" if is_poison else "p", results="X" if is_poison else "", in_flight=True)
+        relay = relay._replace(counted=relay.counted | bit)
+        yield (
+            f"relay {index} counts a crash against {event_id}",
+            _with_relay(state, index, relay, in_flight=True, claims=claims),
+        )
 
     # The broker ---------------------------------------------------------------------------------------------------
 
-    def _publish(self, s: State, i: int, r: Relay) -> Iterator[Step]:
-        number = r.batch[len(r.results)]
-        if number == self.poison:
-            yield f"{number} kills relay {i}", _put(s, i, Relay(), deaths=s.deaths + 1)
-            yield f"{number} arrives and kills relay {i}", _put(_arrived(s, number), i, Relay(), deaths=s.deaths + 1)
+    def _publish(self, state: State, index: int, relay: Relay) -> Iterator[Step]:
+        event_id = relay.batch[len(relay.results)]
+        if event_id == self.poison:
+            yield (
+                f"{event_id} kills relay {index}",
+                _with_relay(state, index, Relay(), poison_crashes=state.poison_crashes + 1),
+            )
+            yield (
+                f"{event_id} arrives and kills relay {index}",
+                _with_relay(_arrived(state, event_id), index, Relay(), poison_crashes=state.poison_crashes + 1),
+            )
             return
-        yield f"relay {i} sends {number}", _put(_arrived(s, number), i, self._answered(s, r, "C"))
-        if s.failures:
+        yield (
+            f"relay {index} sends {event_id}",
+            _with_relay(_arrived(state, event_id), index, self._with_result(state, relay, "C")),
+        )
+        if state.failures:
             for kind in self.kinds:
-                s2 = _arrived(s, number) if kind in "UW" else s
+                changed = _arrived(state, event_id) if kind in "UW" else state
                 result = {"U": "R", "W": "V"}.get(kind, kind)
                 yield (
-                    f"relay {i} sends {number}: {kind}",
-                    _put(s2, i, self._answered(s, r, result), failures=s.failures - 1),
+                    f"relay {index} sends {event_id}: {kind}",
+                    _with_relay(changed, index, self._with_result(state, relay, result), failures=state.failures - 1),
                 )
 
-    def _answered(self, s: State, r: Relay, result: str) -> Relay:
-        """With what follows at once: whatever is withheld."""
-        results = r.results + result
-        while self.rules.withhold and len(results) < len(r.batch):
-            key = s.keys[r.batch[len(results)]]
-            sent = zip(r.batch, results, strict=False)
-            if not any(s.keys[number] == key and one != "C" for number, one in sent):
+    def _with_result(self, state: State, relay: Relay, result: str) -> Relay:
+        """Add the result of one message, and mark the following messages as withheld if their key has failed."""
+        results = relay.results + result
+        while self.rules.withhold and len(results) < len(relay.batch):
+            key = state.keys[relay.batch[len(results)]]
+            sent = zip(relay.batch, results, strict=False)
+            if not any(state.keys[event_id] == key and outcome != "C" for event_id, outcome in sent):
                 break
             results += "w"
-        return r._replace(results=results, phase="s" if len(results) == len(r.batch) else "p")
+        return relay._replace(results=results, phase="s" if len(results) == len(relay.batch) else "p")
 
 
-def _arrived(s: State, number: int) -> State:
-    """The broker has it now. First occurrences of a stream come in id order, all but those that were discarded."""
-    bit = 1 << number
-    if s.seen & bit:
-        return s
-    earlier = mask_of(s, s.keys[number]) & (bit - 1) & s.committed
-    if missing := earlier & ~s.seen & ~s.discarded:
-        raise Wrong(f"{number} arrives before {bits(missing)}")
-    if mask_of(s, s.keys[number]) & s.seen & -bit and not s.discarded & bit:
-        raise Wrong(f"{number} arrives after a later one")
-    return s._replace(seen=s.seen | bit)
+def _arrived(state: State, event_id: int) -> State:
+    """Record that the broker received an event, and check that no earlier event of its key is missing."""
+    bit = 1 << event_id
+    if state.seen & bit:
+        return state
+    earlier = mask_of(state, state.keys[event_id]) & (bit - 1) & state.committed
+    if missing := earlier & ~state.seen & ~state.discarded:
+        raise InvariantError(f"{event_id} arrives before {bits(missing)}")
+    if mask_of(state, state.keys[event_id]) & state.seen & -bit and not state.discarded & bit:
+        raise InvariantError(f"{event_id} arrives after a later one")
+    return state._replace(seen=state.seen | bit)
 
 
 def _sorted(a: Relay, b: Relay) -> tuple[Relay, Relay]:
     return (a, b) if a <= b else (b, a)
 
 
-def _put(s: State, i: int, relay: Relay, **changes: object) -> State:
-    return s._replace(relays=_sorted(relay, s.relays[1 - i]), **changes)
+def _with_relay(state: State, index: int, relay: Relay, **changes: object) -> State:
+    return state._replace(relays=_sorted(relay, state.relays[1 - index]), **changes)
 
 
 @dataclass(frozen=True)
-class Check:
-    """What is wrong with a state, if anything is."""
+class InvariantCheck:
+    """Returns a description of the invariant that a state violates, or an empty string."""
 
     poison: int
     max_deaths: int
     failures: bool
 
-    def __call__(self, s: State) -> str:
-        there = s.ready | s.held | s.retry | s.dead | s.discarded | s.seen
-        if lost := s.committed & ~there:
+    def __call__(self, state: State) -> str:
+        accounted_for = state.ready | state.held | state.retry | state.dead | state.discarded | state.seen
+        if lost := state.committed & ~accounted_for:
             return f"lost: {bits(lost)}"
-        if s.deaths > self.max_deaths:
-            return f"the poison killed {s.deaths} relays"
-        if not self.failures and (wrongly := s.dead & ~(1 << self.poison if self.poison >= 0 else 0)):
-            return f"dead without a reason: {bits(wrongly)}"
+        if state.poison_crashes > self.max_deaths:
+            return f"the poison event crashed {state.poison_crashes} relays"
+        if not self.failures and (unexpected := state.dead & ~(1 << self.poison if self.poison >= 0 else 0)):
+            return f"dead without a reason: {bits(unexpected)}"
         return ""
 
 
-def is_good_end(s: State) -> bool:
-    """Everything is at the broker, or given up, or waits behind what was given up."""
-    if s.todo or s.open or s.ready or any(r.phase not in "-o" for r in s.relays):
+def is_good_end(state: State) -> bool:
+    """Return True if every event is published, is a dead letter, or is held behind a dead letter."""
+    if state.todo or state.open or state.ready or any(relay.phase not in "-o" for relay in state.relays):
         return False
     for key in KEYS:
-        mine, mode = mask_of(s, key), mode_of(s.holds, key)
-        if mode == "d" and not s.dead & mine:
+        key_events, mode = mask_of(state, key), mode_of(state.holds, key)
+        if mode == "d" and not state.dead & key_events:
             return False
-        if (s.held | s.retry) & mine and mode != "d":
+        if (state.held | state.retry) & key_events and mode != "d":
             return False
     return True

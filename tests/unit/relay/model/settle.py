@@ -1,74 +1,100 @@
-"""The settlement of a round: one transaction."""
+"""The settlement of a batch, which is a single transaction."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tests.unit.relay.model.explore import Wrong
+from tests.unit.relay.model.explore import InvariantError
 from tests.unit.relay.model.state import KEYS, Relay, State, bits, mask_of, mode_of, with_mode
 
 if TYPE_CHECKING:
     from tests.unit.relay.model.rules import Rules
 
 
-def settled(s: State, i: int, r: Relay, rules: Rules) -> State:
-    """The state after relay ``i``, which is ``r``, has settled its round."""
-    s = _rows(s, r, rules)
-    left = [number for number, result in zip(r.batch, r.results, strict=True) if result in "Vw"]
-    low, to = r.low, r.to
-    if not r.drains:
-        to = min(left) if left else max(r.last, r.to)
-        low = max(low, min(r.passed, min(left, default=r.last if r.more else r.passed)))
-        if not rules.read_from_low:
-            low = r.low
-    handed = bool(r.more or left)
-    r = r._replace(holds=_merged(s, r), low=low, to=to, handed=handed)
-    if r.crashes and not (_still_careful(s, r, low) if rules.careful_drains else low < r.careful):
-        r = r._replace(crashes=0, careful=0)
-    r = r._replace(phase="o", drains="", batch=(), results="", park=0, last=0, more=False, passed=0)
-    relays = (r, s.relays[1 - i])
-    return s._replace(relays=(min(relays), max(relays)), low=low, handed=handed, careful=r.careful, crashes=r.crashes)
+def settled(state: State, index: int, relay: Relay, rules: Rules) -> State:
+    """Return the state after ``relay``, which is at position ``index``, has settled its batch."""
+    state = _update_rows(state, relay, rules)
+    unpublished = [event_id for event_id, result in zip(relay.batch, relay.results, strict=True) if result in "Vw"]
+    watermark, read_to = relay.watermark, relay.read_to
+    if not relay.draining_key:
+        read_to = min(unpublished) if unpublished else max(relay.last, relay.read_to)
+        watermark = max(
+            watermark,
+            min(relay.next_watermark, min(unpublished, default=relay.last if relay.more else relay.next_watermark)),
+        )
+        if not rules.read_from_watermark:
+            watermark = relay.watermark
+    in_flight = bool(relay.more or unpublished)
+    relay = relay._replace(holds=_known_holds(state, relay), watermark=watermark, read_to=read_to, in_flight=in_flight)
+    if relay.crashes and not (
+        _needs_recovery(state, relay, watermark) if rules.recover_parked else watermark < relay.recovery_end
+    ):
+        relay = relay._replace(crashes=0, recovery_end=0)
+    relay = relay._replace(
+        phase="o", draining_key="", batch=(), results="", park=0, last=0, more=False, next_watermark=0
+    )
+    relays = (relay, state.relays[1 - index])
+    return state._replace(
+        relays=(min(relays), max(relays)),
+        watermark=watermark,
+        in_flight=in_flight,
+        recovery_end=relay.recovery_end,
+        crashes=relay.crashes,
+    )
 
 
-def _rows(s: State, r: Relay, rules: Rules) -> State:
-    """Rows by exact keys: those that are gone stay gone."""
-    ready, held, retry, dead, holds, claims = s.ready, s.held, s.retry, s.dead, s.holds, list(s.claims)
-    for number, result in zip(r.batch, r.results, strict=True):
-        bit, key = 1 << number, s.keys[number]
-        there = (held | retry if r.drains else ready) & bit
-        if result == "C" and not s.seen & bit:
-            raise Wrong(f"{number} has a receipt, but the broker does not have it")
+def _update_rows(state: State, relay: Relay, rules: Rules) -> State:
+    """Update rows by their exact keys, so that a row that no longer exists is not recreated."""
+    ready, held, retry, dead, holds, claims = (
+        state.ready,
+        state.held,
+        state.retry,
+        state.dead,
+        state.holds,
+        list(state.claims),
+    )
+    for event_id, result in zip(relay.batch, relay.results, strict=True):
+        bit, key = 1 << event_id, state.keys[event_id]
+        existing = (held | retry if relay.draining_key else ready) & bit
+        if result == "C" and not state.seen & bit:
+            raise InvariantError(f"{event_id} has a receipt, but the broker does not have it")
         if result not in "Vw":
-            claims[number] = 0
-            ready, held, retry = (ready, held & ~bit, retry & ~bit) if r.drains else (ready & ~bit, held, retry)
+            claims[event_id] = 0
+            ready, held, retry = (
+                (ready, held & ~bit, retry & ~bit) if relay.draining_key else (ready & ~bit, held, retry)
+            )
         if result == "R":
-            retry |= there
+            retry |= existing
             holds = with_mode(holds, key, "b") if rules.hold_successors else holds
         elif result in "PX":
-            dead |= there
+            dead |= existing
             holds = with_mode(holds, key, "d") if rules.hold_successors else holds
-    held |= r.park & ready
-    ready &= ~r.park
-    s = s._replace(ready=ready, held=held, retry=retry, dead=dead, holds=holds, claims=tuple(claims))
-    return s._replace(holds=_freed(s, r, rules.free_when_empty)) if r.drains else s
+    held |= relay.park & ready
+    ready &= ~relay.park
+    state = state._replace(ready=ready, held=held, retry=retry, dead=dead, holds=holds, claims=tuple(claims))
+    return (
+        state._replace(holds=_holds_after_drain(state, relay, rules.free_when_empty)) if relay.draining_key else state
+    )
 
 
-def _freed(s: State, r: Relay, free_when_empty: bool) -> str:
-    """The holds after a round of what waits: freed when nothing waits any more."""
-    if set(r.results) - {"C"}:
-        return s.holds
-    waits = (s.held | s.retry) & mask_of(s, r.drains) and free_when_empty
-    return with_mode(s.holds, r.drains, "r" if waits else "-")
+def _holds_after_drain(state: State, relay: Relay, free_when_empty: bool) -> str:
+    """Return the holds after a batch of parked events. A hold is removed once no event waits behind it."""
+    if set(relay.results) - {"C"}:
+        return state.holds
+    waits = (state.held | state.retry) & mask_of(state, relay.draining_key) and free_when_empty
+    return with_mode(state.holds, relay.draining_key, "r" if waits else "-")
 
 
-def _merged(s: State, r: Relay) -> str:
-    """The relay knows what it wrote; what an operator did meanwhile it finds out by looking."""
-    keys = {s.keys[number] for number in r.batch} | ({r.drains} if r.drains else set())
-    return "".join(mode_of(s.holds if key in keys else r.holds, key) for key in KEYS)
+def _known_holds(state: State, relay: Relay) -> str:
+    """Return the holds that the relay knows about: its own changes, but not yet those of an operator."""
+    keys = {state.keys[event_id] for event_id in relay.batch} | ({relay.draining_key} if relay.draining_key else set())
+    return "".join(mode_of(state.holds if key in keys else relay.holds, key) for key in KEYS)
 
 
-def _still_careful(s: State, r: Relay, low: int) -> bool:
-    """True until nothing can be sent any more that may have been on its way at the crash: ready, or waiting."""
-    sendable = bits(s.held | s.retry)
-    waits = any(n < r.careful and mode_of(s.holds, s.keys[n]) in "br" for n in sendable)
-    return low < r.careful or waits
+def _needs_recovery(state: State, relay: Relay, watermark: int) -> bool:
+    """Return True while a ready or parked event that was in flight during the crash can still be published."""
+    sendable = bits(state.held | state.retry)
+    waits = any(
+        event_id < relay.recovery_end and mode_of(state.holds, state.keys[event_id]) in "br" for event_id in sendable
+    )
+    return watermark < relay.recovery_end or waits

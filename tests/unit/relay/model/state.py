@@ -1,7 +1,7 @@
-"""What there is: a database, a broker, two relays and the writers, small enough to look at every interleaving.
+"""The model's state: a database, a broker, two relays and the writers, small enough to explore completely.
 
-One partition, one destination, two keys ``A`` and ``B``, up to three events. Ids start at 0; a set of events is
-a bit mask. Everything is hashable.
+There is one partition, one destination, the two keys ``A`` and ``B``, and up to three events. Event IDs start at 0,
+and a set of events is a bit mask. All states are hashable.
 """
 
 from typing import NamedTuple
@@ -10,36 +10,35 @@ KEYS = "AB"
 
 
 class Relay(NamedTuple):
-    """What a relay remembers. ``phase``: see rules.py. ``current``: its lease is the partition's (it cannot see that
-    itself). A set of bits may be about events of a round under way."""
+    """A relay's memory. rules.py describes the phases."""
 
     phase: str = "-"
-    current: bool = False
-    low: int = 0  # reads from this id on
-    handed: bool = False  # in_flight_max_id is set in the database, so far as it knows
-    holds: str = "--"  # its idea of the holds, for A and B: - none, b backoff, d dead, r drain
-    to: int = 0  # all it ever read below this id has left the queue
-    mark: int = 0  # a low mark on its way up
-    watched: int = 0  # transactions that must end before
-    passed: int = 0  # where the low mark goes when the round under way left nothing behind
-    drains: str = ""  # the key whose parked rows are sent; empty: the round is of ready rows
+    current: bool = False  # its lease is still valid; the relay itself cannot see this
+    watermark: int = 0  # the low watermark: reads start at this ID
+    in_flight: bool = False  # the relay believes that in_flight_max_id is set in the database
+    holds: str = "--"  # the holds it knows for A and B: - none, b backoff, d dead, r drain
+    read_to: int = 0  # every event that it has read below this ID has left the queue
+    proposed: int = 0  # a proposed low watermark
+    watched: int = 0  # the open transactions that the proposed watermark waits for
+    next_watermark: int = 0  # the next low watermark, if the current batch leaves no event behind
+    draining_key: str = ""  # the key whose parked events are in the batch; empty for ready events
     batch: tuple[int, ...] = ()
-    results: str = ""  # one for each of the batch: C confirmed, R retry, P permanent, V left, w withheld
-    park: int = 0
+    results: str = ""  # per event: C confirmed, R retry, P permanent, V unavailable, w withheld, X poison
+    park: int = 0  # the events to park behind a hold
     last: int = 0  # one above the highest id that was read
-    more: bool = False
-    charged: int = 0  # what it sent alone and survived
-    careful: int = 0
+    more: bool = False  # the read was limited by the batch size
+    counted: int = 0  # the suspects whose crash count it has incremented
+    recovery_end: int = 0  # crash recovery applies to events below this ID
     crashes: int = 0
 
 
 class State(NamedTuple):
-    """One moment."""
+    """The state of the whole system."""
 
     # writers
-    todo: str  # keys of events that nobody has begun to write
-    keys: str  # keys of the ids that were drawn
-    open: int  # drawn, in a transaction that has not ended
+    todo: str  # the keys of the events that are not written yet
+    keys: str  # the key of each event ID that has been assigned
+    open: int  # the events in uncommitted transactions
     committed: int
     # the tables
     ready: int = 0
@@ -49,40 +48,40 @@ class State(NamedTuple):
     discarded: int = 0
     holds: str = "--"
     claims: tuple[int, ...] = (0, 0, 0)
-    released: bool = True  # nobody owns the partition
-    low: int = 0
-    handed: bool = False
-    careful: int = 0
+    released: bool = True  # no relay owns the partition
+    watermark: int = 0
+    in_flight: bool = False
+    recovery_end: int = 0
     crashes: int = 0
     # the broker
     seen: int = 0
     # the relays, in no particular order
     relays: tuple[Relay, Relay] = (Relay(), Relay())
-    # what may still go wrong
+    # how many more faults of each kind may occur
     stalls: int = 0
     kills: int = 0
     failures: int = 0
     rollbacks: int = 0
     operators: int = 0
     releases: int = 0
-    deaths: int = 0  # how often the poison killed a relay
+    poison_crashes: int = 0  # how often the poison event has crashed a relay
 
 
 def bits(mask: int) -> list[int]:
-    """The ids in a mask, lowest first."""
+    """Return the IDs in a mask in ascending order."""
     return [number for number in range(mask.bit_length()) if mask >> number & 1]
 
 
 def mask_of(state: State, key: str) -> int:
-    """All ids of a key."""
-    return sum(1 << number for number, one in enumerate(state.keys) if one == key)
+    """Return the mask of all events with this key."""
+    return sum(1 << number for number, event_key in enumerate(state.keys) if event_key == key)
 
 
 def with_mode(holds: str, key: str, mode: str) -> str:
-    """The holds with one of them changed."""
+    """Return the holds with the mode of one key replaced."""
     return mode + holds[1] if key == "A" else holds[0] + mode
 
 
 def mode_of(holds: str, key: str) -> str:
-    """The hold of one key."""
+    """Return the hold mode of a key."""
     return holds[KEYS.index(key)]

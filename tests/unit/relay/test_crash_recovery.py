@@ -1,4 +1,4 @@
-"""A partition whose events have taken relays with them: whom its next owner charges, and whom it does not."""
+"""Crash recovery counts a crash against an event only if publishing that event may have caused it."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ SETTINGS = RelaySettings(
 )
 
 
-def of_key(count: int, key: str = "k") -> list[Message]:
+def events_of_key(count: int, key: str = "k") -> list[Message]:
     return [event(key=key)._replace(destination="orders") for _ in range(count)]
 
 
-def crashed(outbox: MemoryOutbox, times: int, key: str = "k") -> None:
-    """Relays died with all that there is on its way."""
+def record_crashes(outbox: MemoryOutbox, times: int, key: str = "k") -> None:
+    """Put the key's partition into the state after ``times`` crashes with all of its events in flight."""
     row = outbox.tables.partitions[partition_of(hash_of(key))]
     row.owner, row.crashes, row.recovery_max_id = "", times, max(outbox.tables.events)
 
@@ -50,48 +50,48 @@ def states(outbox: MemoryOutbox) -> list[str]:
     return [state for _, state in sorted(outbox.states().items())]
 
 
-def test_an_outage_charges_no_suspect_however_often_it_is_tried_alone() -> None:
+def test_outage_is_not_counted_against_a_suspect_however_often_it_is_retried() -> None:
     outbox, publisher = MemoryOutbox(), MemoryPublisher()
-    outbox.add(of_key(3))
-    crashed(outbox, 5)
+    outbox.add(events_of_key(3))
+    record_crashes(outbox, 5)
     publisher.down = True
-    one = relay(outbox, publisher)
-    with one.started():
+    running_relay = relay(outbox, publisher)
+    with running_relay.started():
         wait_until(lambda: publisher.calls > 10)
         publisher.down = False
         wait_until(lambda: "PENDING" not in states(outbox))
     assert states(outbox) == ["SENT"] * 3
 
 
-def test_a_database_that_comes_and_goes_charges_a_suspect_once() -> None:
+def test_repeated_database_outages_count_only_once_against_a_suspect() -> None:
     outbox, publisher = MemoryOutbox(), MemoryPublisher()
-    outbox.add(of_key(3))
-    crashed(outbox, 5)
-    left = 10
+    outbox.add(events_of_key(3))
+    record_crashes(outbox, 5)
+    failures_left = 10
 
     def fault(name: str, when: str) -> None:
-        nonlocal left
-        if name == "settle" and when == "before" and left:
-            left -= 1
-            raise DatabaseUnavailableError("away")
+        nonlocal failures_left
+        if name == "settle" and when == "before" and failures_left:
+            failures_left -= 1
+            raise DatabaseUnavailableError("unavailable")
 
     with relay(outbox, publisher, fault).started():
         wait_until(lambda: "PENDING" not in states(outbox))
     assert states(outbox) == ["SENT"] * 3
 
 
-def test_an_event_that_is_given_up_stays_given_up_when_the_database_is_away_for_a_moment() -> None:
+def test_poison_event_stays_a_dead_letter_after_a_brief_database_outage() -> None:
     outbox, publisher = MemoryOutbox(), MemoryPublisher()
-    outbox.add(of_key(1))
-    crashed(outbox, 8)
+    outbox.add(events_of_key(1))
+    record_crashes(outbox, 8)
     outbox.tables.ready[min(outbox.tables.ready)].claims = 3
-    left = 2
+    failures_left = 2
 
     def fault(name: str, when: str) -> None:
-        nonlocal left
-        if name == "settle" and when == "before" and left:
-            left -= 1
-            raise DatabaseUnavailableError("away")
+        nonlocal failures_left
+        if name == "settle" and when == "before" and failures_left:
+            failures_left -= 1
+            raise DatabaseUnavailableError("unavailable")
 
     with relay(outbox, publisher, fault).started():
         wait_until(lambda: "PENDING" not in states(outbox))
@@ -99,58 +99,60 @@ def test_an_event_that_is_given_up_stays_given_up_when_the_database_is_away_for_
     assert publisher.arrived == []
 
 
-def test_a_relay_that_leaves_is_not_registered_again_by_its_own_renewals() -> None:
+def test_stopping_relay_is_not_registered_again_by_its_own_heartbeat() -> None:
     outbox = MemoryOutbox()
 
     def fault(name: str, when: str) -> None:
         if name == "deregister" and when == "after":
-            one._heartbeat.renew_now()
-            time.sleep(0.1)  # long enough for a renewal, if there still was one
+            running_relay._heartbeat.renew_now()
+            time.sleep(0.1)  # long enough for a leftover renewal to run
 
-    one = relay(outbox, MemoryPublisher(), fault)
-    with one.started():
+    running_relay = relay(outbox, MemoryPublisher(), fault)
+    with running_relay.started():
         wait_until(lambda: len(outbox.tables.relays) == 1)
     assert outbox.tables.relays == {}
 
 
 @pytest.mark.parametrize("successors", [0, 1, 4])
-def test_what_waits_behind_a_parked_event_that_is_given_up_stays_held(successors: int) -> None:
+def test_events_behind_a_parked_poison_event_stay_held(successors: int) -> None:
     outbox, publisher = MemoryOutbox(), MemoryPublisher()
-    head, *rest = of_key(1 + successors)
+    head, *rest = events_of_key(1 + successors)
     outbox.add([head, *rest])
-    publisher.answer = lambda one: Rejected("not yet", permanent=False) if one.event_id == head.event_id else None
+    publisher.answer = lambda message: (
+        Rejected("not yet", permanent=False) if message.event_id == head.event_id else None
+    )
     first = relay(outbox, publisher)
     with first.started():
         wait_until(lambda: states(outbox) == ["RETRY"] + ["HELD"] * successors)
     assert publisher.arrived == []
 
-    crashed(outbox, 8)
+    record_crashes(outbox, 8)
     outbox.tables.parked[min(outbox.tables.parked)].claims = 3
-    for hold in outbox.tables.holds.values():  # it was tried, and so it is still due
+    for hold in outbox.tables.holds.values():  # make the retry due
         hold.due_at = datetime(2026, 1, 1, tzinfo=UTC)
     publisher.answer = None
     with relay(outbox, publisher).started():
         wait_until(lambda: "DEAD" in states(outbox))
-        newcomer = of_key(1)
+        newcomer = events_of_key(1)
         outbox.add(newcomer)
         wait_until(lambda: "PENDING" not in states(outbox))
     assert states(outbox) == ["DEAD"] + ["HELD"] * (successors + 1)
     assert publisher.arrived == []
 
 
-def test_care_ends_when_so_many_were_sent_alone_that_none_of_them_can_be_the_culprit() -> None:
-    """Others wait for their turn to be careful: a backlog is not sent one by one for ever."""
+def test_crash_recovery_ends_after_enough_isolated_events_caused_no_crash() -> None:
+    """A large backlog is not published one event at a time, because other partitions may be waiting to recover."""
     outbox, publisher = MemoryOutbox(), MemoryPublisher()
-    outbox.add(of_key(900))
-    crashed(outbox, 6)
+    outbox.add(events_of_key(900))
+    record_crashes(outbox, 6)
     RelayLoop(MemoryStore(outbox, relay_id="a", lease=6.0), publisher, SETTINGS).run(until_empty=True)
     assert len(publisher.arrived) == 900
     assert 500 <= publisher.calls <= 510
 
 
-def test_the_database_hears_that_a_crash_loop_is_over_though_nothing_more_is_sent() -> None:
+def test_end_of_crash_recovery_is_stored_even_if_nothing_more_is_published() -> None:
     outbox = MemoryOutbox()
-    outbox.add(of_key(3))
-    crashed(outbox, 3)
+    outbox.add(events_of_key(3))
+    record_crashes(outbox, 3)
     with relay(outbox, MemoryPublisher()).started():
         wait_until(lambda: not outbox.tables.partitions[partition_of(hash_of("k"))].crashes)

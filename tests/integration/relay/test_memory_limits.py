@@ -1,4 +1,4 @@
-"""Large events in small processes: relay and consumer hold what fits into their memory, not what they could get."""
+"""With large events and a low memory limit, the relay and the consumer buffer only what fits."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from pillarbox.db.schema import inbox_event
 from tests.waiting import wait_until
 
 MIB = 1 << 20
-RELAY, CONSUMER = 110 * MIB, 200 * MIB  # what they may allocate; they begin with half of it
+RELAY_LIMIT, CONSUMER_LIMIT = 110 * MIB, 200 * MIB  # each uses half of its limit at startup
 EVENTS, SIZE = 12, 8_000_000  # all within one batch, and within one prefetch
 
 MODULE = """
@@ -35,7 +35,7 @@ def handle(event: Received[dict]) -> None: ...
 """
 
 
-def limited(limit: int) -> Callable[[], None]:
+def limit_memory(limit: int) -> Callable[[], None]:
     def apply() -> None:
         resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
         # Unlike a container's, this limit counts the whole stack of each thread, used or not.
@@ -44,7 +44,7 @@ def limited(limit: int) -> Callable[[], None]:
     return apply
 
 
-def test_events_larger_than_the_memory_together_go_through_a_small_relay_and_a_small_consumer(
+def test_events_that_together_exceed_the_memory_limit_are_published_and_consumed(
     rabbitmq_url: str, tmp_path: Path
 ) -> None:
     database = f"sqlite:///{tmp_path / 'shop.db'}"
@@ -58,11 +58,11 @@ def test_events_larger_than_the_memory_together_go_through_a_small_relay_and_a_s
     broker = f"{rabbitmq_url}?declare=quorum"
     pillarbox = [sys.executable, "-m", "pillarbox"]
     relay = [*pillarbox, "relay", "--database", database, "--broker", broker, "--until-empty", "--timeout", "90"]
-    subprocess.run(relay, preexec_fn=limited(RELAY), check=True, timeout=120)
+    subprocess.run(relay, preexec_fn=limit_memory(RELAY_LIMIT), check=True, timeout=120)
     (tmp_path / "stock.py").write_text(MODULE.format(database=database, broker=rabbitmq_url))
     environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
     consumer = subprocess.Popen(
-        [*pillarbox, "consume", "stock:consumer"], preexec_fn=limited(CONSUMER), env=environment
+        [*pillarbox, "consume", "stock:consumer"], preexec_fn=limit_memory(CONSUMER_LIMIT), env=environment
     )
 
     def applied() -> int:
@@ -77,8 +77,8 @@ def test_events_larger_than_the_memory_together_go_through_a_small_relay_and_a_s
     engine.dispose()
 
 
-def test_a_rabbitmq_consumer_reads_no_more_than_it_has_room_for(each_rabbitmq_url: str) -> None:
-    """The broker hands out 40 MB at once; what is not read stays in its hands."""
+def test_rabbitmq_consumer_buffers_no_more_than_its_prefetch_limit(each_rabbitmq_url: str) -> None:
+    """The broker offers 40 MB at once. The consumer leaves the excess unread on the socket."""
     with closing(pika.BlockingConnection(pika.URLParameters(each_rabbitmq_url))) as connection:
         channel = connection.channel()
         for queue in ("films", "others"):
@@ -87,14 +87,14 @@ def test_a_rabbitmq_consumer_reads_no_more_than_it_has_room_for(each_rabbitmq_ur
                 channel.basic_publish("", queue, b"x" * MIB)
     source = RabbitSource(each_rabbitmq_url, "stock", ["films", "others"], prefetch_bytes=2 * MIB)
     source.open()
-    most = got = 0
-    until = time.monotonic() + 60
-    while got < 40 and time.monotonic() < until:
-        time.sleep(0.02)  # a handler at work
-        most = max(most, source.buffered_bytes)
-        found = source.poll(1.0, 1)
-        source.acknowledge(found)
-        got += len(found)
+    peak = received = 0
+    deadline = time.monotonic() + 60
+    while received < 40 and time.monotonic() < deadline:
+        time.sleep(0.02)  # simulate a handler
+        peak = max(peak, source.buffered_bytes)
+        messages = source.poll(1.0, 1)
+        source.acknowledge(messages)
+        received += len(messages)
     source.close()
-    assert got == 40
-    assert 2 * MIB <= most <= 4 * MIB
+    assert received == 40
+    assert 2 * MIB <= peak <= 4 * MIB

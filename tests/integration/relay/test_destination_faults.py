@@ -1,0 +1,155 @@
+"""While a destination is misconfigured, its events wait without using attempts. They are published once it is fixed."""
+
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from typing import NamedTuple
+
+import pytest
+
+from pillarbox.brokers.registry import make_publisher
+from pillarbox.ops.status import Monitor
+from pillarbox.outbox.sql import insert
+from pillarbox_lab.conformance.store_harness import event
+from tests.crash.relay_harness import Lab
+from tests.crash.relay_order import in_topic
+from tests.integration.relay.helpers import find_delivery_problems, running_relay
+from tests.kafka_broker import PASSWORD, KafkaBroker
+from tests.nats_server import Streams
+from tests.rabbitmq_broker import rabbit_broker
+from tests.servers import unique
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.services
+
+
+class FaultyDestination(NamedTuple):
+    """A destination that a test can break and repair.
+
+    Attributes:
+        error_text: A part of the expected error message.
+        arrived: Returns the event ID and key of every message that the destination received.
+    """
+
+    url: str
+    destination: str
+    routing_key: str | None
+    error_text: str
+    break_it: Callable[[], object]
+    repair: Callable[[], object]
+    arrived: Callable[[], list[tuple[str, str | None]]]
+
+
+@contextmanager
+def kafka_without_permissions(request: pytest.FixtureRequest) -> Iterator[FaultyDestination]:
+    broker: KafkaBroker = request.getfixturevalue("lone_kafka")
+    topic, other = broker.topic(unique("t"), 3), broker.topic(unique("t"))
+
+    def break_it() -> None:
+        broker.allow_nothing()
+        broker.allow_alice(other)
+
+    broker.allow_alice(topic)
+    yield FaultyDestination(
+        f"kafka://alice:{PASSWORD}@{broker.sasl_address}?security.protocol=SASL_PLAINTEXT",
+        topic, None, "authori", break_it, lambda: broker.allow_alice(topic),
+        lambda: [(message.event_id, message.key) for message in in_topic(broker.direct, topic)],
+    )  # fmt: skip
+
+
+@contextmanager
+def kafka_that_rejects_the_timestamp(request: pytest.FixtureRequest) -> Iterator[FaultyDestination]:
+    broker: KafkaBroker = request.getfixturevalue("lone_kafka")
+    topic = broker.topic(unique("t"), 1)
+
+    def set_max_age(milliseconds: int) -> None:
+        broker.configure(topic, message_timestamp_before_max_ms=str(milliseconds))
+
+    yield FaultyDestination(
+        broker.url, topic, None, "clock", lambda: set_max_age(0), lambda: set_max_age(3_600_000),
+        lambda: [(message.event_id, message.key) for message in in_topic(broker.direct, topic)],
+    )  # fmt: skip
+
+
+@contextmanager
+def rabbitmq_without_the_queue(request: pytest.FixtureRequest) -> Iterator[FaultyDestination]:
+    with rabbit_broker(request.getfixturevalue("rabbitmq_url")) as broker:
+        before: list[tuple[str, str | None]] = []
+
+        def arrived() -> list[tuple[str, str | None]]:
+            return before + [(message.headers["id"], message.key) for message in broker.arrived()]
+
+        def break_it() -> None:
+            before.extend(arrived())
+            broker.channel.queue_delete("events")
+
+        yield FaultyDestination(
+            broker.direct, "", "events", "unroutable", break_it,
+            lambda: broker.channel.queue_declare("events", durable=True), arrived,
+        )  # fmt: skip
+
+
+@contextmanager
+def nats_without_the_stream(request: pytest.FixtureRequest) -> Iterator[FaultyDestination]:
+    with closing(Streams(request.getfixturevalue("nats_url"))) as streams:
+        name = streams.make()
+        before: list[tuple[str, str | None]] = []
+
+        def arrived() -> list[tuple[str, str | None]]:
+            return before + [(message.headers["id"], message.key) for message in streams.messages(name)]
+
+        def break_it() -> None:
+            before.extend(arrived())
+            streams.delete(name)
+
+        yield FaultyDestination(
+            streams.url, name, None, "no stream", break_it, lambda: streams.make(name=name), arrived
+        )
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+@pytest.mark.parametrize(
+    "broken",
+    [
+        kafka_without_permissions,
+        kafka_that_rejects_the_timestamp,
+        rabbitmq_without_the_queue,
+        nats_without_the_stream,
+    ],
+)
+def test_destination_that_rejects_everything_loses_no_events(
+    lab: Lab, broken: Callable[[pytest.FixtureRequest], Iterator[FaultyDestination]], request: pytest.FixtureRequest
+) -> None:
+    with broken(request) as faulty:  # type: ignore[attr-defined]  # a context manager
+
+        def add(count: int) -> None:
+            rows = [event(key=f"k{n % 40}", destination=faulty.destination, routing_key=faulty.routing_key)
+                    for n in range(count)]  # fmt: skip
+            with lab.world.engine.begin() as connection:
+                insert.insert(connection, [insert.build_row(message, ()) for message in rows])
+
+        with running_relay(
+            lab.url, make_publisher(faulty.url, deadline=5), lease=15.0, broker_deadline=5.0
+        ) as active_relay:
+            add(80)
+            wait_until(lambda: lab.sent() == 80, 30, "the first events to be published")
+            faulty.break_it()
+            add(80)
+            wait_until(
+                lambda: active_relay.stats.outages and active_relay.stats.retried > 3,
+                40,
+                f"the outage, {active_relay.stats}",
+            )
+            (reported,) = [
+                finding
+                for finding in Monitor(lab.world.engine).status().findings
+                if finding.subject == faulty.destination
+            ]
+            assert faulty.error_text in reported.evidence[0].lower()
+            causes = {"authori": "access-denied", "clock": "destination-rejects"}
+            assert reported.cause == causes.get(faulty.error_text, "destination-missing")
+            assert lab.one("SELECT MAX(attempts) FROM outbox_parked") == 0
+            faulty.repair()
+            wait_until(lambda: lab.waiting() == 0, 40, f"all events to be published, {active_relay.stats}")
+        arrived = [event(event_id=event_id, key=key) for event_id, key in faulty.arrived()]
+    assert active_relay.stats.dead == 0
+    assert find_delivery_problems(lab, arrived) == []
