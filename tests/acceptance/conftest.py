@@ -1,4 +1,4 @@
-"""Fixtures of the acceptance tests: the command line in an empty folder, and a database with events in it."""
+"""Fixtures for the acceptance tests: the command line in an empty folder, and a database with an outbox."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,24 +12,24 @@ from tests.acceptance.shop import Shop
 
 @pytest.fixture
 def cli(tmp_path: Path) -> Cli:
-    """Real processes. About a second each: for what only a process shows."""
+    """Run commands as real processes. Each takes about a second, so use this only where a process is needed."""
     return Cli(tmp_path)
 
 
 @pytest.fixture
 def inline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Inline:
-    """The command line in this process: for many small cases."""
+    """Run commands in the test process, which is fast enough for many small cases."""
     return Inline(tmp_path, monkeypatch, capsys)
 
 
 @pytest.fixture
 def shop(tmp_path: Path) -> Shop:
-    """A SQLite database with outbox and inbox, and an embedded broker beside it; both still without events."""
+    """Return an empty SQLite database with the outbox and inbox tables, and an embedded broker."""
     return Shop.made(f"sqlite:///{tmp_path / 'shop.db'}", f"embedded:///{tmp_path / 'log.db'}")
 
 
 @pytest.fixture
 def world(request: pytest.FixtureRequest, inline: Inline) -> Iterator[World]:
-    """Orders, a broker and a consumer; to choose servers, parametrise it with `planted.PAIRS` and `indirect=True`."""
-    with open_world(request, inline, getattr(request, "param", "sqlite+embedded")) as found:
-        yield found
+    """Return a shop with orders and a consumer. Parametrize it indirectly with `PAIRS` to choose the servers."""
+    with open_world(request, inline, getattr(request, "param", "sqlite+embedded")) as pipeline:
+        yield pipeline

@@ -1,4 +1,4 @@
-"""A shop with orders, a broker and a consumer's database, in which one fault of each kind is planted."""
+"""A pipeline from orders to a consumer's database, into which tests inject one inconsistency of each kind."""
 
 import json
 from collections.abc import Iterator
@@ -26,6 +26,8 @@ QUERIES = ("--business", "SELECT event_id FROM orders", "--applied", "stock=SELE
 
 @dataclass
 class World:
+    """A shop, a broker and a consumer. The consumer's handler fails for the event whose ID is ``poison``."""
+
     inline: Inline
     shop: Shop
     topic: str
@@ -33,7 +35,7 @@ class World:
     poison: str = ""
 
     def __post_init__(self) -> None:
-        self.engine = create_engine(self.shop.database)  # without a limit for statements
+        self.engine = create_engine(self.shop.database)  # has no statement timeout
         self.ids = EventIds()
         self.sql("CREATE TABLE orders (event_id VARCHAR(36))", "CREATE TABLE reserved (event_id VARCHAR(36))")
 
@@ -42,28 +44,31 @@ class World:
 
     def sql(self, *statements: str) -> None:
         with self.engine.begin() as connection:
-            for one in statements:
-                connection.execute(text(one.replace("NOW", clock.now(connection))))
+            for statement in statements:
+                connection.execute(text(statement.replace("NOW", clock.now(connection))))
 
     def order(self, count: int, key: str | None = None) -> list[str]:
-        """Commit orders and their events; returns the event ids."""
+        """Commit orders with their events and return the event IDs."""
         ids = [str(self.ids.new()) for _ in range(count)]
         base = event(event_type="order.created", schema_version=1, destination=self.topic)
         for start in range(0, count, 1_000):
-            rows = [insert.build_row(base._replace(event_id=one, key=key or one)) for one in ids[start : start + 1_000]]
+            rows = [
+                insert.build_row(base._replace(event_id=event_id, key=key or event_id))
+                for event_id in ids[start : start + 1_000]
+            ]
             with self.engine.begin() as connection:
                 first = min(insert.insert(connection, rows))
                 connection.execute(text(f"INSERT INTO orders SELECT event_id FROM outbox_event WHERE id >= {first}"))
         return ids
 
     def relay(self) -> None:
-        done = self.run("relay", "--until-empty", "--timeout", "3000", "--json")
-        assert done.json["remaining"] == 0, done.err
+        result = self.run("relay", "--until-empty", "--timeout", "3000", "--json")
+        assert result.json["remaining"] == 0, result.err
 
     @contextmanager
     def consuming(self) -> Iterator[Consumer]:
-        where = {"database": self.shop.database, "broker": self.shop.broker, "sources": [self.source]}
-        consumer = Consumer("stock", **where, failures=FailurePolicy(retry=RetryPolicy(max_attempts=1)))
+        connection_settings = {"database": self.shop.database, "broker": self.shop.broker, "sources": [self.source]}
+        consumer = Consumer("stock", **connection_settings, failures=FailurePolicy(retry=RetryPolicy(max_attempts=1)))
 
         @consumer.on("order.created")
         def reserve(event: Received, session: Session) -> None:
@@ -77,7 +82,7 @@ class World:
         wait_until(lambda: self.shop.rows("SELECT COUNT(*) FROM inbox_event") == [(count,)], 60)
 
     def mark_all(self) -> None:
-        """What a consumer leaves, for all that was sent."""
+        """Write the inbox records and rows that a consumer would write for every published event."""
         sent = "FROM outbox_event e JOIN outbox_receipt r ON r.id = e.id"
         self.sql(
             f"INSERT INTO inbox_event SELECT 'stock', event_id, NOW {sent}",
@@ -85,55 +90,60 @@ class World:
         )
 
     def delete(self, event_id: str, *tables: str) -> None:
-        ((number,),) = self.shop.rows(f"SELECT id FROM outbox_event WHERE event_id = '{event_id}'")
+        ((row_id,),) = self.shop.rows(f"SELECT id FROM outbox_event WHERE event_id = '{event_id}'")
         for table in tables:
-            which = f"id = {number}" if table.startswith("outbox") else f"event_id = '{event_id}'"
-            self.sql(f"DELETE FROM {table} WHERE {which}")
+            condition = f"id = {row_id}" if table.startswith("outbox") else f"event_id = '{event_id}'"
+            self.sql(f"DELETE FROM {table} WHERE {condition}")
 
     def plant(self, clean: int) -> dict[str, str]:
-        """Faults in the middle of so many clean events, all sent by a relay; returns the event id of each kind."""
+        """Inject the inconsistencies among ``clean`` healthy events. Return the affected event ID for each kind."""
         self.order(clean // 2)
         self.relay()
-        planted = dict(zip(("orphan", "lost", "no_event", "dead"), self.order(4), strict=True))
+        injected = dict(zip(("orphan", "lost", "no_event", "dead"), self.order(4), strict=True))
         for kind in ("orphan", "lost", "no_event"):
-            self.delete(planted[kind], "outbox_ready")
-        self.delete(planted["no_event"], "outbox_event")
+            self.delete(injected[kind], "outbox_ready")
+        self.delete(injected["no_event"], "outbox_event")
         self.shop.kill_all()
-        self.sql(  # confirmed by a leader that died: another record has its offset
+        self.sql(  # confirmed by a leader that then crashed, so another record has this offset
             "INSERT INTO outbox_receipt SELECT id, 0, NOW, 'relay', 1, 0, 1 FROM outbox_event"
-            f" WHERE event_id = '{planted['lost']}'"
+            f" WHERE event_id = '{injected['lost']}'"
         )
         later = ("ghost", "duplicate", "not_applied", "applied_twice", "no_business_row", "in_doubt")
-        planted |= zip(later, self.order(len(later), "one key"), strict=True)
+        injected |= zip(later, self.order(len(later), "one key"), strict=True)
         self.relay()
-        self.delete(planted["duplicate"], "outbox_receipt")
-        assert self.run("requeue", planted["duplicate"]).code == 0
+        self.delete(injected["duplicate"], "outbox_receipt")
+        assert self.run("requeue", injected["duplicate"]).code == 0
         self.order(1, "one key")
         self.order(clean - clean // 2 - 1)
         self.relay()
-        (planted["behind"],) = self.order(1)
+        (injected["behind"],) = self.order(1)
         self.relay()
         self.mark_all()
         for kind in ("lost", "not_applied", "behind", "in_doubt"):
-            self.delete(planted[kind], "inbox_event", "reserved")
-        self.delete(planted["ghost"], "outbox_receipt", "outbox_event", "orders")
-        self.delete(planted["no_business_row"], "orders")
-        self.sql(f"INSERT INTO reserved VALUES ('{planted['applied_twice']}')")
+            self.delete(injected[kind], "inbox_event", "reserved")
+        self.delete(injected["ghost"], "outbox_receipt", "outbox_event", "orders")
+        self.delete(injected["no_business_row"], "orders")
+        self.sql(f"INSERT INTO reserved VALUES ('{injected['applied_twice']}')")
         with pytest.raises(TimeoutError):
-            Effects("stock", self.engine).call(planted["in_doubt"], "charge", _time_out)
+            Effects("stock", self.engine).call(injected["in_doubt"], "charge", _time_out)
         self.order(2)  # in flight
-        return planted
+        return injected
 
-    def visible(self, planted: dict[str, str]) -> list[tuple[str, str]]:
-        """RabbitMQ cannot be read, so that a loss shows at the consumer; NATS drops a duplicate by itself."""
-        other = {"amqp": {"duplicate": "", "lost": "not_applied"}, "nats": {"duplicate": ""}}.get(
+    def visible(self, injected: dict[str, str]) -> list[tuple[str, str]]:
+        """Return the inconsistencies that can be detected with this broker.
+
+        A RabbitMQ queue cannot be read back, so a loss shows only at the consumer. NATS drops duplicates itself.
+        """
+        overrides = {"amqp": {"duplicate": "", "lost": "not_applied"}, "nats": {"duplicate": ""}}.get(
             self.shop.broker[:4], {}
         )
-        return sorted((other.get(kind, kind), one) for kind, one in planted.items() if other.get(kind, kind))
+        return sorted(
+            (overrides.get(kind, kind), event_id) for kind, event_id in injected.items() if overrides.get(kind, kind)
+        )
 
     def lines(self, name: str) -> list[tuple[str, str]]:
-        found = map(json.loads, (self.inline.folder / name).read_text().splitlines())
-        return sorted((one["kind"], one["event_id"]) for one in found)
+        records = map(json.loads, (self.inline.folder / name).read_text().splitlines())
+        return sorted((record["kind"], record["event_id"]) for record in records)
 
 
 def _time_out(key: str) -> None:

@@ -1,4 +1,4 @@
-"""`pillarbox` as a real process, run to its end or until a signal; and, for many small cases, in this process."""
+"""Run `pillarbox` commands as real processes, or in the test process where speed matters more."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ COMMAND = [sys.executable, "-m", "pillarbox"]
 
 @dataclass(frozen=True)
 class Finished:
-    """What a process left."""
+    """The exit code and output of a finished command."""
 
     code: int
     out: str
@@ -36,7 +36,7 @@ class Finished:
         return json.loads(self.out)
 
     def says(self, *parts: str) -> Finished:
-        """Assert that it failed the way a command must: these words on stderr, and no traceback."""
+        """Assert that stderr contains each of ``parts`` and no traceback."""
         for part in parts:
             assert part in self.err, f"{part!r} is not in: {self.err}"
         assert "Traceback" not in self.err, self.err
@@ -44,7 +44,7 @@ class Finished:
 
 
 class Started:
-    """A process that goes on. Its output is in files, so that it never blocks on a full pipe."""
+    """A running process. Its output goes to files, so that it never blocks on a full pipe."""
 
     def __init__(self, process: subprocess.Popen[bytes], out: Path, err: Path) -> None:
         self.process, self._out, self._err = process, out, err
@@ -58,29 +58,29 @@ class Started:
         return self._out.read_text(encoding="utf-8")
 
     def wait_for(self, text: str, timeout: float = 20.0) -> None:
-        """Until ``text`` is on stderr."""
+        """Wait until ``text`` appears on stderr."""
         self.until(lambda: text in self.err, timeout)
 
     def until(self, condition: Callable[[], object], timeout: float = 20.0) -> None:
-        """Until ``condition`` holds; fails when the process ends before, or time is up."""
+        """Wait until ``condition`` is true. Fail if the process exits or the timeout expires first."""
         deadline = time.monotonic() + timeout
         while not condition():
-            assert self.process.poll() is None, f"ended with {self.process.returncode}: {self.err}"
-            assert time.monotonic() < deadline, f"not in {timeout} s: {self.err}"
+            assert self.process.poll() is None, f"exited with {self.process.returncode}: {self.err}"
+            assert time.monotonic() < deadline, f"timed out after {timeout} s: {self.err}"
             time.sleep(0.02)
 
     def interrupt(self) -> None:
-        """What Ctrl-C does."""
+        """Send SIGINT, as Ctrl-C does."""
         self.process.send_signal(signal.SIGINT)
 
     def ended(self, timeout: float = 20.0) -> Finished:
-        """Wait for its end."""
+        """Wait for the process to exit and return its result."""
         code = self.process.wait(timeout)
         return Finished(code, self.out, self.err)
 
 
 class Commands(Protocol):
-    """Runs a command to its end."""
+    """The common interface of `Cli` and `Inline`."""
 
     folder: Path
 
@@ -89,12 +89,12 @@ class Commands(Protocol):
 
 @dataclass(frozen=True)
 class Cli:
-    """Real processes: runs commands in a folder of their own, in an environment without any setting but those given."""
+    """Runs commands as real processes in ``folder``, with no Pillarbox settings except the given ones."""
 
     folder: Path
 
     def run(self, *arguments: str, env: dict[str, str] | None = None, typed: str = "", timeout: float = 60) -> Finished:
-        done = subprocess.run(
+        result = subprocess.run(
             [*COMMAND, *arguments],
             cwd=self.folder,
             env=environment(env),
@@ -105,11 +105,11 @@ class Cli:
             timeout=timeout,
             check=False,
         )
-        return Finished(done.returncode, done.stdout, done.stderr)
+        return Finished(result.returncode, result.stdout, result.stderr)
 
     @contextmanager
     def started(self, *arguments: str, env: dict[str, str] | None = None) -> Iterator[Started]:
-        out, err = (self.folder / f"{arguments[0]}-{time.monotonic_ns()}.{end}" for end in ("out", "err"))
+        out, err = (self.folder / f"{arguments[0]}-{time.monotonic_ns()}.{suffix}" for suffix in ("out", "err"))
         with out.open("wb") as out_file, err.open("wb") as err_file:
             process = subprocess.Popen(
                 [*COMMAND, *arguments], cwd=self.folder, env=environment(env), stdout=out_file, stderr=err_file
@@ -123,7 +123,7 @@ class Cli:
 
 @dataclass(frozen=True)
 class Inline:
-    """The same without a process of its own: the whole command line, from its arguments to its exit code."""
+    """Runs commands in the test process, from argument parsing to the exit code."""
 
     folder: Path
     monkeypatch: pytest.MonkeyPatch
@@ -136,30 +136,30 @@ class Inline:
             patch.setattr(sys, "stdin", io.StringIO())
             patch.setattr(os, "environ", environment(env))
             self.capsys.readouterr()
-            with pytest.raises(SystemExit) as ended:
+            with pytest.raises(SystemExit) as exit_info:
                 main()
             out, err = self.capsys.readouterr()
-            return Finished(int(ended.value.code or 0), out, err)
+            return Finished(int(exit_info.value.code or 0), out, err)
 
 
 @contextmanager
 def logging_kept() -> Iterator[None]:
-    """The command line configures logging for its process; the tests' own is back afterwards."""
-    root, ours = logging.getLogger(), logging.getLogger("pillarbox")
-    before = root.handlers[:], root.level, ours.level
+    """Restore the logging configuration afterwards, because the command line changes it."""
+    root, package_logger = logging.getLogger(), logging.getLogger("pillarbox")
+    before = root.handlers[:], root.level, package_logger.level
     try:
         yield
     finally:
         root.handlers[:] = before[0]
         root.setLevel(before[1])
-        ours.setLevel(before[2])
+        package_logger.setLevel(before[2])
 
 
-def environment(given: dict[str, str] | None) -> dict[str, str]:
-    """This process's, without any setting of Pillarbox but those given, and with output buffered as it is for users."""
+def environment(overrides: dict[str, str] | None) -> dict[str, str]:
+    """Return this process's environment with only the given Pillarbox settings and with normal output buffering."""
     clean = {
         name: value
         for name, value in os.environ.items()
         if not name.startswith("PILLARBOX_") and name != "PYTHONUNBUFFERED"
     }
-    return clean | {"NO_COLOR": "1", "COLUMNS": "200"} | (given or {})
+    return clean | {"NO_COLOR": "1", "COLUMNS": "200"} | (overrides or {})

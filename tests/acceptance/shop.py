@@ -1,4 +1,4 @@
-"""A database with events, written as a user writes them, and dead letters made the way the relay makes them."""
+"""A sample application's database and broker, with helpers that add events and settle them as a relay does."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from pillarbox_lab.conformance.store_harness import Owner, park
 
 @dataclass(frozen=True)
 class Shop:
-    """URLs of a database and a broker, with what tests do to the database."""
+    """The URLs of a database and a broker, and helpers that read and change the outbox."""
 
     database: str
     broker: str
@@ -37,7 +37,7 @@ class Shop:
     def place(
         self, count: int, *, event_type: str = "order.created", to: str = "orders", available_at: datetime | None = None
     ) -> list[str]:
-        """Commit ``count`` events; returns their ids."""
+        """Commit ``count`` events and return their IDs."""
         engine = relay_engine(self.database)
         outbox = Outbox(bind=engine, table_prefix=self.table_prefix)
         with engine.begin() as connection:
@@ -51,37 +51,39 @@ class Shop:
                 for n in range(count)
             ]
         engine.dispose()
-        return [str(one.id) for one in queued]
+        return [str(event.id) for event in queued]
 
-    def kill_all(self, reason: str = "unroutable: nobody wants it") -> None:
-        """Give every ready event up."""
+    def kill_all(self, reason: str = "unroutable: no queue is bound") -> None:
+        """Turn every ready event into a dead letter."""
         with self._relay() as relay:
-            relay.settle(parked=[park(one, "DEAD", error=reason)._replace(attempts=3) for one in relay.read()])
+            relay.settle(
+                parked=[park(delivery, "DEAD", error=reason)._replace(attempts=3) for delivery in relay.read()]
+            )
 
     def send_all(self) -> None:
-        """Have every ready event confirmed."""
+        """Record every ready event as published."""
         with self._relay() as relay:
             relay.settle(sent=relay.read())
 
     @contextmanager
     def _relay(self) -> Iterator[Owner]:
-        """A relay without its loop, which owns everything. What was replayed is ready again."""
+        """Yield a hand-driven relay that owns all partitions. Replayed events are made ready first."""
         engine = relay_engine(self.database, table_prefix=self.table_prefix)
         relay = Owner(PollingStore(engine, relay_id="by hand", lease=60.0)).enter()
         relay.store.move_due(relay.leases, 10_000)
         yield relay
         relay.leave()
-        relay.store.close()  # and the engine
+        relay.store.close()  # also disposes of the engine
 
     def execute(self, sql: str) -> None:
-        """Change something by hand; names of tables without prefix."""
+        """Execute a statement. Write table names without their prefix."""
         engine = relay_engine(self.database, table_prefix=self.table_prefix)
         with engine.begin() as connection:
             connection.execute(text(sql))
         engine.dispose()
 
     def rows(self, sql: str) -> list[tuple[object, ...]]:
-        """What a plain SELECT says; names of tables without prefix."""
+        """Return the rows of a query. Write table names without their prefix."""
         engine = relay_engine(self.database, table_prefix=self.table_prefix)
         try:
             with engine.connect() as connection:

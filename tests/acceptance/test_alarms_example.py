@@ -1,4 +1,4 @@
-"""The alarms example, whole: Mosquitto, MySQL, Kafka and nine processes."""
+"""The complete alarms example: Mosquitto, MySQL, Kafka and nine processes."""
 
 import re
 import subprocess
@@ -23,22 +23,20 @@ def servers(mysql_url: str, kafka_url: str, mosquitto_url: str, monkeypatch: pyt
 
 
 def run(module: str, *arguments: str | Path) -> str:
-    done = subprocess.run([sys.executable, "-m", module, *arguments], capture_output=True, text=True, timeout=500)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    result = subprocess.run([sys.executable, "-m", module, *arguments], capture_output=True, text=True, timeout=500)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 @pytest.mark.timeout(360)
-def test_every_alarm_is_notified_once_and_in_order_whatever_buttons_are_pressed(
-    servers: Servers, tmp_path: Path
-) -> None:
+def test_every_alarm_is_notified_once_and_in_order_while_processes_are_killed(servers: Servers, tmp_path: Path) -> None:
     with (
         running(servers, tmp_path, devices=100) as system,
         served(system, Watch({})) as url,
         httpx.Client(base_url=url, headers={"X-Alarms": "1"}, timeout=60, trust_env=False) as page,
     ):
         assert "<canvas" in page.get("/").text
-        assert httpx.post(f"{url}/kill/relay", timeout=60, trust_env=False).is_client_error  # as another site would
+        assert httpx.post(f"{url}/kill/relay", timeout=60, trust_env=False).is_client_error  # a cross-site request
         page.post("/switch/twice").raise_for_status()
         warm_up(system)
         system.steer(alarms=100)
@@ -48,13 +46,13 @@ def test_every_alarm_is_notified_once_and_in_order_whatever_buttons_are_pressed(
         assert within(60, lambda: system.number("SELECT SUM(escalated) FROM decisions"))
         assert drain(system)
 
-        found, shown = account(system), page.get("/state").json()
-        assert found.holds, found
-        assert found.tallies["notification"].duplicates_delivered
-        assert found.tallies["escalations"].applied
-        assert shown["processes"]["service"]["done"] == found.tallies["service"].applied
-        assert shown["processes"]["service"]["restarts"]
-        _the_account_notices_forgery(system)
+        totals, state = account(system), page.get("/state").json()
+        assert totals.holds, totals
+        assert totals.tallies["notification"].duplicates_delivered
+        assert totals.tallies["escalations"].applied
+        assert state["processes"]["service"]["done"] == totals.tallies["service"].applied
+        assert state["processes"]["service"]["restarts"]
+        _assert_tampering_is_detected(system)
 
 
 def _wait_for_more_alarms(system: System) -> None:
@@ -62,46 +60,53 @@ def _wait_for_more_alarms(system: System) -> None:
     assert within(60, lambda: system.number("SELECT COUNT(*) FROM alarms") > before)
 
 
-def _the_account_notices_forgery(system: System) -> None:
+def _assert_tampering_is_detected(system: System) -> None:
     ((device,),) = system.rows("SELECT device FROM decisions WHERE escalated LIMIT 1")
     (first,), (second,) = system.rows(f"SELECT id FROM alarms WHERE device = {device} ORDER BY number LIMIT 2")
     system.world("INSERT INTO notified (id) VALUES (?)", first)
     system.world("UPDATE notified SET id = 'no alarm' WHERE id = ?", second)
     with system.engine.begin() as connection:
         connection.exec_driver_sql("UPDATE totals SET times = times + 1 ORDER BY device, state LIMIT 1")
-    found = account(system)
-    told = found.tallies["notification"]
-    assert (told.ghosts, told.losses, told.applied_twice, found.out_of_order) == (1, 1, 1, 1)
-    assert found.tallies["statistics"].applied_twice == 1
+    totals = account(system)
+    notifications = totals.tallies["notification"]
+    assert (notifications.ghosts, notifications.losses, notifications.applied_twice, totals.out_of_order) == (
+        1,
+        1,
+        1,
+        1,
+    )
+    assert totals.tallies["statistics"].applied_twice == 1
 
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-def test_a_storm_of_ten_thousand_alarms_is_told_in_groups_and_whole(servers: Servers, tmp_path: Path) -> None:
+def test_storm_of_ten_thousand_alarms_is_notified_completely_in_groups(servers: Servers, tmp_path: Path) -> None:
     with running(servers, tmp_path, devices=10_000) as system:
         warm_up(system)
         system.steer(storm=True)
         assert within(60, lambda: system.world("SELECT 1 FROM controls WHERE NOT storm"))
         assert drain(system)
-        found = account(system)
-        assert found.holds, found
-        assert found.tallies["rules"].applied >= 10_000
+        totals = account(system)
+        assert totals.holds, totals
+        assert totals.tallies["rules"].applied >= 10_000
         assert len(system.world("SELECT key FROM texts")) < 1_000
 
 
 @pytest.mark.long
 @pytest.mark.fault
 @pytest.mark.timeout(600)
-def test_the_account_holds_after_minutes_of_kills(servers: Servers, tmp_path: Path) -> None:
-    said = run("examples.alarms", "--kill", "--seconds", "120", "--out", tmp_path)
-    assert set(re.findall(r"kill -9 of (\w+)", said)) >= set(MODULES)
+def test_totals_are_correct_after_minutes_of_kills(servers: Servers, tmp_path: Path) -> None:
+    output = run("examples.alarms", "--kill", "--seconds", "120", "--out", tmp_path)
+    assert set(re.findall(r"kill -9 of (\w+)", output)) >= set(MODULES)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_the_telemetry_page_shows_that_the_outbox_writes_five_rows_a_reading(servers: Servers, tmp_path: Path) -> None:
+def test_telemetry_report_shows_that_the_outbox_writes_five_rows_per_reading(servers: Servers, tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     run("examples.alarms.experiment.telemetry", "--rates", "1000", "--seconds", "3", "--page", page)
-    past, through = (float(line.split("|")[5]) for line in page.read_text().splitlines() if "the outbox |" in line)
-    assert past < 4.9 <= through
+    direct_rows, outbox_rows = (
+        float(line.split("|")[5]) for line in page.read_text().splitlines() if "the outbox |" in line
+    )
+    assert direct_rows < 4.9 <= outbox_rows
     assert (tmp_path / "figures/telemetry-latency.svg").read_text().count("<polyline") == 2

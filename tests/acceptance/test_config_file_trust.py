@@ -1,4 +1,4 @@
-"""A pillarbox.toml that is only found in the working directory cannot run code, and must be the user's own."""
+"""A pillarbox.toml that is discovered in the working directory must belong to the user and cannot run code."""
 
 import os
 import sys
@@ -20,17 +20,17 @@ from tests.acceptance.shop import Shop
         '[retention]\narchive = "planted:archive"',
     ],
 )
-def test_a_file_that_was_not_named_cannot_run_code(settings: str, inline: Inline) -> None:
+def test_discovered_file_cannot_run_code(settings: str, inline: Inline) -> None:
     (inline.folder / "pillarbox.toml").write_text(settings)
     (inline.folder / "planted.py").write_text("open('ran', 'w').close()")
 
-    refused = inline.run("status")
+    result = inline.run("status")
 
     assert not (inline.folder / "ran").exists()
-    assert refused.says("PB-150", "would run code", "--config pillarbox.toml").code == 3
+    assert result.says("PB-150", "would run code", "--config pillarbox.toml").code == 3
 
 
-def test_a_named_file_can_run_code(shop: Shop, inline: Inline, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicitly_named_file_can_run_code(shop: Shop, inline: Inline, monkeypatch: pytest.MonkeyPatch) -> None:
     (inline.folder / "pillarbox.toml").write_text('database = "trusted_settings:url"')
     (inline.folder / "trusted_settings.py").write_text(f"url = {shop.database!r}")
     monkeypatch.syspath_prepend(inline.folder)
@@ -57,7 +57,7 @@ def test_a_file_of_another_user_is_refused(inline: Inline, monkeypatch: pytest.M
     file.write_text('broker = "kafka://127.0.0.1:1"')
     if os.geteuid() == 0:
         os.chown(file, 12345, -1)
-    else:  # only root can give a file away
+    else:  # only root can change a file's owner
         monkeypatch.setattr(os, "geteuid", lambda: file.stat().st_uid + 1)
 
     inline.run("config", "show").says("PB-150", "owned by another user")

@@ -12,7 +12,7 @@ MODULE = """
 
     consumer = Consumer(
         "stock", database={database!r}, broker={broker!r}, sources=["orders"],
-        settings=ConsumerSettings(shutdown_timeout={drain}),
+        settings=ConsumerSettings(shutdown_timeout={shutdown_timeout}),
     )
 
     @consumer.on("order.created")
@@ -22,39 +22,39 @@ MODULE = """
 """
 
 
-def module(cli: Cli, shop: Shop, *, seconds: float = 0, drain: float = 10) -> None:
-    text = MODULE.format(database=shop.database, broker=shop.broker, seconds=seconds, drain=drain)
+def write_consumer_module(cli: Cli, shop: Shop, *, seconds: float = 0, shutdown_timeout: float = 10) -> None:
+    text = MODULE.format(database=shop.database, broker=shop.broker, seconds=seconds, shutdown_timeout=shutdown_timeout)
     (cli.folder / "stock.py").write_text(textwrap.dedent(text), encoding="utf-8")
 
 
-def test_a_consumer_applies_what_the_relay_sent_and_ends_on_a_signal(cli: Cli, shop: Shop) -> None:
-    module(cli, shop)
+def test_consumer_applies_published_events_and_exits_on_sigterm(cli: Cli, shop: Shop) -> None:
+    write_consumer_module(cli, shop)
     shop.place(20)
     assert cli.run("relay", "--until-empty", env=shop.env).code == 0
     with cli.started("consume", "stock:consumer", "--json") as consumer:
         consumer.until(lambda: shop.rows("SELECT COUNT(*) FROM inbox_event WHERE consumer = 'stock'") == [(20,)])
         consumer.process.send_signal(signal.SIGTERM)
-        ended = consumer.ended()
-    assert ended.code == 0, ended.err
-    assert '"applied": 20' in ended.out
-    ended.says("consumer stock: reading orders")
+        result = consumer.ended()
+    assert result.code == 0, result.err
+    assert '"applied": 20' in result.out
+    result.says("consumer stock: reading orders")
 
 
-def test_a_handler_that_takes_too_long_is_rolled_back_and_the_exit_code_says_so(cli: Cli, shop: Shop) -> None:
-    module(cli, shop, seconds=30, drain=0.3)
+def test_handler_that_exceeds_the_shutdown_timeout_is_rolled_back_with_exit_code_1(cli: Cli, shop: Shop) -> None:
+    write_consumer_module(cli, shop, seconds=30, shutdown_timeout=0.3)
     shop.place(1)
     assert cli.run("relay", "--until-empty", env=shop.env).code == 0
     with cli.started("consume", "stock:consumer") as consumer:
         consumer.until(lambda: "applied 0" in consumer.out)
         consumer.process.send_signal(signal.SIGTERM)
-        ended = consumer.ended()
-    assert ended.code == 1
-    ended.says("rolled back")
+        result = consumer.ended()
+    assert result.code == 1
+    result.says("rolled back")
     assert shop.rows("SELECT COUNT(*) FROM inbox_event") == [(0,)]
 
 
-def test_a_thread_that_a_handler_left_does_not_keep_the_process(cli: Cli, shop: Shop) -> None:
-    module(cli, shop)
+def test_thread_started_by_a_handler_does_not_keep_the_process_alive(cli: Cli, shop: Shop) -> None:
+    write_consumer_module(cli, shop)
     text = (cli.folder / "stock.py").read_text(encoding="utf-8")
     text += "    import threading\n    threading.Thread(target=time.sleep, args=(600,), name='left').start()\n"
     text += "import pillarbox.cli.commands.consume as command\ncommand._WAIT_FOR_THREADS = 0.2\n"
@@ -64,21 +64,21 @@ def test_a_thread_that_a_handler_left_does_not_keep_the_process(cli: Cli, shop: 
     with cli.started("consume", "stock:consumer") as consumer:
         consumer.until(lambda: "applied 0" in consumer.out)
         consumer.process.send_signal(signal.SIGTERM)
-        ended = consumer.ended()
-    assert ended.code == 0
-    ended.says("are still running: left", "applied 1")
+        result = consumer.ended()
+    assert result.code == 0
+    result.says("are still running: left", "applied 1")
 
 
-def test_wrong_usage_ends_it_with_a_sentence(cli: Cli) -> None:
-    module(cli, Shop("nonsense", f"embedded:///{cli.folder / 'log.db'}"))
-    refused = cli.run("consume", "stock:consumer")
-    assert refused.code == 3, refused.err
-    refused.says("[PB-002]")
+def test_invalid_database_url_is_reported_without_a_traceback(cli: Cli) -> None:
+    write_consumer_module(cli, Shop("nonsense", f"embedded:///{cli.folder / 'log.db'}"))
+    result = cli.run("consume", "stock:consumer")
+    assert result.code == 3, result.err
+    result.says("[PB-002]")
 
 
 def test_a_consumer_that_is_started_before_its_tables_waits_for_them(cli: Cli, shop: Shop) -> None:
     inbox = "sqlite:///stock.db"
-    module(cli, Shop(inbox, shop.broker))
+    write_consumer_module(cli, Shop(inbox, shop.broker))
     shop.place(1)
     assert cli.run("relay", "--until-empty", env=shop.env).code == 0
     with cli.started("consume", "stock:consumer") as consumer:

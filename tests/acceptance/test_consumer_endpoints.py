@@ -8,12 +8,14 @@ from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.telemetry.metrics import CONSUMER_COUNTERS, metric_names
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop
-from tests.acceptance.test_consume_process import module
+from tests.acceptance.test_consume_process import write_consumer_module
 from tests.acceptance.test_relay_endpoints import ANYWHERE, get, metric
 
 
-def test_it_says_what_it_waits_for_becomes_ready_and_counts(cli: Cli, inline: Inline, shop: Shop) -> None:
-    module(cli, shop)
+def test_consumer_reports_why_it_is_not_ready_then_becomes_ready_and_counts_events(
+    cli: Cli, inline: Inline, shop: Shop
+) -> None:
+    write_consumer_module(cli, shop)
     shop.execute(
         "INSERT INTO inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
         " VALUES ('a', 'stock', 'one', 'charge', 'unknown', 1, '', '2020-01-01 00:00:00')"
@@ -29,14 +31,14 @@ def test_it_says_what_it_waits_for_becomes_ready_and_counts(cli: Cli, inline: In
         consumer.until(lambda: metric(consumer, "pillarbox_consumer_effects_in_doubt") == 1)
         assert get(consumer, "/ready")[0] == 200
         assert metric(consumer, "pillarbox_consumer_handler_seconds_count") == 20
-        shown = re.findall(r"^# TYPE (\w+)", get(consumer, "/metrics")[1], re.MULTILINE)
-        assert {name for name in metric_names() if name.startswith("pillarbox_consumer")} <= set(shown)
+        exported = re.findall(r"^# TYPE (\w+)", get(consumer, "/metrics")[1], re.MULTILINE)
+        assert {name for name in metric_names() if name.startswith("pillarbox_consumer")} <= set(exported)
         consumer.process.send_signal(signal.SIGTERM)
         assert consumer.ended().says().code == 0
 
 
-def test_a_bad_address_or_a_taken_port_ends_it_with_a_sentence(cli: Cli, inline: Inline, shop: Shop) -> None:
-    module(cli, shop)
+def test_invalid_address_and_used_port_are_reported_without_a_traceback(cli: Cli, inline: Inline, shop: Shop) -> None:
+    write_consumer_module(cli, shop)
     assert inline.run("consume", "stock:consumer", "--http", "9464").says("PB-001").code == 3
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"

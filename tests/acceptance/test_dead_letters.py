@@ -1,4 +1,4 @@
-"""`pillarbox dead-letters`: look at what was given up, and send it again under the same event id, on the record."""
+"""`pillarbox dead-letters` shows dead letters and replays them with the same event ID and an audit record."""
 
 import os
 import subprocess
@@ -10,12 +10,12 @@ from tests.acceptance.shop import Shop
 
 pytestmark = pytest.mark.matrix("each_case")
 
-Graves = tuple[Shop, dict[str, list[str]]]
+DeadLetters = tuple[Shop, dict[str, list[str]]]
 
 
 @pytest.fixture
-def graves(shop: Shop) -> Graves:
-    """Dead letters of three types."""
+def dead_letters(shop: Shop) -> DeadLetters:
+    """Create four dead letters for each of three event types. Return the shop and the event IDs by type."""
     ids = {
         name: shop.place(4, event_type=name, to=f"to-{name}") for name in ("order.created", "order.paid", "mail.sent")
     }
@@ -23,12 +23,12 @@ def graves(shop: Shop) -> Graves:
     return shop, ids
 
 
-def test_dead_letters_are_listed_in_pages_with_their_reason(inline: Inline, graves: Graves) -> None:
-    shop, ids = graves
+def test_dead_letters_are_listed_in_pages_with_their_reason(inline: Inline, dead_letters: DeadLetters) -> None:
+    shop, ids = dead_letters
     first = inline.run("dead-letters", "list", "--limit", "8", "--json", env=shop.env).json
     second = inline.run("dead-letters", "list", "--limit", "8", "--after", first["next"], "--json", env=shop.env).json
     letters = first["dead_letters"] + second["dead_letters"]
-    assert [one["event_id"] for one in letters] == [event_id for group in ids.values() for event_id in group]
+    assert [letter["event_id"] for letter in letters] == [event_id for group in ids.values() for event_id in group]
     assert second["next"] is None
     assert letters[0]["event_type"] == "order.created"
     assert letters[0]["destination"] == "to-order.created"
@@ -41,96 +41,96 @@ def test_dead_letters_are_listed_in_pages_with_their_reason(inline: Inline, grav
     assert inline.run("dead-letters", "list", "--error", "nonsense", env=shop.env).out == "No dead letters.\n"
 
 
-def test_show_prints_the_payload_and_the_history(inline: Inline, graves: Graves) -> None:
-    shop, ids = graves
-    one = ids["mail.sent"][2]
+def test_show_prints_the_payload_and_the_history(inline: Inline, dead_letters: DeadLetters) -> None:
+    shop, ids = dead_letters
+    event_id = ids["mail.sent"][2]
     assert (
-        inline.run("dead-letters", "replay", one, "--by", "anna", "--reason", "exchange made", env=shop.env).code == 0
+        inline.run("dead-letters", "replay", event_id, "--by", "anna", "--reason", "exchange made", env=shop.env).code
+        == 0
     )
     shop.kill_all("unroutable: still not there")
 
-    shown = inline.run("dead-letters", "show", one, "--json", env=shop.env).json
+    shown = inline.run("dead-letters", "show", event_id, "--json", env=shop.env).json
     assert shown["message"]["payload"] == '{"n":2}'
     assert shown["dead_letters"][0]["replays"] == 1
     assert shown["dead_letters"][0]["error"] == "unroutable: still not there"
     assert shown["replays"][0]["replayed_by"] == "anna"
     assert shown["replays"][0]["error"] == "unroutable: [bold] no such exchange"
 
-    text = inline.run("dead-letters", "show", one, env=shop.env).out
-    assert all(part in text for part in (one, '{"n":2}', "anna", "exchange made", "[bold]"))
+    text = inline.run("dead-letters", "show", event_id, env=shop.env).out
+    assert all(part in text for part in (event_id, '{"n":2}', "anna", "exchange made", "[bold]"))
 
-    refused = inline.run("dead-letters", "show", "0197c2a4-7a5e-7c1b-9d3e-0f6a1b2c3d4e", env=shop.env)
-    assert refused.code == 1
-    refused.says("[PB-050]", "pillarbox dead-letters list")
+    result = inline.run("dead-letters", "show", "0197c2a4-7a5e-7c1b-9d3e-0f6a1b2c3d4e", env=shop.env)
+    assert result.code == 1
+    result.says("[PB-050]", "pillarbox dead-letters list")
 
 
-def test_replaying_one_type_of_many_keeps_ids_and_leaves_the_others(inline: Inline, graves: Graves) -> None:
-    """C071: list, count first, replay by filter, audit entry, attempts reset."""
-    shop, ids = graves
-    counted = inline.run("dead-letters", "replay", "--type", "order.paid", "--dry-run", "--json", env=shop.env)
-    assert counted.json.items() >= {"matched": 4, "replayed": 0, "dry_run": True, "not_dead": []}.items()
+def test_replay_by_type_keeps_event_ids_and_leaves_other_types_alone(inline: Inline, dead_letters: DeadLetters) -> None:
+    shop, ids = dead_letters
+    dry_run = inline.run("dead-letters", "replay", "--type", "order.paid", "--dry-run", "--json", env=shop.env)
+    assert dry_run.json.items() >= {"matched": 4, "replayed": 0, "dry_run": True, "not_dead": []}.items()
 
-    done = inline.run(
+    result = inline.run(
         "dead-letters", "replay", "--type", "order.paid", "--yes", "--reason", "route fixed", env=shop.env
     )
-    assert done.code == 0
-    assert done.out == "4 of 4 dead letters will be sent again.\n"
+    assert result.code == 0
+    assert result.out == "4 of 4 dead letters will be sent again.\n"
 
     due = "FROM outbox_parked p JOIN outbox_event e ON e.id = p.id WHERE p.state = 'RETRY'"
-    assert shop.rows(f"SELECT e.event_id, p.attempts {due} ORDER BY e.id") == [(one, 0) for one in ids["order.paid"]]
+    assert shop.rows(f"SELECT e.event_id, p.attempts {due} ORDER BY e.id") == [
+        (event_id, 0) for event_id in ids["order.paid"]
+    ]
     assert len(shop.rows("SELECT 1 FROM outbox_parked WHERE state = 'DEAD'")) == 8
     audit = shop.rows("SELECT DISTINCT reason, attempts, error FROM outbox_replay")
     assert audit == [("route fixed", 3, "unroutable: [bold] no such exchange")]
     assert all("@" in str(by) for (by,) in shop.rows("SELECT replayed_by FROM outbox_replay"))
 
 
-def test_a_choice_is_confirmed_and_where_nobody_can_answer_that_is_a_usage_error(
-    inline: Inline, graves: Graves
-) -> None:
-    shop, _ = graves
-    refused = inline.run("dead-letters", "replay", "--all", env=shop.env)
-    assert refused.code == 2
-    refused.says("12 dead letters match", "--yes")
+def test_bulk_replay_without_a_terminal_requires_yes(inline: Inline, dead_letters: DeadLetters) -> None:
+    shop, _ = dead_letters
+    result = inline.run("dead-letters", "replay", "--all", env=shop.env)
+    assert result.code == 2
+    result.says("12 dead letters match", "--yes")
     assert shop.rows("SELECT 1 FROM outbox_replay") == []
 
 
 @pytest.mark.parametrize("arguments", [[], ["--all", "--type", "x"], ["some-id", "--all"]], ids=" ".join)
-def test_ids_filters_and_all_are_three_different_ways_to_choose(
-    inline: Inline, shop: Shop, arguments: list[str]
-) -> None:
+def test_exactly_one_of_ids_filters_and_all_is_required(inline: Inline, shop: Shop, arguments: list[str]) -> None:
     assert inline.run("dead-letters", "replay", *arguments, env=shop.env).code == 2
 
 
-def test_ids_that_are_not_dead_are_named_and_the_others_replayed(inline: Inline, graves: Graves) -> None:
-    shop, ids = graves
-    one = ids["order.paid"][0]
-    done = inline.run("dead-letters", "replay", one, one, "not-an-id", env=shop.env)
-    assert done.code == 1
-    assert done.out == "1 of 1 dead letter will be sent again.\n"
-    done.says("not a dead letter: not-an-id (no such event)")
-
-
-def test_a_second_replay_says_what_became_of_the_first(inline: Inline, graves: Graves) -> None:
-    shop, ids = graves
-    one = ids["order.paid"][0]
-    inline.run("dead-letters", "replay", one, env=shop.env)
-    inline.run("dead-letters", "replay", one, env=shop.env).says(f"not a dead letter: {one} (retry)")
-    shop.send_all()
-    inline.run("dead-letters", "replay", one, env=shop.env).says(f"not a dead letter: {one} (sent)")
-
-
-def test_letters_without_an_event_can_only_be_buried_and_events_without_work_are_sent_again(
-    inline: Inline, graves: Graves
+def test_ids_that_are_not_dead_letters_are_reported_and_the_others_are_replayed(
+    inline: Inline, dead_letters: DeadLetters
 ) -> None:
-    shop, ids = graves
+    shop, ids = dead_letters
+    event_id = ids["order.paid"][0]
+    result = inline.run("dead-letters", "replay", event_id, event_id, "not-an-id", env=shop.env)
+    assert result.code == 1
+    assert result.out == "1 of 1 dead letter will be sent again.\n"
+    result.says("not a dead letter: not-an-id (no such event)")
+
+
+def test_second_replay_reports_the_current_state_of_the_event(inline: Inline, dead_letters: DeadLetters) -> None:
+    shop, ids = dead_letters
+    event_id = ids["order.paid"][0]
+    inline.run("dead-letters", "replay", event_id, env=shop.env)
+    inline.run("dead-letters", "replay", event_id, env=shop.env).says(f"not a dead letter: {event_id} (retry)")
+    shop.send_all()
+    inline.run("dead-letters", "replay", event_id, env=shop.env).says(f"not a dead letter: {event_id} (sent)")
+
+
+def test_dead_letter_without_an_event_can_only_be_discarded_and_an_orphan_can_be_replayed(
+    inline: Inline, dead_letters: DeadLetters
+) -> None:
+    shop, ids = dead_letters
     lost, kept = ids["order.paid"][:2]
-    number = shop.rows(f"SELECT id FROM outbox_event WHERE event_id = '{lost}'")[0][0]
+    row_id = shop.rows(f"SELECT id FROM outbox_event WHERE event_id = '{lost}'")[0][0]
     shop.execute(f"DELETE FROM outbox_event WHERE event_id = '{lost}'")
     shop.execute(f"DELETE FROM outbox_parked WHERE id = (SELECT id FROM outbox_event WHERE event_id = '{kept}')")
-    name = f"row:{number}"
-    refused = inline.run("dead-letters", "replay", name, env=shop.env)
-    assert refused.code == 1
-    refused.says(f"can only be discarded, because the event was deleted: {name}")
+    name = f"row:{row_id}"
+    result = inline.run("dead-letters", "replay", name, env=shop.env)
+    assert result.code == 1
+    result.says(f"can only be discarded, because the event was deleted: {name}")
     inline.run("dead-letters", "show", name, env=shop.env).says("PB-050", "is gone", f"dead-letters discard {name}")
     assert inline.run("dead-letters", "replay", kept, env=shop.env).out == "1 of 1 dead letter will be sent again.\n"
     assert (
@@ -139,19 +139,22 @@ def test_letters_without_an_event_can_only_be_buried_and_events_without_work_are
     )
 
 
-def test_when_nothing_matches_the_answer_is_no(inline: Inline, shop: Shop) -> None:
-    done = inline.run("dead-letters", "replay", "--all", "--yes", env=shop.env)
-    assert (done.code, done.out) == (1, "No dead letter matches.\n")
+def test_replay_without_matches_exits_with_1(inline: Inline, shop: Shop) -> None:
+    result = inline.run("dead-letters", "replay", "--all", "--yes", env=shop.env)
+    assert (result.code, result.out) == (1, "No dead letter matches.\n")
 
 
 @pytest.mark.parametrize("database_name", ["mysql", "mariadb102", "postgres"], indirect=True)
-def test_replayed_letters_are_sent_by_the_next_relay_on_each_server(inline: Inline, database_url: str) -> None:
-    """C072: a replay is honoured at once, whatever relays died before."""
+def test_replayed_dead_letters_are_published_by_the_next_relay_on_each_server(
+    inline: Inline, database_url: str
+) -> None:
+    """A replay takes effect immediately, regardless of which relays owned the partitions before."""
     shop = Shop.made(database_url, f"embedded:///{inline.folder / 'log.db'}")
     shop.place(300)
     shop.kill_all()
     assert (
-        inline.run("dead-letters", "replay", "--error", "nobody wants", "--yes", "--rate", "0", env=shop.env).code == 0
+        inline.run("dead-letters", "replay", "--error", "no queue is bound", "--yes", "--rate", "0", env=shop.env).code
+        == 0
     )
     drained = inline.run("relay", "--until-empty", "--json", env=shop.env)
     assert (drained.code, drained.json["sent"], drained.json["remaining"]) == (0, 300, 0), drained.err
@@ -159,28 +162,28 @@ def test_replayed_letters_are_sent_by_the_next_relay_on_each_server(inline: Inli
 
 @pytest.mark.skipif(not hasattr(os, "openpty"), reason="pseudo-terminals: POSIX only")
 @pytest.mark.parametrize(("answer", "code", "left"), [(b"n\n", 1, 12), (b"y\n", 0, 0)])
-def test_on_a_terminal_it_asks_first_and_shows_its_progress(
-    graves: Graves, answer: bytes, code: int, left: int
+def test_replay_on_a_terminal_asks_for_confirmation_and_shows_progress(
+    dead_letters: DeadLetters, answer: bytes, code: int, remaining: int
 ) -> None:
-    shop, _ = graves
-    ours, theirs = os.openpty()
+    shop, _ = dead_letters
+    controller, terminal = os.openpty()
     with subprocess.Popen(
         [*COMMAND, "dead-letters", "replay", "--all"],
-        stdin=theirs,
-        stdout=theirs,
-        stderr=theirs,
+        stdin=terminal,
+        stdout=terminal,
+        stderr=terminal,
         env=environment(shop.env),
     ) as process:
-        os.close(theirs)
-        os.write(ours, answer)
-        said = b""
+        os.close(terminal)
+        os.write(controller, answer)
+        output = b""
         try:
-            while chunk := os.read(ours, 4096):
-                said += chunk
-        except OSError:  # Linux: the other end was closed
+            while chunk := os.read(controller, 4096):
+                output += chunk
+        except OSError:  # raised on Linux when the other end is closed
             pass
         assert process.wait(20) == code
-    os.close(ours)
-    assert b"Replay 12 dead letters?" in said
-    assert (b"replaying" in said) == (code == 0)
-    assert len(shop.rows("SELECT 1 FROM outbox_parked WHERE state = 'DEAD'")) == left
+    os.close(controller)
+    assert b"Replay 12 dead letters?" in output
+    assert (b"replaying" in output) == (code == 0)
+    assert len(shop.rows("SELECT 1 FROM outbox_parked WHERE state = 'DEAD'")) == remaining

@@ -1,4 +1,4 @@
-"""The demo as a stranger runs it: real processes, real kills, and a verdict that can be trusted."""
+"""`pillarbox demo` as a new user runs it, with real processes that are really killed."""
 
 import json
 import os
@@ -18,7 +18,7 @@ from tests.waiting import wait_until
 
 
 def demo(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run the command; its own deadline is shorter than this one."""
+    """Run the demo. Its own timeout is shorter than the one used here."""
     return subprocess.run(
         [sys.executable, "-m", "pillarbox", "demo", *arguments],
         capture_output=True,
@@ -29,10 +29,10 @@ def demo(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.timeout(250)
-def test_the_demo_shows_ghosts_and_losses_of_the_naive_ways_and_none_of_the_outbox() -> None:
-    done = demo("--orders", "80", "--kills", "2", "--json")
-    assert done.returncode == 0, done.stderr[-2000:]
-    strategies = json.loads(done.stdout)["strategies"]
+def test_demo_shows_ghosts_and_losses_for_the_naive_strategies_but_not_for_the_outbox() -> None:
+    result = demo("--orders", "80", "--kills", "2", "--json")
+    assert result.returncode == 0, result.stderr[-2000:]
+    strategies = json.loads(result.stdout)["strategies"]
     assert strategies["inside"]["ghosts"] > 0
     assert strategies["after"]["losses"] > 0
     assert strategies["inside"]["applied_twice"] > 0
@@ -44,56 +44,56 @@ def test_the_demo_shows_ghosts_and_losses_of_the_naive_ways_and_none_of_the_outb
 
 
 @pytest.mark.timeout(150)
-def test_the_last_line_judges_the_outbox() -> None:
-    done = demo("--only", "outbox", "--orders", "20", "--kills", "0")
-    assert done.stdout.strip().splitlines()[-1] == "ghosts 0, losses 0, applied twice 0"
-    assert done.returncode == 0
+def test_last_line_summarizes_the_outbox_result() -> None:
+    result = demo("--only", "outbox", "--orders", "20", "--kills", "0")
+    assert result.stdout.strip().splitlines()[-1] == "ghosts 0, losses 0, applied twice 0"
+    assert result.returncode == 0
 
 
-def test_a_broker_that_the_demo_does_not_know_is_refused_in_one_sentence() -> None:
-    done = demo("--broker", "carrier-pigeon://loft")
-    assert done.returncode != 0
-    assert "PB-002" in done.stderr
-    assert "Traceback" not in done.stderr
+def test_unknown_broker_is_rejected_without_a_traceback() -> None:
+    result = demo("--broker", "carrier-pigeon://loft")
+    assert result.returncode != 0
+    assert "PB-002" in result.stderr
+    assert "Traceback" not in result.stderr
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 @pytest.mark.matrix("once")
-def test_a_demo_that_is_ended_leaves_no_process_and_no_file(tmp_path: Path, number: signal.Signals) -> None:
-    with a_running_demo(tmp_path) as (running, children):
-        running.send_signal(number)
+def test_interrupted_demo_leaves_no_processes_or_files(tmp_path: Path, signal_number: signal.Signals) -> None:
+    with running_demo(tmp_path) as (process, children):
+        process.send_signal(signal_number)
         time.sleep(0.05)
-        running.send_signal(number)  # impatience
-        assert running.wait(30) == 128 + number
+        running.send_signal(number)  # an impatient user sends it twice
+        assert process.wait(30) == 128 + signal_number
         wait_until(lambda: not any(map(is_alive, children)))
         assert list(tmp_path.iterdir()) == []
 
 
-def test_the_processes_of_a_demo_that_was_killed_end_with_it(tmp_path: Path) -> None:
-    with a_running_demo(tmp_path) as (running, children):
-        running.kill()
+def test_child_processes_exit_when_the_demo_is_killed(tmp_path: Path) -> None:
+    with running_demo(tmp_path) as (process, children):
+        process.kill()
         wait_until(lambda: not any(map(is_alive, children)))
 
 
-def test_without_a_temporary_folder_it_says_so(inline: Inline, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_temporary_folder_is_reported(inline: Inline, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", "/nonexistent")
-    refused = inline.run("demo", "--only", "outbox")
-    assert refused.code == 1
-    refused.says("error [PB-100]", "No such file or directory", "TMPDIR")
+    result = inline.run("demo", "--only", "outbox")
+    assert result.code == 1
+    result.says("error [PB-100]", "No such file or directory", "TMPDIR")
 
 
 @contextmanager
-def a_running_demo(folder: Path) -> Iterator[tuple[subprocess.Popen[bytes], list[int]]]:
-    """A demo that has started its three processes, whose temporary files go to ``folder``."""
+def running_demo(folder: Path) -> Iterator[tuple[subprocess.Popen[bytes], list[int]]]:
+    """Yield a demo process and its descendants once they have started. Temporary files go to ``folder``."""
     command = [sys.executable, "-m", "pillarbox", "demo", "--only", "outbox", "--kills", "0"]
     with subprocess.Popen(
         command, env=os.environ | {"TMPDIR": str(folder)}, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-    ) as running:
+    ) as process:
         try:
-            wait_until(lambda: len(descendants_of(running.pid)) == 4)  # with the fork server
-            yield running, descendants_of(running.pid)
+            wait_until(lambda: len(descendants_of(running.pid)) == 4)  # three services and the fork server
+            yield process, descendants_of(process.pid)
         finally:
-            running.kill()
+            process.kill()
 
 
 def descendants_of(pid: int) -> list[int]:

@@ -1,4 +1,4 @@
-"""`pillarbox doctor`: what it prints, how it ends, and what it makes of bad input and absent servers."""
+"""`pillarbox doctor`: its output, its exit codes, and how it handles invalid input and unavailable servers."""
 
 import re
 import socket
@@ -19,7 +19,7 @@ from tests.unit.lab.samples import ghosts, sample_run, surprise
 
 
 def verdicts(report: dict) -> dict[str, str]:
-    return {one["name"]: one["verdict"] for one in report["results"]}
+    return {check["name"]: check["verdict"] for check in report["results"]}
 
 
 def test_each_check_has_a_section_in_the_docs_and_each_checklist_point_has_one_check() -> None:
@@ -35,12 +35,12 @@ def test_every_declared_check_is_run() -> None:
     assert len(re.findall(r"^@check\(", sources, re.MULTILINE)) == len(set(CHECKS))
 
 
-def test_the_worst_is_printed_last_with_evidence_fix_and_reason(inline: Inline, shop: Shop) -> None:
-    done = inline.run("doctor", env=shop.env)
-    assert done.code == 1
-    assert all(f" {one.name}: " in done.out for one in CHECKS)
-    assert re.search(r"FAIL .*\n +found  no relay is running\n +fix  pillarbox relay\n +why  \w", done.out)
-    assert done.out.rindex("unknown  ") < done.out.index("FAIL")
+def test_failures_are_printed_last_with_evidence_fix_and_reason(inline: Inline, shop: Shop) -> None:
+    result = inline.run("doctor", env=shop.env)
+    assert result.code == 1
+    assert all(f" {check.name}: " in result.out for check in CHECKS)
+    assert re.search(r"FAIL .*\n +found  no relay is running\n +fix  pillarbox relay\n +why  \w", result.out)
+    assert result.out.rindex("unknown  ") < result.out.index("FAIL")
 
 
 @pytest.mark.parametrize(("name", "value"), [("JITTER", "false"), ("BASE", "60"), ("MAX_ATTEMPTS", "30000")])
@@ -52,7 +52,9 @@ def test_a_warning_has_its_own_exit_code(inline: Inline, shop: Shop, name: str, 
     )
 
 
-def test_a_lab_run_counts_unless_it_is_old_or_surprised(inline: Inline, shop: Shop, tmp_path: Path) -> None:
+def test_lab_report_passes_unless_it_is_old_or_has_unexpected_results(
+    inline: Inline, shop: Shop, tmp_path: Path
+) -> None:
     run = sample_run()
     for started, cell, code in ((time.time(), ghosts(), 0), (0.0, ghosts(), 7), (time.time(), surprise(), 7)):
         save_run(
@@ -76,37 +78,37 @@ def test_a_lab_run_counts_unless_it_is_old_or_surprised(inline: Inline, shop: Sh
     ],
 )
 def test_bad_input_is_refused(inline: Inline, shop: Shop, option: str, value: str, code: int) -> None:
-    done = inline.run("doctor", option, value, env=shop.env).says()
-    assert (done.code, done.out) == (code, "")
+    result = inline.run("doctor", option, value, env=shop.env).says()
+    assert (result.code, result.out) == (code, "")
 
 
 @pytest.mark.parametrize("scheme", ["postgresql", "mysql"])
-def test_a_database_that_is_away_is_named_once_and_nothing_passes(inline: Inline, scheme: str) -> None:
-    done = inline.run("doctor", "--database", f"{scheme}://shop:s3cret@127.0.0.1:1/shop").says()
-    assert (done.code, done.out.count("PB-004"), "s3cret" in done.out) == (4, 1, False)
-    assert re.search(r" 0 pass.*The report is partial", done.out)
+def test_unavailable_database_is_reported_once_and_no_check_passes(inline: Inline, scheme: str) -> None:
+    result = inline.run("doctor", "--database", f"{scheme}://shop:s3cret@127.0.0.1:1/shop").says()
+    assert (result.code, result.out.count("PB-004"), "s3cret" in result.out) == (4, 1, False)
+    assert re.search(r" 0 pass.*The report is partial", result.out)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("database", "broker"), [("postgresql", "kafka://{}"), ("mysql", "amqp://h?management=http://{}")]
 )
-def test_servers_that_listen_and_never_answer_are_waited_for_once(inline: Inline, database: str, broker: str) -> None:
+def test_unresponsive_servers_are_waited_for_only_once(inline: Inline, database: str, broker: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        there = f"127.0.0.1:{silent.getsockname()[1]}"
-        urls = ("--database", f"{database}://a@{there}/b", "--broker", broker.format(there))
-        done = inline.run("doctor", *urls, "--destination", "orders", "--json")
-    assert [one["code"] for one in done.json["errors"]] == ["PB-004", "PB-005"]  # and no PB-075
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        urls = ("--database", f"{database}://a@{address}/b", "--broker", broker.format(address))
+        result = inline.run("doctor", *urls, "--destination", "orders", "--json")
+    assert [error["code"] for error in result.json["errors"]] == ["PB-004", "PB-005"]  # and no PB-075
 
 
-def test_an_older_schema_leaves_what_needs_none_of_its_tables(inline: Inline, shop: Shop) -> None:
+def test_older_schema_does_not_affect_checks_that_do_not_use_its_tables(inline: Inline, shop: Shop) -> None:
     shop.execute("UPDATE outbox_meta SET schema_version = 2")
-    done = inline.run("doctor", "--json", env=shop.env)
-    assert (done.code, [one["code"] for one in done.json["errors"]]) == (5, ["PB-007"])
-    assert (verdicts(done.json)["relays"], verdicts(done.json)["inbox-unique-key"]) == ("unknown", "pass")
+    result = inline.run("doctor", "--json", env=shop.env)
+    assert (result.code, [error["code"] for error in result.json["errors"]]) == (5, ["PB-007"])
+    assert (verdicts(result.json)["relays"], verdicts(result.json)["inbox-unique-key"]) == ("unknown", "pass")
 
 
-def test_a_mistyped_file_is_not_made(inline: Inline, tmp_path: Path) -> None:
+def test_mistyped_sqlite_path_is_not_created(inline: Inline, tmp_path: Path) -> None:
     assert inline.run("doctor", "--database", "sqlite:///typo.db").code == 5
     assert not (tmp_path / "typo.db").exists()
 
@@ -114,14 +116,14 @@ def test_a_mistyped_file_is_not_made(inline: Inline, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("option", "code"), [("--timeout=1e-9", "PB-075"), ("--prometheus=http://127.0.0.1:1", "PB-076")]
 )
-def test_what_was_not_asked_or_not_answered_is_said(inline: Inline, shop: Shop, option: str, code: str) -> None:
-    done = inline.run("doctor", "--only", "backlog", option, "--json", env=shop.env)
-    assert (done.code, done.json["errors"][0]["code"], verdicts(done.json)) == (4, code, {"backlog": "unknown"})
+def test_skipped_and_unanswered_checks_are_reported(inline: Inline, shop: Shop, option: str, code: str) -> None:
+    result = inline.run("doctor", "--only", "backlog", option, "--json", env=shop.env)
+    assert (result.code, result.json["errors"][0]["code"], verdicts(result.json)) == (4, code, {"backlog": "unknown"})
 
 
-def test_the_shipped_alerts_are_what_the_doctor_looks_for() -> None:
+def test_shipped_alerts_match_the_alerts_that_the_doctor_expects() -> None:
     shipped = (ROOT / "deploy" / "alerts.yaml").read_text()
     assert all(
-        re.search(one.query_pattern, shipped) and one.metric in metric_names()
-        for one in (BACKLOG_ALERT, DEAD_LETTER_ALERT)
+        re.search(alert.query_pattern, shipped) and alert.metric in metric_names()
+        for alert in (BACKLOG_ALERT, DEAD_LETTER_ALERT)
     )

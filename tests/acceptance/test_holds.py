@@ -1,4 +1,4 @@
-"""`pillarbox holds` and `dead-letters discard`: a key behind a dead letter, and what an operator does about it."""
+"""`pillarbox holds` and `dead-letters discard` show and unblock a key that is held behind a dead letter."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.acceptance.shop import Shop
 
 
 class HeldShop(NamedTuple):
-    """The events of order 7: the first is dead, two wait behind it."""
+    """A shop with three events for order 7. The first is a dead letter, and the other two are held behind it."""
 
     shop: Shop
     ids: list[str]
@@ -26,8 +26,8 @@ class HeldShop(NamedTuple):
     def states(self) -> list[object]:
         return [row[0] for row in self.shop.rows("SELECT status FROM outbox_status ORDER BY id")]
 
-    def offsets(self) -> list[str]:
-        """The event ids as they stand in the log."""
+    def published_ids(self) -> list[str]:
+        """Return the event IDs in the order in which the broker stored them."""
         sql = "SELECT event_id FROM outbox_receipt JOIN outbox_event USING (id) ORDER BY broker_offset"
         return [str(row[0]) for row in self.shop.rows(sql)]
 
@@ -37,8 +37,8 @@ def held(shop: Shop) -> HeldShop:
     engine = relay_engine(shop.database)
     outbox = Outbox(bind=engine)
     with engine.begin() as connection:
-        drafts = [Event({"n": n}, type="order.created", aggregate=("order", 7)) for n in range(3)]
-        ids = [str(one.id) for one in outbox.add_all(connection, drafts, to="orders")]
+        events = [Event({"n": n}, type="order.created", aggregate=("order", 7)) for n in range(3)]
+        ids = [str(queued.id) for queued in outbox.add_all(connection, events, to="orders")]
     engine.dispose()
     key_hash, destination_hash = hash_of("7"), hash_of("orders")
     head = int(str(shop.rows("SELECT MIN(id) FROM outbox_event")[0][0]))
@@ -59,18 +59,18 @@ def held(shop: Shop) -> HeldShop:
 
 
 def drain(inline: Inline, shop: Shop) -> int:
-    done = inline.run("relay", "--until-empty", "--timeout", "30", "--json", env=shop.env)
-    return int(done.json["sent"])
+    result = inline.run("relay", "--until-empty", "--timeout", "30", "--json", env=shop.env)
+    return int(result.json["sent"])
 
 
-def test_what_is_held_shows_in_the_status_and_in_the_list_with_its_reason(inline: Inline, held: HeldShop) -> None:
+def test_holds_appear_in_status_and_in_the_list_with_their_reason(inline: Inline, held: HeldShop) -> None:
     counts = inline.run("status", "--json", env=held.env).json
     assert (counts["counts"]["HELD"], counts["counts"]["DEAD"], counts["waiting"]) == (2, 1, 2)
     assert "blocked by another event of their key or destination" in inline.run("status", env=held.env).out
-    found = inline.run("holds", "list", "--json", env=held.env).json
-    (one,) = found["holds"]
-    assert found["total"] == 1
-    assert {name: one[name] for name in ("key", "destination", "mode", "head_event_id", "waiting", "due_at")} == {
+    listing = inline.run("holds", "list", "--json", env=held.env).json
+    (hold,) = listing["holds"]
+    assert listing["total"] == 1
+    assert {name: hold[name] for name in ("key", "destination", "mode", "head_event_id", "waiting", "due_at")} == {
         "key": "7",
         "destination": "orders",
         "mode": "dead",
@@ -84,25 +84,24 @@ def test_what_is_held_shows_in_the_status_and_in_the_list_with_its_reason(inline
 
 
 def test_a_replayed_head_is_sent_first_and_the_others_follow_in_order(inline: Inline, held: HeldShop) -> None:
-    """C071, C072: the key goes on by the operator's word, and in order."""
     assert drain(inline, held.shop) == 0
     assert inline.run("dead-letters", "replay", held.ids[0], env=held.env).code == 0
     assert drain(inline, held.shop) == 3
-    assert held.offsets() == held.ids
+    assert held.published_ids() == held.ids
     assert inline.run("holds", "list", "--json", env=held.env).json["total"] == 0
 
 
-def test_released_the_others_overtake_the_dead_one(inline: Inline, held: HeldShop) -> None:
+def test_release_lets_later_events_overtake_the_dead_letter(inline: Inline, held: HeldShop) -> None:
     released = inline.run("holds", "release", "7", env=held.env)
     assert (released.code, released.out) == (0, "1 held key was released.\n")
-    listed = inline.run("holds", "list", env=held.env).out  # no relay has come by yet
+    listed = inline.run("holds", "list", env=held.env).out  # no relay has run yet
     assert "drain" in listed
     assert "released" in listed
     assert "unroutable" not in listed
     assert drain(inline, held.shop) == 2
     assert inline.run("holds", "list", env=held.env).out == "Nothing is held.\n"
     assert held.states() == ["DEAD", "SENT", "SENT"]
-    assert held.offsets() == held.ids[1:]
+    assert held.published_ids() == held.ids[1:]
 
 
 def test_a_whole_destination_is_released_at_once(inline: Inline, held: HeldShop) -> None:
@@ -113,12 +112,12 @@ def test_a_whole_destination_is_released_at_once(inline: Inline, held: HeldShop)
 
 
 @pytest.mark.parametrize("command", ["skip", "discard"])
-def test_skipped_or_buried_the_head_is_kept_for_the_record_and_the_others_go(
+def test_skip_and_discard_keep_the_head_for_auditing_and_unblock_later_events(
     inline: Inline, held: HeldShop, command: str
 ) -> None:
-    words = ("holds", "skip", "7") if command == "skip" else ("dead-letters", "discard", held.ids[0])
-    done = inline.run(*words, "--reason", "order was cancelled", "--by", "anna", env=held.env)
-    assert done.code == 0, done.err
+    arguments = ("holds", "skip", "7") if command == "skip" else ("dead-letters", "discard", held.ids[0])
+    result = inline.run(*arguments, "--reason", "order was cancelled", "--by", "anna", env=held.env)
+    assert result.code == 0, result.err
     assert drain(inline, held.shop) == 2
     assert held.states() == ["DISCARDED", "SENT", "SENT"]
     audit = held.shop.rows("SELECT replayed_by, reason, attempts, error FROM outbox_replay")
@@ -126,13 +125,13 @@ def test_skipped_or_buried_the_head_is_kept_for_the_record_and_the_others_go(
     assert "will never be published" in inline.run("status", env=held.env).out
     assert inline.run("dead-letters", "replay", held.ids[0], env=held.env).code == 1
     shown = inline.run("dead-letters", "show", held.ids[0], "--json", env=held.env).json
-    assert [one["state"] for one in shown["dead_letters"]] == ["DISCARDED"]
+    assert [letter["state"] for letter in shown["dead_letters"]] == ["DISCARDED"]
     assert shown["replays"][0]["replayed_by"] == "anna"
     assert "discarded" in inline.run("dead-letters", "show", held.ids[0], env=held.env).out
 
 
 @pytest.mark.parametrize(
-    ("words", "code"),
+    ("arguments", "code"),
     [
         (("holds", "release"), 2),
         (("holds", "release", "7", "--all", "--destination", "orders"), 2),
@@ -145,7 +144,7 @@ def test_skipped_or_buried_the_head_is_kept_for_the_record_and_the_others_go(
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else str(value),
 )
-def test_what_is_not_there_is_answered_with_no_and_what_makes_no_sense_refused(
-    inline: Inline, shop: Shop, words: tuple[str, ...], code: int
+def test_unknown_targets_exit_with_1_and_invalid_arguments_with_2(
+    inline: Inline, shop: Shop, arguments: tuple[str, ...], code: int
 ) -> None:
-    assert inline.run(*words, env=shop.env).code == code
+    assert inline.run(*arguments, env=shop.env).code == code

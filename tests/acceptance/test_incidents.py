@@ -1,4 +1,4 @@
-"""Each incident as it is lived on call: `status` names the cause, an alert rings, the printed commands cure it."""
+"""For each incident, `status` reports the cause, an alert fires, and the suggested commands resolve it."""
 
 import json
 import shlex
@@ -9,66 +9,74 @@ from typing import Any
 
 import pytest
 
-from tests.acceptance.incidents import INCIDENTS, Incident, Scene, consumers_poison, rows_deleted_by_hand, until
+from tests.acceptance.incidents import INCIDENTS, Incident, Scene, consumer_dead_letter, rows_deleted_by_hand, until
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.test_relay_endpoints import ANYWHERE, get
 from tests.prometheus import assert_rings
 
-QUICK = {(consumers_poison, "postgres"), (rows_deleted_by_hand, "mysql")}
+QUICK = {(consumer_dead_letter, "postgres"), (rows_deleted_by_hand, "mysql")}
 
 
 @pytest.mark.services
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    ("play", "database"),
+    ("cause_incident", "database"),
     [
-        pytest.param(play, database, marks=() if (play, database) in QUICK else pytest.mark.long)
-        for play in INCIDENTS
+        pytest.param(cause_incident, database, marks=() if (cause_incident, database) in QUICK else pytest.mark.long)
+        for cause_incident in INCIDENTS
         for database in ("postgres", "mysql")
     ],
 )
-def test_it_is_named_rings_and_is_cured(
-    play: Callable[[Scene], Incident], database: str, request: pytest.FixtureRequest, cli: Cli, inline: Inline
+def test_incident_is_diagnosed_alerted_and_resolved(
+    cause_incident: Callable[[Scene], Incident], database: str, request: pytest.FixtureRequest, cli: Cli, inline: Inline
 ) -> None:
-    seen: list[dict[str, Any]] = []
+    latest_findings: list[dict[str, Any]] = []
 
-    def findings(says: str = "") -> list[dict[str, Any]]:
+    def findings(expected_text: str = "") -> list[dict[str, Any]]:
         scene.supervise()
-        seen[:] = inline.run("status", "--json", env=scene.shop.env).json["findings"]
-        return [one for one in seen if not says or (one["cause"] == incident.cause and says in json.dumps(one))]
+        latest_findings[:] = inline.run("status", "--json", env=scene.shop.env).json["findings"]
+        return [
+            item
+            for item in latest_findings
+            if not expected_text or (item["cause"] == incident.cause and expected_text in json.dumps(item))
+        ]
 
     with ExitStack() as stack:
-        stack.callback(lambda: print(seen, *(one.err[-1500:] for one in scene.relays[-1:] if seen)))
+        stack.callback(
+            lambda: print(latest_findings, *(relay.err[-1500:] for relay in scene.relays[-1:] if latest_findings))
+        )
         scene = Scene(request, database, cli, stack)
-        incident, began = play(scene), time.monotonic()
-        until(lambda: findings(incident.says), incident.cause, 60)
-        took, finding = time.monotonic() - began, findings(incident.says)[0]
-        shown = inline.run("status", env=scene.shop.env).out
+        incident, started_at = cause_incident(scene), time.monotonic()
+        until(lambda: findings(incident.expected_text), incident.cause, 60)
+        seconds, finding = time.monotonic() - started_at, findings(incident.expected_text)[0]
+        status_text = inline.run("status", env=scene.shop.env).out
 
-        watch = scene.start("metrics", *ANYWHERE)
-        watch.wait_for(incident.cause, 60)
-        assert incident.cause in get(watch, "/ready")[1]
-        assert_rings(get(watch, "/metrics")[1], [incident.cause], cli.folder)
+        exporter = scene.start("metrics", *ANYWHERE)
+        exporter.wait_for(incident.cause, 60)
+        assert incident.cause in get(exporter, "/ready")[1]
+        assert_rings(get(exporter, "/metrics")[1], [incident.cause], cli.folder)
 
-        incident.mend()
-        for one in (
-            [it for it in findings() if it["cause"] == "dead-letters"] if incident.cause == "crash-loop" else [finding]
-        ):
-            for line in one["commands"]:
-                follow(scene, inline, line)
+        incident.fix()
+        if incident.cause == "crash-loop":
+            to_resolve = [item for item in findings() if item["cause"] == "dead-letters"]
+        else:
+            to_resolve = [finding]
+        for item in to_resolve:
+            for line in item["commands"]:
+                run_suggested_command(scene, inline, line)
         scene.add(5)
-        until(lambda: not scene.count("outbox_status WHERE status <> 'SENT'") and not findings(), "the cure")
-    print(f"named after {took:.1f} s\n{shown}")
+        until(lambda: not scene.count("outbox_status WHERE status <> 'SENT'") and not findings(), "recovery")
+    print(f"diagnosed after {seconds:.1f} s\n{status_text}")
 
 
-def follow(scene: Scene, inline: Inline, line: str) -> None:
-    _, *words = shlex.split(line)
-    if words == ["relay"]:
+def run_suggested_command(scene: Scene, inline: Inline, line: str) -> None:
+    _, *arguments = shlex.split(line)
+    if arguments == ["relay"]:
         scene.start_relay()
-    elif words[0] == "reconcile":
-        found = inline.run(*words, "--inbox", scene.inbox, "--json", env=scene.shop.env).json
-        assert found["found"]["ghost"] == scene.ghosts, found
+    elif arguments[0] == "reconcile":
+        report = inline.run(*arguments, "--inbox", scene.inbox, "--json", env=scene.shop.env).json
+        assert report["found"]["ghost"] == scene.ghosts, report
     else:
-        asks = "replay" in words
-        done = inline.run(*words, *["--yes"] * asks, env=scene.shop.env)
-        assert done.code == 0 or (words == ["doctor"] and done.out), done
+        needs_confirmation = "replay" in arguments
+        result = inline.run(*arguments, *["--yes"] * needs_confirmation, env=scene.shop.env)
+        assert result.code == 0 or (arguments == ["doctor"] and result.out), result

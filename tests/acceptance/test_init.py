@@ -1,4 +1,4 @@
-"""`pillarbox init`: creates, migrates, prints."""
+"""`pillarbox init` creates and migrates the tables, or prints the SQL for that."""
 
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -21,7 +21,7 @@ def tables(url: str) -> set[str]:
         engine.dispose()
 
 
-def test_init_says_what_it_did_and_the_second_time_that_nothing_was_to_do(inline: Inline, database_url: str) -> None:
+def test_init_reports_what_it_created_and_does_nothing_the_second_time(inline: Inline, database_url: str) -> None:
     first = inline.run("init", env={"PILLARBOX_DATABASE": database_url})
     assert first.code == 0, first.err
     assert "Created the outbox" in first.out
@@ -33,7 +33,7 @@ def test_init_says_what_it_did_and_the_second_time_that_nothing_was_to_do(inline
     assert all("up to date" in sentence for sentence in second.json["done"])
 
 
-def test_init_of_a_consumers_database_makes_only_the_inbox(inline: Inline, sqlite_url: str) -> None:
+def test_init_part_inbox_creates_only_the_inbox(inline: Inline, sqlite_url: str) -> None:
     assert inline.run("init", "--part", "inbox", "--database", sqlite_url).code == 0
     assert "inbox_event" in tables(sqlite_url)
     assert not any(name.startswith("outbox") for name in tables(sqlite_url))
@@ -57,24 +57,24 @@ def test_init_sql_takes_the_dialect_from_the_url_and_does_not_connect(inline: In
 
 
 @pytest.mark.parametrize("database_name", ["sqlite", "mysql"], indirect=True)
-def test_two_inits_at_once_both_succeed_and_one_of_them_created(cli: Cli, database_url: str) -> None:
+def test_concurrent_inits_both_succeed_and_only_one_creates_the_tables(cli: Cli, database_url: str) -> None:
     with ThreadPoolExecutor(2) as pool:
-        done = list(pool.map(lambda _: cli.run("init", env={"PILLARBOX_DATABASE": database_url}), range(2)))
-    assert [one.code for one in done] == [0, 0], [one.err for one in done]
-    assert sum("Created the outbox" in one.out for one in done) == 1
+        results = list(pool.map(lambda _: cli.run("init", env={"PILLARBOX_DATABASE": database_url}), range(2)))
+    assert [result.code for result in results] == [0, 0], [result.err for result in results]
+    assert sum("Created the outbox" in result.out for result in results) == 1
 
 
 def test_tables_of_an_earlier_checkout_are_refused_with_instructions(inline: Inline, sqlite_url: str) -> None:
     env = {"PILLARBOX_DATABASE": sqlite_url}
     create_tables_of_earlier_checkout(sqlite_url)
     before = tables(sqlite_url)
-    refused = inline.run("init", env=env)
-    assert (refused.code, "Drain it first" in refused.err) == (5, True)
+    result = inline.run("init", env=env)
+    assert (result.code, "Drain it first" in result.err) == (5, True)
     assert inline.run("status", env=env).code == 5
     assert tables(sqlite_url) == before
 
 
-def test_a_migration_alone_can_be_printed_and_options_that_do_not_fit_are_refused(
+def test_since_prints_only_later_migrations_and_requires_sql(
     inline: Inline, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     add_second_revision(monkeypatch, tmp_path)

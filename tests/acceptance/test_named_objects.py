@@ -1,4 +1,4 @@
-"""`module:attribute` in place of a URL: the commands use what the application has."""
+"""Commands accept `module:attribute` instead of a URL, and then use the application's own object."""
 
 from pathlib import Path
 
@@ -39,29 +39,29 @@ class Webhook:
 
 @pytest.fixture
 def application(shop: Shop, tmp_path: Path) -> str:
-    """The name of a module that no other test has imported."""
+    """Write the application module and return its name, which is unique so that no import is cached."""
     name = f"shop_{tmp_path.name}"
     (tmp_path / f"{name}.py").write_text(APPLICATION.format(database=shop.database), encoding="utf-8")
     return name
 
 
-@pytest.mark.parametrize("what", ["engine", "asynchronous", "url", "text", "connect"])
-def test_a_command_takes_whatever_the_application_has_of_its_database(
-    shop: Shop, inline: Inline, application: str, what: str
+@pytest.mark.parametrize("attribute", ["engine", "asynchronous", "url", "text", "connect"])
+def test_database_can_be_an_engine_a_url_a_string_or_a_factory(
+    shop: Shop, inline: Inline, application: str, attribute: str
 ) -> None:
     shop.place(3)
-    assert inline.run("status", "--database", f"{application}:{what}", "--json").json["waiting"] == 3
+    assert inline.run("status", "--database", f"{application}:{attribute}", "--json").json["waiting"] == 3
 
 
-def test_a_relay_process_sends_by_the_applications_engine_and_publisher(
+def test_relay_uses_the_engine_and_publisher_of_the_application(
     shop: Shop, cli: Cli, application: str, tmp_path: Path
 ) -> None:
     ids = shop.place(3)
-    names = {"PILLARBOX_DATABASE": f"{application}:engine", "PILLARBOX_BROKER": f"{application}:Webhook"}
-    assert cli.run("relay", "--until-empty", env=names).code == 0
+    env = {"PILLARBOX_DATABASE": f"{application}:engine", "PILLARBOX_BROKER": f"{application}:Webhook"}
+    assert cli.run("relay", "--until-empty", env=env).code == 0
     assert sorted((tmp_path / "posted").read_text().split()) == sorted(ids)
 
 
-def test_PB_051_a_name_that_leads_to_something_else_says_what_it_found(inline: Inline, application: str) -> None:
+def test_missing_attribute_and_wrong_type_are_reported(inline: Inline, application: str) -> None:
     inline.run("status", "--database", f"{application}:number").says("PB-051", "is a int, not an engine or URL")
     inline.run("status", "--database", f"{application}:none").says("PB-051", "has no attribute")

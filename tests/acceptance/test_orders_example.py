@@ -1,4 +1,4 @@
-"""The example of orders and stock, as its README starts it: real services, killed under load, and then the balance."""
+"""The orders example, started as its README describes. Its services are killed under load, then the totals are checked."""
 
 import os
 import re
@@ -13,27 +13,27 @@ from tests.docs.test_documentation import ROOT
 def test_orders_and_stock_agree_after_kills(
     mysql_url: str, postgres_url: str, rabbitmq_url: str, tmp_path: Path
 ) -> None:
-    """150 orders, some without stock, some that fail in their own transaction, and each process is killed."""
-    places = {"ORDERS_DATABASE": mysql_url, "STOCK_DATABASE": postgres_url, "ORDERS_BROKER": rabbitmq_url}
+    """Place 150 orders, of which some are out of stock and some roll back, and kill each process once."""
+    urls = {"ORDERS_DATABASE": mysql_url, "STOCK_DATABASE": postgres_url, "ORDERS_BROKER": rabbitmq_url}
     load = ["--orders", "150", "--rate", "25", "--short", "0.2", "--refused", "0.1"]
-    fire = ["--kills", "3", "--kill-every", "1.5"]
-    done = subprocess.run(
-        [sys.executable, "-m", "examples.orders", *load, *fire, "--out", str(tmp_path)],
+    kills = ["--kills", "3", "--kill-every", "1.5"]
+    result = subprocess.run(
+        [sys.executable, "-m", "examples.orders", *load, *kills, "--out", str(tmp_path)],
         cwd=ROOT,
-        env=environment({**os.environ, **places}),
+        env=environment({**os.environ, **urls}),
         capture_output=True,
         text=True,
         timeout=110,
         check=False,
     )
-    found = {name.strip(): value for name, value in re.findall(r"^(.+?) {2,}([\d.]+)$", done.stdout, re.MULTILINE)}
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert (found["ghosts"], found["lost"], found["reserved twice"], found["wrong in another way"]) == ("0",) * 4
-    accepted, refused = int(found["orders accepted"]), int(found["refused by their own transaction (voucher)"])
-    cancelled = int(found["cancelled, no stock"])
+    totals = {name.strip(): value for name, value in re.findall(r"^(.+?) {2,}([\d.]+)$", result.stdout, re.MULTILINE)}
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert (totals["ghosts"], totals["lost"], totals["reserved twice"], totals["wrong in another way"]) == ("0",) * 4
+    accepted, refused = int(totals["orders accepted"]), int(totals["refused by their own transaction (voucher)"])
+    cancelled = int(totals["cancelled, no stock"])
     assert accepted + refused == 150
     assert refused > 0
     assert cancelled > 0
-    assert int(found["confirmed"]) + cancelled == accepted
-    assert {found[f"kill -9 of {name}"] for name in ("orders", "decisions", "stock")} == {"1"}
+    assert int(totals["confirmed"]) + cancelled == accepted
+    assert {totals[f"kill -9 of {name}"] for name in ("orders", "decisions", "stock")} == {"1"}
     assert "<polyline" in (tmp_path / "backlog.svg").read_text()

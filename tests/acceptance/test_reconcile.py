@@ -1,4 +1,4 @@
-"""`pillarbox reconcile` finds each planted fault and nothing else, and its file repairs what can be repaired."""
+"""`pillarbox reconcile` finds exactly the injected inconsistencies, and its output file can be used to repair them."""
 
 import json
 import subprocess
@@ -21,8 +21,8 @@ from tests.acceptance.planted import KAFKA, PAIRS, QUERIES, RABBITMQ, World
 from tests.acceptance.processes import COMMAND, Cli, environment
 from tests.acceptance.shop import Shop
 
-ALL = ("reconcile", *QUERIES, "--grace", "0", "--since", "1d", "--out", "found")
-MEASURED = """
+RECONCILE_ALL = ("reconcile", *QUERIES, "--grace", "0", "--since", "1d", "--out", "found")
+MEASURE_RESOURCES = """
 import resource, subprocess, sys
 subprocess.run(sys.argv[1:])
 used = resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -31,41 +31,43 @@ print(used.ru_maxrss // 1024, used.ru_utime + used.ru_stime)
 
 
 @pytest.mark.parametrize("world", PAIRS, indirect=True)
-def test_each_planted_fault_is_found_and_the_file_repairs_once(world: World) -> None:
-    planted = world.plant(40)
-    done = world.run(*ALL)
-    assert (done.code, world.lines("found")) == (1, world.visible(planted)), done
-    assert "2 in flight" in done.out
-    assert "pillarbox requeue --file found" in done.out
+def test_each_injected_inconsistency_is_found_and_repaired_once(world: World) -> None:
+    injected = world.plant(40)
+    result = world.run(*RECONCILE_ALL)
+    assert (result.code, world.lines("found")) == (1, world.visible(injected)), result
+    assert "2 in flight" in result.out
+    assert "pillarbox requeue --file found" in result.out
     if not world.shop.broker.startswith("amqp"):
-        assert world.run("trace", planted["lost"], "--json").json["verdict"]["name"] == "lost"
+        assert world.run("trace", injected["lost"], "--json").json["verdict"]["name"] == "lost"
 
     requeue = ("requeue", "--file", "found", "--unapplied", "--json")
     assert world.run(*requeue).json["requeued"] == 4
     assert world.run("dead-letters", "replay", "--file", "found", "--yes", "--json").json["replayed"] == 1
     world.relay()
     assert world.run(*requeue).json["requeued"] == 0
-    assert not {"orphan", "dead", "lost"} & world.run(*ALL, "--json").json["found"].keys()
+    assert not {"orphan", "dead", "lost"} & world.run(*RECONCILE_ALL, "--json").json["found"].keys()
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("world", [KAFKA, RABBITMQ], indirect=True)
-def test_they_are_found_among_a_million_in_little_memory_and_across_a_kill(world: World, cli: Cli) -> None:
-    planted, work = world.plant(1_000_000), cli.folder / "found.work"
-    arguments, began = (*ALL, "--timeout", "600", "--json"), time.monotonic()
+def test_inconsistencies_are_found_among_a_million_events_in_bounded_memory_after_a_kill(
+    world: World, cli: Cli
+) -> None:
+    injected, work_file = world.plant(1_000_000), cli.folder / "found.work"
+    arguments, started_at = (*RECONCILE_ALL, "--timeout", "600", "--json"), time.monotonic()
     with cli.started(*arguments, env=world.shop.env) as killed:
-        killed.until(lambda: work.exists() and work.stat().st_size > 10_000_000, timeout=600)
+        killed.until(lambda: work_file.exists() and work_file.stat().st_size > 10_000_000, timeout=600)
         killed.process.kill()
-    command = [sys.executable, "-c", MEASURED, *COMMAND, *arguments, "--resume"]
+    command = [sys.executable, "-c", MEASURE_RESOURCES, *COMMAND, *arguments, "--resume"]
     report, used = subprocess.check_output(command, cwd=cli.folder, env=environment(world.shop.env)).splitlines()
-    print(f"{time.monotonic() - began:.0f} s; MiB and CPU seconds: {used.decode()}; {report.decode()}")
-    assert world.lines("found") == world.visible(planted)
+    print(f"{time.monotonic() - started_at:.0f} s; MiB and CPU seconds: {used.decode()}; {report.decode()}")
+    assert world.lines("found") == world.visible(injected)
     assert json.loads(report)["read"]["outbox"] == 1_000_011
     assert int(used.split()[0]) < 300
 
 
-def test_a_run_that_is_ended_after_every_batch_comes_to_the_same_end(
+def test_run_that_is_interrupted_after_every_batch_gives_the_same_result(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "FIRST_WINDOW_SIZE", 10)
@@ -75,20 +77,24 @@ def test_a_run_that_is_ended_after_every_batch_comes_to_the_same_end(
     def interrupt(rows: int) -> None:
         raise KeyboardInterrupt
 
-    with open_systems({"outbox": Config(database=world.shop.database, broker=world.shop.broker)}) as places:
-        run = partial(reconcile, places, Scope(grace=0), world.inline.folder / "found")
-        whole, resumed, ended = run(), None, 0
+    with open_systems({"outbox": Config(database=world.shop.database, broker=world.shop.broker)}) as systems:
+        run = partial(reconcile, systems, Scope(grace=0), world.inline.folder / "found")
+        uninterrupted, resumed, interruptions = run(), None, 0
         while resumed is None:
             try:
-                resumed = run(resume=ended > 0, on_progress=interrupt)
+                resumed = run(resume=interruptions > 0, on_progress=interrupt)
             except KeyboardInterrupt:
-                ended += 1
-    assert ended > 8
-    assert (resumed.read, resumed.found, resumed.examples) == (whole.read, whole.found, whole.examples)
-    assert [one.name for one in world.inline.folder.glob("found*")] == ["found"]
+                interruptions += 1
+    assert interruptions > 8
+    assert (resumed.read, resumed.found, resumed.examples) == (
+        uninterrupted.read,
+        uninterrupted.found,
+        uninterrupted.examples,
+    )
+    assert [path.name for path in world.inline.folder.glob("found*")] == ["found"]
 
 
-def test_after_a_restore_the_ghosts_are_found_though_no_event_of_that_hour_is_left(world: World) -> None:
+def test_ghosts_are_found_after_a_restore_that_left_no_event_in_the_time_range(world: World) -> None:
     world.order(10)
     world.relay()
     world.sql("DELETE FROM outbox_event WHERE id > 3", "DELETE FROM outbox_receipt WHERE id > 3")
@@ -96,7 +102,7 @@ def test_after_a_restore_the_ghosts_are_found_though_no_event_of_that_hour_is_le
     assert world.run("reconcile", "--since", "1h", "--json").json["found"] == {"ghost": 7}
 
 
-def test_pruned_events_marks_by_key_and_events_of_another_outbox_are_no_ghosts(world: World) -> None:
+def test_pruned_events_records_by_key_and_events_of_another_outbox_are_not_ghosts(world: World) -> None:
     world.order(5)
     world.relay()
     other = Shop.made(world.shop.database, world.shop.broker, "billing_")
@@ -111,11 +117,11 @@ def test_pruned_events_marks_by_key_and_events_of_another_outbox_are_no_ghosts(w
         f'[outboxes.shop]\ndatabase = "{other.database}"\n'
         f'[outboxes.billing]\ndatabase = "{other.database}"\ntable_prefix = "billing_"\n'
     )
-    done = world.run("reconcile", "--outbox", "shop", "--json")
-    assert (done.code, done.json["benign"]) == (0, {"maybe_pruned": 5, "in_flight": 1})
+    result = world.run("reconcile", "--outbox", "shop", "--json")
+    assert (result.code, result.json["benign"]) == (0, {"maybe_pruned": 5, "in_flight": 1})
 
 
-def test_a_consumer_is_to_apply_the_types_that_it_knows_and_has_time_for_it(world: World) -> None:
+def test_consumer_is_behind_only_for_its_own_event_types_and_after_the_grace_period(world: World) -> None:
     world.order(2)
     world.relay()
     world.mark_all()
@@ -128,39 +134,39 @@ def test_a_consumer_is_to_apply_the_types_that_it_knows_and_has_time_for_it(worl
 
 
 @pytest.mark.parametrize("world", [KAFKA], indirect=True)
-def test_what_retention_has_removed_is_not_lost(world: World, kafka_admin: AdminClient) -> None:
+def test_messages_removed_by_broker_retention_are_not_reported_as_lost(world: World, kafka_admin: AdminClient) -> None:
     ids = world.order(5, "one key")
     world.relay()
     ((partition,),) = world.shop.rows("SELECT DISTINCT broker_partition FROM outbox_receipt")
     for removed in kafka_admin.delete_records([TopicPartition(world.topic, partition, 3)]).values():
         removed.result(60)
-    done = world.run("reconcile", "--json")
-    assert (done.code, done.json["benign"]) == (0, {"expired": 3})
+    result = world.run("reconcile", "--json")
+    assert (result.code, result.json["benign"]) == (0, {"expired": 3})
     assert "removed by retention" in world.run("trace", ids[0], "--timeout", "30").out
 
 
-def test_a_place_that_is_away_is_named_nothing_is_guessed_and_it_is_asked_again(world: World) -> None:
+def test_unavailable_system_is_reported_and_read_when_the_run_is_resumed(world: World) -> None:
     world.order(3)
     world.relay()
     log = world.inline.folder / "log.db"
-    away = log.rename(log.with_name("away"))
+    moved_log = log.rename(log.with_name("away"))
     partial_answer = world.run("reconcile", "--out", "found")
     assert (partial_answer.code, world.lines("found")) == (4, [])
     assert "UNAVAILABLE: topic orders" in partial_answer.out
-    away.rename(log)
+    moved_log.rename(log)
     world.run("reconcile", "--out", "found", "--resume", "--since", "2h").says("PB-078", "other options")
     assert world.run("reconcile", "--out", "found", "--resume", "--json").json["read"] == {"outbox": 3, "broker": 3}
     world.run("reconcile", "--out", "found", "--resume").says("PB-078", "nothing to resume")
     world.run("reconcile", "--out", "no/such/folder").says("PB-078")
 
 
-def test_ghosts_are_found_in_another_database_but_not_at_consumers_of_other_services(world: World) -> None:
+def test_ghosts_are_found_in_a_separate_inbox_except_for_consumers_of_other_outboxes(world: World) -> None:
     (old,) = world.order(1)
     world.relay()
     world.sql("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00'")
-    theirs, ghost = Shop.made(f"sqlite:///{world.inline.folder / 'stock.db'}", ""), str(world.ids.new())
+    stock, ghost = Shop.made(f"sqlite:///{world.inline.folder / 'stock.db'}", ""), str(world.ids.new())
     for consumer, event_id in (("stock", old), ("stock", ghost), ("mail", world.ids.new())):
-        theirs.execute(f"INSERT INTO inbox_event VALUES ('{consumer}', '{event_id}', datetime('now'))")
-    done = world.run("reconcile", "--inbox", theirs.database, "--out", "found", "--json")
-    assert (world.lines("found"), done.json["benign"]) == ([("ghost", ghost)], {"other_outbox": 1})
-    assert "lost in a restore" in world.run("trace", ghost, "--inbox", theirs.database).out
+        stock.execute(f"INSERT INTO inbox_event VALUES ('{consumer}', '{event_id}', datetime('now'))")
+    result = world.run("reconcile", "--inbox", stock.database, "--out", "found", "--json")
+    assert (world.lines("found"), result.json["benign"]) == ([("ghost", ghost)], {"other_outbox": 1})
+    assert "lost in a restore" in world.run("trace", ghost, "--inbox", stock.database).out

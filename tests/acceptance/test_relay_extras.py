@@ -1,4 +1,4 @@
-"""What a relay process does beside sending: listening on PostgreSQL, pruning by the way."""
+"""Optional features of the relay process: PostgreSQL LISTEN, pruning, and routing to several destinations."""
 
 import re
 import signal
@@ -21,14 +21,12 @@ def sent(shop: Shop) -> int:
     return int(shop.rows("SELECT COUNT(*) FROM outbox_receipt")[0][0])
 
 
-def test_a_relay_that_listens_is_woken_long_before_it_would_have_polled(
-    cli: Cli, postgres_url: str, tmp_path: Path
-) -> None:
+def test_listening_relay_wakes_up_before_its_next_poll(cli: Cli, postgres_url: str, tmp_path: Path) -> None:
     shop = Shop.made(postgres_url, f"embedded:///{tmp_path}/log.db")
-    slow = {"PILLARBOX_RELAY__POLL_MAX": "60", "PILLARBOX_RELAY__POLL_MIN": "60"}
+    slow_polling = {"PILLARBOX_RELAY__POLL_MAX": "60", "PILLARBOX_RELAY__POLL_MIN": "60"}
     engine = create_engine(postgres_url)
     outbox = Outbox(bind=engine, notify=True)
-    with cli.started("relay", "--listen", *ANYWHERE, env=shop.env | slow) as relay:
+    with cli.started("relay", "--listen", *ANYWHERE, env=shop.env | slow_polling) as relay:
         relay.wait_for("listening for commits")
         relay.until(lambda: get(relay, "/ready")[0] == 200)
         for number in range(1, 4):
@@ -40,13 +38,13 @@ def test_a_relay_that_listens_is_woken_long_before_it_would_have_polled(
     engine.dispose()
 
 
-def test_listening_to_a_database_that_cannot_tell_is_refused(cli: Cli, shop: Shop) -> None:
-    ended = cli.run("relay", "--listen", env=shop.env)
-    assert ended.code == 3
-    ended.says("PB-001", "Only PostgreSQL supports `relay.listen`, but the database is sqlite")
+def test_listen_is_rejected_for_databases_other_than_postgresql(cli: Cli, shop: Shop) -> None:
+    result = cli.run("relay", "--listen", env=shop.env)
+    assert result.code == 3
+    result.says("PB-001", "Only PostgreSQL supports `relay.listen`, but the database is sqlite")
 
 
-def test_a_relay_prunes_by_the_way_and_counts_it(cli: Cli, shop: Shop) -> None:
+def test_relay_prunes_events_and_counts_them(cli: Cli, shop: Shop) -> None:
     pruning = {
         "PILLARBOX_RETENTION__BY_RELAY": "true",
         "PILLARBOX_RETENTION__KEEP": "0.05",
@@ -60,14 +58,14 @@ def test_a_relay_prunes_by_the_way_and_counts_it(cli: Cli, shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("archive", ["no.such.module:function"])
-def test_an_archive_that_cannot_be_loaded_is_said_at_the_start(cli: Cli, shop: Shop, archive: str) -> None:
+def test_archive_function_that_cannot_be_imported_is_reported_at_startup(cli: Cli, shop: Shop, archive: str) -> None:
     env = shop.env | {"PILLARBOX_RETENTION__BY_RELAY": "true", "PILLARBOX_RETENTION__ARCHIVE": archive}
-    ended = cli.run("relay", env=env)
-    assert ended.code == 3
-    assert re.search("PB-051", ended.err)
+    result = cli.run("relay", env=env)
+    assert result.code == 3
+    assert re.search("PB-051", result.err)
 
 
-def test_each_event_goes_where_its_route_or_its_own_destination_says(cli: Cli, shop: Shop, tmp_path: Path) -> None:
+def test_each_event_is_published_to_its_route_or_its_explicit_destination(cli: Cli, shop: Shop, tmp_path: Path) -> None:
     engine = relay_engine(shop.database)
     outbox = Outbox(bind=engine, routes={"order.created": "orders", "order.paid": ["orders", Topic("billing")]})
 
@@ -78,7 +76,7 @@ def test_each_event_goes_where_its_route_or_its_own_destination_says(cli: Cli, s
         for number in range(10):
             outbox.add(connection, event("order.created", number))
             outbox.add(connection, event("order.paid", number))
-            outbox.add(connection, event("order.created", number), to="audit")  # its own, instead of the route's
+            outbox.add(connection, event("order.created", number), to="audit")  # overrides the route
             outbox.add(connection, event("order.noted", number), to=f"tenant-{number % 2}")
     engine.dispose()
     drained = cli.run("relay", "--until-empty", "--json", env=shop.env)

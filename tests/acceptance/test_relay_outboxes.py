@@ -1,4 +1,4 @@
-"""Several outboxes in one relay process: each is served, and the trouble of one is not the others'."""
+"""One relay process serves several outboxes, and a failure of one outbox does not affect the others."""
 
 import re
 import shutil
@@ -15,16 +15,16 @@ from tests.acceptance.test_relay_endpoints import ANYWHERE, get
 pytestmark = pytest.mark.matrix("each_case")
 
 
-def served(cli: Cli, **shops: Shop) -> tuple[str, ...]:
-    """A settings file for these, and the command."""
+def configure_relay(cli: Cli, **shops: Shop) -> tuple[str, ...]:
+    """Write a settings file for these outboxes and return the arguments of the relay command."""
     write_settings(cli.folder, **shops)
     return ("relay", *ANYWHERE, "--lease", "2", "--broker-deadline", "0.5")
 
 
 def write_settings(folder: Path, **shops: Shop) -> None:
     settings = {
-        name: {"database": one.database, "broker": one.broker, "table_prefix": one.table_prefix}
-        for name, one in shops.items()
+        name: {"database": shop.database, "broker": shop.broker, "table_prefix": shop.table_prefix}
+        for name, shop in shops.items()
     }
     tables = [[f"[outboxes.{n}]", *(f'{key} = "{value}"' for key, value in t.items())] for n, t in settings.items()]
     (folder / "pillarbox.toml").write_text("\n".join(line for table in tables for line in table))
@@ -39,30 +39,30 @@ def sqlite_shop(folder: Path, name: str) -> Shop:
 
 
 def by_outbox(relay: Started, metric: str) -> dict[str, float]:
-    found = re.findall(rf'^{metric}{{outbox="(\w+)".*}} (\S+)$', get(relay, "/metrics")[1], re.MULTILINE)
-    return {name: float(value) for name, value in found}
+    samples = re.findall(rf'^{metric}{{outbox="(\w+)".*}} (\S+)$', get(relay, "/metrics")[1], re.MULTILINE)
+    return {name: float(value) for name, value in samples}
 
 
-def test_two_outboxes_are_served_shown_apart_and_reported_together(cli: Cli, tmp_path: Path) -> None:
+def test_two_outboxes_have_separate_metrics_and_a_combined_report(cli: Cli, tmp_path: Path) -> None:
     one, two = sqlite_shop(tmp_path, "one"), sqlite_shop(tmp_path, "two")
-    with cli.started(*served(cli, one=one, two=two), "--json") as relay:
+    with cli.started(*configure_relay(cli, one=one, two=two), "--json") as relay:
         relay.until(lambda: get(relay, "/ready")[0] == 200)
         one.place(10)
         two.place(20)
         relay.until(lambda: (sent(one), sent(two)) == (10, 20))
         relay.until(lambda: by_outbox(relay, "pillarbox_relay_sent_total") == {"one": 10, "two": 20})
         relay.process.send_signal(signal.SIGTERM)
-        ended = relay.ended()
-    assert (ended.code, ended.json["sent"]) == (0, 30)
-    assert [report["outbox"] for report in ended.json["relays"]] == ["one", "two"]
+        result = relay.ended()
+    assert (result.code, result.json["sent"]) == (0, 30)
+    assert [report["outbox"] for report in result.json["relays"]] == ["one", "two"]
 
 
-def test_an_outbox_that_is_down_or_refuses_leaves_the_others_alone_and_comes_back(cli: Cli, tmp_path: Path) -> None:
+def test_unavailable_database_does_not_affect_other_outboxes_and_recovers(cli: Cli, tmp_path: Path) -> None:
     one, two = sqlite_shop(tmp_path, "one"), sqlite_shop(tmp_path, "two")
     database = tmp_path / "two.db"
     two.place(5)
     shutil.move(database, tmp_path / "away.db")
-    with cli.started(*served(cli, one=one, two=two)) as relay:
+    with cli.started(*configure_relay(cli, one=one, two=two)) as relay:
         relay.wait_for("the relay waits for the database")
         one.place(10)
         relay.until(lambda: sent(one) == 10)
@@ -73,19 +73,17 @@ def test_an_outbox_that_is_down_or_refuses_leaves_the_others_alone_and_comes_bac
         relay.until(lambda: get(relay, "/ready")[0] == 200)
 
 
-def test_a_broker_of_one_that_is_away_does_not_hold_up_the_others(cli: Cli, tmp_path: Path) -> None:
+def test_unavailable_broker_does_not_affect_other_outboxes(cli: Cli, tmp_path: Path) -> None:
     one = sqlite_shop(tmp_path, "one")
     two = Shop(sqlite_shop(tmp_path, "two").database, "amqp://127.0.0.1:1")
-    with cli.started(*served(cli, one=one, two=two)) as relay:
+    with cli.started(*configure_relay(cli, one=one, two=two)) as relay:
         two.place(1)
         one.place(10)
         relay.until(lambda: sent(one) == 10)
         relay.until(lambda: by_outbox(relay, "pillarbox_relay_broker_reachable") == {"one": 1, "two": 0})
 
 
-def test_schemas_of_one_postgres_database_are_outboxes_of_their_own(
-    cli: Cli, tmp_path: Path, postgres_url: str
-) -> None:
+def test_each_postgres_schema_can_have_its_own_outbox(cli: Cli, tmp_path: Path, postgres_url: str) -> None:
     shops = {}
     for name in ("tenant_a", "tenant_b"):
         engine = create_engine(postgres_url)
@@ -94,20 +92,20 @@ def test_schemas_of_one_postgres_database_are_outboxes_of_their_own(
         engine.dispose()
         url = make_url(postgres_url).update_query_dict({"options": f"-csearch_path={name}"})
         shops[name] = Shop.made(url.render_as_string(hide_password=False), f"embedded:///{tmp_path / name}.log")
-    with cli.started(*served(cli, **shops)) as relay:
+    with cli.started(*configure_relay(cli, **shops)) as relay:
         shops["tenant_a"].place(10)
         shops["tenant_b"].place(20)
         relay.until(lambda: (sent(shops["tenant_a"]), sent(shops["tenant_b"])) == (10, 20))
 
 
-def test_databases_of_one_mysql_server_are_outboxes_of_their_own(
+def test_each_mysql_database_can_have_its_own_outbox(
     cli: Cli, tmp_path: Path, mysql_url: str, mariadb_url: str
 ) -> None:
     shops = {
         "one": Shop.made(mysql_url, f"embedded:///{tmp_path}/one.log"),
         "two": Shop.made(mariadb_url, f"embedded:///{tmp_path}/two.log"),
     }
-    with cli.started(*served(cli, **shops)) as relay:
+    with cli.started(*configure_relay(cli, **shops)) as relay:
         for shop in shops.values():
             shop.place(10)
         relay.until(lambda: all(sent(shop) == 10 for shop in shops.values()))
@@ -115,7 +113,7 @@ def test_databases_of_one_mysql_server_are_outboxes_of_their_own(
 
 def test_each_outbox_has_its_own_relay_and_metrics(cli: Cli, tmp_path: Path) -> None:
     one, two = sqlite_shop(tmp_path, "one"), sqlite_shop(tmp_path, "two")
-    with cli.started(*served(cli, one=one, two=two)) as relay:
+    with cli.started(*configure_relay(cli, one=one, two=two)) as relay:
         relay.until(lambda: get(relay, "/ready")[0] == 200)
         assert get(relay, "/metrics")[1].count("pillarbox_relay_live{") == 2
         one.place(10)
@@ -123,17 +121,17 @@ def test_each_outbox_has_its_own_relay_and_metrics(cli: Cli, tmp_path: Path) -> 
         relay.until(lambda: (sent(one), sent(two)) == (10, 10))
 
 
-def test_draining_several_ends_with_what_is_left_of_all(cli: Cli, tmp_path: Path) -> None:
+def test_until_empty_reports_the_totals_of_all_outboxes(cli: Cli, tmp_path: Path) -> None:
     one, two = sqlite_shop(tmp_path, "one"), sqlite_shop(tmp_path, "two")
     one.place(3)
     two.place(4)
-    command = served(cli, one=one, two=two)
-    ended = cli.run(command[0], "--until-empty", "--json")
-    assert (ended.code, ended.json["sent"], ended.json["remaining"]) == (0, 7, 0)
+    command = configure_relay(cli, one=one, two=two)
+    result = cli.run(command[0], "--until-empty", "--json")
+    assert (result.code, result.json["sent"], result.json["remaining"]) == (0, 7, 0)
 
 
 @pytest.mark.parametrize(
-    ("table", "said"),
+    ("table", "message"),
     [
         ('[outboxes.shop]\nbroker = "embedded:///x"', "outboxes.shop.database"),
         ('[outboxes.shop]\ndatabse = "sqlite:///x"', "Did you mean"),
@@ -143,11 +141,11 @@ def test_draining_several_ends_with_what_is_left_of_all(cli: Cli, tmp_path: Path
         ('[outboxes.shop]\ndatabase = "nonsense"\nbroker = "embedded:///x"', "PB-002"),
     ],
 )
-def test_a_table_that_cannot_be_used_is_refused_at_the_start(cli: Cli, table: str, said: str) -> None:
+def test_invalid_outboxes_section_is_rejected_at_startup(cli: Cli, table: str, message: str) -> None:
     (cli.folder / "pillarbox.toml").write_text(table)
-    ended = cli.run("relay")
-    assert ended.code == 3, ended.err
-    ended.says(said)
+    result = cli.run("relay")
+    assert result.code == 3, result.err
+    result.says(message)
 
 
 def test_outboxes_can_be_named_in_the_environment_and_are_shown_masked(cli: Cli) -> None:
@@ -155,9 +153,9 @@ def test_outboxes_can_be_named_in_the_environment_and_are_shown_masked(cli: Cli)
         "PILLARBOX_OUTBOXES__SHOP__DATABASE": "mysql://app:geheim@db/shop",
         "PILLARBOX_OUTBOXES__SHOP__BROKER": "amqp://mq",
     }
-    shown = cli.run("config", "show", env=env)
-    assert shown.code == 0, shown.err
-    assert "outboxes.shop.database" in shown.out
-    assert "mysql://app:***@db/shop" in shown.out
-    assert "no setting" not in shown.err
-    assert "geheim" not in shown.out + shown.err
+    result = cli.run("config", "show", env=env)
+    assert result.code == 0, result.err
+    assert "outboxes.shop.database" in result.out
+    assert "mysql://app:***@db/shop" in result.out
+    assert "Unknown" not in shown.err
+    assert "geheim" not in result.out + result.err

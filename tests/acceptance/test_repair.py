@@ -1,4 +1,4 @@
-"""`requeue`, and what makes a replay safe: exactly what was counted, one first, going on after a kill."""
+"""`requeue`, and the safeguards of a replay: a fixed selection, a canary, and resuming after a kill."""
 
 import re
 
@@ -13,23 +13,23 @@ def states(shop: Shop) -> dict[object, object]:
     return dict(shop.rows("SELECT status, COUNT(*) FROM outbox_status GROUP BY status"))
 
 
-def test_orphans_are_counted_put_back_on_the_record_and_sent(inline: Inline, shop: Shop) -> None:
+def test_orphans_are_counted_requeued_with_an_audit_record_and_published(inline: Inline, shop: Shop) -> None:
     ids = shop.place(6)
     shop.execute("DELETE FROM outbox_ready WHERE id <= 3")
     shop.send_all()
     shop.execute("UPDATE outbox_partition SET low_watermark = 6")
     assert "3 deliveries would be requeued" in inline.run("requeue", "--dry-run", env=shop.env).out
     assert states(shop) == {"ORPHAN": 3, "SENT": 3}
-    who = ("--by", "ann", "--reason", "deleted", "--json")
-    assert inline.run("requeue", ids[0].upper(), ids[5], *who, env=shop.env).json["requeued"] == 1
-    assert inline.run("requeue", *who, env=shop.env).json["requeued"] == 2
+    audit_options = ("--by", "ann", "--reason", "deleted", "--json")
+    assert inline.run("requeue", ids[0].upper(), ids[5], *audit_options, env=shop.env).json["requeued"] == 1
+    assert inline.run("requeue", *audit_options, env=shop.env).json["requeued"] == 2
     assert inline.run("requeue", env=shop.env).code == 1
     assert inline.run("relay", "--until-empty", "--json", env=shop.env).json["sent"] == 3
     assert shop.rows("SELECT replayed_by, reason FROM outbox_replay") == [("ann", "requeued: deleted")] * 3
 
 
-def test_a_file_that_is_damaged_further_down_changes_nothing(inline: Inline, shop: Shop) -> None:
-    lines = [f'{{"kind":"orphan","event_id":"{one}"}}' for one in shop.place(250)]
+def test_file_with_a_malformed_last_line_changes_nothing(inline: Inline, shop: Shop) -> None:
+    lines = [f'{{"kind":"orphan","event_id":"{event_id}"}}' for event_id in shop.place(250)]
     shop.execute("DELETE FROM outbox_ready")
     (inline.folder / "found").write_text("\n".join([*lines, '{"kind":"orph']))
     inline.run("requeue", "--file", "found", env=shop.env).says("PB-078", "Line 251")
@@ -37,24 +37,24 @@ def test_a_file_that_is_damaged_further_down_changes_nothing(inline: Inline, sho
     assert states(shop) == {"ORPHAN": 250}
 
 
-def test_errors_that_differ_in_numbers_are_one_reason(inline: Inline, shop: Shop) -> None:
+def test_errors_that_differ_only_in_numbers_are_grouped_together(inline: Inline, shop: Shop) -> None:
     for error in ("permanent: 1,048,577 bytes", "permanent: 2000 bytes", "unknown: timed out"):
         shop.place(2)
         shop.kill_all(error)
-    found = inline.run("dead-letters", "list", "--group-by", "reason", "--json", env=shop.env).json
-    assert [(one["count"], one["error_prefix"]) for one in found["reasons"]] == [
+    report = inline.run("dead-letters", "list", "--group-by", "reason", "--json", env=shop.env).json
+    assert [(reason["count"], reason["error_prefix"]) for reason in report["reasons"]] == [
         (4, "permanent: "),
         (2, "unknown: timed out"),
     ]
     assert "1,048,577 bytes" in inline.run("dead-letters", "list", "--group-by", "reason", env=shop.env).out
     assert len(inline.run("dead-letters", "list", "--key", "1", "--json", env=shop.env).json["dead_letters"]) == 3
-    done = inline.run("dead-letters", "replay", "--key", "1", "--yes", env=shop.env).says(
+    result = inline.run("dead-letters", "replay", "--key", "1", "--yes", env=shop.env).says(
         "1 dead letter may have arrived"
     )
-    assert done.out.startswith("3 of 3")
+    assert result.out.startswith("3 of 3")
 
 
-def test_all_letters_whose_event_is_gone_are_buried_at_once(inline: Inline, shop: Shop) -> None:
+def test_all_dead_letters_without_an_event_can_be_discarded_at_once(inline: Inline, shop: Shop) -> None:
     shop.place(5)
     shop.kill_all()
     shop.execute("DELETE FROM outbox_event WHERE id <= 3")
@@ -64,19 +64,19 @@ def test_all_letters_whose_event_is_gone_are_buried_at_once(inline: Inline, shop
     assert states(shop) == {"DISCARDED": 3, "DEAD": 2}
 
 
-def test_a_payload_is_cut_between_two_characters(inline: Inline, shop: Shop) -> None:
+def test_payload_is_truncated_at_a_character_boundary(inline: Inline, shop: Shop) -> None:
     engine = sqlite_engine(shop.database)
     with engine.begin() as connection:
-        one = str(Outbox(bind=engine).add(connection, Event({"a": "€" * 2_000}, type="long"), to="t").id)
+        event_id = str(Outbox(bind=engine).add(connection, Event({"a": "€" * 2_000}, type="long"), to="t").id)
     engine.dispose()
     shop.kill_all()
-    message = inline.run("dead-letters", "show", one, "--json", env=shop.env).json["message"]
+    message = inline.run("dead-letters", "show", event_id, "--json", env=shop.env).json["message"]
     assert (message["payload"].count("€"), message["payload_truncated"], message["payload_bytes"]) == (680, True, 6_008)
-    assert "--full" in inline.run("dead-letters", "show", one, env=shop.env).out
-    assert inline.run("dead-letters", "show", one, "--full", env=shop.env).out.count("€") == 2_000
+    assert "--full" in inline.run("dead-letters", "show", event_id, env=shop.env).out
+    assert inline.run("dead-letters", "show", event_id, "--full", env=shop.env).out.count("€") == 2_000
 
 
-def test_the_rest_follows_only_once_the_first_is_sent(inline: Inline, shop: Shop) -> None:
+def test_canary_must_be_published_before_the_rest_is_replayed(inline: Inline, shop: Shop) -> None:
     shop.place(5)
     shop.kill_all()
     replay = ("dead-letters", "replay", "--all", "--yes", "--canary")
@@ -87,7 +87,7 @@ def test_the_rest_follows_only_once_the_first_is_sent(inline: Inline, shop: Shop
         assert inline.run(*replay, "--canary-timeout", "60", env=shop.env).out.startswith("4 of 4")
 
 
-def test_a_killed_replay_goes_on_with_the_rest_of_what_it_counted(cli: Cli, inline: Inline, shop: Shop) -> None:
+def test_killed_replay_can_be_resumed_with_its_original_selection(cli: Cli, inline: Inline, shop: Shop) -> None:
     shop.place(20)
     shop.kill_all()
     replay = ("dead-letters", "replay", "--all", "--yes")
@@ -102,10 +102,10 @@ def test_a_killed_replay_goes_on_with_the_rest_of_what_it_counted(cli: Cli, inli
 
 
 @pytest.mark.parametrize("command", ["find", "trace", "requeue"])
-def test_an_id_in_the_wrong_form_is_refused(inline: Inline, shop: Shop, command: str) -> None:
+def test_malformed_event_id_is_rejected(inline: Inline, shop: Shop, command: str) -> None:
     inline.run(command, "order-7", env=shop.env).says("PB-077", "--aggregate")
 
 
 @pytest.mark.parametrize("time", ["yesterday", "-1h", "999999999w", "0001-01-01"])
-def test_what_is_no_time_is_refused(inline: Inline, shop: Shop, time: str) -> None:
+def test_invalid_time_is_rejected(inline: Inline, shop: Shop, time: str) -> None:
     assert inline.run("find", f"--since={time}", env=shop.env).says("--since").code == 2

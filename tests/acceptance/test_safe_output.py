@@ -45,18 +45,18 @@ BAD_DATABASE_URLS = [
 
 @pytest.mark.parametrize("url", [*BROKER_URLS, *BAD_DATABASE_URLS])
 def test_config_show_prints_no_secret(url: str, inline: Inline) -> None:
-    shown = inline.run("config", "show", env={"PILLARBOX_BROKER": url, "PILLARBOX_DATABASE": url})
-    assert shown.code == 0
-    assert SECRET not in shown.out + shown.err
+    result = inline.run("config", "show", env={"PILLARBOX_BROKER": url, "PILLARBOX_DATABASE": url})
+    assert result.code == 0
+    assert SECRET not in result.out + result.err
 
 
 @pytest.mark.parametrize("url", BAD_DATABASE_URLS)
 def test_a_malformed_database_url_is_refused_without_quoting_its_password(url: str, inline: Inline) -> None:
     assert SECRET not in inline.run("status", env={"PILLARBOX_DATABASE": url}).says("PB-002").err
     for make_engine in (relay_engine, consumer_engine):
-        with pytest.raises(InvalidUrlError) as refused:
+        with pytest.raises(InvalidUrlError) as raised:
             make_engine(url)
-        assert SECRET not in "".join(traceback.format_exception(refused.value))
+        assert SECRET not in "".join(traceback.format_exception(raised.value))
 
 
 def test_repr_shows_no_secret(tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ def test_commands_escape_keys_payloads_and_errors(shop: Shop, inline: Inline) ->
     assert inline.run("find", "--json", env=shop.env).json["events"][0]["key"] == FORGED
 
 
-def test_a_handlers_error_is_escaped_for_the_applications_own_log_handlers_and_stored_without_secrets(
+def test_handler_error_is_escaped_in_log_records_and_stored_without_secrets(
     shop: Shop, inline: Inline, caplog: pytest.LogCaptureFixture
 ) -> None:
     add_forged_event(shop)

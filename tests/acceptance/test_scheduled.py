@@ -1,4 +1,4 @@
-"""Scheduled delivery with a real relay, of either kind."""
+"""Scheduled delivery with a real relay process."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ pytestmark = pytest.mark.matrix("each_case")
 
 
 def place(shop: Shop, count: int, available_at: datetime | None = None) -> list[str]:
-    """Events of one key, in one transaction."""
+    """Commit events with the same key in one transaction and return their IDs."""
     engine = relay_engine(shop.database)
     outbox = Outbox(bind=engine)
     with engine.begin() as connection:
-        drafts = [Event({"n": n}, type="order.created", aggregate=("order", 7)) for n in range(count)]
-        queued = outbox.add_all(connection, drafts, to="orders", available_at=available_at)
+        events = [Event({"n": n}, type="order.created", aggregate=("order", 7)) for n in range(count)]
+        queued = outbox.add_all(connection, events, to="orders", available_at=available_at)
     engine.dispose()
-    return [str(one.id) for one in queued]
+    return [str(event.id) for event in queued]
 
 
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)
-def test_an_event_is_sent_when_it_is_due_and_in_order_from_then_on(cli: Cli, database_url: str) -> None:
+def test_scheduled_events_are_published_in_order_when_they_are_due(cli: Cli, database_url: str) -> None:
     shop = Shop.made(database_url, f"embedded:///{cli.folder / 'log.db'}")
     with cli.started("relay", env=shop.env) as relay:
         relay.wait_for("outbox on")

@@ -1,4 +1,4 @@
-"""`pillarbox status`: what is where."""
+"""`pillarbox status` shows how many events are in each state."""
 
 import json
 
@@ -7,7 +7,7 @@ from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop
 
 
-def test_status_counts_by_state_and_tells_the_age_of_the_oldest(inline: Inline, shop: Shop) -> None:
+def test_status_shows_counts_by_state_and_the_age_of_the_oldest_event(inline: Inline, shop: Shop) -> None:
     empty = inline.run("status", "--json", env=shop.env).json
     assert empty["counts"] == {"PENDING": 0, "PROCESSING": 0, "RETRY": 0, "SENT": 0, "DEAD": 0}
     assert (empty["waiting"], empty["oldest_age_seconds"]) == (0, None)
@@ -15,9 +15,9 @@ def test_status_counts_by_state_and_tells_the_age_of_the_oldest(inline: Inline, 
     shop.place(3)
     shop.kill_all()
     shop.place(4)
-    found = inline.run("status", "--json", env=shop.env).json
-    assert (found["counts"]["PENDING"], found["counts"]["DEAD"], found["waiting"]) == (4, 3, 4)
-    assert 0 <= found["oldest_age_seconds"] < 60
+    status = inline.run("status", "--json", env=shop.env).json
+    assert (status["counts"]["PENDING"], status["counts"]["DEAD"], status["waiting"]) == (4, 3, 4)
+    assert 0 <= status["oldest_age_seconds"] < 60
 
     table = inline.run("status", env=shop.env)
     assert table.code == 0
@@ -25,26 +25,26 @@ def test_status_counts_by_state_and_tells_the_age_of_the_oldest(inline: Inline, 
     assert "oldest unconfirmed" in table.out
 
 
-def test_status_watch_follows_what_happens_until_it_is_interrupted(cli: Cli, shop: Shop) -> None:
-    with cli.started("status", "--watch", "0.1", "--json", env=shop.env) as watching:
-        watching.until(lambda: '"PENDING": 0' in watching.out)
+def test_status_watch_shows_changes_until_it_is_interrupted(cli: Cli, shop: Shop) -> None:
+    with cli.started("status", "--watch", "0.1", "--json", env=shop.env) as process:
+        process.until(lambda: '"PENDING": 0' in process.out)
         shop.place(2)
-        watching.until(lambda: '"PENDING": 2' in watching.out)
-        watching.interrupt()
-        ended = watching.ended()
-    assert ended.code == 130
-    ended.says()
-    assert all(json.loads(line) for line in ended.out.splitlines())
+        process.until(lambda: '"PENDING": 2' in process.out)
+        process.interrupt()
+        result = process.ended()
+    assert result.code == 130
+    result.says()
+    assert all(json.loads(line) for line in result.out.splitlines())
 
 
 def test_status_watch_into_a_pipe_prints_one_table_after_the_other(cli: Cli, shop: Shop) -> None:
-    with cli.started("status", "--watch", "0.1", env=shop.env) as watching:
-        watching.until(lambda: watching.out.count("PENDING") >= 3)
-        watching.interrupt()
-        assert watching.ended().code == 130
+    with cli.started("status", "--watch", "0.1", env=shop.env) as process:
+        process.until(lambda: process.out.count("PENDING") >= 3)
+        process.interrupt()
+        assert process.ended().code == 130
 
 
-def test_looking_at_a_database_takes_no_write_lock(inline: Inline, shop: Shop) -> None:
+def test_read_only_commands_take_no_write_lock(inline: Inline, shop: Shop) -> None:
     engine = relay_engine(shop.database)
     with engine.begin():  # SQLite: holds the write lock
         assert inline.run("status", env=shop.env).code == 0

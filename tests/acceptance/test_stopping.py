@@ -1,4 +1,4 @@
-"""Work that hangs does not keep a process alive: at the deadline, or at a second signal, it leaves."""
+"""A process whose work hangs still exits, either at the shutdown deadline or on a second signal."""
 
 import signal
 import subprocess
@@ -32,16 +32,16 @@ def hanging(request: pytest.FixtureRequest) -> Iterator[subprocess.Popen[str]]:
 
 
 @pytest.mark.parametrize("hanging", [0.3], indirect=True)
-def test_at_the_deadline_it_leaves_with_1(hanging: subprocess.Popen[str]) -> None:
+def test_process_exits_with_1_at_the_deadline(hanging: subprocess.Popen[str]) -> None:
     hanging.send_signal(signal.SIGTERM)
-    _, said = hanging.communicate(timeout=10)
+    _, stderr = hanging.communicate(timeout=10)
     assert hanging.returncode == 1
-    assert "SIGTERM: finishing the work in flight, for at most 0.3 s" in said
-    assert "not finished after 0.3 s: exiting; events in flight will be published again" in said
+    assert "SIGTERM: finishing the work in flight, for at most 0.3 s" in stderr
+    assert "not finished after 0.3 s: exiting; events in flight will be published again" in stderr
 
 
 @pytest.mark.parametrize("hanging", [60], indirect=True)
-def test_a_second_signal_ends_it_at_once(hanging: subprocess.Popen[str]) -> None:
+def test_second_signal_ends_the_process_immediately(hanging: subprocess.Popen[str]) -> None:
     hanging.send_signal(signal.SIGTERM)
     assert hanging.stderr is not None
     assert "finishing" in hanging.stderr.readline()
@@ -53,16 +53,16 @@ def test_a_second_signal_ends_it_at_once(hanging: subprocess.Popen[str]) -> None
 
 
 @pytest.mark.parametrize("hanging", [3], indirect=True)
-def test_the_same_signal_delivered_twice_at_once_counts_as_one(hanging: subprocess.Popen[str]) -> None:
+def test_two_signals_in_quick_succession_count_as_one(hanging: subprocess.Popen[str]) -> None:
     """A terminal signals the whole group, and a parent passes the signal on."""
     hanging.send_signal(signal.SIGTERM)
     hanging.send_signal(signal.SIGINT)
-    _, said = hanging.communicate(timeout=10)
+    _, stderr = hanging.communicate(timeout=10)
     assert hanging.returncode == 1
-    assert "not finished after 3 s: exiting" in said
+    assert "not finished after 3 s: exiting" in stderr
 
 
-def test_what_the_work_raises_comes_out_and_the_handlers_before_are_back() -> None:
+def test_exception_from_the_work_propagates_and_signal_handlers_are_restored() -> None:
     before = signal.getsignal(signal.SIGTERM)
 
     def fail() -> None:

@@ -1,4 +1,4 @@
-"""The three commands of the README on real servers: init, relay, consume; each a process of its own."""
+"""The README's three commands (init, relay, consume) run as separate processes against real servers."""
 
 import textwrap
 from contextlib import closing
@@ -25,7 +25,7 @@ MODULE = """
 
 @pytest.fixture
 def queue(rabbitmq_url: str) -> str:
-    """A queue bound to the exchange `orders`."""
+    """Declare a queue that is bound to the exchange `orders`."""
     with pika.BlockingConnection(pika.URLParameters(rabbitmq_url)) as connection:
         channel = connection.channel()
         channel.exchange_declare("orders", "topic", durable=True)
@@ -34,7 +34,7 @@ def queue(rabbitmq_url: str) -> str:
     return "stock"
 
 
-def whole_path(cli: Cli, database: str, broker: str, topic: str, source: str) -> None:
+def assert_delivered_end_to_end(cli: Cli, database: str, broker: str, topic: str, source: str) -> None:
     env = {"PILLARBOX_DATABASE": database, "PILLARBOX_BROKER": broker}
     assert cli.run("init", env=env).code == 0
     shop = Shop(database, broker)
@@ -46,22 +46,22 @@ def whole_path(cli: Cli, database: str, broker: str, topic: str, source: str) ->
     with cli.started("consume", "stock:consumer", "--json") as consumer:
         consumer.until(lambda: shop.rows("SELECT COUNT(*) FROM inbox_event") == [(EVENTS,)], timeout=60)
         consumer.process.terminate()
-        ended = consumer.ended()
-    assert ended.code == 0, ended.err
-    assert f'"applied": {EVENTS}' in ended.out
+        result = consumer.ended()
+    assert result.code == 0, result.err
+    assert f'"applied": {EVENTS}' in result.out
     assert cli.run("status", "--json", env=env).json["counts"]["SENT"] == EVENTS
 
 
 def test_mysql_to_kafka(cli: Cli, mysql_url: str, kafka_url: str, make_topic: MakeTopic) -> None:
     topic = make_topic()
-    whole_path(cli, mysql_url, kafka_url, topic, topic)
+    assert_delivered_end_to_end(cli, mysql_url, kafka_url, topic, topic)
 
 
 def test_postgresql_to_nats(cli: Cli, postgres_url: str, nats_url: str) -> None:
     with closing(Streams(nats_url)) as streams:
         subject = streams.make()
-        whole_path(cli, postgres_url, nats_url, subject, subject)
+        assert_delivered_end_to_end(cli, postgres_url, nats_url, subject, subject)
 
 
 def test_postgresql_to_rabbitmq(cli: Cli, postgres_url: str, rabbitmq_url: str, queue: str) -> None:
-    whole_path(cli, postgres_url, rabbitmq_url, "orders", queue)
+    assert_delivered_end_to_end(cli, postgres_url, rabbitmq_url, "orders", queue)
