@@ -83,7 +83,7 @@ def test_replayed_dead_letter_is_applied_once_and_only_by_the_consumer_that_fail
         assert "KeyError" in letter["reason"]
         fixed.append(True)
         assert run("replay", failing_id, "--dry-run") == {"matched": 1, "replayed": 0, "missing": [], "dry_run": True}
-        assert run("replay", bad, "--by", "ann", "--reason", "fixed")["replayed"] == 1
+        assert run("replay", failing_id, "--by", "ann", "--reason", "fixed")["replayed"] == 1
         running.wait_until(lambda: consumer.stats.applied == 4, 40)
         assert run("list") == {"dead_letters": []}
     applied = [event_id for event_id, note in zip(world.effects(), world.notes(), strict=True) if note == "fixed"]
@@ -135,7 +135,7 @@ def test_a_replay_killed_in_the_middle_and_run_again_applies_each_event_once(
             [*COMMAND, *arguments], env=environment(None), timeout=60, capture_output=True, text=True, check=False
         )
         assert second_run.returncode == 0, second_run.stderr
-        assert again.stderr.count("), requested by ") == 3  # one log line for each replay
+        assert second_run.stderr.count("), requested by ") == 3  # one log line for each replay
         running.wait_until(lambda: consumer.stats.duplicates == 1 and consumer.stats.applied == 4, 40)
     assert sorted(world.effects()) == sorted(message.event_id for message in sent)
 

@@ -63,7 +63,7 @@ def test_interrupted_demo_leaves_no_processes_or_files(tmp_path: Path, signal_nu
     with running_demo(tmp_path) as (process, children):
         process.send_signal(signal_number)
         time.sleep(0.05)
-        running.send_signal(number)  # an impatient user sends it twice
+        process.send_signal(signal_number)  # an impatient user sends it twice
         assert process.wait(30) == 128 + signal_number
         wait_until(lambda: not any(map(is_alive, children)))
         assert list(tmp_path.iterdir()) == []
@@ -90,7 +90,7 @@ def running_demo(folder: Path) -> Iterator[tuple[subprocess.Popen[bytes], list[i
         command, env=os.environ | {"TMPDIR": str(folder)}, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     ) as process:
         try:
-            wait_until(lambda: len(descendants_of(running.pid)) == 4)  # three services and the fork server
+            wait_until(lambda: len(descendants_of(process.pid)) == 4)  # three services and the fork server
             yield process, descendants_of(process.pid)
         finally:
             process.kill()

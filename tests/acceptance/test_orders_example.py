@@ -1,4 +1,4 @@
-"""The orders example, started as its README describes. Its services are killed under load, then the totals are checked."""
+"""The orders example runs as its README describes, is killed under load, and must end with correct totals."""
 
 import os
 import re

@@ -157,5 +157,5 @@ def test_outboxes_can_be_named_in_the_environment_and_are_shown_masked(cli: Cli)
     assert result.code == 0, result.err
     assert "outboxes.shop.database" in result.out
     assert "mysql://app:***@db/shop" in result.out
-    assert "Unknown" not in shown.err
+    assert "Unknown" not in result.err
     assert "geheim" not in result.out + result.err

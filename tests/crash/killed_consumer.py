@@ -1,4 +1,4 @@
-"""The process that the consumer's crash tests kill: it writes a row for each event, and dies at a named fault point."""
+"""The consumer process for the crash tests. It writes a row per event and kills itself at a named fault point."""
 
 from __future__ import annotations
 
@@ -57,8 +57,11 @@ _SCRIPT = """
 
 
 @dataclass(frozen=True)
-class Program:
-    """The consumer as a program in a folder. ``mode`` are arguments of Consumer, ``options`` those of its source."""
+class ConsumerScript:
+    """Runs the consumer script in ``folder``.
+
+    ``mode`` holds arguments for `ConsumerSettings` as source code, and ``options`` holds the broker options.
+    """
 
     folder: Path
     database: str
@@ -68,17 +71,17 @@ class Program:
     name: str = "stock"
     options: Mapping[str, Any] = field(default_factory=dict)
 
-    def killed_at(self, point: str) -> None:
-        """Run it until it dies there, early enough that much is left to do."""
+    def run_until_killed_at(self, point: str) -> None:
+        """Run the consumer until it is killed at ``point``, early enough that many events remain."""
         times = {"consumer.received": 33, "consumer.after-ack": 1}.get(point, 3)
         with self._started(point, times) as victim:
-            assert victim.wait(60) == -9, "it never came there"
+            assert victim.wait(60) == -9, f"the consumer never reached {point}"
 
-    def followed(self, left: int | None) -> subprocess.Popen[str]:
-        """The next one of its name; it ends after ``left`` messages, or else by SIGTERM."""
-        return self._started("nowhere", 1, -1 if left is None else left)
+    def start_successor(self, remaining: int | None) -> subprocess.Popen[str]:
+        """Start another consumer with the same name. It exits after ``remaining`` messages, or on SIGTERM if None."""
+        return self._started("nowhere", 1, -1 if remaining is None else remaining)
 
-    def _started(self, point: str, times: int, left: int = -1) -> subprocess.Popen[str]:
+    def _started(self, point: str, times: int, remaining: int = -1) -> subprocess.Popen[str]:
         script = _SCRIPT.format(
             name=self.name,
             database=self.database,
@@ -88,12 +91,12 @@ class Program:
             options=dict(self.options),
         )
         (self.folder / "stock.py").write_text(textwrap.dedent(script))
-        command = [sys.executable, "stock.py", point, str(times), str(left)]
+        command = [sys.executable, "stock.py", point, str(times), str(remaining)]
         return subprocess.Popen(command, cwd=self.folder, stdout=subprocess.PIPE, text=True)
 
 
-def duplicates_of(follower: subprocess.Popen[str]) -> int:
-    """How many it met, once it has ended."""
-    said, _ = follower.communicate(timeout=90)
-    assert follower.returncode == 0
-    return int(said)
+def duplicates_of(successor: subprocess.Popen[str]) -> int:
+    """Wait for the consumer to exit and return the number of duplicates that it skipped."""
+    output, _ = successor.communicate(timeout=90)
+    assert successor.returncode == 0
+    return int(output)

@@ -6,14 +6,14 @@ import pytest
 
 
 class Pair(NamedTuple):
-    """Fixture names of a database and a broker; None for the demo's own SQLite and embedded log.
+    """The fixture names of a database and a broker. None selects the demo's SQLite database and embedded log.
 
-    ``again``: its broker has a pair already, and a server of its database's family; left to the long tests.
+    ``long`` is set if other pairs already cover the broker or the database family, so that only the long tests run it.
     """
 
     database: str | None
     broker: str | None
-    again: bool = False
+    long: bool = False
 
     def __str__(self) -> str:
         if self.database is None:
@@ -21,7 +21,7 @@ class Pair(NamedTuple):
         return f"{self.database.removesuffix('_url')}+{str(self.broker).removesuffix('_url')}"
 
     def urls(self, request: pytest.FixtureRequest) -> tuple[str | None, str | None]:
-        """The servers' URLs; skips, or fails, where a server is missing."""
+        """Return the servers' URLs. The test is skipped or fails if a server is missing."""
         if self.database is None or self.broker is None:
             return None, None
         return request.getfixturevalue(self.database), request.getfixturevalue(self.broker)
@@ -31,6 +31,6 @@ PAIRS = [
     Pair(None, None),
     Pair("mysql_url", "kafka_url"),
     Pair("postgres_url", "rabbitmq_url"),
-    Pair("mariadb_url", "rabbitmq_url", again=True),
-    Pair("postgres_url", "nats_url", again=True),
+    Pair("mariadb_url", "rabbitmq_url", long=True),
+    Pair("postgres_url", "nats_url", long=True),
 ]

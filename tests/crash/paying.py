@@ -1,7 +1,7 @@
-"""One delivery of a payment event, in a process that may be killed at a named point.
+"""Handle payment events, each in a process that can be killed at a named fault point.
 
-``python -m tests.crash.paying`` reads deliveries as JSON lines and forks a process for each: it prints the process's
-number, and then how that ended (0: applied, or was before; 3: set aside, because its effect is in doubt; -9: killed).
+``python -m tests.crash.paying`` reads deliveries as JSON lines and forks a process for each. It prints the process ID
+and then the exit code: 0 if the event is applied, 3 if its effect is in doubt, and -9 if the process was killed.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.inbox import MANUAL, SAME_KEY, EffectInDoubtError, Effects, Inbox, InDoubt, Lookup
 from tests.payment_server import Bank
 
-SET_ASIDE = 3
+EXIT_IN_DOUBT = 3
 
 
 @dataclass(frozen=True)
 class Delivery:
-    """``database`` of the handler, ``effects`` the database of the effects, ``bank`` the provider's URL."""
+    """One delivery. ``database``, ``effects`` and ``bank`` are the URLs of the two databases and the provider."""
 
     database: str
     effects: str
@@ -40,7 +40,7 @@ class Delivery:
 
 
 def deliver(delivery: Delivery) -> int:
-    """What a consumer does with one message."""
+    """Handle one message as a consumer does, and return the exit code."""
     bank = Bank(delivery.bank)
     policy: dict[str, InDoubt] = {
         "same key": SAME_KEY,
@@ -64,13 +64,13 @@ def deliver(delivery: Delivery) -> int:
             session.execute(text("INSERT INTO paid (event_id, receipt) VALUES (:event, :receipt)"), row)
             faultpoints.reach("consumer.after-handler")
     except EffectInDoubtError:
-        return SET_ASIDE
+        return EXIT_IN_DOUBT
     faultpoints.reach("consumer.after-commit")
     return 0
 
 
 def main() -> None:
-    """Fork before anything is connected: importing all of it takes longer than a delivery."""
+    """Fork a process for each delivery, because importing everything again would take longer than the delivery."""
     for line in sys.stdin:
         pid = os.fork()
         if pid == 0:

@@ -1,4 +1,4 @@
-"""A supervisor that starts a consumer again and again, and prints how each ended. It forks: imports are paid once."""
+"""A supervisor that keeps restarting a consumer and prints each exit code. It forks, so modules are imported once."""
 
 import importlib
 import json
@@ -20,26 +20,29 @@ from pillarbox_lab.conformance.consumer_harness import group_consumer_arguments
 INSERT = text("INSERT INTO conformance_effect (event_id, note) VALUES (:id, '')")
 
 
-def die() -> None:
+def crash() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 def consume(arguments: dict[str, Any], poison: list[str], lifetime: float) -> None:
-    """With a ``lifetime`` the poison merely hangs, and the process is killed so long after its first message."""
+    """Run a consumer that crashes on the ``poison`` events.
+
+    If ``lifetime`` is set, those events only hang, and the process is killed that many seconds after its first message.
+    """
     consumer = Consumer(**group_consumer_arguments(arguments))
 
     def handle(event: Received[Any], session: Session) -> None:
         if event.id in poison:
             time.sleep(100 * lifetime)
-            die()
+            crash()
         session.execute(INSERT, {"id": event.id})
 
     async def handle_async(event: Received[Any], session: AsyncSession) -> None:
-        await session.run_sync(lambda plain: handle(event, plain))
+        await session.run_sync(lambda sync_session: handle(event, sync_session))
 
     consumer.on("thing.happened")(handle_async if consumer.asynchronous else handle)
     if lifetime:
-        faultpoints.attach(lambda _: threading.Timer(lifetime, die).start())
+        faultpoints.attach(lambda _: threading.Timer(lifetime, crash).start())
     consumer.run()
 
 

@@ -1,7 +1,7 @@
-"""``python -m tests.crash.poisoned_relay DATABASE BROKER LEASE COUNT``: relays that an event with the payload
-``poison`` kills with SIGKILL while it is sent, and a supervisor that starts each again.
+"""A supervisor that restarts relays, which crash whenever they publish an event with the payload ``poison``.
 
-It says ``died`` on its standard output for each death, and ends when its standard input does.
+Run it as ``python -m tests.crash.poisoned_relay DATABASE BROKER LEASE COUNT``. It prints ``died`` for each crash and
+exits when its standard input is closed.
 """
 
 from __future__ import annotations
@@ -23,54 +23,56 @@ from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retry import RetryPolicy
 
 
-class Poisoned(EmbeddedPublisher):
-    """``poison`` kills. With ``harmless`` it is refused instead, and comes back as an event to be tried again."""
+class CrashingPublisher(EmbeddedPublisher):
+    """Kills the process when it sees the payload ``poison``. If ``harmless`` is set, it rejects the event instead."""
 
     harmless = False
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """See ports.Publisher."""
-        poison = [one for one in messages if one.payload == b"poison"]
+        poison = [message for message in messages if message.payload == b"poison"]
         if poison and not self.harmless:
             os.kill(os.getpid(), signal.SIGKILL)
         if not poison:
             return super().publish(messages, unordered)
-        keys = {one.key for one in poison}
-        behind = [Withheld("behind") if one.key in keys else None for one in messages]
-        sent = iter(super().publish([one for one in messages if one.key not in keys]))
+        keys = {message.key for message in poison}
+        withheld = [Withheld("behind") if message.key in keys else None for message in messages]
+        sent = iter(super().publish([message for message in messages if message.key not in keys]))
         refused = Rejected("not yet", permanent=False)
-        return [refused if m in poison else waits or next(sent) for m, waits in zip(messages, behind, strict=True)]
+        return [
+            refused if m in poison else outcome or next(sent) for m, outcome in zip(messages, withheld, strict=True)
+        ]
 
 
 def relay(database: str, broker: str, lease: float, name: str, *, harmless: bool = False) -> Relay:
-    """One that waits for no lease longer than it must."""
-    crash_recovery.BLAME_WINDOW_FRACTION = 1.0  # type: ignore[misc]  # a sixteenth of so short a lease may pass before the poison is sent
+    """Return a relay with short intervals that uses the crashing publisher."""
+    # The default window, a sixteenth of this short lease, could end before the poison event is published.
+    crash_recovery.BLAME_WINDOW_FRACTION = 1.0  # type: ignore[misc]
     publisher = make_publisher(broker, deadline=lease / 3)
     assert isinstance(publisher, EmbeddedPublisher)
-    poisoned = Poisoned(publisher._log)
-    poisoned.harmless = harmless
+    crashing_publisher = CrashingPublisher(publisher._log)
+    crashing_publisher.harmless = harmless
     settings = RelaySettings(
         lease=lease, broker_deadline=lease / 3, retry=RetryPolicy(0.05, 0.1, 1_000), poll_max=0.1, due_interval=0.05
     )
-    return RelayLoop(PollingStore(relay_engine(database), relay_id=name, lease=lease), poisoned, settings)
+    return RelayLoop(PollingStore(relay_engine(database), relay_id=name, lease=lease), crashing_publisher, settings)
 
 
 def main(database: str, broker: str, lease: str, count: str) -> None:
-    """Forks: what is imported stays so, and a new life costs milliseconds."""
-    lives = 0
+    """Fork the relays, so that a restart takes only milliseconds."""
+    starts = 0
     children: set[int] = set()
 
     def spawn() -> None:
-        nonlocal lives
-        lives += 1
+        nonlocal starts
+        starts += 1
         child = os.fork()
         if child == 0:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            relay(database, broker, float(lease), f"life-{lives}").run()
+            relay(database, broker, float(lease), f"life-{starts}").run()
             os._exit(0)
         children.add(child)
 
-    def end() -> None:
+    def exit_when_stdin_closes() -> None:
         sys.stdin.read()
         for child in list(children):
             os.kill(child, signal.SIGKILL)
@@ -78,7 +80,7 @@ def main(database: str, broker: str, lease: str, count: str) -> None:
 
     for _ in range(int(count)):
         spawn()
-    threading.Thread(target=end, daemon=True).start()
+    threading.Thread(target=exit_when_stdin_closes, daemon=True).start()
     while True:
         child, _ = os.wait()
         children.discard(child)

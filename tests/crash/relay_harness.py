@@ -1,4 +1,4 @@
-"""A real database with an outbox, writers that lock their keys, and relay processes that may be frozen and killed."""
+"""A real outbox database, a writer that locks its keys, and relay processes that tests can freeze and kill."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.property.harnesses import SqlHarness
 KEYS = ("k0", "k1", "k2", "k3", "k4", "k5")
 
 
-class Owned(NamedTuple):
+class PartitionOwner(NamedTuple):
     """A row of outbox_partition."""
 
     number: int
@@ -29,7 +29,7 @@ class Owned(NamedTuple):
 
 
 class Lab:
-    """One database. ``destination`` is where all its events go."""
+    """Runs writers and relay processes against one database. All events are addressed to ``destination``."""
 
     def __init__(self, url: str, destination: str, folder: Path) -> None:
         self.url = url
@@ -38,40 +38,43 @@ class Lab:
         self.folder = folder
 
     def rows(self, sql: str) -> list[tuple[Any, ...]]:
-        """What a SELECT finds now."""
+        """Return the rows of a query."""
         with self.world.engine.connect() as connection:
             return [tuple(row) for row in connection.exec_driver_sql(sql)]
 
     def execute(self, sql: str) -> None:
-        """Change something by hand."""
+        """Execute a statement and commit it."""
         with self.world.engine.begin() as connection:
             connection.exec_driver_sql(sql)
 
     def one(self, sql: str) -> Any:
-        """The one value that a SELECT finds."""
+        """Return the single value of a query."""
         ((value,),) = self.rows(sql)
         return value
 
     def add(self, *keys: str, payload: bytes = b"{}") -> None:
-        """One event for each key, committed together under the keys' locks."""
+        """Commit one event for each key in a single transaction, holding the keys' locks."""
         with self.world.writing() as writing:
             writing.lock(sorted({key for key in keys if key in KEYS}))
             writing.add([event(key=key, payload=payload, destination=self.destination) for key in keys], ())
 
-    def partitions(self) -> list[Owned]:
-        """Who owns what."""
-        return [Owned(*row) for row in self.rows("SELECT partition_no, owner, token FROM outbox_partition ORDER BY 1")]
+    def partitions(self) -> list[PartitionOwner]:
+        """Return the owner and fencing token of every partition."""
+        return [
+            PartitionOwner(*row)
+            for row in self.rows("SELECT partition_no, owner, token FROM outbox_partition ORDER BY 1")
+        ]
 
     def owned_by(self, name: str) -> int:
-        """How many partitions."""
-        return sum(one.owner == name for one in self.partitions())
+        """Return the number of partitions that a relay owns."""
+        return sum(partition.owner == name for partition in self.partitions())
 
     def sent(self) -> int:
-        """How many receipts there are."""
+        """Return the number of receipts."""
         return int(self.one("SELECT COUNT(*) FROM outbox_receipt"))
 
     def waiting(self) -> int:
-        """How many events are neither sent nor dead."""
+        """Return the number of events that still have to be published."""
         return int(
             self.one(
                 "SELECT (SELECT COUNT(*) FROM outbox_ready)"
@@ -80,17 +83,17 @@ class Lab:
         )
 
     def close(self) -> None:
-        """Let go of the database."""
+        """Close the database connections."""
         self.world.close()
 
     @contextmanager
     def relay(
         self, name: str, broker: str, *, lease: float, deadline: float, env: dict[str, str] | None = None
     ) -> Iterator[Started]:
-        """``pillarbox relay`` as a process of its own, that ends with a report on its standard output."""
+        """Run ``pillarbox relay`` as a process. It prints a JSON report when it exits."""
         command = [sys.executable, "-m", "pillarbox", "relay", "--database", self.url, "--broker", broker, "--json"]
         command += ["--relay-id", name, "--lease", str(lease), "--broker-deadline", str(deadline)]
-        out, err = (self.folder / f"{name}-{time.monotonic_ns()}.{end}" for end in ("out", "err"))
+        out, err = (self.folder / f"{name}-{time.monotonic_ns()}.{suffix}" for suffix in ("out", "err"))
         with out.open("wb") as out_file, err.open("wb") as err_file:
             process = subprocess.Popen(command, cwd=self.folder, env=environment(env), stdout=out_file, stderr=err_file)
             try:
@@ -102,7 +105,7 @@ class Lab:
 
     @contextmanager
     def load(self, pause: float = 0.01) -> Iterator[Load]:
-        """Write on a thread until the block ends."""
+        """Add events on a background thread until the block ends."""
         load = Load(self, pause)
         try:
             yield load
@@ -124,7 +127,7 @@ class Load:
         self._thread.start()
 
     def stop(self) -> None:
-        """The transaction under way is ended first."""
+        """Stop writing, after the current transaction has finished."""
         self._stop.set()
         self._thread.join(60)
 
@@ -133,7 +136,7 @@ class Load:
             keys = self._random.choices(KEYS, k=self._random.randint(1, 4))
             try:
                 self._lab.add(*keys, *(f"x{self._random.randrange(1000)}" for _ in range(2)))
-            except Exception:  # noqa: BLE001 - the server was disturbed: committed or not, the tables will tell
+            except Exception:  # noqa: BLE001 - a fault was injected; the tables show whether it committed
                 self.lost += 1
                 continue
             self.written += len(keys) + 2

@@ -1,6 +1,6 @@
-"""A consumer's process killed with SIGKILL at each of its fault points, with workers, in batches and in an event loop.
+"""Consumers are killed with SIGKILL at each fault point: with workers, with batches, and in an event loop.
 
-RabbitMQ with PostgreSQL, and Kafka with MySQL. A second process of the same name finds what was left.
+The tests use RabbitMQ with PostgreSQL, and Kafka with MySQL. A second process with the same name finishes the work.
 """
 
 import subprocess
@@ -15,21 +15,21 @@ from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.crash.killed_consumer import EVENTS, MODES, POINTS, Program, duplicates_of
+from tests.crash.killed_consumer import EVENTS, MODES, POINTS, ConsumerScript, duplicates_of
 from tests.servers import unique
 from tests.services_fixtures import MakeTopic
 from tests.waiting import wait_until
 
-ALWAYS = {
+QUICK_CASES = {
     "rabbitmq": set(zip(POINTS, ["batch=10", "workers=3", "batch=5, workers=2", "workers=1"], strict=True)),
     "kafka": {("consumer.after-handler", "batch=5, workers=2"), ("consumer.after-commit", "workers=3")},
 }
-"""What runs always; each is two processes, and all of them take minutes."""
+"""The cases that are not marked `long`. Each case starts two processes, and all cases together take minutes."""
 
 
 def cases(broker: str) -> list[object]:
     return [
-        pytest.param(point, mode, marks=[] if (point, mode) in ALWAYS[broker] else [pytest.mark.long])
+        pytest.param(point, mode, marks=[] if (point, mode) in QUICK_CASES[broker] else [pytest.mark.long])
         for point in POINTS
         for mode in MODES
     ]
@@ -47,59 +47,62 @@ def mysql(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         yield engine
 
 
-def killed_and_followed(
-    world: ConsumerHarness, program: Program, point: str, follow: Callable[[], subprocess.Popen[str]]
+def assert_recovers_after_kill(
+    world: ConsumerHarness, script: ConsumerScript, point: str, start_successor: Callable[[], subprocess.Popen[str]]
 ) -> None:
-    """``follow`` starts the next process, and returns when that has had everything, or will end by itself then."""
+    """Kill a consumer at ``point`` and check that its successor completes the work.
+
+    ``start_successor`` must return a process that has received every message, or that exits once it has.
+    """
     with world.database.begin() as connection:
         connection.execute(text("DELETE FROM inbox_event"))
     sent = [world.message(n, key=f"k{n % 7}") for n in range(EVENTS)]
     world.send(*sent)
-    program.killed_at(point)
-    with follow() as follower:
-        duplicates = duplicates_of(follower)
+    script.run_until_killed_at(point)
+    with start_successor() as successor:
+        duplicates = duplicates_of(successor)
     assert sorted(world.effects()) == sorted(message.event_id for message in sent)
     with world.database.connect() as connection:
         assert connection.scalar(text("SELECT count(*) FROM inbox_event")) == EVENTS
     if point == "consumer.after-commit":
-        assert duplicates > 0  # else the kill did not hit where it says
-    assert world.under_test.unacknowledged(world.source, program.name) == 0
+        assert duplicates > 0  # otherwise the kill missed its fault point
+    assert world.under_test.unacknowledged(world.source, script.name) == 0
 
 
-def on_rabbitmq(engine: Engine, url: str, folder: Path, *, point: str, mode: str, driver: str) -> None:
+def run_on_rabbitmq(engine: Engine, url: str, folder: Path, *, point: str, mode: str, driver: str) -> None:
     rabbit = Rabbit(url)
     world = ConsumerHarness(rabbit, engine)
     database = engine.url.set(drivername=driver).render_as_string(hide_password=False)
 
-    program = Program(folder, database, url, world.source, mode)
+    script = ConsumerScript(folder, database, url, world.source, mode)
 
-    def follow() -> subprocess.Popen[str]:
-        # The queue tells how much is left once the broker knows that the process is gone.
+    def start_successor() -> subprocess.Popen[str]:
+        # The queue's message count is accurate only after the broker has noticed that the process is gone.
         wait_until(lambda: rabbit.channel.queue_declare(world.source, passive=True).method.consumer_count == 0)
-        return program.followed(rabbit.unacknowledged(world.source, program.name))
+        return script.start_successor(rabbit.unacknowledged(world.source, script.name))
 
-    killed_and_followed(world, program, point, follow)
+    assert_recovers_after_kill(world, script, point, start_successor)
     rabbit.connection.close()
 
 
 @pytest.mark.parametrize(("point", "mode"), cases("rabbitmq"))
-def test_a_consumer_killed_there_loses_nothing_and_applies_nothing_twice(
+def test_rabbitmq_consumer_killed_at_a_fault_point_applies_each_event_once(
     postgres: Engine, rabbitmq_url: str, tmp_path: Path, point: str, mode: str
 ) -> None:
-    """C001, C002: what was fetched and not committed comes again, what was committed is found by its mark."""
-    on_rabbitmq(postgres, rabbitmq_url, tmp_path, point=point, mode=mode, driver="postgresql+psycopg")
+    """Uncommitted events are redelivered, and committed ones are recognized by their inbox record."""
+    run_on_rabbitmq(postgres, rabbitmq_url, tmp_path, point=point, mode=mode, driver="postgresql+psycopg")
 
 
-def test_an_async_consumer_killed_there_loses_nothing_and_applies_nothing_twice(
+def test_async_consumer_killed_at_a_fault_point_applies_each_event_once(
     postgres: Engine, rabbitmq_url: str, tmp_path: Path
 ) -> None:
-    on_rabbitmq(
+    run_on_rabbitmq(
         postgres, rabbitmq_url, tmp_path, point="consumer.after-commit", mode="workers=3", driver="postgresql+asyncpg"
     )
 
 
 @pytest.mark.parametrize(("point", "mode"), cases("kafka"))
-def test_a_kafka_consumer_killed_there_loses_nothing_and_applies_nothing_twice(
+def test_kafka_consumer_killed_at_a_fault_point_applies_each_event_once(
     mysql: Engine,
     kafka_url: str,
     kafka_admin: AdminClient,
@@ -108,10 +111,10 @@ def test_a_kafka_consumer_killed_there_loses_nothing_and_applies_nothing_twice(
     point: str,
     mode: str,
 ) -> None:
-    """The follower is the same static member, so that the group need not find out first that the other one is dead."""
+    """The successor is the same static member, so the group does not have to wait for the session to time out."""
     kafka = Kafka(kafka_url, kafka_admin, make_topic)
     world = ConsumerHarness(kafka, mysql)
-    program = Program(
+    script = ConsumerScript(
         tmp_path,
         mysql.url.render_as_string(hide_password=False),
         kafka_url,
@@ -121,16 +124,16 @@ def test_a_kafka_consumer_killed_there_loses_nothing_and_applies_nothing_twice(
         options={"config": {"group.instance.id": "stock-1", "session.timeout.ms": 6000}},
     )
 
-    def follow() -> subprocess.Popen[str]:
-        # A commit of the dead one may still be on its way to the broker: so not by a count.
-        follower = program.followed(None)
+    def start_successor() -> subprocess.Popen[str]:
+        # An offset commit of the killed process may still be in flight, so the remaining count is not reliable.
+        successor = script.start_successor(None)
         try:
-            wait_until(lambda: kafka.unacknowledged(world.source, program.name) == 0)
-            follower.terminate()
+            wait_until(lambda: kafka.unacknowledged(world.source, script.name) == 0)
+            successor.terminate()
         except BaseException:
-            follower.kill()
+            successor.kill()
             raise
-        return follower
+        return successor
 
-    killed_and_followed(world, program, point, follow)
+    assert_recovers_after_kill(world, script, point, start_successor)
     kafka.clean_up()

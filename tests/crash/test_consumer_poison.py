@@ -1,4 +1,4 @@
-"""An event that kills its consumer's process is set aside; one that is in hand while others kill it is not."""
+"""An event that crashes its consumer becomes a dead letter. An event that is merely running during a crash does not."""
 
 import json
 import os
@@ -27,8 +27,8 @@ pytestmark = pytest.mark.timeout(400)
 
 @pytest.fixture
 def engine(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
-    with shared_database(request, getattr(request, "param", "postgres"), tmp_path_factory) as found:
-        yield found
+    with shared_database(request, getattr(request, "param", "postgres"), tmp_path_factory) as engine:
+        yield engine
 
 
 @pytest.fixture
@@ -40,12 +40,12 @@ def world(engine: Engine, rabbitmq_url: str) -> Iterator[ConsumerHarness]:
 
 @contextmanager
 def supervised(
-    world: ConsumerHarness, log: Path, poison: list[str], lifetime: float = 0, **more: Any
+    world: ConsumerHarness, log: Path, poison: list[str], lifetime: float = 0, **options: Any
 ) -> Iterator[None]:
     database = world.database.url.render_as_string(hide_password=False)
     arguments = {"name": "stock", "database": database, "broker": world.under_test.broker, "sources": [world.source]}
-    told = json.dumps({"arguments": arguments | more, "poison": poison, "lifetime": lifetime})
-    command = [sys.executable, "-m", "tests.crash.poisoned_consumer", told]
+    config = json.dumps({"arguments": arguments | options, "poison": poison, "lifetime": lifetime})
+    command = [sys.executable, "-m", "tests.crash.poisoned_consumer", config]
     with log.open("w") as out, subprocess.Popen(command, stdout=out, stderr=out, process_group=0) as process:
         try:
             yield
@@ -54,52 +54,57 @@ def supervised(
             print(log.read_text())
 
 
-def given_up(world: ConsumerHarness) -> set[str]:
+def dead_letter_ids(world: ConsumerHarness) -> set[str]:
     with world.database.connect() as connection:
         return set(connection.scalars(text("SELECT event_id FROM inbox_effect WHERE state = 'dead'")))
 
 
-def only_the_poison_is_set_aside(world: ConsumerHarness, folder: Path, places: list[int], **more: Any) -> None:
+def assert_only_poison_events_are_dead_lettered(
+    world: ConsumerHarness, folder: Path, indexes: list[int], **options: Any
+) -> None:
     sent = [world.message(n, key=f"k{n % 4}") for n in range(30)]
-    poison, name = [sent[place].event_id for place in places], unique("stock")
+    poison, name = [sent[index].event_id for index in indexes], unique("stock")
     world.send(*sent)
-    with supervised(world, folder / "log", poison, name=name, **more):
+    with supervised(world, folder / "log", poison, name=name, **options):
         wait_until(lambda: len(world.effects()) + len(poison) >= len(sent), 300)
-    assert sorted(world.effects() + poison) == sorted(one.event_id for one in sent)
-    assert given_up(world) == set(poison)
+    assert sorted(world.effects() + poison) == sorted(message.event_id for message in sent)
+    assert dead_letter_ids(world) == set(poison)
     letters = world.under_test.dead_letters(f"{world.source}.{name}.dead", len(poison))
     assert len(letters) >= len(poison)
-    assert all("crash-loop" in str(one.headers) for one in letters)
+    assert all("crash-loop" in str(message.headers) for message in letters)
 
 
-def test_it_is_found_among_batches_and_workers_and_its_neighbours_are_applied(
+def test_poison_event_is_isolated_among_batches_and_workers_and_other_events_are_applied(
     world: ConsumerHarness, tmp_path: Path
 ) -> None:
-    only_the_poison_is_set_aside(world, tmp_path, [9], batch=5, workers=3)
+    assert_only_poison_events_are_dead_lettered(world, tmp_path, [9], batch=5, workers=3)
 
 
 @pytest.mark.long
-def test_two_are_found_by_an_async_consumer(world: ConsumerHarness, tmp_path: Path) -> None:
+def test_async_consumer_isolates_two_poison_events(world: ConsumerHarness, tmp_path: Path) -> None:
     database = world.database.url.set(drivername="postgresql+asyncpg").render_as_string(hide_password=False)
-    only_the_poison_is_set_aside(world, tmp_path, [9, 10], workers=3, database=database)
+    assert_only_poison_events_are_dead_lettered(world, tmp_path, [9, 10], workers=3, database=database)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ["mysql"], indirect=True)
-def test_it_is_found_on_kafka_which_tells_of_no_redelivery(
+def test_poison_event_is_isolated_on_kafka_which_has_no_redelivery_flag(
     engine: Engine, kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic, tmp_path: Path
 ) -> None:
     kafka = Kafka(kafka_url, kafka_admin, make_topic)
     options = {"config": {"group.instance.id": "stock-1"}}
-    only_the_poison_is_set_aside(ConsumerHarness(kafka, engine), tmp_path, [9], broker_options=options)
+    assert_only_poison_events_are_dead_lettered(ConsumerHarness(kafka, engine), tmp_path, [9], broker_options=options)
     kafka.clean_up()
 
 
-def test_a_slow_event_is_not_blamed_for_deaths_from_outside(world: ConsumerHarness, tmp_path: Path) -> None:
+def test_slow_event_is_not_blamed_for_external_kills(world: ConsumerHarness, tmp_path: Path) -> None:
     slow, log = world.message(1), tmp_path / "log"
     world.send(slow)
     with supervised(world, log, [slow.event_id], lifetime=0.7):
-        wait_until(lambda: log.read_text().count("tried alone") >= 2 and log.read_text().count("ended with") > 10, 300)
+        wait_until(
+            lambda: log.read_text().count("trying it in isolation") >= 2 and log.read_text().count("ended with") > 10,
+            300,
+        )
     with supervised(world, log, []):
         wait_until(lambda: world.effects() == [slow.event_id])
-    assert not given_up(world)
+    assert not dead_letter_ids(world)

@@ -1,4 +1,4 @@
-"""A broker that is away for a minute while consumers work: nothing lost, nothing twice, no event charged."""
+"""During a one-minute broker outage, consumers lose nothing, apply nothing twice and count no attempts."""
 
 from __future__ import annotations
 
@@ -23,31 +23,31 @@ from tests.servers import unique
 
 pytestmark = [pytest.mark.services, pytest.mark.long, pytest.mark.timeout(300)]
 
-AWAY = 60.0
+OUTAGE_SECONDS = 60.0
 BEFORE, AFTER, KEYS = 400, 100, 12
 
 
 @dataclass(frozen=True)
-class Own:
-    """A broker that is this test's: what the suite is given of it, now and after a restart, and its switch."""
+class PrivateBroker:
+    """A broker that only this test uses. ``connect`` must be called again after a restart."""
 
-    world: Callable[[], BrokerUnderTest]
+    connect: Callable[[], BrokerUnderTest]
     stop: Callable[[], None]
     start: Callable[[], None]
 
 
 @contextmanager
-def rabbitmq() -> Iterator[Own]:
+def rabbitmq() -> Iterator[PrivateBroker]:
     with own_rabbitmq() as node:
         parts = node.parts()
-        yield Own(lambda: Rabbit(node.url), lambda: parts["rabbitmq"].end(seconds=30), node.start)
+        yield PrivateBroker(lambda: Rabbit(node.url), lambda: parts["rabbitmq"].end(seconds=30), node.start)
 
 
 @contextmanager
-def kafka() -> Iterator[Own]:
+def kafka() -> Iterator[PrivateBroker]:
     with kafka_broker() as broker:
         under_test = Kafka(f"kafka://{broker.direct}", broker.admin(), lambda n=6, **_: broker.topic(unique("t"), n))
-        yield Own(lambda: under_test, broker.kill, broker.start)
+        yield PrivateBroker(lambda: under_test, broker.kill, broker.start)
 
 
 @pytest.fixture
@@ -58,36 +58,36 @@ def engine(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 @pytest.mark.parametrize("broker", [rabbitmq, kafka], ids=["rabbitmq", "kafka"])
 @pytest.mark.parametrize("mode", [{"workers": 3}, {"batch": 10}], ids=["workers", "batch"])
-def test_a_consumer_waits_a_minute_for_its_broker_and_goes_on(
-    engine: Engine, broker: Callable[[], AbstractContextManager[Own]], mode: dict[str, int]
+def test_consumer_resumes_after_a_one_minute_broker_outage(
+    engine: Engine, broker: Callable[[], AbstractContextManager[PrivateBroker]], mode: dict[str, int]
 ) -> None:
-    """M12: what was in hand is finished, what was not acknowledged comes again and is found by its mark."""
-    ran: dict[str | None, list[int]] = defaultdict(list)
-    with broker() as own:
-        world = ConsumerHarness(own.world(), engine)
+    """Running handlers finish. Unacknowledged messages are redelivered and recognized by their inbox record."""
+    handled: dict[str | None, list[int]] = defaultdict(list)
+    with broker() as private_broker:
+        world = ConsumerHarness(private_broker.connect(), engine)
         consumer = world.consumer(**mode)
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
             time.sleep(0.03)
             write_effect(session, event.id, str(event.payload.n))
-            ran[event.key].append(event.payload.n)
+            handled[event.key].append(event.payload.n)
 
         sent = [world.message(n, key=f"k{n % KEYS}") for n in range(BEFORE + AFTER)]
         world.send(*sent[:BEFORE])
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.applied > BEFORE / 10, 60)
-            assert consumer.stats.applied < BEFORE, "it was over before the outage began"
-            own.stop()
-            time.sleep(AWAY)  # the outage itself
-            own.start()
-            world.under_test = own.world()
+            assert consumer.stats.applied < BEFORE, "the consumer finished before the outage began"
+            private_broker.stop()
+            time.sleep(OUTAGE_SECONDS)  # the outage itself
+            private_broker.start()
+            world.under_test = private_broker.connect()
             world.send(*sent[BEFORE:])
             running.wait_until(lambda: len(world.effects()) >= len(sent), 90)
         world.assert_all_acknowledged(consumer, timeout=30)
-        assert sorted(world.effects()) == sorted(one.event_id for one in sent), "lost or twice"
-        # Kafka's client hides the outage itself; that much comes again, and is known, it cannot hide.
-        assert consumer.stats.broker_errors + consumer.stats.duplicates > 0, "it did not notice"
+        assert sorted(world.effects()) == sorted(message.event_id for message in sent), "lost or twice"
+        # Kafka's client hides the outage, but the redelivered messages still show up as duplicates.
+        assert consumer.stats.broker_errors + consumer.stats.duplicates > 0, "the outage had no effect"
         assert (consumer.stats.dead, consumer.stats.retried, consumer.stats.dropped) == (0, 0, 0)
-        for key, numbers in ran.items():
+        for key, numbers in handled.items():
             assert list(dict.fromkeys(numbers)) == sorted(set(numbers)), key

@@ -1,6 +1,6 @@
-"""Kafka brokers that are restarted under load, and a topic that has too few of its replicas meanwhile.
+"""Kafka brokers are restarted under load, which can leave a topic with too few in-sync replicas.
 
-These disturb the shared servers, so they run alone (marker ``fault``).
+These tests stop the shared servers, so they have the ``fault`` marker and run alone.
 """
 
 import time
@@ -17,55 +17,55 @@ from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import message
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from services.faults import ended, killed
-from tests.crash.test_order_in_outages import disturbing, in_topic, leader, settled
+from tests.crash.test_order_in_outages import in_topic, inject_fault, leader, wait_until_in_sync
 from tests.publisher_pump import OrderedPump, copies
 
 
 @pytest.mark.long
 @pytest.mark.fault
 @pytest.mark.timeout(180)
-def test_a_restarted_broker_changes_no_order_and_loses_and_doubles_nothing(
+def test_broker_restart_causes_no_loss_duplicate_or_reordering(
     kafka_url: str, kafka_admin: AdminClient, make_topic: Callable[..., str]
 ) -> None:
-    """An orderly stop hands the partitions over; the idempotent producer's own retries double nothing."""
+    """A clean shutdown hands the partitions over, and the idempotent producer's retries create no duplicates."""
     name = make_topic(1)
     with closing(open_publisher(kafka_url, deadline=10)) as publisher, OrderedPump(publisher, Topic(name)) as pump:
-        with disturbing(ended, f"kafka{leader(kafka_admin, name)}"):
+        with inject_fault(ended, f"kafka{leader(kafka_admin, name)}"):
             pump.wait_for_confirms(1_000)
         pump.wait_for_confirms(1_000)
     arrived = in_topic(kafka_url, name)
     assert_delivered_in_order(pump.sent, arrived)
     assert pump.odd == []
     assert copies(arrived) == 0
-    settled(kafka_admin, name)
+    wait_until_in_sync(kafka_admin, name)
 
 
 @pytest.mark.fault
 @pytest.mark.timeout(180)
-def test_a_topic_with_too_few_replicas_in_sync_waits_uncharged_and_the_others_go_on(
+def test_topic_with_too_few_replicas_is_unavailable_while_other_topics_work(
     kafka_url: str, kafka_admin: AdminClient, make_topic: Callable[..., str]
 ) -> None:
-    """NOT_ENOUGH_REPLICAS: the broker answers for this topic alone, and who looks sees the replica that is missing."""
+    """The broker returns NOT_ENOUGH_REPLICAS for this topic only, and `replication()` shows the missing replica."""
     strict, other = Topic(make_topic(1, min_insync_replicas="3")), Topic(make_topic(1))
-    # Longer than the controller takes to see that a broker is gone: until then nobody knows that a replica is missing.
+    # The deadline must be longer than the time that the controller needs to notice the missing broker.
     with closing(KafkaPublisher.from_url(kafka_url, deadline=15)) as publisher:
         publisher.open()
         assert set(map(type, publisher.publish([message(strict), message(other)]))) == {Confirmed}
-        with disturbing(killed, f"kafka{leader(kafka_admin, strict.name) % 3 + 1}"):
+        with inject_fault(killed, f"kafka{leader(kafka_admin, strict.name) % 3 + 1}"):
             deadline = time.monotonic() + 60
             while True:
-                starved, fine = publisher.publish([message(strict), message(other)])
-                assert not isinstance(starved, Rejected)
-                assert not (isinstance(starved, Unknown) and starved.destination_healthy)
-                if isinstance(starved, Unavailable) and starved.broker_reachable:
+                strict_outcome, other_outcome = publisher.publish([message(strict), message(other)])
+                assert not isinstance(strict_outcome, Rejected)
+                assert not (isinstance(strict_outcome, Unknown) and strict_outcome.destination_healthy)
+                if isinstance(strict_outcome, Unavailable) and strict_outcome.broker_reachable:
                     break
-                assert time.monotonic() < deadline, starved
-            assert isinstance(fine, Confirmed)
-            assert "too few replicas in sync" in starved.reason or "in-sync replicas" in starved.reason
-            seen = {one.topic: one for one in publisher.replication()}[strict.name]
-            assert (seen.replication_factor, seen.min_in_sync, seen.fewest_in_sync) == (3, 3, 2)
+                assert time.monotonic() < deadline, strict_outcome
+            assert isinstance(other_outcome, Confirmed)
+            assert "too few replicas in sync" in strict_outcome.reason or "in-sync replicas" in strict_outcome.reason
+            replication = {status.topic: status for status in publisher.replication()}[strict.name]
+            assert (replication.replication_factor, replication.min_in_sync, replication.fewest_in_sync) == (3, 3, 2)
         deadline = time.monotonic() + 60
         while not isinstance(publisher.publish([message(strict)])[0], Confirmed):
             assert time.monotonic() < deadline
-    settled(kafka_admin, strict.name)
-    settled(kafka_admin, other.name)
+    wait_until_in_sync(kafka_admin, strict.name)
+    wait_until_in_sync(kafka_admin, other.name)

@@ -1,7 +1,7 @@
-"""Real processes, killed with SIGKILL at each named point: no ghost, no loss, every effect once.
+"""Killing a process at any fault point causes no ghost message, no loss and no repeated effect.
 
-The order service, the relay and the stock service are those of ``pillarbox_lab.demo``; here each run is killed at one point
-only, so that a failure names the place.
+The order service, relay and stock service come from ``pillarbox_lab.demo``. Each run is killed at a single fault point,
+so that a failure identifies the point.
 """
 
 import pytest
@@ -15,7 +15,7 @@ from tests.crash.pairs import PAIRS
 pytestmark = pytest.mark.matrix("each_case")
 
 ORDERS = 80
-POINTS = [  # role, point, which passage of it
+POINTS = [  # role, fault point, and how many times the point is reached before the kill
     ("shop", "shop.before-commit", 20),
     ("shop", "shop.after-commit", 20),
     ("relay", "relay.after-claim", 2),
@@ -26,38 +26,42 @@ POINTS = [  # role, point, which passage of it
 ]
 
 
-@pytest.fixture(params=[pytest.param(one, id=str(one), marks=[pytest.mark.long] if one.again else []) for one in PAIRS])
+@pytest.fixture(
+    params=[pytest.param(pair, id=str(pair), marks=[pytest.mark.long] if pair.long else []) for pair in PAIRS]
+)
 def options(request: pytest.FixtureRequest) -> DemoOptions:
-    """Where this run lives: one database server and one broker."""
+    """Return the demo options for one database and one broker."""
     database, broker = request.param.urls(request)
     return DemoOptions(only="outbox", database=database, broker=broker, orders=ORDERS, failing=0.1)
 
 
 @pytest.mark.timeout(150)
 @pytest.mark.parametrize(("role", "point", "times"), POINTS, ids=[point for _, point, _ in POINTS])
-def test_a_process_killed_there_makes_no_ghost_no_loss_and_no_second_effect(
+def test_kill_at_a_fault_point_causes_no_ghost_loss_or_repeated_effect(
     options: DemoOptions, role: str, point: str, times: int
 ) -> None:
-    """M01, M05, M12 and C001, C002, C006, C084: whatever dies, and wherever, nothing is missing or too much."""
     faults = {"shop": [], "relay": [], "stock": []} | {role: [(point, times)]}
 
     tally, kills = run_strategy("outbox", options, lambda progress: None, faults)
 
-    assert kills[role] == 1, f"the {role} never came to {point}"
+    assert kills[role] == 1, f"the {role} never reached {point}"
     assert (tally.ghosts, tally.losses, tally.applied_twice) == (0, 0, 0), tally
-    assert tally.orders == tally.applied == _expected(options, point)
-    assert _redelivered_where_it_must(tally, point)
+    assert tally.orders == tally.applied == _expected_orders(options, point)
+    assert _has_expected_redelivery(tally, point)
 
 
-def _expected(options: DemoOptions, point: str) -> int:
-    """Orders that must exist: all but those that failed, and the one whose shop died before its commit."""
+def _expected_orders(options: DemoOptions, point: str) -> int:
+    """Return the number of committed orders, which excludes failed orders and one that is killed before its commit."""
     died_uncommitted = 1 if point == "shop.before-commit" else 0
     return options.orders - len(failing_orders(options.orders, options.failing, options.seed)) - died_uncommitted
 
 
-def _redelivered_where_it_must(tally: Tally, point: str) -> bool:
-    """A relay that dies after the confirm must send again, a consumer that dies before its acknowledgement must get
-    it again: otherwise the kill did not hit where it says."""
+def _has_expected_redelivery(tally: Tally, point: str) -> bool:
+    """Check that the kill was well timed.
+
+    A relay that is killed after the confirmation, or a consumer that is killed before it acknowledges, must cause a
+    redelivery.
+    """
     if point in ("relay.after-confirm", "consumer.after-commit", "consumer.after-handler"):
         return tally.duplicates_delivered > 0
     return True

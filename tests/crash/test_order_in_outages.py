@@ -1,6 +1,6 @@
-"""Brokers that die or freeze in the middle of a key: what comes later never overtakes, and nothing is lost.
+"""When a broker is killed or frozen, no event is lost and the events of each key stay in order.
 
-These disturb the shared servers, so they run alone (marker ``fault``).
+These tests stop the shared servers, so they have the ``fault`` marker and run alone.
 """
 
 import time
@@ -27,7 +27,7 @@ from tests.servers import bootstrap_of
 @pytest.mark.fault
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("fault", [killed, stopped], ids=["killed", "frozen"])
-def test_a_lost_leader_changes_no_order(
+def test_order_is_kept_when_the_kafka_leader_fails(
     kafka_url: str,
     kafka_admin: AdminClient,
     make_topic: Callable[..., str],
@@ -36,45 +36,45 @@ def test_a_lost_leader_changes_no_order(
 ) -> None:
     name = make_topic(1)
     with closing(open_publisher(kafka_url, deadline=10)) as publisher, OrderedPump(publisher, Topic(name)) as pump:
-        with disturbing(fault, f"kafka{leader(kafka_admin, name)}"):
+        with inject_fault(fault, f"kafka{leader(kafka_admin, name)}"):
             pump.wait_for_confirms(1_000)
         pump.wait_for_confirms(1_000)
     assert not any(isinstance(outcome, Rejected) for outcome in pump.odd)
     arrived = in_topic(kafka_url, name)
     assert_delivered_in_order(pump.sent, arrived)
     record_property("copies", f"{copies(arrived)} of {len(pump.sent)}, {pump.outcomes}")
-    settled(kafka_admin, name)
+    wait_until_in_sync(kafka_admin, name)
 
 
 @pytest.mark.fault
 @pytest.mark.timeout(180)
-def test_an_outage_of_kafka_changes_no_order(
+def test_order_is_kept_during_a_kafka_outage(
     kafka_url: str,
     kafka_admin: AdminClient,
     make_topic: Callable[..., str],
     record_property: Callable[[str, object], None],
 ) -> None:
-    """Too few replicas in sync: the client's own retries end with our deadline, and a new producer goes on."""
+    """With too few in-sync replicas, the client retries until the publish deadline. A new producer then continues."""
     name = make_topic(1)
     others = [number for number in (1, 2, 3) if number != leader(kafka_admin, name)]
     with closing(open_publisher(kafka_url, deadline=6)) as publisher, OrderedPump(publisher, Topic(name)) as pump:
-        with disturbing(killed, *(f"kafka{number}" for number in others)):
+        with inject_fault(killed, *(f"kafka{number}" for number in others)):
             pump.wait_for_trouble()
         pump.wait_for_confirms(1_000, seconds=90)
     assert not any(isinstance(outcome, Rejected) for outcome in pump.odd)
     arrived = in_topic(kafka_url, name)
     assert_delivered_in_order(pump.sent, arrived)
     record_property("copies", f"{copies(arrived)} of {len(pump.sent)}, {pump.outcomes}")
-    settled(kafka_admin, name)
+    wait_until_in_sync(kafka_admin, name)
 
 
 @pytest.mark.fault
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("fault", [killed, stopped], ids=["killed", "frozen"])
-def test_a_lost_rabbitmq_node_changes_no_order(rabbitmq_url: str, fault: Callable[..., "Iterator[None]"]) -> None:
+def test_order_is_kept_when_the_rabbitmq_node_fails(rabbitmq_url: str, fault: Callable[..., "Iterator[None]"]) -> None:
     queue_that_survives(rabbitmq_url)
     with closing(open_publisher(rabbitmq_url, deadline=4)) as publisher, OrderedPump(publisher, QUEUE) as pump:
-        with disturbing(fault, "rabbitmq"):
+        with inject_fault(fault, "rabbitmq"):
             pump.wait_for_trouble()
         pump.wait_for_confirms(1_000)
     assert not any(isinstance(outcome, Rejected) for outcome in pump.odd)
@@ -85,9 +85,9 @@ def test_a_lost_rabbitmq_node_changes_no_order(rabbitmq_url: str, fault: Callabl
 
 
 @contextmanager
-def disturbing(fault: Callable[..., "Iterator[None]"], *parts: str) -> Iterator[None]:
+def inject_fault(fault: Callable[..., "Iterator[None]"], *servers: str) -> Iterator[None]:
     try:
-        with fault(*parts):
+        with fault(*servers):
             yield
     except ServiceError as error:
         pytest.skip(f"needs the servers of `python -m services up`: {error}")
@@ -97,11 +97,11 @@ def leader(admin: AdminClient, topic: str) -> int:
     return int(admin.list_topics(topic, timeout=10).topics[topic].partitions[0].leader)
 
 
-def settled(admin: AdminClient, topic: str) -> None:
-    """Wait until all replicas are in sync: the next test begins with a whole cluster."""
+def wait_until_in_sync(admin: AdminClient, topic: str) -> None:
+    """Wait until all replicas are in sync, so that the next test starts with a healthy cluster."""
     deadline = time.monotonic() + 60
     while len(admin.list_topics(topic, timeout=10).topics[topic].partitions[0].isrs) < 3:
-        assert time.monotonic() < deadline, "the cluster did not become whole again"
+        assert time.monotonic() < deadline, "the replicas did not catch up"
         time.sleep(0.1)
 
 
@@ -119,29 +119,29 @@ def in_topic(url: str, topic: str) -> list[Arrived]:
     ((error, end),) = reports
     assert error is None
 
-    found: list[Arrived] = []
+    messages: list[Arrived] = []
     with closing(Consumer({**connection, "group.id": "reader", "enable.auto.commit": False})) as consumer:
         consumer.assign([TopicPartition(topic, 0, 0)])
         deadline = time.monotonic() + 60
         while True:
-            assert time.monotonic() < deadline, f"read only {len(found)} records; the end marker is at offset {end}"
+            assert time.monotonic() < deadline, f"read only {len(messages)} records; the end marker is at offset {end}"
             for record in consumer.consume(1_000, timeout=0.2):
                 assert record.error() is None
                 if record.offset() == end:
-                    return found
+                    return messages
                 headers = {name: value.decode() for name, value in record.headers()}
-                found.append(Arrived(headers, record.value(), record.key().decode()))
+                messages.append(Arrived(headers, record.value(), record.key().decode()))
 
 
 def in_queue(url: str) -> list[Arrived]:
-    """All in the queue, taken out of it."""
-    found: list[Arrived] = []
+    """Consume and return all messages in the queue."""
+    messages: list[Arrived] = []
     with closing(pika.BlockingConnection(pika.URLParameters(url))) as connection:
         channel = connection.channel()
         for _, properties, body in channel.consume("events", auto_ack=True, inactivity_timeout=1):
             if body is None:
                 break
             headers = dict(properties.headers)
-            found.append(Arrived(headers, body, headers.pop("key", None)))
+            messages.append(Arrived(headers, body, headers.pop("key", None)))
         channel.close()
-    return found
+    return messages

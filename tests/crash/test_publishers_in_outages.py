@@ -1,6 +1,6 @@
-"""Brokers that die, freeze or want no messages, under each publisher: honest outcomes, nothing lost, back by itself.
+"""When a broker is killed, frozen or blocked, publishers report an outage and recover by themselves.
 
-These disturb the shared servers, so they run alone (marker ``fault``).
+These tests stop the shared servers, so they have the ``fault`` marker and run alone.
 """
 
 import re
@@ -27,16 +27,16 @@ QUEUE = Exchange("", "events")
 KAFKA = ("kafka1", "kafka2", "kafka3")
 
 
-class Pump:
-    """Publishes a batch after the other on its own thread, until it is stopped."""
+class BackgroundPublisher:
+    """Publishes batches on a background thread until it is stopped."""
 
-    def __init__(self, publisher: Publisher, there: Destination, size: int = 20) -> None:
+    def __init__(self, publisher: Publisher, destination: Destination, size: int = 20) -> None:
         self.outcomes: list[Outcome] = []
-        self._publisher, self._there, self._size = publisher, there, size
+        self._publisher, self._destination, self._size = publisher, destination, size
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run)
 
-    def __enter__(self) -> "Pump":
+    def __enter__(self) -> "BackgroundPublisher":
         self._thread.start()
         self.wait_for_confirms(3 * self._size)
         return self
@@ -47,37 +47,38 @@ class Pump:
 
     def _run(self) -> None:
         while not self._stop.wait(0.05):
-            self.outcomes += self._publisher.publish(messages(self._there, self._size, keys=self._size))
+            self.outcomes += self._publisher.publish(messages(self._destination, self._size, keys=self._size))
 
-    def wait_for_confirms(self, more: int, seconds: float = 60) -> None:
-        """Wait until so many more are confirmed."""
+    def wait_for_confirms(self, count: int, seconds: float = 60) -> None:
+        """Wait until ``count`` more messages are confirmed."""
         before = self.confirmed
-        wait_until(lambda: self.confirmed >= before + more, seconds)
+        wait_until(lambda: self.confirmed >= before + count, seconds)
 
-    def wait_for_trouble(self, seconds: float = 60) -> None:
-        """Wait until something that is sent now is not confirmed."""
+    def wait_for_failure(self, seconds: float = 60) -> None:
+        """Wait until a new message is not confirmed."""
         seen = len(self.outcomes)
-        wait_until(lambda: not all(isinstance(one, Confirmed) for one in self.outcomes[seen:]), seconds)
+        wait_until(lambda: not all(isinstance(outcome, Confirmed) for outcome in self.outcomes[seen:]), seconds)
 
     @property
     def confirmed(self) -> int:
         return sum(isinstance(outcome, Confirmed) for outcome in self.outcomes)
 
-    def trouble(self) -> list[Outcome]:
+    def failures(self) -> list[Outcome]:
         return [outcome for outcome in self.outcomes if not isinstance(outcome, Confirmed)]
 
 
-def honest(outcomes: list[Outcome]) -> bool:
-    """An outage: nobody is charged, and nobody is dead."""
+def is_outage(outcomes: list[Outcome]) -> bool:
+    """Return whether none of the outcomes counts as an attempt or creates a dead letter."""
     return not any(
-        isinstance(one, Rejected) or (isinstance(one, Unknown) and one.destination_healthy) for one in outcomes
+        isinstance(outcome, Rejected) or (isinstance(outcome, Unknown) and outcome.destination_healthy)
+        for outcome in outcomes
     )
 
 
 @contextmanager
-def disturbing(fault: Callable[..., "Iterator[None]"], *parts: str) -> Iterator[None]:
+def inject_fault(fault: Callable[..., "Iterator[None]"], *servers: str) -> Iterator[None]:
     try:
-        with fault(*parts):
+        with fault(*servers):
             yield
     except ServiceError as error:
         pytest.skip(f"needs the servers of `python -m services up`: {error}")
@@ -90,50 +91,50 @@ def disturbing(fault: Callable[..., "Iterator[None]"], *parts: str) -> Iterator[
 def topic(make_topic: Callable[..., str], kafka_admin: AdminClient) -> Iterator[Destination]:
     name = make_topic(6)
     yield Topic(name)
-    wait_until(lambda: in_sync(kafka_admin, name) == 3, 60)  # the next test begins with all replicas
+    wait_until(lambda: fewest_in_sync_replicas(kafka_admin, name) == 3, 60)  # the next test needs all replicas
 
 
 @pytest.mark.fault
 @pytest.mark.timeout(180)
-def test_one_killed_kafka_broker_stops_nothing(kafka_url: str, topic: Destination) -> None:
-    with closing(open_publisher(kafka_url)) as publisher, Pump(publisher, topic) as pump:
-        with disturbing(killed, KAFKA[0]):
-            pump.wait_for_confirms(200)
-        pump.wait_for_confirms(200)
-    assert pump.trouble() == []
+def test_publishing_continues_when_one_kafka_broker_is_killed(kafka_url: str, topic: Destination) -> None:
+    with closing(open_publisher(kafka_url)) as publisher, BackgroundPublisher(publisher, topic) as background:
+        with inject_fault(killed, KAFKA[0]):
+            background.wait_for_confirms(200)
+        background.wait_for_confirms(200)
+    assert background.failures() == []
 
 
 @pytest.mark.fault
 @pytest.mark.timeout(180)
-def test_one_frozen_kafka_broker_stops_nothing(kafka_url: str, topic: Destination) -> None:
-    with closing(open_publisher(kafka_url)) as publisher, Pump(publisher, topic) as pump:
-        with disturbing(stopped, KAFKA[1]):
-            pump.wait_for_confirms(200)
-        pump.wait_for_confirms(200)
-    assert not any(isinstance(outcome, Rejected) for outcome in pump.trouble())
+def test_publishing_continues_when_one_kafka_broker_is_frozen(kafka_url: str, topic: Destination) -> None:
+    with closing(open_publisher(kafka_url)) as publisher, BackgroundPublisher(publisher, topic) as background:
+        with inject_fault(stopped, KAFKA[1]):
+            background.wait_for_confirms(200)
+        background.wait_for_confirms(200)
+    assert not any(isinstance(outcome, Rejected) for outcome in background.failures())
 
 
 @pytest.mark.fault
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("fault", [killed, stopped], ids=["killed", "frozen"])
-def test_two_lost_kafka_brokers_are_an_outage_that_ends_by_itself(
+def test_losing_two_kafka_brokers_is_an_outage_and_the_publisher_recovers(
     kafka_url: str, topic: Destination, fault: Callable[..., "Iterator[None]"]
 ) -> None:
-    with closing(open_publisher(kafka_url)) as publisher, Pump(publisher, topic) as pump:
-        with disturbing(fault, KAFKA[1], KAFKA[2]):
-            pump.wait_for_trouble()
-        pump.wait_for_confirms(100, seconds=90)
-    assert honest(pump.trouble())
+    with closing(open_publisher(kafka_url)) as publisher, BackgroundPublisher(publisher, topic) as background:
+        with inject_fault(fault, KAFKA[1], KAFKA[2]):
+            background.wait_for_failure()
+        background.wait_for_confirms(100, seconds=90)
+    assert is_outage(background.failures())
 
 
 @pytest.mark.fault
 @pytest.mark.timeout(240)
-def test_all_kafka_brokers_lost_is_told_and_ends_by_itself(kafka_url: str, topic: Destination) -> None:
-    with closing(open_publisher(kafka_url)) as publisher, Pump(publisher, topic) as pump:
-        with disturbing(killed, *KAFKA):
-            pump.wait_for_trouble()
-        pump.wait_for_confirms(100, seconds=90)
-    assert honest(pump.trouble())
+def test_losing_all_kafka_brokers_is_an_outage_and_the_publisher_recovers(kafka_url: str, topic: Destination) -> None:
+    with closing(open_publisher(kafka_url)) as publisher, BackgroundPublisher(publisher, topic) as background:
+        with inject_fault(killed, *KAFKA):
+            background.wait_for_failure()
+        background.wait_for_confirms(100, seconds=90)
+    assert is_outage(background.failures())
 
 
 # RabbitMQ -----------------------------------------------------------------------------------------------------------
@@ -141,23 +142,23 @@ def test_all_kafka_brokers_lost_is_told_and_ends_by_itself(kafka_url: str, topic
 
 @pytest.fixture
 def queue(rabbitmq_url: str) -> Destination:
-    # Classic: a quorum queue of a single node that is killed seconds after its making is not always led again.
+    # Use a classic queue. A single-node quorum queue may fail to elect a leader if it is killed soon after creation.
     queue_that_survives(rabbitmq_url)
     return QUEUE
 
 
 @pytest.mark.fault
-def test_a_memory_alarm_charges_nobody_and_ends_by_itself(rabbitmq_url: str, queue: Destination) -> None:
+def test_memory_alarm_is_an_outage_and_the_publisher_recovers(rabbitmq_url: str, queue: Destination) -> None:
     with closing(open_publisher(rabbitmq_url, deadline=4)) as publisher:
         publisher.publish([message(queue)])
         rabbitmqctl("set_vm_memory_high_watermark", "absolute", "1MB")
         try:
-            # The broker says that it is blocked only when it is sent something.
+            # The broker reports that it is blocked only after it receives a message.
             first = publisher.publish(messages(queue, 10, keys=10))
             second = publisher.publish(messages(queue, 10, keys=10))
         finally:
             rabbitmqctl("set_vm_memory_high_watermark", "0.4")
-        assert honest(first)
+        assert is_outage(first)
         assert Counter(type(outcome).__name__ for outcome in second) == {"Unavailable": 10}
         assert "low on memory" in second[0].reason
         wait_until(lambda: publisher.publish([message(queue)]) == [Confirmed()], 20)
@@ -165,27 +166,33 @@ def test_a_memory_alarm_charges_nobody_and_ends_by_itself(rabbitmq_url: str, que
 
 @pytest.mark.fault
 @pytest.mark.timeout(180)
-def test_a_killed_rabbitmq_node_is_an_outage_that_ends_by_itself(rabbitmq_url: str, queue: Destination) -> None:
-    with closing(open_publisher(rabbitmq_url, deadline=10)) as publisher, Pump(publisher, queue) as pump:
-        with disturbing(killed, "rabbitmq"):
-            pump.wait_for_trouble()
-        pump.wait_for_confirms(100)
-    assert honest(pump.trouble())
+def test_killed_rabbitmq_node_is_an_outage_and_the_publisher_recovers(rabbitmq_url: str, queue: Destination) -> None:
+    with (
+        closing(open_publisher(rabbitmq_url, deadline=10)) as publisher,
+        BackgroundPublisher(publisher, queue) as background,
+    ):
+        with inject_fault(killed, "rabbitmq"):
+            background.wait_for_failure()
+        background.wait_for_confirms(100)
+    assert is_outage(background.failures())
 
 
 @pytest.mark.fault
 @pytest.mark.timeout(120)
-def test_a_frozen_rabbitmq_node_costs_the_deadline_and_ends_by_itself(rabbitmq_url: str, queue: Destination) -> None:
-    with closing(open_publisher(rabbitmq_url, deadline=4)) as publisher, Pump(publisher, queue) as pump:
-        with disturbing(stopped, "rabbitmq"):
-            pump.wait_for_trouble()
-        pump.wait_for_confirms(100)
-    assert honest(pump.trouble())
-    assert re.search("within 3.8 s|in time", pump.trouble()[0].reason), pump.trouble()[0]
+def test_frozen_rabbitmq_node_times_out_and_the_publisher_recovers(rabbitmq_url: str, queue: Destination) -> None:
+    with (
+        closing(open_publisher(rabbitmq_url, deadline=4)) as publisher,
+        BackgroundPublisher(publisher, queue) as background,
+    ):
+        with inject_fault(stopped, "rabbitmq"):
+            background.wait_for_failure()
+        background.wait_for_confirms(100)
+    assert is_outage(background.failures())
+    assert re.search("within 3.8 s|in time", background.failures()[0].reason), background.failures()[0]
 
 
-def test_a_queue_that_never_answers_is_charged_and_its_neighbours_are_not(rabbitmq_url: str) -> None:
-    """No disturbance of others: only this test's own queue is suspended."""
+def test_unresponsive_queue_counts_as_an_attempt_and_does_not_affect_other_queues(rabbitmq_url: str) -> None:
+    """This test needs no ``fault`` marker, because it suspends only its own queue."""
     vhost = pika.URLParameters(rabbitmq_url).virtual_host
     with closing(pika.BlockingConnection(pika.URLParameters(rabbitmq_url))) as connection:
         for name in ("good", "stuck"):
@@ -199,7 +206,7 @@ def test_a_queue_that_never_answers_is_charged_and_its_neighbours_are_not(rabbit
         rabbitmqctl("eval", suspend)
         good, stuck = messages(Exchange("", "good"), 5), messages(Exchange("", "stuck"), 5)
         try:
-            outcomes = publisher.publish([one for pair in zip(good, stuck, strict=True) for one in pair])
+            outcomes = publisher.publish([item for pair in zip(good, stuck, strict=True) for item in pair])
         finally:
             rabbitmqctl("eval", suspend.replace("sys:suspend", "sys:resume"))
         assert outcomes[::2] == [Confirmed()] * 5
@@ -212,5 +219,7 @@ def test_a_queue_that_never_answers_is_charged_and_its_neighbours_are_not(rabbit
 # Helpers ------------------------------------------------------------------------------------------------------------
 
 
-def in_sync(admin: AdminClient, topic: str) -> int:
-    return min(len(one.isrs) for one in admin.list_topics(topic, timeout=10).topics[topic].partitions.values())
+def fewest_in_sync_replicas(admin: AdminClient, topic: str) -> int:
+    return min(
+        len(partition.isrs) for partition in admin.list_topics(topic, timeout=10).topics[topic].partitions.values()
+    )

@@ -1,4 +1,4 @@
-"""A quorum queue of three nodes whose leader is killed, under a publisher and a consumer at work."""
+"""The leader of a three-node quorum queue is killed while a publisher and a consumer are running."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ def declare(cluster: Cluster, *, single_active: bool) -> None:
 
 
 @pytest.mark.parametrize("single_active", [True, False], ids=["single-active", "competing"])
-def test_the_leaders_death_loses_nothing_and_is_over_in_seconds(
+def test_killing_the_leader_loses_nothing_and_recovery_takes_seconds(
     cluster: Cluster, engine: Engine, single_active: bool
 ) -> None:
-    """M11: each leader in turn, so that publisher and consumer lose their own node as well as the queue's.
+    """Kill two leaders in turn, so that the publisher and the consumer also lose the node they are connected to.
 
-    Order holds where one consumer at a time is active. Else what was out with the lost connection comes back behind
-    what its successor was given first: a dead node's consumers are only suspected to be gone.
+    Order is kept only with a single active consumer. Otherwise RabbitMQ redelivers the lost connection's messages
+    after newer ones, because it does not immediately treat the consumers of a failed node as gone.
     """
     declare(cluster, single_active=single_active)
     consumer = Consumer(
@@ -82,10 +82,10 @@ def test_the_leaders_death_loses_nothing_and_is_over_in_seconds(
                 if leader is survivor:
                     survivor = cluster.others(leader)[0]
                 applied = consumer.stats.applied
-                killed = time.monotonic()
+                killed_at = time.monotonic()
                 leader.process.kill()
                 pump.wait_for_confirms(100)
-                gaps.append(time.monotonic() - killed)
+                gaps.append(time.monotonic() - killed_at)
                 running.wait_until(lambda before=applied: consumer.stats.applied > before + 100, 60)
                 assert cluster.leader_of(QUEUE, asked=survivor) is not leader
                 leader.start()
@@ -94,16 +94,16 @@ def test_the_leaders_death_loses_nothing_and_is_over_in_seconds(
         running.wait_until(lambda: consumer.stats.applied >= len(pump.sent), 120)
     with engine.connect() as connection:
         rows = connection.execute(text("SELECT event_id, event_key, n FROM seen ORDER BY seq")).all()
-    assert sorted(row[0] for row in rows) == sorted(one.event_id for one in pump.sent), "lost or applied twice"
+    assert sorted(row[0] for row in rows) == sorted(message.event_id for message in pump.sent), "lost or applied twice"
     by_key: dict[str, list[int]] = defaultdict(list)
     for _, key, number in rows:
         by_key[key].append(number)
-    late = sum(later < earlier for numbers in by_key.values() for earlier, later in pairwise(numbers))
-    assert late == 0 or not single_active
+    out_of_order = sum(later < earlier for numbers in by_key.values() for earlier, later in pairwise(numbers))
+    assert out_of_order == 0 or not single_active
     assert consumer.stats.dead == 0
     print(
         f"{len(pump.sent)} events, {consumer.stats.duplicates} duplicates, "
         f"outcomes {dict(pump.outcomes)}, 100 confirms after the kill in {[round(gap, 2) for gap in gaps]} s, "
         f"consumer lost its broker {consumer.stats.broker_errors} times, "
-        f"{late} steps back in {len(by_key)} keys"
+        f"{out_of_order} ordering violations in {len(by_key)} keys"
     )

@@ -1,4 +1,4 @@
-"""Relays on machines whose clocks are an hour off, in either direction: the database's clock alone decides."""
+"""Leases use only the database's clock, so relays work even if their hosts' clocks are an hour off."""
 
 import signal
 from collections.abc import Iterator
@@ -16,8 +16,8 @@ pytestmark = pytest.mark.matrix("each_case")
 
 
 @pytest.fixture(scope="session")
-def library() -> Path:
-    """Debian's libfaketime, unpacked into the cache of downloads: nothing has to be installed."""
+def libfaketime() -> Path:
+    """Unpack Debian's libfaketime into the download cache, so that it does not have to be installed."""
     return next(unpack(Place.of_checkout(), ["libfaketime"], "libfaketime").rglob("libfaketimeMT.so.1"))
 
 
@@ -28,11 +28,11 @@ def lab(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Lab]:
     lab.close()
 
 
-def test_relays_whose_clocks_are_an_hour_off_share_and_take_over_as_ever(lab: Lab, library: Path) -> None:
+def test_relays_with_wrong_clocks_share_and_take_over_partitions(lab: Lab, libfaketime: Path) -> None:
     broker = f"embedded://{lab.folder / 'log.db'}"
 
     def relay(name: str, shift: str):  # type: ignore[no-untyped-def]
-        env = {"LD_PRELOAD": str(library), "FAKETIME": shift, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+        env = {"LD_PRELOAD": str(libfaketime), "FAKETIME": shift, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
         return lab.relay(name, broker, lease=3.0, deadline=1.0, env=env)
 
     with relay("ahead", "+1h") as ahead, relay("behind", "-1h"):
@@ -40,6 +40,6 @@ def test_relays_whose_clocks_are_an_hour_off_share_and_take_over_as_ever(lab: La
             wait_until(lambda: lab.owned_by("ahead") == lab.owned_by("behind") == PARTITIONS // 2, 30, "sharing")
             ahead.process.send_signal(signal.SIGKILL)
             wait_until(lambda: lab.owned_by("behind") == PARTITIONS, 3.0 + 5.0, "the takeover")
-        wait_until(lambda: lab.waiting() == 0, 20, "the end")
+        wait_until(lambda: lab.waiting() == 0, 20, "an empty outbox")
     assert lab.sent() == lab.one("SELECT COUNT(*) FROM outbox_event")
     assert lab.one("SELECT COUNT(*) FROM outbox_parked") == 0

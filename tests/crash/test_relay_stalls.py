@@ -1,4 +1,4 @@
-"""A relay that is frozen beyond its lease, and wakes up among others: it records nothing, and spoils no order."""
+"""A relay that is frozen for longer than its lease settles nothing when it resumes, and order is kept."""
 
 import json
 import os
@@ -14,7 +14,7 @@ from pillarbox.db.engines import MYSQL_IDLE_MARGIN, Timeouts
 from pillarbox.events.partitions import PARTITIONS, hash_of, partition_of
 from tests.acceptance.processes import Started
 from tests.crash.relay_harness import Lab
-from tests.crash.relay_order import in_topic, wrong
+from tests.crash.relay_order import find_violations, in_topic
 from tests.servers import bootstrap_of
 from tests.waiting import wait_until
 
@@ -32,21 +32,21 @@ def lab(request: pytest.FixtureRequest, make_topic: Callable[..., str], tmp_path
     lab.close()
 
 
-class Watch:
-    """Notes every owner of every partition that a look into the table shows."""
+class OwnerHistory:
+    """Records every partition owner that it observes, by partition and fencing token."""
 
     def __init__(self, lab: Lab) -> None:
         self.owners: dict[tuple[int, int], set[str]] = defaultdict(set)
         self._lab = lab
 
     def shares(self, *names: str) -> bool:
-        """Whether these relays own all partitions, and each its share."""
-        found = self._lab.partitions()
-        for one in found:
-            if one.owner:
-                self.owners[one.number, one.token].add(one.owner)
-        each = [sum(one.owner == name for one in found) for name in names]
-        return sum(each) == PARTITIONS and max(each) - min(each) <= 1
+        """Return whether these relays own all partitions in equal shares."""
+        partitions = self._lab.partitions()
+        for partition in partitions:
+            if partition.owner:
+                self.owners[partition.number, partition.token].add(partition.owner)
+        counts = [sum(partition.owner == name for partition in partitions) for name in names]
+        return sum(counts) == PARTITIONS and max(counts) - min(counts) <= 1
 
 
 def freeze(relay: Started, lab: Lab, *, inside_transaction: bool) -> None:
@@ -55,7 +55,7 @@ def freeze(relay: Started, lab: Lab, *, inside_transaction: bool) -> None:
     def frozen_at_that_moment() -> bool:
         relay.process.send_signal(signal.SIGSTOP)
         os.waitpid(relay.process.pid, os.WUNTRACED)
-        numbers = [str(one.number) for one in lab.partitions() if one.owner == "a"]
+        numbers = [str(partition.number) for partition in lab.partitions() if partition.owner == "a"]
         sql = f"SELECT 1 FROM outbox_partition WHERE partition_no IN ({', '.join(numbers)}) FOR UPDATE SKIP LOCKED"
         if (len(lab.rows(sql)) < len(numbers)) == inside_transaction:
             return True
@@ -68,51 +68,51 @@ def freeze(relay: Started, lab: Lab, *, inside_transaction: bool) -> None:
 @pytest.mark.parametrize(
     "inside_transaction", [False, pytest.param(True, marks=pytest.mark.long)], ids=["idle", "inside_transaction"]
 )
-def test_a_frozen_relay_that_wakes_up_settles_nothing_reads_nothing_and_joins_again(
+def test_relay_that_resumes_after_its_lease_expired_is_fenced_and_rejoins(
     lab: Lab, kafka_url: str, inside_transaction: bool
 ) -> None:
-    """C018: three relays, one frozen beyond its lease; never two owners under one token, order and loss at Kafka."""
-    watch = Watch(lab)
+    """One of three relays is frozen. No token may have two owners, and Kafka must have every event in order."""
+    history = OwnerHistory(lab)
 
     def relay(name: str):  # type: ignore[no-untyped-def]
         return lab.relay(name, kafka_url, lease=LEASE, deadline=DEADLINE)
 
     with relay("a") as a, relay("b") as b, relay("c") as c, lab.load() as load:
-        wait_until(lambda: watch.shares("a", "b", "c") and lab.sent() > 100, 30, "sharing by three")
-        before = {one.number: one.token for one in lab.partitions() if one.owner == "a"}
+        wait_until(lambda: history.shares("a", "b", "c") and lab.sent() > 100, 30, "sharing by three")
+        before = {partition.number: partition.token for partition in lab.partitions() if partition.owner == "a"}
         freeze(a, lab, inside_transaction=inside_transaction)
-        wait_until(lambda: watch.shares("b", "c"), LEASE + SESSION_TIMEOUT + 10, "the takeover")
+        wait_until(lambda: history.shares("b", "c"), LEASE + SESSION_TIMEOUT + 10, "the takeover")
         (taken_over,) = lab.rows("SELECT MAX(id), MAX(sent_at) FROM outbox_receipt")
         wait_until(lambda: lab.sent() > taken_over[0] / 2, 10)
         a.process.send_signal(signal.SIGCONT)
         a.wait_for("was lost: this relay had token", 15)
-        wait_until(lambda: watch.shares("a", "b", "c"), 15, "joining again")
+        wait_until(lambda: history.shares("a", "b", "c"), 15, "joining again")
         load.stop()
-        wait_until(lambda: lab.waiting() == 0, 30, "the end")
-        for one in (a, b, c):
-            one.process.send_signal(signal.SIGTERM)
-        reports = [json.loads(one.ended(20).out) for one in (a, b, c)]
+        wait_until(lambda: lab.waiting() == 0, 30, "an empty outbox")
+        for process in (a, b, c):
+            process.process.send_signal(signal.SIGTERM)
+        reports = [json.loads(process.ended(20).out) for process in (a, b, c)]
 
-    assert wrong(lab, in_topic(bootstrap_of(kafka_url), lab.destination)) == []
-    assert all(len(owners) == 1 for owners in watch.owners.values()), watch.owners
+    assert find_violations(lab, in_topic(bootstrap_of(kafka_url), lab.destination)) == []
+    assert all(len(owners) == 1 for owners in history.owners.values()), history.owners
     assert reports[0]["partitions_lost"] == len(before)
     assert [report["dead"] for report in reports] == [0, 0, 0]
-    assert _told(a.err) == {number: (token, token + 1) for number, token in before.items()}
+    assert _logged_losses(a.err) == {number: (token, token + 1) for number, token in before.items()}
     assert _settled_by_a_stale_owner(lab, before, taken_over[1]) == []
 
 
-def _told(log: str) -> dict[int, tuple[int, int]]:
-    """Own token and the new owner's, by partition, as the log has them."""
+def _logged_losses(log: str) -> dict[int, tuple[int, int]]:
+    """Parse the log into a mapping from each lost partition to the old and the new fencing token."""
     pattern = r"partition (\d+) was lost: this relay had token (\d+), and [bc] now has token (\d+)"
     return {int(number): (int(own), int(other)) for number, own, other in re.findall(pattern, log)}
 
 
 def _settled_by_a_stale_owner(lab: Lab, before: dict[int, int], since: object) -> list[tuple[int, int]]:
-    """Partition and token of receipts that the frozen one wrote after others had taken over."""
+    """Return the partition and token of each receipt that the frozen relay wrote after the takeover."""
     sql = (
         "SELECT e.event_key, r.token FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id"
         " WHERE r.relay = 'a' AND r.sent_at > %s"
     )
     with lab.world.engine.connect() as connection:
         rows = connection.exec_driver_sql(sql, (since,)).all()
-    return [found for key, token in rows if (found := (partition_of(hash_of(key)), token)) in before.items()]
+    return [lease for key, token in rows if (lease := (partition_of(hash_of(key)), token)) in before.items()]

@@ -23,8 +23,8 @@ def lab(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Lab]:
     lab.close()
 
 
-def test_a_killed_relay_is_replaced_when_its_lease_ends_and_one_that_stops_at_once(lab: Lab) -> None:
-    """C020, C024: after kill -9 the lease has to expire. After SIGTERM it does not, because the relay releases it."""
+def test_takeover_waits_for_the_lease_after_a_kill_but_not_after_a_clean_stop(lab: Lab) -> None:
+    """After kill -9 the lease has to expire. After SIGTERM it does not, because the relay releases it."""
     broker = f"embedded://{lab.folder / 'log.db'}"
     half = PARTITIONS // 2
 
@@ -46,4 +46,4 @@ def test_a_killed_relay_is_replaced_when_its_lease_ends_and_one_that_stops_at_on
             wait_until(lambda: lab.owned_by("b") == PARTITIONS, 20, "the handover")
             assert c.ended(10).code == 0
     with relay("d"):
-        wait_until(lambda: lab.waiting() == 0, 20, "the end")
+        wait_until(lambda: lab.waiting() == 0, 20, "an empty outbox")

@@ -1,4 +1,4 @@
-"""The machine's Chromium, driven by Playwright. `make browser` installs what this imports."""
+"""Drives the system's Chromium with Playwright. `make browser` installs the dependencies."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from playwright.sync_api import Browser, Dashboard
+    from playwright.sync_api import Browser, Page
 
-DESK, PHONE = {"width": 1360, "height": 900}, {"width": 375, "height": 740}
+DESKTOP, PHONE = {"width": 1360, "height": 900}, {"width": 375, "height": 740}
 ZOOMED = {"width": 640, "height": 400}
-"""What a window of 1280 by 800 has at 200 %."""
+"""The viewport of a 1280 by 800 window at 200% zoom."""
 
 
 @contextmanager
@@ -29,19 +29,24 @@ def chromium() -> Iterator[Browser]:
         yield browser
 
 
-def settled(page: Dashboard) -> None:
-    """Until every panel has its answer."""
+def wait_until_loaded(page: Page) -> None:
+    """Wait until every panel has loaded."""
     page.wait_for_load_state()
     page.locator("[data-pending]").first.wait_for(state="detached", timeout=120_000)
 
 
-def faults(page: Dashboard, *only: str) -> list[str]:
-    """What axe finds, by all its rules or ``only`` these, and whether the page is wider than its window."""
+def find_violations(page: Page, *only: str) -> list[str]:
+    """Return the accessibility violations that axe finds, and report horizontal overflow.
+
+    If ``only`` names axe rules, only those rules are run.
+    """
     from axe_playwright_python.sync_playwright import Axe
 
     if not page.evaluate("'axe' in window"):
         page.evaluate(Axe().axe_script)
     options = {"resultTypes": ["violations"], "preload": False} | ({"runOnly": only} if only else {})
-    found = page.evaluate("async (options) => (await axe.run(options)).violations", options)
-    wide = page.evaluate("document.documentElement.scrollWidth > innerWidth")
-    return [f"{one['id']}: {one['nodes'][0]['html'][:150]}" for one in found] + ["too wide"] * wide
+    violations = page.evaluate("async (options) => (await axe.run(options)).violations", options)
+    too_wide = page.evaluate("document.documentElement.scrollWidth > innerWidth")
+    return [f"{violation['id']}: {violation['nodes'][0]['html'][:150]}" for violation in violations] + [
+        "too wide"
+    ] * too_wide

@@ -11,7 +11,7 @@ from tests.integration.dashboard.harness import Office
 
 @pytest.fixture
 def office(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Office]:
-    """On SQLite, or on the server that is its parameter. The page waits for each answer, and keeps none."""
+    """Return a dashboard on SQLite or on the parametrized server. It waits for queries and caches nothing."""
     for name in (
         "cache.WAIT_SECONDS",
         "cache.SHORT_WAIT_SECONDS",

@@ -1,4 +1,4 @@
-"""A shop with its page mounted in an application, and people who follow links and send forms without a browser."""
+"""A shop with a mounted dashboard, and a client that follows links and submits forms without a browser."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ HOSTILE = "<script>alert(1)</script>\"'><img src=x onerror=alert(1)>\u202e\x1b{{
 on_servers = pytest.mark.parametrize(
     "office",
     [
-        *(pytest.param(one, marks=pytest.mark.services) for one in ("postgres", "mysql")),
-        *(pytest.param(one, marks=pytest.mark.long) for one in ("sqlite", "mysql57", "mariadb", "mariadb102")),
+        *(pytest.param(name, marks=pytest.mark.services) for name in ("postgres", "mysql")),
+        *(pytest.param(name, marks=pytest.mark.long) for name in ("sqlite", "mysql57", "mariadb", "mariadb102")),
     ],
     indirect=True,
 )
@@ -41,6 +41,8 @@ def login(request: Request) -> User | None:
 
 @dataclass
 class Seen:
+    """A response from the dashboard, with methods to follow its links and submit its form."""
+
     client: TestClient
     response: Any
 
@@ -57,70 +59,72 @@ class Seen:
         return re.findall(r'name="ticket" value="(.*?)"', self.response.text)[0]
 
     def says(self, *parts: str) -> Seen:
-        assert not [one for one in parts if one not in self.text], self.text
+        assert not [part for part in parts if part not in self.text], self.text
         return self
 
     def go(self, link: str) -> Seen:
         return Seen(self.client, self.client.get(str(self.response.url.join(link))))
 
-    def click(self, words: str) -> Seen:
-        return self.go(html.unescape(re.findall(f'href="([^"]*)">{words}', self.says(words).response.text)[0]))
+    def click(self, label: str) -> Seen:
+        return self.go(html.unescape(re.findall(f'href="([^"]*)">{label}', self.says(label).response.text)[0]))
 
     def send(self, headers: dict[str, str] | None = None, **fields: str) -> Seen:
-        form = {"ticket": self.ticket, "reason": "it is mended"} | fields
+        form = {"ticket": self.ticket, "reason": "it is fixed"} | fields
         return Seen(self.client, self.client.post(str(self.response.url), data=form, headers=headers))
 
 
 class Office:
     def __init__(self, shop: Shop, stack: ExitStack) -> None:
-        self.shop, self.stack, self.mended = shop, stack, False
+        self.shop, self.stack, self.fixed = shop, stack, False
         self.engine = relay_engine(shop.database)
         stack.callback(self.engine.dispose)
 
     def application(self, database: str | None = None, **options: Any) -> Starlette:
-        page = Dashboard(
+        dashboard = Dashboard(
             database or self.engine,
             broker=self.shop.broker,
             login=login,
             secret=SECRET,
             options=DashboardOptions(**options),
         )
-        return Starlette(routes=[Mount("/ops/outbox", self.stack.enter_context(closing(page)))])
+        return Starlette(routes=[Mount("/ops/outbox", self.stack.enter_context(closing(dashboard)))])
 
     def open(self, link: str = "", user: str = "ann", language: str = "en", **options: Any) -> Seen:
-        """Each on a page of its own, as in another process."""
+        """Request a page from a new dashboard instance, as if another process served it."""
         client = TestClient(self.application(**options), headers={"x-user": user, "accept-language": language})
         return Seen(client, client.get(f"/ops/outbox/{link}"))
 
-    def add(self, *keys: str, payload: Any = None, at: Any = None, **more: Any) -> list[str]:
-        events = [Event(payload or {"n": 1}, type="order.created", key=key, **more) for key in keys]
+    def add(self, *keys: str, payload: Any = None, available_at: Any = None, **fields: Any) -> list[str]:
+        events = [Event(payload or {"n": 1}, type="order.created", key=key, **fields) for key in keys]
         with self.engine.begin() as connection:
             outbox = Outbox(bind=self.engine, max_payload_bytes=2 << 20)
-            return [str(one.id) for one in outbox.add_all(connection, events, to="orders", available_at=at)]
+            return [
+                str(queued.id) for queued in outbox.add_all(connection, events, to="orders", available_at=available_at)
+            ]
 
     def relay(self, limit: int = 1 << 22) -> Relay:
         return relay_for(self.shop.database, self.shop.broker, options={"max_record_bytes": limit})
 
     def block(self, *keys: str, behind: int = 0) -> None:
-        """A dead letter for each key, too large for the broker, and so many events held by each."""
+        """Create a dead letter for each key (it is too large for the broker), with ``behind`` events held behind it."""
         self.add(*keys, payload={"pdf": "x" * 200})
         self.add(*keys * behind)
         self.relay(100).run(until_empty=True)
 
     def consumer(self) -> Consumer:
-        where = {"database": self.shop.database, "broker": self.shop.broker, "sources": ["orders"]}
-        consumer = Consumer("stock", **where, failures=FailurePolicy(retry=RetryPolicy(max_attempts=1)))
+        connection_settings = {"database": self.shop.database, "broker": self.shop.broker, "sources": ["orders"]}
+        consumer = Consumer("stock", **connection_settings, failures=FailurePolicy(retry=RetryPolicy(max_attempts=1)))
 
         @consumer.on("order.created")
         def reserve(event: Received) -> None:
-            if "poison" in event.payload and not self.mended:
+            if "poison" in event.payload and not self.fixed:
                 raise ValueError(event.payload["poison"])
 
         return consumer
 
     def doubt(self, event_id: str) -> None:
         def charge(key: str) -> None:
-            raise TimeoutError("the bank is silent")
+            raise TimeoutError("the bank did not respond")
 
         with suppress(TimeoutError):
             Effects("billing", self.engine).call(event_id, "charge", charge)

@@ -1,4 +1,7 @@
-"""In real Chromium: `make browser`. ``PILLARBOX_TEST_SCREENSHOTS`` names a folder for a picture of each screen."""
+"""Tests in a real Chromium. Run them with `make browser`.
+
+Set ``PILLARBOX_TEST_SCREENSHOTS`` to a folder to save a screenshot of each screen.
+"""
 
 import os
 import re
@@ -14,12 +17,12 @@ from pillarbox.dashboard.standalone import running
 from tests.acceptance.incidents import INCIDENTS, Incident, Scene, until
 from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import ANYWHERE
-from tests.integration.dashboard.chromium import DESK, PHONE, ZOOMED, chromium, faults, settled
+from tests.integration.dashboard.chromium import DESKTOP, PHONE, ZOOMED, chromium, find_violations, wait_until_loaded
 from tests.integration.dashboard.harness import HOSTILE, SCREENS, Office
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-WAYS = {
+NAVIGATION = {
     **{name: (name,) for name in SCREENS},
     **{name: ("dead", name) for name in ("event", "replay", "discard", "redeliver", "close")},
     **{name: ("waiting", name) for name in ("release", "skip")},
@@ -33,32 +36,32 @@ WAYS = {
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
-    with chromium() as found:
-        yield found
+    with chromium() as browser:
+        yield browser
 
 
 @pytest.fixture
 def new_page(browser: Any) -> Iterator[Callable[..., Any]]:
-    """No page may have a script error, open a dialog, or run into its content-security policy."""
+    """Return a function that opens pages. Fail on any script error, dialog or Content Security Policy violation."""
     errors = []
 
-    def made(**how: Any) -> Any:
-        page = browser.new_page(**{"viewport": DESK, "extra_http_headers": {"x-user": "ann"}, **how})
+    def create(**options: Any) -> Any:
+        page = browser.new_page(**{"viewport": DESKTOP, "extra_http_headers": {"x-user": "ann"}, **options})
         page.set_default_timeout(90_000)
         page.on("pageerror", lambda error: errors.append(error))
         page.on("dialog", lambda dialog: errors.append(dialog))
-        page.on("console", lambda said: "Content Security" in said.text and errors.append(said.text))
+        page.on("console", lambda message: "Content Security" in message.text and errors.append(message.text))
         return page
 
-    yield made
+    yield create
     for context in browser.contexts:
         context.close()
     assert not errors
 
 
 @pytest.fixture
-def troubled(office: Office) -> Iterator[str]:
-    """The address of a page with something on every screen."""
+def dashboard_url(office: Office) -> Iterator[str]:
+    """Serve a dashboard that has a problem on every screen, and yield its URL."""
     office.doubt(office.add("10040", "10041", payload={"poison": "no such article"})[0])
     office.add("10039")
     office.block("10042", "10043", "10044", behind=2)
@@ -77,11 +80,11 @@ def troubled(office: Office) -> Iterator[str]:
 def follow(page: Any, screen: str) -> None:
     page.click(f'main a:is([href="./{screen}"], [href^="./{screen}?"]) >> nth=0')
     page.wait_for_url(re.compile(rf"/{screen}\b"))
-    settled(page)
+    wait_until_loaded(page)
 
 
-def act(page: Any, reason: str = "it is mended") -> str:
-    """Fill in the form and press its first button; returns what the page says then."""
+def submit(page: Any, reason: str = "it is fixed") -> str:
+    """Fill in the form, click its first button, and return the text of the resulting banner."""
     page.fill("[name=reason]", reason)
     if page.locator("[name=number]").count():
         page.fill("[name=number]", page.inner_text("label:has([name=number])").split()[-1])
@@ -92,61 +95,65 @@ def act(page: Any, reason: str = "it is mended") -> str:
     return page.inner_text("main > div.banner")
 
 
-def keep(page: Any, name: str) -> None:
+def save_screenshot(page: Any, name: str) -> None:
     if folder := os.environ.get("PILLARBOX_TEST_SCREENSHOTS"):
         page.screenshot(path=f"{folder}/{name}.png", full_page=True)
 
 
 @pytest.mark.parametrize("language", ["en", "zh"])
-def test_axe_finds_nothing_on_any_screen(new_page: Any, troubled: str, language: str) -> None:
-    page, found = new_page(locale=language, timezone_id="Asia/Shanghai"), {}
-    for name, (first, *then) in WAYS.items():
-        page.goto(troubled + first)
-        for screen in then:
+def test_axe_finds_nothing_on_any_screen(new_page: Any, dashboard_url: str, language: str) -> None:
+    page, violations = new_page(locale=language, timezone_id="Asia/Shanghai"), {}
+    for name, (first, *following) in NAVIGATION.items():
+        page.goto(dashboard_url + first)
+        for screen in following:
             follow(page, screen)
         page.evaluate(
             "document.querySelector('#pause')?.click();"
             " document.querySelector('details')?.toggleAttribute('open', true)"
         )
-        for look, size in (("light", DESK), ("dark", DESK), ("phone", PHONE)):
+        for variant, size in (("light", DESKTOP), ("dark", DESKTOP), ("phone", PHONE)):
             page.set_viewport_size(size)
-            page.emulate_media(color_scheme="dark" if look == "dark" else "light")
-            found[name, look] = faults(page, *["color-contrast", "link-in-text-block"] * (look == "dark"))
-            keep(page, f"{name}-{language}-{look}")
+            page.emulate_media(color_scheme="dark" if variant == "dark" else "light")
+            violations[name, variant] = find_violations(
+                page, *["color-contrast", "link-in-text-block"] * (variant == "dark")
+            )
+            save_screenshot(page, f"{name}-{language}-{variant}")
         page.set_viewport_size(ZOOMED)
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), name
-    assert not {where: its for where, its in found.items() if its}, [one for one in found.items() if one[1]]
+    assert not {screen: items for screen, items in violations.items() if items}, [
+        item for item in violations.items() if item[1]
+    ]
 
 
 @pytest.mark.parametrize(("office", "scripts"), [("postgres", True), ("mysql", False)], indirect=["office"])
 def test_each_action_is_done_with_and_without_javascript(
-    new_page: Any, office: Office, troubled: str, scripts: bool
+    new_page: Any, office: Office, dashboard_url: str, scripts: bool
 ) -> None:
-    page, office.mended = new_page(java_script_enabled=scripts), True
-    said = {
+    page, office.fixed = new_page(java_script_enabled=scripts), True
+    banners = {
         "ack": "Acknowledged",
         "requeue": "Requeued 1",
         "skip": "Skipped",
         "release": "Released",
         "replay": "confirmed it",
     }
-    said |= {"discard": "Discarded 1", "redeliver": "applied it", "close": "Closed", "resolve": "Resolved"}
+    banners |= {"discard": "Discarded 1", "redeliver": "applied it", "close": "Closed", "resolve": "Resolved"}
     with office.relay().started(), office.consumer().start(60):
-        for name, words in said.items():
-            page.goto(troubled + WAYS[name][0])
+        for name, text in banners.items():
+            page.goto(dashboard_url + NAVIGATION[name][0])
             follow(page, name)
-            assert words in act(page)
-    page.goto(f"{troubled}log")
-    assert page.get_by_text("it is mended").count() == len(said)
-    keep(page, "log")
+            assert text in submit(page)
+    page.goto(f"{dashboard_url}log")
+    assert page.get_by_text("it is fixed").count() == len(banners)
+    save_screenshot(page, "log")
 
 
-def test_it_refreshes_in_place_rests_when_hidden_and_says_when_it_is_old(
-    new_page: Any, office: Office, troubled: str
+def test_page_refreshes_in_place_pauses_when_hidden_and_shows_when_it_is_stale(
+    new_page: Any, office: Office, dashboard_url: str
 ) -> None:
-    page, asked = new_page(), []
+    page, requests = new_page(), []
     page.clock.install()
-    page.goto(troubled)
+    page.goto(dashboard_url)
     page.click("#held-keys-1 summary")
     office.open("requeue").send()
     page.wait_for_selector("#orphans-1", state="detached")
@@ -155,10 +162,10 @@ def test_it_refreshes_in_place_rests_when_hidden_and_says_when_it_is_old(
     assert "held behind" in page.text_content("#announcement")
 
     page.evaluate("Object.defineProperty(document, 'hidden', {value: true, configurable: true})")
-    page.on("request", lambda request: asked.append(request))
+    page.on("request", lambda request: requests.append(request))
     page.clock.run_for(60_000)
     page.wait_for_timeout(500)
-    assert not asked
+    assert not requests
     page.evaluate("delete document.hidden")
     page.context.set_offline(True)
     page.wait_for_selector("#offline")
@@ -167,9 +174,9 @@ def test_it_refreshes_in_place_rests_when_hidden_and_says_when_it_is_old(
     page.wait_for_selector("#expired")
 
 
-def test_an_event_is_found_by_keys_alone_and_copied(new_page: Any, troubled: str) -> None:
+def test_event_can_be_found_with_the_keyboard_and_copied(new_page: Any, dashboard_url: str) -> None:
     page = new_page(timezone_id="Asia/Kolkata", permissions=["clipboard-read", "clipboard-write"])
-    page.goto(troubled)
+    page.goto(dashboard_url)
     for keys in (["ArrowRight"], "/10039", ["ArrowDown"]):
         with page.expect_navigation():
             for key in (*keys, "Enter"):
@@ -181,52 +188,52 @@ def test_an_event_is_found_by_keys_alone_and_copied(new_page: Any, troubled: str
 
 
 @pytest.mark.parametrize("database", ["postgres", "mysql"])
-@pytest.mark.parametrize("play", INCIDENTS)
-def test_an_incident_is_seen_and_cured(
-    play: Callable[[Scene], Incident], database: str, request: pytest.FixtureRequest, cli: Cli, new_page: Any
+@pytest.mark.parametrize("cause_incident", INCIDENTS)
+def test_incident_is_shown_and_resolved_in_the_dashboard(
+    cause_incident: Callable[[Scene], Incident], database: str, request: pytest.FixtureRequest, cli: Cli, new_page: Any
 ) -> None:
-    def shows(selector: str, words: str = "") -> None:
-        until(lambda: scene.supervise() or page.locator(selector, has_text=words).count(), f"{selector} {words}", 200)
+    def wait_for(selector: str, text: str = "") -> None:
+        until(lambda: scene.supervise() or page.locator(selector, has_text=text).count(), f"{selector} {text}", 200)
 
     with ExitStack() as stack:
         scene, page = Scene(request, database, cli, stack), new_page()
-        incident = play(scene)
+        incident = cause_incident(scene)
         stack.callback(lambda: print(page.inner_text("body")))
-        web = scene.start("dashboard", *ANYWHERE, "--inbox", scene.inbox, "--by", "ann")
-        web.until(lambda: "token=" in web.out, 90)
-        page.goto(web.out.split()[-1])
+        dashboard = scene.start("dashboard", *ANYWHERE, "--inbox", scene.inbox, "--by", "ann")
+        dashboard.until(lambda: "token=" in dashboard.out, 90)
+        page.goto(dashboard.out.split()[-1])
         card = f"#{incident.cause}-1"
-        shows(card, incident.says.replace("'", ""))
+        wait_for(card, incident.expected_text.replace("'", ""))
         page.click(f"{card} >> text=Acknowledge")
-        act(page, "looking")
-        shows(card, "Acknowledged by ann")
-        keep(page, f"{play.__name__}-{database}")
+        submit(page, "looking")
+        wait_for(card, "Acknowledged by ann")
+        save_screenshot(page, f"{cause_incident.__name__}-{database}")
 
-        incident.mend()
-        cure(page, scene, incident.cause)
+        incident.fix()
+        resolve_incident(page, scene, incident.cause)
         scene.add(5)
         until(lambda: not scene.count("outbox_status WHERE status <> 'SENT'"), "all to be sent", 200)
         page.click(".brand")
-        shows("h1", "No problems found")
+        wait_for("h1", "No problems found")
 
 
-def cure(page: Any, scene: Scene, cause: str) -> None:
-    """By the links that the finding offers."""
+def resolve_incident(page: Any, scene: Scene, cause: str) -> None:
+    """Resolve the incident by following the links in its finding."""
     if cause == "no-relay":
         assert page.inner_text(".command code") == "pillarbox relay"
         scene.start_relay()
     elif cause == "database-rewound":
         follow(page, "ghosts")
         assert page.inner_text("h1") == f"{scene.ghosts} ghosts"
-        assert not faults(page)
-        keep(page, "ghosts")
+        assert not find_violations(page)
+        save_screenshot(page, "ghosts")
         follow(page, "close")
-        act(page)
+        submit(page)
     elif cause == "orphans":
         follow(page, "requeue")
-        act(page)
+        submit(page)
     elif cause not in ("broker-unavailable", "access-denied"):
         follow(page, "dead")
         follow(page, "redeliver" if cause == "consumer-dead-letters" else "replay")
         while page.locator("[name=reason]").count():
-            assert "Replayed" in act(page)
+            assert "Replayed" in submit(page)

@@ -1,4 +1,4 @@
-"""Who gets in, which forms are taken, and what an event's content can do."""
+"""Dashboard security: access control, form tokens, and escaping and masking of event content."""
 
 import re
 import time
@@ -18,24 +18,24 @@ from tests.acceptance.processes import Inline
 from tests.integration.dashboard.harness import HOSTILE, SCREENS, SECRET, Office
 
 
-def test_strangers_see_nothing_and_viewers_do_nothing(office: Office) -> None:
-    stranger, viewer = office.open(user=""), office.open(user="viewer")
-    assert {stranger.go(one).status for one in (*SCREENS, *ACTIONS)} == {403}
-    assert {viewer.go(one).status for one in ACTIONS} == {403}
+def test_anonymous_users_are_denied_and_viewers_cannot_act(office: Office) -> None:
+    anonymous, viewer = office.open(user=""), office.open(user="viewer")
+    assert {anonymous.go(path).status for path in (*SCREENS, *ACTIONS)} == {403}
+    assert {viewer.go(path).status for path in ACTIONS} == {403}
     assert viewer.status == 200
 
 
-def test_a_form_counts_only_for_its_user_its_action_and_from_its_page(office: Office) -> None:
+def test_form_is_accepted_only_for_its_user_action_and_origin(office: Office) -> None:
     office.block("a", "b")
     dead = office.open("dead")
     form = dead.click("Replay…")
     refused = [
-        *(form.send(ticket=one) for one in ("", "é.é", f"x{form.ticket}", dead.click("Discard…").ticket)),
-        *(form.send({"x-user": one}) for one in ("bo", "viewer", "")),
+        *(form.send(ticket=ticket) for ticket in ("", "é.é", f"x{form.ticket}", dead.click("Discard…").ticket)),
+        *(form.send({"x-user": user}) for user in ("bo", "viewer", "")),
         form.send({"sec-fetch-site": "same-site"}),
         form.send({"origin": "http://elsewhere.example"}),
     ]
-    assert {one.status for one in refused} == {403}
+    assert {page.status for page in refused} == {403}
     assert form.send(reason="x" * 600_000).status == 413
     assert office.states() == {"DEAD": 2}
     form.send({"origin": "http://testserver"}).says("Replayed 2 events")
@@ -47,23 +47,28 @@ def test_a_ticket_expires() -> None:
         TicketSigner(SECRET).verify(signed)
 
 
-def test_hostile_text_is_shown_and_harmless(office: Office) -> None:
-    (one,) = office.add(HOSTILE.replace("\x1b", ""), payload={HOSTILE: HOSTILE, "more": "x" * (1 << 20)})
+def test_hostile_text_is_escaped(office: Office) -> None:
+    (event_id,) = office.add(HOSTILE.replace("\x1b", ""), payload={HOSTILE: HOSTILE, "more": "x" * (1 << 20)})
     office.shop.kill_all(HOSTILE * 100)
-    now = office.open(language="zh").go("ack?cause=dead-letters").send(reason=HOSTILE)
+    overview = office.open(language="zh").go("ack?cause=dead-letters").send(reason=HOSTILE)
 
-    for seen in (now, *map(now.go, ("events", f"event?id={one}", "dead", f"discard?id={one}&to=orders", "log"))):
-        seen.says("<script>alert(1)", "\\u202e", "{{7*7}}")
-        assert not re.search("<script>|<img src=x|[\u202e\x1b]", seen.response.text)
-        assert len(seen.response.text) < 50_000
-        assert "default-src 'none'; script-src 'self';" in seen.response.headers["content-security-policy"]
+    for page in (
+        overview,
+        *map(overview.go, ("events", f"event?id={event_id}", "dead", f"discard?id={event_id}&to=orders", "log")),
+    ):
+        page.says("<script>alert(1)", "\\u202e", "{{7*7}}")
+        assert not re.search("<script>|<img src=x|[\u202e\x1b]", page.response.text)
+        assert len(page.response.text) < 50_000
+        assert "default-src 'none'; script-src 'self';" in page.response.headers["content-security-policy"]
 
 
 def test_payloads_are_masked_and_hidden_from_viewers_unless_allowed(office: Office) -> None:
-    (one,) = office.add("a", payload={"item": "teapot", "buyer": "Zoe"}, headers={"Api-Key": "hush", "shop": "north"})
+    (event_id,) = office.add(
+        "a", payload={"item": "teapot", "buyer": "Zoe"}, headers={"Api-Key": "hush", "shop": "north"}
+    )
 
     def visible(user: str, **options: object) -> list[str]:
-        return re.findall("teapot|Zoe|hush|north", office.open(f"event?id={one}", user, **options).response.text)
+        return re.findall("teapot|Zoe|hush|north", office.open(f"event?id={event_id}", user, **options).response.text)
 
     assert visible("ann", mask=["buyer"]) == ["teapot", "north"]
     assert visible("viewer") == visible("ann", payloads="nobody") == []
@@ -89,7 +94,7 @@ def test_a_secret_does_not_slip_through_the_mask(payload: bytes) -> None:
 
 
 @pytest.mark.parametrize(("seconds", "status"), [(3600, 200), (0, 403)])
-def test_an_address_works_once_and_its_session_ends(office: Office, seconds: int, status: int) -> None:
+def test_login_url_works_once_and_its_session_expires(office: Office, seconds: int, status: int) -> None:
     urls, address = list[str](), ListenAddress("127.0.0.1", 0)
     with (
         serving(config_for(office.engine), DashboardOptions(), User("ann"), address, urls.append, seconds),
@@ -114,7 +119,7 @@ def test_the_standalone_dashboard_answers_only_to_loopback_host_names(office: Of
         assert client.get(urls[0], headers={"Host": "localhost:8000"}).status_code == 303
 
 
-def test_nothing_is_open_by_default(office: Office, inline: Inline) -> None:
+def test_insecure_configurations_are_rejected(office: Office, inline: Inline) -> None:
     inline.run("dashboard", "--http", "0.0.0.0:9470", env=office.shop.env).says("PB-082", "ssh -L")
     with pytest.raises(AuthenticationRequiredError):
         Dashboard(office.engine, login=None, secret=SECRET)

@@ -1,4 +1,4 @@
-"""What the screens say, what they cost, and what they do when a server is away."""
+"""The dashboard's screens: their content, their query cost, and their behavior when a server is unavailable."""
 
 import re
 import threading
@@ -22,68 +22,70 @@ from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import ANYWHERE, address
 from tests.integration.dashboard.harness import SCREENS, SECRET, Office, Seen
 
-AWAY = "postgresql://nobody:hush@127.0.0.1:1/away"
+UNREACHABLE = "postgresql://nobody:hush@127.0.0.1:1/away"
 
 
-def test_an_event_is_found_and_followed(office: Office) -> None:
+def test_event_can_be_searched_for_and_traced(office: Office) -> None:
     traced = {"traceparent": f"00-{'ab' * 16}-{'cd' * 8}-01"}
     (wanted,), (other,) = office.add("key", aggregate=("order", 10042), headers=traced), office.add("other")
     office.relay().run(until_empty=True)
-    found = office.open("events?q=10042", trace_url="https://traces.example/{trace_id}").says("Searched to the end")
+    results = office.open("events?q=10042", trace_url="https://traces.example/{trace_id}").says("Searched to the end")
 
-    assert other not in found.response.text
-    one = found.click("order.created").says(wanted, "added and committed", "read back at")
-    assert f'href="https://traces.example/{"ab" * 16}"' in one.response.text
-    found.go(f"events?q={other}").says(other, "Timeline")
-    found.go("events?until=2001-01-01T00:00").says("None found")
-    assert {found.go(f"events?{bad}").status for bad in ("q=%00", "before=x", "since=0001-01-01", "until=x")} == {400}
-    assert {found.go(bad).status for bad in ("event?id=x", "runbook?name=../cli", "base", "%2e%2e/locale/zh.po")} == {
+    assert other not in results.response.text
+    details = results.click("order.created").says(wanted, "added and committed", "read back at")
+    assert f'href="https://traces.example/{"ab" * 16}"' in details.response.text
+    results.go(f"events?q={other}").says(other, "Timeline")
+    results.go("events?until=2001-01-01T00:00").says("None found")
+    assert {results.go(f"events?{bad}").status for bad in ("q=%00", "before=x", "since=0001-01-01", "until=x")} == {400}
+    assert {results.go(bad).status for bad in ("event?id=x", "runbook?name=../cli", "base", "%2e%2e/locale/zh.po")} == {
         404
     }
 
 
-def test_ten_pages_cost_what_one_costs(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_page_views_run_no_additional_queries(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pillarbox.dashboard.cache.CACHE_SECONDS", 3600)
     monkeypatch.setattr("pillarbox.dashboard.sources._DOCTOR_CACHE_SECONDS", 3600)
-    first, asked = office.open(), []
+    first, queries = office.open(), []
 
     def count(connection, *_: object) -> None:
-        asked.append(connection.engine.url)
+        queries.append(connection.engine.url)
 
     event.listen(Engine, "before_cursor_execute", count)
     office.stack.callback(event.remove, Engine, "before_cursor_execute", count)
-    assert {first.go(one).status for one in SCREENS} == {200}
-    for_one = asked.count(office.engine.url)
-    assert {first.go(one).status for one in SCREENS * 9} == {200}
-    assert asked.count(office.engine.url) == for_one > 0
+    assert {first.go(screen).status for screen in SCREENS} == {200}
+    first_round = queries.count(office.engine.url)
+    assert {first.go(screen).status for screen in SCREENS * 9} == {200}
+    assert queries.count(office.engine.url) == first_round > 0
 
 
-def test_a_server_that_hangs_is_asked_once_and_keeps_nobody_waiting() -> None:
-    questions, answered, asked = QueryCache(max_running=1), threading.Event(), []
+def test_hanging_query_runs_once_and_does_not_block_requests() -> None:
+    cache, answered, queries = QueryCache(max_running=1), threading.Event(), []
 
     def read() -> bool:
-        asked.append(1)
+        queries.append(1)
         return answered.wait(60)
 
-    waiting = [questions.get(key, read) for key in ("same", "same", "one too many")]
-    assert all(one.result(0.01).pending for one in waiting)
+    waiting = [cache.get(key, read) for key in ("same", "same", "one too many")]
+    assert all(query.result(0.01).pending for query in waiting)
     answered.set()
-    assert (waiting[1].result(60).value, asked) == (True, [1])
+    assert (waiting[1].result(60).value, queries) == (True, [1])
 
 
-def test_what_does_not_answer_is_named_and_the_rest_stands(office: Office) -> None:
+def test_unavailable_systems_are_reported_and_the_rest_is_still_shown(office: Office) -> None:
     office.block("a")
     office.doubt("one")
-    dead = office.open("dead", inboxes=[AWAY], metrics=["http://127.0.0.1:1/metrics"])
+    dead = office.open("dead", inboxes=[UNREACHABLE], metrics=["http://127.0.0.1:1/metrics"])
     dead.says("At least 1 dead letter", "No response from", "PB-004").go("consumers").says("PB-083", "billing")
 
-    now = office.open(database=AWAY, inboxes=[office.engine]).says("The database is unavailable", "billing")
-    for seen in map(now.go, SCREENS):
-        assert seen.says("PB-004").status == 200
-        assert "hush" not in seen.response.text
+    overview_page = office.open(database=UNREACHABLE, inboxes=[office.engine]).says(
+        "The database is unavailable", "billing"
+    )
+    for page in map(overview_page.go, SCREENS):
+        assert page.says("PB-004").status == 200
+        assert "hush" not in page.response.text
 
 
-def test_the_graphs_mark_where_it_began() -> None:
+def test_graphs_mark_the_start_of_the_problem() -> None:
     now = datetime(2026, 3, 1, 3, tzinfo=UTC)
     minutes = [MinuteStats(now - timedelta(minutes=n), "orders", 0, 0.0, 600, 6 * (n == 30)) for n in range(11, 60)]
     finding = Finding("no-relay", "critical", "", "", [], since=now - timedelta(minutes=10))
@@ -97,27 +99,27 @@ def test_the_graphs_mark_where_it_began() -> None:
     assert re.search(rf" {hour.problem_x:.1f},0\.0( \S+,100\.0)+$", hour.rate.points)
 
 
-def test_findings_are_in_chinese_and_their_evidence_is_not(office: Office) -> None:
+def test_findings_are_translated_but_their_evidence_is_not(office: Office) -> None:
     office.block("a", behind=1)
-    seen = office.open(language="zh-CN,en;q=0.5").says("有 1 条死信", "排除原因", "too large for the embedded log")
-    assert '<span lang="en">' not in seen.response.text
+    page = office.open(language="zh-CN,en;q=0.5").says("有 1 条死信", "排除原因", "too large for the embedded log")
+    assert '<span lang="en">' not in page.response.text
     assert Translator("zh").translations.gettext("Run `pillarbox new`.") == "Run `pillarbox new`."
     assert Translator("zh").translate("A new <cause>") == '<span lang="en">A new &lt;cause&gt;</span>'
 
 
-def test_it_is_mounted_in_litestar_with_an_async_login(office: Office) -> None:
+def test_dashboard_can_be_mounted_in_litestar_with_an_async_login(office: Office) -> None:
     async def login(request: object) -> User:
         return User("ann")
 
-    page = office.stack.enter_context(closing(Dashboard(office.engine, login=login, secret=SECRET)))
-    mounted = asgi("/outbox", is_mount=True, copy_scope=True)(page)
+    dashboard = office.stack.enter_context(closing(Dashboard(office.engine, login=login, secret=SECRET)))
+    mounted = asgi("/outbox", is_mount=True, copy_scope=True)(dashboard)
     with TestClient(Litestar([mounted], logging_config=None)) as client:
         assert client.get("/outbox").url.path == "/outbox/"
         assert "No dead letters" in client.get("/outbox/dead").text
 
 
 @pytest.mark.long
-def test_a_consumers_own_figures_come_from_its_metrics(office: Office, cli: Cli) -> None:
+def test_consumer_statistics_come_from_its_metrics_endpoint(office: Office, cli: Cli) -> None:
     office.add("a", payload={"text": "fine"})
     office.relay().run(until_empty=True)
     office.shop.execute("DELETE FROM outbox_receipt")
@@ -129,24 +131,26 @@ def test_a_consumers_own_figures_come_from_its_metrics(office: Office, cli: Cli)
 
     with cli.started("consume", "shop:consumer", *ANYWHERE) as consumer:
         consumer.wait_for("/metrics", 60)
-        seen = office.open(metrics=[f"http://{address(consumer)}/metrics"])
-        until(lambda: re.search(r"stock .* 0\.0 s 1 0 0", seen.go("consumers").text), "one duplicate", 60)
+        page = office.open(metrics=[f"http://{address(consumer)}/metrics"])
+        until(lambda: re.search(r"stock .* 0\.0 s 1 0 0", page.go("consumers").text), "one duplicate", 60)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-def test_the_demo_tells_its_story_on_the_page_and_leaves_nothing(cli: Cli) -> None:
+def test_demo_shows_its_incidents_on_the_dashboard_and_cleans_up(cli: Cli) -> None:
     with (
         cli.started("demo", "--dashboard", env={"TMPDIR": str(cli.folder)}) as demo,
         httpx.Client(follow_redirects=True, timeout=60, trust_env=False) as client,
     ):
         demo.until(lambda: "token=" in demo.out, 120)
-        now = Seen(client, client.get(re.findall(r"http\S+", demo.out)[0]))
+        overview_page = Seen(client, client.get(re.findall(r"http\S+", demo.out)[0]))
         for words in ("6 dead letters", "1 effect in doubt", "No relay is running", "publishing"):
-            until(lambda words=words: words in now.go("now").text, words)
-        until(lambda: "invoice.issued" in now.go("dead").text, "the dead letters")
-        now.go("dead").click("Replay…").send()
-        until(lambda: "Relay dead letters 0" in (text := now.go("now").text) and "held" not in text, "the cure")
+            until(lambda words=words: words in overview_page.go("now").text, words)
+        until(lambda: "invoice.issued" in overview_page.go("dead").text, "the dead letters")
+        overview_page.go("dead").click("Replay…").send()
+        until(
+            lambda: "Relay dead letters 0" in (text := overview_page.go("now").text) and "held" not in text, "the cure"
+        )
         demo.interrupt()
         assert demo.ended(60).says().code == 130
     assert not [*cli.folder.glob("pillarbox_lab_*")]

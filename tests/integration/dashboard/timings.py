@@ -1,6 +1,7 @@
-"""Milliseconds for each screen of an outbox, which is only read: `python -m tests.integration.dashboard.timings URL`.
+"""Measure how many milliseconds each dashboard screen takes. The outbox is only read.
 
-*Cold*: nothing is kept, and each panel is waited for. *Shared*: another page has just asked.
+Run it as `python -m tests.integration.dashboard.timings URL`. "Cold" means that the cache is empty and every panel is
+waited for. "Shared" means that another request has just filled the cache.
 """
 
 import os
@@ -20,13 +21,13 @@ from tests.integration.dashboard.harness import SCREENS
 
 def timed(site: Site, link: str) -> tuple[float, str]:
     path, _, query = link.partition("?")
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     html = site.handle(Request("GET", path, query, {}, User("ann", "operator"))).body.decode()
-    took = time.perf_counter() - began
+    seconds = time.perf_counter() - started_at
     assert 'class="fresh"' in html or "Searched back" in html, html
     assert "card unavailable" not in html, html
-    site.sources.status().result()  # it must not run on into the next measurement
-    return 1000 * took, html
+    site.sources.status().result()  # let the query finish, so that it does not affect the next measurement
+    return 1000 * seconds, html
 
 
 def main(database: str) -> None:
@@ -34,9 +35,9 @@ def main(database: str) -> None:
     with closing(Site(config_for(database), DashboardOptions(), secrets.token_hex())) as site:
         for link in (*SCREENS, "events?q=nowhere", re.findall(r'event\?id=[^"]+', timed(site, "events")[1])[0]):
             timed(site, link)
-            began = time.process_time()
+            started_at = time.process_time()
             cold = [site.sources.clear_cache() or timed(site, link)[0] for _ in range(3)]
-            cpu = 1000 * (time.process_time() - began) / len(cold)
+            cpu = 1000 * (time.process_time() - started_at) / len(cold)
             shared = median(timed(site, link)[0] for _ in range(5))
             print(
                 f"{link[:16]:16} cold {median(cold):5.0f} (at most {max(cold):5.0f}, CPU {cpu:3.0f}),"

@@ -7,6 +7,6 @@ from tests.integration.doctor.harness import Patient
 
 @pytest.fixture
 def patient(database_url: str) -> Iterator[Patient]:
-    made = Patient(database_url)
-    yield made
-    made.engine.dispose()
+    harness = Patient(database_url)
+    yield harness
+    harness.engine.dispose()

@@ -1,4 +1,4 @@
-"""A shop on a real server, to be broken and cured."""
+"""An outbox on a real server, which tests misconfigure and then repair with the doctor's fixes."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ on_servers = on("postgres", "mysql", *OTHERS)
 
 
 def said(result: Result) -> str:
-    return "\n".join(one.text for one in result.evidence)
+    return "\n".join(evidence.text for evidence in result.evidence)
 
 
 class Patient:
-    """``settings`` are the doctor's."""
+    """Changes a database and runs doctor checks on it. ``settings`` is the configuration that the doctor uses."""
 
     def __init__(self, url: str, table_prefix: str = "") -> None:
         self.url, self.engine = url, create_engine(url)
@@ -43,24 +43,24 @@ class Patient:
 
     def execute(self, *statements: str) -> None:
         with self.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-            for one in statements:
-                connection.execute(text(one))
+            for statement in statements:
+                connection.execute(text(statement))
 
-    def add(self, connection: Connection, number: int, to: Any = "orders", **more: Any) -> None:
-        self.outbox.add(connection, Event({"n": number}, type="placed", aggregate=("order", number), **more), to=to)
+    def add(self, connection: Connection, number: int, to: Any = "orders", **fields: Any) -> None:
+        self.outbox.add(connection, Event({"n": number}, type="placed", aggregate=("order", number), **fields), to=to)
 
-    def order(self, *numbers: int, apart: bool = False, **more: Any) -> None:
-        """Row and event; ``apart``: with a commit between them."""
+    def order(self, *numbers: int, apart: bool = False, **fields: Any) -> None:
+        """Insert an order and its event for each number. If ``apart`` is set, commit between the two."""
         with self.engine.connect() as connection:
             for number in numbers:
                 connection.execute(text(f"INSERT INTO orders VALUES ({number}, 0)"))
                 if apart:
                     connection.commit()
-                self.add(connection, number, **more)
+                self.add(connection, number, **fields)
                 connection.commit()
 
     def from_now(self) -> dict[str, str]:
-        """The option that leaves out what other tests have logged before."""
+        """Return the option that makes the doctor ignore binlog entries from earlier tests."""
         with self.engine.connect() as connection:
             return {} if self.postgres else {"binlog_from": str(commits.binlog_end(connection))}
 
@@ -68,28 +68,28 @@ class Patient:
         (result,) = examine(Config(**self.settings), Options(only=[check], **options)).results
         return result
 
-    def has(self, check: str, verdict: str, words: str = "", *, within: float = 0, **options: Any) -> Result:
-        """Assert the verdict and words of the evidence, now or ``within`` seconds."""
-        until = time.monotonic() + within
-        while (result := self.look(check, **options)).verdict != verdict or words not in said(result):
-            assert time.monotonic() < until, result.evidence
-            time.sleep(0.3)  # MySQL renews its list of transactions only after a pause
+    def has(self, check: str, verdict: str, expected_text: str = "", *, within: float = 0, **options: Any) -> Result:
+        """Assert that a check has this verdict and evidence text, immediately or ``within`` that many seconds."""
+        deadline = time.monotonic() + within
+        while (result := self.look(check, **options)).verdict != verdict or expected_text not in said(result):
+            assert time.monotonic() < deadline, result.evidence
+            time.sleep(0.3)  # MySQL refreshes its transaction list only if it has not been read recently
         return result
 
     def cure(self, result: Result) -> None:
         """Run the SQL that the doctor has printed."""
-        self.execute(*(line for one in result.evidence for line in one.fix.splitlines()))
+        self.execute(*(line for evidence in result.evidence for line in evidence.fix.splitlines()))
 
-    def turns(self, check: str, verdict: str, *sabotage: str, within: float = 0) -> None:
-        """It passes, the statements turn it, and its own fix turns it back."""
+    def turns(self, check: str, verdict: str, *statements: str, within: float = 0) -> None:
+        """Assert that a check passes, has this verdict after the statements, and passes again after its own fix."""
         self.has(check, "pass", within=within)
-        self.execute(*sabotage)
+        self.execute(*statements)
         self.cure(self.has(check, verdict, within=within))
         self.has(check, "pass", within=within)
 
     @contextmanager
     def user(self) -> Iterator[tuple[str, str]]:
-        """Name and URL of one who may read the orders, and nothing else."""
+        """Create a user who may only read the orders table, and yield the user's name and URL."""
         name = unique("u")
         password = "PASSWORD" if self.postgres else "IDENTIFIED BY"
         self.execute(f"CREATE USER {name} {password} 's3cret'", f"GRANT SELECT ON orders TO {name}")

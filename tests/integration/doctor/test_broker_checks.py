@@ -1,4 +1,4 @@
-"""Topics and queues that can lose events, and messages that went past the outbox."""
+"""Doctor checks for topics and queues that can lose events, and for messages that bypassed the outbox."""
 
 import pika
 import pytest
@@ -14,12 +14,12 @@ from tests.services_fixtures import MakeTopic
 pytestmark = on("sqlite")
 
 
-def test_each_dangerous_setting_of_a_topic_is_named(patient: Patient, kafka_url: str, make_topic: MakeTopic) -> None:
+def test_each_dangerous_topic_setting_is_reported(patient: Patient, kafka_url: str, make_topic: MakeTopic) -> None:
     patient.settings["broker"] = kafka_url
     patient.has("kafka-topics", "unknown", "no event")
     patient.order(1, to=make_topic(1, min_insync_replicas="2"))
     patient.has("kafka-topics", "pass", "replication factor 3", within=60)
-    bad = make_topic(
+    unsafe_topic = make_topic(
         1,
         min_insync_replicas="1",
         unclean_leader_election_enable="true",
@@ -27,13 +27,15 @@ def test_each_dangerous_setting_of_a_topic_is_named(patient: Patient, kafka_url:
         retention_ms="-1",
         max_message_bytes="1000",
     )
-    patient.order(2, to=[unique("t"), bad])
-    found = said(patient.has("kafka-topics", "fail", "min.insync.replicas 1", within=60))
-    for words in ("no topic", "unclean", "compacted", "retention.ms = -1", "max.message.bytes = 1000"):
-        assert words in found
+    patient.order(2, to=[unique("t"), unsafe_topic])
+    evidence = said(patient.has("kafka-topics", "fail", "min.insync.replicas 1", within=60))
+    for expected_text in ("no topic", "unclean", "compacted", "retention.ms = -1", "max.message.bytes = 1000"):
+        assert expected_text in evidence
 
 
-def test_a_record_sent_past_the_outbox_is_found(patient: Patient, kafka_url: str, make_topic: MakeTopic) -> None:
+def test_kafka_record_that_bypassed_the_outbox_is_detected(
+    patient: Patient, kafka_url: str, make_topic: MakeTopic
+) -> None:
     patient.settings["broker"] = kafka_url
     patient.order(1, 2, to=(topic := make_topic(2)))
     relay_for(patient.url, kafka_url).run(until_empty=True)
@@ -45,15 +47,15 @@ def test_a_record_sent_past_the_outbox_is_found(patient: Patient, kafka_url: str
 
 
 @pytest.mark.long
-def test_what_kafka_refuses_to_show_comes_with_its_acl(patient: Patient, lone_kafka: KafkaBroker) -> None:
+def test_missing_kafka_permission_is_reported_with_the_acl_to_add(patient: Patient, lone_kafka: KafkaBroker) -> None:
     lone_kafka.allow_alice(topic := lone_kafka.topic(unique("t")))
     patient.settings["broker"] = f"kafka://alice:{PASSWORD}@{lone_kafka.sasl_address}?security.protocol=SASL_PLAINTEXT"
-    found = patient.has("kafka-topics", "fail", "replication factor 1", destinations=[topic], within=20)
-    assert "DescribeConfigs" in found.evidence[-1].fix
+    result = patient.has("kafka-topics", "fail", "replication factor 1", destinations=[topic], within=20)
+    assert "DescribeConfigs" in result.evidence[-1].fix
     patient.has("direct-sends", "unknown", "may not read", destinations=[topic])
 
 
-def test_exchanges_and_queues_that_lose_events_are_named(patient: Patient, rabbitmq_url: str) -> None:
+def test_exchanges_and_queues_that_can_lose_events_are_reported(patient: Patient, rabbitmq_url: str) -> None:
     patient.settings["broker"] = with_api(rabbitmq_url)
     patient.order(1)
     patient.has("quorum-queues", "fail", "no such exchange")
@@ -61,17 +63,17 @@ def test_exchanges_and_queues_that_lose_events_are_named(patient: Patient, rabbi
         channel = connection.channel()
         channel.exchange_declare("orders", "topic", durable=True)
         patient.has("quorum-queues", "fail", "no queue", within=30)
-        for queue, verdict, words in (("kept", "warn", "classic"), ("transient", "fail", "not durable")):
+        for queue, verdict, expected_text in (("kept", "warn", "classic"), ("transient", "fail", "not durable")):
             channel.queue_declare(queue, durable=queue == "kept")
             channel.queue_bind(queue, "orders", "#")
-            patient.has("quorum-queues", verdict, words, within=30)
+            patient.has("quorum-queues", verdict, expected_text, within=30)
     with Management.of(rabbitmq_url).user(may_write_topic=("orders", ".*")) as (name, password):
         patient.settings["broker"] = f"amqp://{name}:{password}@{with_api(rabbitmq_url).partition('@')[2]}"
         assert "set_user_tags" in patient.has("quorum-queues", "unknown").evidence[0].fix
 
 
 @pytest.mark.long
-def test_an_exchange_that_took_more_than_was_sent_is_found(patient: Patient, each_rabbitmq_url: str) -> None:
+def test_rabbitmq_message_that_bypassed_the_outbox_is_detected(patient: Patient, each_rabbitmq_url: str) -> None:
     patient.settings["broker"] = with_api(each_rabbitmq_url)
     with pika.BlockingConnection(pika.URLParameters(each_rabbitmq_url)) as connection:
         channel = connection.channel()

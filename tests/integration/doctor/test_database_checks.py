@@ -1,4 +1,4 @@
-"""Each thing is broken in a real database, and its check turns; where the fix is SQL, running it turns it back."""
+"""Doctor checks detect problems in a real database, and the SQL that they suggest fixes those problems."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -17,22 +17,22 @@ LONG_AGO = "'2020-01-01 00:00:00'"
 
 
 @on("postgres", "mysql", "mariadb", OTHERS[0], OTHERS[2])
-def test_of_60_orders_the_3_with_two_commits_are_found(patient: Patient) -> None:
+def test_orders_committed_separately_from_their_events_are_detected(patient: Patient) -> None:
     since = patient.from_now()
     patient.order(*range(57))
     patient.has("atomic-writes", "pass", "57 ", **since)
     patient.order(57, 58, 59, apart=True)
-    found = patient.has("atomic-writes", "warn", "57 ", **since)
-    assert (": 57, 58, 59" if patient.postgres else "3 wrote no other table") in said(found)
+    result = patient.has("atomic-writes", "warn", "57 ", **since)
+    assert (": 57, 58, 59" if patient.postgres else "3 wrote no other table") in said(result)
 
-    # Pruning, and a later change of the row, are no faults.
+    # Pruning and later updates of a row must not be reported.
     since = patient.from_now()
     patient.execute("DELETE FROM outbox_event WHERE id = 1", "UPDATE orders SET state = 1")
     patient.has("atomic-writes", "unknown", **since)
 
 
 @on("postgres")
-def test_a_table_that_cannot_be_guessed_is_named(patient: Patient) -> None:
+def test_business_table_must_be_named_if_it_cannot_be_guessed(patient: Patient) -> None:
     patient.order(1)
     patient.execute('ALTER TABLE orders RENAME TO "Sales"', "CREATE TABLE shop_order (id uuid PRIMARY KEY)")
     assert "--table order=" in patient.has("atomic-writes", "unknown").evidence[0].fix
@@ -41,7 +41,7 @@ def test_a_table_that_cannot_be_guessed_is_named(patient: Patient) -> None:
 
 
 @on_servers
-def test_a_mark_that_commits_without_the_handlers_row_is_found(patient: Patient) -> None:
+def test_inbox_record_committed_without_the_handlers_changes_is_detected(patient: Patient) -> None:
     since = patient.from_now()
     for number, (consumer, verdict) in enumerate([("careful", "pass"), ("careless", "warn")]):
         with patient.engine.connect() as connection:
@@ -55,7 +55,7 @@ def test_a_mark_that_commits_without_the_handlers_row_is_found(patient: Patient)
 
 # MySQL's list of transactions stays stale while the relays of other tests keep reading it.
 @on("postgres", pytest.param("mysql", marks=pytest.mark.long), *OTHERS)
-def test_a_forgotten_transaction_is_named_and_its_fix_ends_it(patient: Patient) -> None:
+def test_idle_transaction_is_reported_and_its_fix_ends_it(patient: Patient) -> None:
     with patient.engine.connect() as connection:
         patient.add(connection, 1)
         patient.has("small-transactions", "warn", slow_threshold=0.1, within=60)
@@ -66,7 +66,7 @@ def test_a_forgotten_transaction_is_named_and_its_fix_ends_it(patient: Patient) 
         connection.invalidate()
 
 
-def test_changes_to_postgres_tables_are_found_and_cured_under_a_prefix(postgres_url: str) -> None:
+def test_changes_to_prefixed_postgres_tables_are_detected_and_fixed(postgres_url: str) -> None:
     patient = Patient(postgres_url, "a_")
     patient.turns("unique-event-id", "fail", "ALTER TABLE a_outbox_event DROP CONSTRAINT a_outbox_event_event_id")
     patient.turns("indexes", "fail", "ALTER TABLE a_outbox_ready DROP CONSTRAINT a_outbox_ready_pkey")
@@ -86,7 +86,7 @@ def test_changes_to_postgres_tables_are_found_and_cured_under_a_prefix(postgres_
 
 
 @on("mysql", *OTHERS)
-def test_changes_to_mysql_tables_are_found_and_cured_under_a_prefix(database_url: str) -> None:
+def test_changes_to_prefixed_mysql_tables_are_detected_and_fixed(database_url: str) -> None:
     patient = Patient(database_url, "a_")
     patient.turns("unique-event-id", "fail", "ALTER TABLE a_outbox_event DROP INDEX a_outbox_event_event_id")
     patient.turns("indexes", "fail", "ALTER TABLE a_outbox_ready DROP PRIMARY KEY")
@@ -106,7 +106,7 @@ def test_changes_to_mysql_tables_are_found_and_cured_under_a_prefix(database_url
 
 
 @on("sqlite", "postgres", pytest.param("mysql", marks=pytest.mark.long), *OTHERS)
-def test_neglect_is_found(patient: Patient) -> None:
+def test_operational_problems_are_detected(patient: Patient) -> None:
     shop = Shop(patient.url, "")
     patient.has("inbox-in-use", "unknown")
     patient.order(1, 2)
@@ -121,13 +121,13 @@ def test_neglect_is_found(patient: Patient) -> None:
         "INSERT INTO inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
         f" VALUES ('a', 'stock', 'one', 'charge', 'unknown', 1, '', {LONG_AGO})"
     )
-    for check, sabotage in {
+    for check, statement in {
         "inbox-in-use": f"UPDATE inbox_event SET applied_at = {LONG_AGO}",
         "pruning": f"UPDATE outbox_receipt SET sent_at = {LONG_AGO}",
         "external-effects": effect,
     }.items():
         patient.has(check, "pass")
-        patient.execute(sabotage)
+        patient.execute(statement)
         patient.has(check, "warn")
     patient.has("clocks", "pass")
     patient.order(3, occurred_at=datetime.now(UTC) + timedelta(hours=1))
@@ -140,7 +140,7 @@ def test_neglect_is_found(patient: Patient) -> None:
 
 
 @on_servers
-def test_a_missing_right_is_not_visible_and_its_grant_makes_it_visible(patient: Patient) -> None:
+def test_check_without_privileges_is_unknown_until_the_suggested_grant_is_run(patient: Patient) -> None:
     since = patient.from_now()
     patient.order(1)
     with patient.user() as (_, patient.settings["database"]):
@@ -151,17 +151,17 @@ def test_a_missing_right_is_not_visible_and_its_grant_makes_it_visible(patient: 
 
 @pytest.mark.long
 @on_servers
-def test_who_may_only_read_gets_a_whole_report(patient: Patient) -> None:
+def test_read_only_user_gets_a_complete_report(patient: Patient) -> None:
     patient.order(1)
     with patient.user() as (_, patient.settings["database"]):
         patient.cure(patient.look("unique-event-id"))
         report = examine(Config(**patient.settings))
     assert not report.errors
-    assert {"replicas", "idle-locks"} <= {one.name for one in report.with_verdict(Verdict.UNKNOWN)}
+    assert {"replicas", "idle-locks"} <= {result.name for result in report.with_verdict(Verdict.UNKNOWN)}
 
 
 @on_servers
-def test_the_printed_grants_carry_an_event_from_writer_to_handler(patient: Patient, tmp_path: Path) -> None:
+def test_suggested_grants_are_sufficient_for_writer_relay_and_consumer(patient: Patient, tmp_path: Path) -> None:
     broker = patient.settings["broker"] = f"embedded:///{tmp_path / 'log.db'}"
     with patient.user() as writer, patient.user() as relay, patient.user() as reader:
         roles = {"writer": writer[0], "relay": relay[0], "consumer": reader[0]}
@@ -179,9 +179,9 @@ def test_the_printed_grants_carry_an_event_from_writer_to_handler(patient: Patie
         @consumer.on("placed")
         def handle(event: Received, connection: Connection) -> None: ...
 
-        sending = relay_for(relay[1], broker)
-        with sending.started(), consumer.start(timeout=0) as running:
-            running.wait_until(lambda: running.stats.applied and sending.stats.sent, timeout=60)
+        running_relay = relay_for(relay[1], broker)
+        with running_relay.started(), consumer.start(timeout=0) as running:
+            running.wait_until(lambda: running.stats.applied and running_relay.stats.sent, timeout=60)
             for check in ("relays", "leases", "broker-confirms"):
                 patient.has(check, "pass", within=30)
     patient.execute("UPDATE outbox_receipt SET broker_offset = NULL")
@@ -191,10 +191,10 @@ def test_the_printed_grants_carry_an_event_from_writer_to_handler(patient: Patie
 
 
 @on_servers
-def test_a_locked_table_hides_only_the_checks_that_read_it(patient: Patient) -> None:
+def test_locked_table_affects_only_the_checks_that_read_it(patient: Patient) -> None:
     with patient.engine.connect() as connection:
         connection.execute(text(f"LOCK TABLE outbox_relay {'' if patient.postgres else 'WRITE'}"))
         report = examine(Config(**patient.settings), Options(only=["relays", "pruning"]))
         connection.invalidate()
-    assert [one.verdict for one in report.results] == ["unknown", "pass"]
-    assert [one.code for one in report.errors] == ["PB-031"]
+    assert [result.verdict for result in report.results] == ["unknown", "pass"]
+    assert [error.code for error in report.errors] == ["PB-031"]

@@ -1,4 +1,4 @@
-"""Settings of a whole server, on servers of the tests' own."""
+"""Doctor checks for server-wide settings. The tests start their own servers."""
 
 import struct
 import subprocess
@@ -32,8 +32,10 @@ def running(*command: object) -> Iterator[None]:
             process.kill()
 
 
-def test_a_postgres_that_can_lose_commits_is_found_and_cured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(OPTIONS, "fsync")  # a command line's word cannot be altered
+def test_postgres_settings_that_can_lose_commits_are_detected_and_fixed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delitem(OPTIONS, "fsync")  # ALTER SYSTEM cannot override a command-line option
     with own_postgres() as server:
         patient = Patient(server.url)
         patient.turns("durable-commits", "fail", "ALTER SYSTEM SET fsync = off", "SELECT pg_reload_conf()", within=30)
@@ -53,17 +55,17 @@ def test_a_postgres_that_can_lose_commits_is_found_and_cured(tmp_path: Path, mon
         patient.engine.dispose()
 
 
-def test_a_mysql_that_is_set_wrongly_is_found_and_cured(monkeypatch: pytest.MonkeyPatch) -> None:
-    with own_mysql() as server, ExitStack() as held:
+def test_unsafe_mysql_settings_are_detected_and_fixed(monkeypatch: pytest.MonkeyPatch) -> None:
+    with own_mysql() as server, ExitStack() as stack:
         patient = Patient(server.url)
-        held.callback(patient.engine.dispose)
+        stack.callback(patient.engine.dispose)
         since = patient.from_now()
         patient.order(0, apart=True)
         patient.order(*range(1, 100))
         patient.has("atomic-writes", "warn", "99 transactions")
         monkeypatch.setattr(commits, "_TAIL_BYTES", 20_000)
         monkeypatch.setattr(commits, "_SEEK_STEP", 50)
-        patient.has("atomic-writes", "pass")  # of a long file, only the end
+        patient.has("atomic-writes", "pass")  # only the end of a long binlog is read
         patient.execute("FLUSH BINARY LOGS")
         patient.order(100)
         patient.has("atomic-writes", "warn", "100 transactions", **since)
@@ -72,7 +74,7 @@ def test_a_mysql_that_is_set_wrongly_is_found_and_cured(monkeypatch: pytest.Monk
         patient.cure(patient.has("durable-commits", "fail", "innodb_flush_log_at_trx_commit = 2"))
         patient.turns("durable-commits", "fail", "SET GLOBAL sync_binlog = 0")
         patient.turns("auto-increment", "warn", "SET GLOBAL auto_increment_increment = 2")
-        reader, *_ = [held.enter_context(patient.engine.connect()) for _ in range(10)]
+        reader, *_ = [stack.enter_context(patient.engine.connect()) for _ in range(10)]
         patient.turns("connections", "warn", "SET GLOBAL max_connections = 15", within=30)
 
         patient.has("replicas", "pass", "no replica")
@@ -80,27 +82,32 @@ def test_a_mysql_that_is_set_wrongly_is_found_and_cured(monkeypatch: pytest.Monk
         reader.exec_driver_sql("SET @source_binlog_checksum = @@binlog_checksum")
         request = struct.pack("<IHI", end.offset, 0, 99) + end.file.encode()
         reader.connection.driver_connection._execute_command(COMMAND.COM_BINLOG_DUMP, request)
-        held.callback(reader.invalidate)
+        stack.callback(reader.invalidate)
         patient.has("replicas", "warn", "pillarbox@", within=30)
 
 
 @pytest.mark.long
 @on("sqlite")
-def test_prometheus_needs_the_alerts_and_their_samples(patient: Patient, tmp_path: Path) -> None:
+def test_prometheus_check_requires_the_alert_rules_and_recent_samples(patient: Patient, tmp_path: Path) -> None:
     program = unpack(Place.of_checkout(), ["prometheus"], "prometheus") / "usr" / "bin" / "prometheus"
-    own, relay = [f"127.0.0.1:{port}" for port in range(25_400, 25_500) if port_is_free(port)][:2]
-    file, there = tmp_path / "prometheus.yml", {"prometheus": f"http://{own}", "within": 60}
-    command = (program, f"--config.file={file}", f"--storage.tsdb.path={tmp_path}/data", f"--web.listen-address={own}")
+    prometheus, relay = [f"127.0.0.1:{port}" for port in range(25_400, 25_500) if port_is_free(port)][:2]
+    file, options = tmp_path / "prometheus.yml", {"prometheus": f"http://{prometheus}", "within": 60}
+    command = (
+        program,
+        f"--config.file={file}",
+        f"--storage.tsdb.path={tmp_path}/data",
+        f"--web.listen-address={prometheus}",
+    )
     file.write_text(
         f"scrape_configs: [{{job_name: a, scrape_interval: 3s, static_configs: [{{targets: ['{relay}']}}]}}]"
     )
     with running(*command):
-        patient.has("backlog", "warn", "no alert", **there)
+        patient.has("backlog", "warn", "no alert", **options)
     file.write_text(f"{file.read_text()}\nrule_files: [{ROOT / 'deploy' / 'alerts.yaml'}]")
     with running(*command):
-        patient.has("backlog", "warn", "no recent sample", **there)
+        patient.has("backlog", "warn", "no recent sample", **options)
         with running(
             *PILLARBOX, "relay", "--database", patient.url, "--broker", f"embedded:///{tmp_path}/log", "--http", relay
         ):
-            patient.has("backlog", "pass", **there)
-            patient.has("dead-letters", "pass", **there)
+            patient.has("backlog", "pass", **options)
+            patient.has("dead-letters", "pass", **options)

@@ -1,4 +1,4 @@
-"""Dead letters on every database: found, counted, shown, and sent again."""
+"""Listing, counting, showing and replaying dead letters, on every database."""
 
 import threading
 
@@ -19,24 +19,28 @@ from pillarbox_lab.conformance.store_harness import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
 
 
-def give_up(outbox: SqlOutbox, messages: list[Message], more: list[Destination] | None = None) -> None:
-    """Commit events, and let a relay give them up."""
-    outbox.add(messages, more or [])
+def add_dead_letters(
+    outbox: SqlOutbox, messages: list[Message], extra_destinations: list[Destination] | None = None
+) -> None:
+    """Commit events and turn them into dead letters."""
+    outbox.add(messages, extra_destinations or [])
     relay = outbox.relay()
-    relay.settle(parked=[park(one, "DEAD", error=f"refused: {one.message.event_id}") for one in relay.read()])
+    relay.settle(
+        parked=[park(delivery, "DEAD", error=f"refused: {delivery.message.event_id}") for delivery in relay.read()]
+    )
     relay.leave()
 
 
-def sent_again(outbox: SqlOutbox) -> list[Delivery]:
-    """What a relay finds when it has looked for what is due."""
+def due_deliveries(outbox: SqlOutbox) -> list[Delivery]:
+    """Return the deliveries that a relay reads after it has made due events ready."""
     relay = outbox.relay()
     relay.store.move_due(relay.leases, 1_000)
-    found = relay.read()
+    deliveries = relay.read()
     relay.leave()
-    return found
+    return deliveries
 
 
-def test_the_overview_counts_each_state_and_dates_the_oldest_unconfirmed(outbox: SqlOutbox) -> None:
+def test_deliveries_are_counted_by_state_with_the_age_of_the_oldest_unconfirmed(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
         assert count_deliveries(connection) == ({"PENDING": 0, "PROCESSING": 0, "RETRY": 0, "DEAD": 0, "SENT": 0}, None)
     outbox.add([event(key="one") for _ in range(10)])
@@ -47,68 +51,69 @@ def test_the_overview_counts_each_state_and_dates_the_oldest_unconfirmed(outbox:
     relay.store.settle(Settlement(relay.progress([one.key.partition_no], in_flight_max_id=rest[2].key.id)))
     counts = {"PENDING": 4, "PROCESSING": 3, "RETRY": 1, "DEAD": 1, "SENT": 1, "SCHEDULED": 1}
     with outbox.engine.begin() as connection:
-        found = count_deliveries(connection)
+        result = count_deliveries(connection)
         shown = connection.exec_driver_sql("SELECT status, COUNT(*) FROM outbox_status GROUP BY status").all()
-    assert found.counts == dict(map(tuple, shown)) == counts
+    assert result.counts == dict(map(tuple, shown)) == counts
     outbox.pass_time(61)
     with outbox.engine.begin() as connection:
-        assert count_deliveries(connection).counts == counts | {"PENDING": 7, "PROCESSING": 0}, "its owner is gone"
-    assert found.oldest_age is not None
-    assert 0 <= found.oldest_age < 60
+        assert count_deliveries(connection).counts == counts | {"PENDING": 7, "PROCESSING": 0}, "the lease has expired"
+    assert result.oldest_age is not None
+    assert 0 <= result.oldest_age < 60
 
 
 def test_a_dead_letter_does_not_make_the_backlog_old(outbox: SqlOutbox) -> None:
-    give_up(outbox, [event()])
+    add_dead_letters(outbox, [event()])
     with outbox.engine.begin() as connection:
         assert count_deliveries(connection).oldest_age is None
 
 
 def test_dead_letters_are_listed_page_by_page_in_order(outbox: SqlOutbox) -> None:
     messages = [event(key=str(n)) for n in range(7)]
-    give_up(outbox, messages)
+    add_dead_letters(outbox, messages)
     with outbox.engine.begin() as connection:
         first = list_dead_letters(connection, 3)
         second = list_dead_letters(connection, 3, first[-1].event_id)
         third = list_dead_letters(connection, 3, second[-1].event_id)
         assert list_dead_letters(connection, 3, third[-1].event_id) == []
     listed = [*first, *second, *third]
-    assert [one.event_id for one in listed] == [one.event_id for one in messages]
-    assert {(one.event_type, one.destination, one.destination_no, one.attempts, one.replays) for one in listed} == {
-        ("thing.happened", "things", 0, 1, 0)
-    }
+    assert [item.event_id for item in listed] == [item.event_id for item in messages]
+    assert {
+        (letter.event_type, letter.destination, letter.destination_no, letter.attempts, letter.replays)
+        for letter in listed
+    } == {("thing.happened", "things", 0, 1, 0)}
     assert listed[0].error == f"refused: {messages[0].event_id}"
     assert listed[0].error_at.utcoffset() is not None
 
 
-def test_a_page_does_not_tear_one_event_apart(outbox: SqlOutbox) -> None:
+def test_page_never_splits_the_deliveries_of_one_event(outbox: SqlOutbox) -> None:
     messages = [event(key=str(n)) for n in range(2)]
-    give_up(outbox, messages, [Destination("audit"), Destination("mail", "k")])
+    add_dead_letters(outbox, messages, [Destination("audit"), Destination("mail", "k")])
     with outbox.engine.begin() as connection:
         page = list_dead_letters(connection, 1)
         rest = list_dead_letters(connection, 10, page[-1].event_id)
-    assert [(one.event_id, one.destination) for one in page] == [
+    assert [(letter.event_id, letter.destination) for letter in page] == [
         (messages[0].event_id, name) for name in ("things", "audit", "mail")
     ]
     assert len(rest) == 3
 
 
-def test_work_without_its_event_is_listed_and_never_replayed(outbox: SqlOutbox) -> None:
+def test_dead_letter_without_an_event_is_listed_but_never_replayed(outbox: SqlOutbox) -> None:
     lost, kept = event(), event()
-    give_up(outbox, [lost, kept])
+    add_dead_letters(outbox, [lost, kept])
     with outbox.engine.begin() as connection:
-        number = connection.exec_driver_sql(f"SELECT id FROM outbox_event WHERE event_id = '{lost.event_id}'").scalar()
-    outbox.lose_event(number)
+        row_id = connection.exec_driver_sql(f"SELECT id FROM outbox_event WHERE event_id = '{lost.event_id}'").scalar()
+    outbox.lose_event(row_id)
     with outbox.engine.begin() as connection:
-        assert [one.event_id for one in list_dead_letters(connection)] == [f"row:{number}", kept.event_id]
-        assert [one.event_id for one in list_dead_letters(connection, 5, f"row:{number}")] == [kept.event_id]
+        assert [letter.event_id for letter in list_dead_letters(connection)] == [f"row:{row_id}", kept.event_id]
+        assert [letter.event_id for letter in list_dead_letters(connection, 5, f"row:{row_id}")] == [kept.event_id]
         assert replay(connection, RelayDeadLetterFilter(), by="me", reason="") == 1
 
 
-def test_what_is_left_of_a_deleted_event_lets_its_key_go_on_when_buried_and_is_pruned(outbox: SqlOutbox) -> None:
+def test_discarding_the_dead_letter_of_a_deleted_event_unblocks_its_key_and_is_pruned(outbox: SqlOutbox) -> None:
     first, second, last = outbox.add([event(key="k"), event(key="k"), event()])
     relay = outbox.relay()
-    there = {one.key.id: one for one in relay.read()}
-    head, behind = there[first], there[second]
+    by_id = {delivery.key.id: delivery for delivery in relay.read()}
+    head, behind = by_id[first], by_id[second]
     relay.settle(parked=[park(head, "DEAD"), park(behind, "HELD")], holds=[hold_on(head, "dead")])
     relay.leave()
     outbox.lose_event(first)
@@ -121,38 +126,38 @@ def test_what_is_left_of_a_deleted_event_lets_its_key_go_on_when_buried_and_is_p
     assert outbox.rows("SELECT COUNT(*) FROM outbox_replay") == [(0,)]
 
 
-def test_an_event_whose_work_was_deleted_goes_again_to_every_destination(outbox: SqlOutbox) -> None:
-    one = event(key="k")
-    (number,) = outbox.add([one], [Destination("audit", "a")])
+def test_replaying_an_orphan_publishes_it_to_every_destination(outbox: SqlOutbox) -> None:
+    message = event(key="k")
+    (row_id,) = outbox.add([message], [Destination("audit", "a")])
     outbox.run("DELETE FROM outbox_ready")
     with outbox.engine.begin() as connection:
-        assert replay(connection, [one.event_id], by="me", reason="") == 2
-        assert replay(connection, [one.event_id], by="me", reason="") == 0
-    assert {(one.key.id, one.message.destination) for one in sent_again(outbox)} == {
-        (number, "things"),
-        (number, "audit"),
+        assert replay(connection, [message.event_id], by="me", reason="") == 2
+        assert replay(connection, [message.event_id], by="me", reason="") == 0
+    assert {(delivery.key.id, delivery.message.destination) for delivery in due_deliveries(outbox)} == {
+        (row_id, "things"),
+        (row_id, "audit"),
     }
 
 
 def test_one_dead_letter_is_shown_with_its_message_and_history(outbox: SqlOutbox) -> None:
     message = event(payload=b"\0\xff", headers='{"a":"b"}')
-    give_up(outbox, [message])
+    add_dead_letters(outbox, [message])
     with outbox.engine.begin() as connection:
         replay(connection, [message.event_id], by="ann", reason="broker was full: ünï")
     relay = outbox.relay()
     relay.store.move_due(relay.leases, 10)
-    relay.settle(parked=[park(one, "DEAD", error="again") for one in relay.read()])
+    relay.settle(parked=[park(delivery, "DEAD", error="again") for delivery in relay.read()])
     with outbox.engine.begin() as connection:
-        found = get_dead_letter(connection, message.event_id)
-    assert found.message == message
-    assert [(one.error, one.replays, one.attempts) for one in found.letters] == [("again", 1, 1)]
-    (record,) = found.replays
+        result = get_dead_letter(connection, message.event_id)
+    assert result.message == message
+    assert [(letter.error, letter.replays, letter.attempts) for letter in result.letters] == [("again", 1, 1)]
+    (record,) = result.replays
     assert (record.replayed_by, record.reason, record.attempts) == ("ann", "broker was full: ünï", 1)
     assert record.error == f"refused: {message.event_id}"
     assert record.replayed_at.utcoffset() is not None
 
 
-def test_what_is_not_dead_is_not_found(outbox: SqlOutbox) -> None:
+def test_event_that_is_not_a_dead_letter_is_not_found(outbox: SqlOutbox) -> None:
     message = event()
     outbox.add([message])
     with outbox.engine.begin() as connection:
@@ -164,18 +169,19 @@ def test_what_is_not_dead_is_not_found(outbox: SqlOutbox) -> None:
 
 
 def test_a_replayed_event_is_sent_again_under_its_id_with_attempts_from_zero(outbox: SqlOutbox) -> None:
-    """C093: what was given up keeps everything that sending it needs."""
+    """A dead letter keeps all the data that is needed to publish it."""
     messages = [event(key=str(n)) for n in range(3)]
-    give_up(outbox, messages)
+    add_dead_letters(outbox, messages)
     with outbox.engine.begin() as connection:
         assert replay(connection, [messages[1].event_id, "unknown"], by="ann", reason="fixed") == 1
-    assert [(one.message, one.attempts, one.claims) for one in sent_again(outbox)] == [(messages[1], 0, 0)]
+    assert [(delivery.message, delivery.attempts, delivery.claims) for delivery in due_deliveries(outbox)] == [
+        (messages[1], 0, 0)
+    ]
     assert sorted(outbox.states().values()) == ["DEAD", "DEAD", "PENDING"]
 
 
-def test_a_replay_by_type_takes_that_type_alone(outbox: SqlOutbox) -> None:
-    """C071: filter, dry-run count, audit entry, attempts reset."""
-    give_up(outbox, [event(key=str(n), event_type=f"type-{n % 3}") for n in range(60)])
+def test_replay_by_type_affects_only_that_type(outbox: SqlOutbox) -> None:
+    add_dead_letters(outbox, [event(key=str(n), event_type=f"type-{n % 3}") for n in range(60)])
     one_type = RelayDeadLetterFilter(event_type="type-1")
     with outbox.engine.begin() as connection:
         assert len(take_snapshot(connection, one_type)) == 20
@@ -185,25 +191,25 @@ def test_a_replay_by_type_takes_that_type_alone(outbox: SqlOutbox) -> None:
         assert len(take_snapshot(connection, RelayDeadLetterFilter())) == 40
         audit = connection.exec_driver_sql("SELECT replayed_by, attempts FROM outbox_replay").all()
     assert [tuple(row) for row in audit] == [("ann", 1)] * 20
-    assert {one.message.event_type for one in sent_again(outbox)} == {"type-1"}
+    assert {delivery.message.event_type for delivery in due_deliveries(outbox)} == {"type-1"}
 
 
-def test_a_replay_by_destination_takes_further_destinations_too(outbox: SqlOutbox) -> None:
-    give_up(
+def test_replay_by_destination_also_matches_additional_destinations(outbox: SqlOutbox) -> None:
+    add_dead_letters(
         outbox, [event(key=str(n), destination="orders") for n in range(3)], [Destination('au"dit_1'), Destination("x")]
     )
-    give_up(outbox, [event(destination='au"dit_1')], [Destination("orders2")])
+    add_dead_letters(outbox, [event(destination='au"dit_1')], [Destination("orders2")])
     with outbox.engine.begin() as connection:
         assert len(take_snapshot(connection, RelayDeadLetterFilter(destination='au"dit_1'))) == 4
         assert len(take_snapshot(connection, RelayDeadLetterFilter(destination="orders"))) == 3
         assert len(take_snapshot(connection, RelayDeadLetterFilter(destination="order_"))) == 0
         assert replay(connection, RelayDeadLetterFilter(destination='au"dit_1'), by="ann", reason="") == 4
-    assert {one.message.destination for one in sent_again(outbox)} == {'au"dit_1'}
+    assert {delivery.message.destination for delivery in due_deliveries(outbox)} == {'au"dit_1'}
 
 
 def test_a_replay_that_is_rolled_back_changes_nothing(outbox: SqlOutbox) -> None:
     message = event()
-    give_up(outbox, [message])
+    add_dead_letters(outbox, [message])
     with outbox.engine.connect() as connection:
         assert replay(connection, [message.event_id], by="ann", reason="") == 1
         connection.rollback()
@@ -211,8 +217,7 @@ def test_a_replay_that_is_rolled_back_changes_nothing(outbox: SqlOutbox) -> None
     assert list(outbox.states().values()) == ["DEAD"]
 
 
-def test_an_event_in_flight_is_passed_over(outbox: SqlOutbox) -> None:
-    """C029: a replay excludes what is being sent."""
+def test_replay_ignores_events_in_flight(outbox: SqlOutbox) -> None:
     message = event()
     outbox.add([message])
     assert len(outbox.relay().read()) == 1
@@ -221,13 +226,13 @@ def test_an_event_in_flight_is_passed_over(outbox: SqlOutbox) -> None:
         assert replay(connection, RelayDeadLetterFilter(), by="ann", reason="") == 0
 
 
-def test_two_replays_at_once_move_each_letter_once(outbox: SqlOutbox) -> None:
-    """C025, C072: the second waits for the first and finds nothing left."""
-    give_up(outbox, [event(key=str(n)) for n in range(50)])
+def test_concurrent_replays_move_each_dead_letter_once(outbox: SqlOutbox) -> None:
+    """The second replay waits for the first and then finds nothing to do."""
+    add_dead_letters(outbox, [event(key=str(n)) for n in range(50)])
     both_have_read = threading.Barrier(2, timeout=10)
     moved: list[int] = []
 
-    def meet(conn: object, cursor: object, statement: str, *rest: object) -> None:
+    def wait_for_other_replay(conn: object, cursor: object, statement: str, *rest: object) -> None:
         if "outbox_parked" in statement and "FOR UPDATE" in statement:
             both_have_read.wait()
 
@@ -235,22 +240,22 @@ def test_two_replays_at_once_move_each_letter_once(outbox: SqlOutbox) -> None:
         with outbox.engine.begin() as connection:
             moved.append(replay(connection, RelayDeadLetterFilter(), by="me", reason=""))
 
-    if outbox.dialect != "sqlite":  # there, the second cannot even begin
-        sqlalchemy_event.listen(outbox.engine, "before_cursor_execute", meet)
+    if outbox.dialect != "sqlite":  # on SQLite, the second transaction cannot even begin
+        sqlalchemy_event.listen(outbox.engine, "before_cursor_execute", wait_for_other_replay)
     threads = [threading.Thread(target=work) for _ in range(2)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(30)
     if outbox.dialect != "sqlite":
-        sqlalchemy_event.remove(outbox.engine, "before_cursor_execute", meet)
+        sqlalchemy_event.remove(outbox.engine, "before_cursor_execute", wait_for_other_replay)
     assert sorted(moved) == [0, 50]
     with outbox.engine.begin() as connection:
         assert connection.exec_driver_sql("SELECT COUNT(*) FROM outbox_replay").scalar() == 50
 
 
-def test_a_replay_says_who_wanted_it(outbox: SqlOutbox) -> None:
+def test_replay_requires_a_valid_operator_name(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
-        for nobody in ("", "  ", "x" * 256):
+        for invalid_name in ("", "  ", "x" * 256):
             with pytest.raises(ConfigError):
-                replay(connection, RelayDeadLetterFilter(), by=nobody, reason="")
+                replay(connection, RelayDeadLetterFilter(), by=invalid_name, reason="")

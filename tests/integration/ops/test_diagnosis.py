@@ -1,4 +1,4 @@
-"""Facts and findings on every database."""
+"""Collecting facts and diagnosing them, on every database."""
 
 import threading
 import time
@@ -8,8 +8,7 @@ from contextlib import suppress
 import pytest
 from sqlalchemy import NullPool, create_engine, exc
 
-from pillarbox.db import backlog, orphans
-from pillarbox.db import incidents as notes
+from pillarbox.db import backlog, incidents, orphans
 from pillarbox.db.backlog import OTHER_DESTINATIONS
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.event_rows import delete_events
@@ -35,26 +34,26 @@ def monitor(outbox: SqlOutbox) -> Iterator[Monitor]:
     engine.dispose()
 
 
-def found(monitor: Monitor) -> dict[str, Finding]:
-    return {one.cause: one for one in reversed(monitor.status().findings)}
+def findings_by_cause(monitor: Monitor) -> dict[str, Finding]:
+    return {finding.cause: finding for finding in reversed(monitor.status().findings)}
 
 
 def column(outbox: SqlOutbox, sql: str) -> list[object]:
     return Transactions(outbox.engine).read(lambda connection: [*connection.exec_driver_sql(sql).scalars()])
 
 
-def test_a_relay_says_why_it_waits_and_since_when(outbox: SqlOutbox, monitor: Monitor) -> None:
+def test_broker_outage_finding_has_the_relays_reason_and_start_time(outbox: SqlOutbox, monitor: Monitor) -> None:
     outbox.add([event(key="a"), event(key="b")])
-    assert (found(monitor)["no-relay"].events, found(monitor)["no-relay"].keys) == (2, 2)
-    writes = outbox.relay().store.journal
-    writes.record_state(RelayState("broker-outage", "no route"))
-    first = found(monitor)["broker-unavailable"]
-    writes.record_state(RelayState("broker-outage", "100% \0 down: 拒绝"))
+    assert (findings_by_cause(monitor)["no-relay"].events, findings_by_cause(monitor)["no-relay"].keys) == (2, 2)
+    relay_journal = outbox.relay().store.journal
+    relay_journal.record_state(RelayState("broker-outage", "no route"))
+    first = findings_by_cause(monitor)["broker-unavailable"]
+    relay_journal.record_state(RelayState("broker-outage", "100% \0 down: 拒绝"))
     Transactions(outbox.engine).write(lambda c: acknowledge(c, "broker-unavailable", by="ada", reason="restarting it"))
-    second = found(monitor)["broker-unavailable"]
+    second = findings_by_cause(monitor)["broker-unavailable"]
     assert (second.since, second.evidence[0][-2:], second.ack.reported_by) == (first.since, "拒绝", "ada")
-    writes.record_state(WORKING)
-    assert "broker-unavailable" not in found(monitor)
+    relay_journal.record_state(WORKING)
+    assert "broker-unavailable" not in findings_by_cause(monitor)
     with pytest.raises(ConfigError, match="cannot be closed manually"):
         Transactions(outbox.engine).write(lambda c: acknowledge(c, "orphans", by="ada", reason="", resolved=True))
 
@@ -62,60 +61,65 @@ def test_a_relay_says_why_it_waits_and_since_when(outbox: SqlOutbox, monitor: Mo
 def test_a_scheduled_event_is_late_once_its_time_has_passed(outbox: SqlOutbox, monitor: Monitor) -> None:
     outbox.add([event(key="a")])
     relay = outbox.relay()
-    relay.settle(parked=[park(one, "DEAD") for one in relay.read()])
+    relay.settle(parked=[park(delivery, "DEAD") for delivery in relay.read()])
     relay.leave()
     for year, severity in ((2999, "warning"), (2001, "critical")):
         with outbox.engine.begin() as connection:
             connection.exec_driver_sql(
                 f"UPDATE outbox_parked SET state = 'SCHEDULED', due_at = '{year}-06-01 00:00:00'"
             )
-        assert found(monitor)["no-relay"].severity == severity
-    assert found(monitor)["no-relay"].since.year == 2001
+        assert findings_by_cause(monitor)["no-relay"].severity == severity
+    assert findings_by_cause(monitor)["no-relay"].since.year == 2001
 
 
-def test_dead_letters_are_grouped_by_reason_whatever_its_numbers(outbox: SqlOutbox, monitor: Monitor) -> None:
+def test_dead_letters_are_grouped_by_reason_ignoring_numbers(outbox: SqlOutbox, monitor: Monitor) -> None:
     outbox.add([event(key=f"k{n}") for n in range(3)])
     relay, errors = outbox.relay(), ("too large: 1,200 bytes", "too large: 99 bytes", "invalid")
-    relay.settle(parked=[park(one, "DEAD", error=error) for one, error in zip(relay.read(), errors, strict=True)])
-    assert [(one.events, one.evidence[0][:7]) for one in monitor.status().findings] == [(2, "too lar"), (1, "invalid")]
+    relay.settle(
+        parked=[park(delivery, "DEAD", error=error) for delivery, error in zip(relay.read(), errors, strict=True)]
+    )
+    assert [(finding.events, finding.evidence[0][:7]) for finding in monitor.status().findings] == [
+        (2, "too lar"),
+        (1, "invalid"),
+    ]
 
 
 def test_a_long_backlog_is_estimated_and_its_destinations_are_capped(
     outbox: SqlOutbox, monitor: Monitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     outbox.add([event(key="one", destination=f"to-{n}") for n in range(80)])
-    for edge, estimated in ((50, set()), (10, {"PENDING"})):
-        monkeypatch.setattr(backlog, "ROWS_READ_PER_END", edge)
-        now = monitor.status()
-        assert (now.counts["PENDING"], now.estimated) == (80, estimated)
-    assert [one[:2] for one in now.facts.backlog.destinations[50:]] == [(OTHER_DESTINATIONS, 30)]
+    for rows_per_end, estimated in ((50, set()), (10, {"PENDING"})):
+        monkeypatch.setattr(backlog, "ROWS_READ_PER_END", rows_per_end)
+        status = monitor.status()
+        assert (status.counts["PENDING"], status.estimated) == (80, estimated)
+    assert [destination[:2] for destination in status.facts.backlog.destinations[50:]] == [(OTHER_DESTINATIONS, 30)]
 
 
-def test_minutes_add_up_and_go_when_they_are_old(outbox: SqlOutbox, monitor: Monitor) -> None:
+def test_minute_statistics_are_summed_and_pruned(outbox: SqlOutbox, monitor: Monitor) -> None:
     outbox.add([event()])
-    writes, tables = outbox.relay().store.journal, Transactions(outbox.engine)
-    assert writes.record_counts({"things": 3}, {})
-    tables.write(backlog.record_backlog)
-    assert writes.record_counts({"things": 4}, {"things": 1})
+    relay_journal, transactions = outbox.relay().store.journal, Transactions(outbox.engine)
+    assert relay_journal.record_counts({"things": 3}, {})
+    transactions.write(backlog.record_backlog)
+    assert relay_journal.record_counts({"things": 4}, {"things": 1})
     outbox.run("INSERT INTO outbox_stats VALUES ('2020-01-01 00:00:00', 'old', 0, 0, 0, 0)")
-    tables.write(journal.prune_journal)
+    transactions.write(journal.prune_journal)
     minutes = monitor.status().facts.stats
-    assert [sum(getattr(one, name) for one in minutes) for name in ("waiting", "sent", "dead")] == [1, 7, 1]
+    assert [sum(getattr(minute, name) for minute in minutes) for name in ("waiting", "sent", "dead")] == [1, 7, 1]
     assert set(column(outbox, "SELECT destination FROM outbox_stats")) == {"things"}
 
 
-def test_attempts_go_with_their_event(outbox: SqlOutbox) -> None:
+def test_attempts_are_deleted_with_their_event(outbox: SqlOutbox) -> None:
     outbox.add([event(key="k"), event(key="k")])
-    relay, tables = outbox.relay(), Transactions(outbox.engine)
-    goes, stays = (one.key for one in relay.read())
-    keys = [goes, goes, stays, DeliveryKey(0, stays.id + 1, 0)]
+    relay, transactions = outbox.relay(), Transactions(outbox.engine)
+    deleted, kept = (delivery.key for delivery in relay.read())
+    keys = [deleted, deleted, kept, DeliveryKey(0, kept.id + 1, 0)]
     assert relay.store.journal.record_attempts(
         [(Attempt(key, "unknown", "no answer"), n) for n, key in enumerate(keys)]
     )
-    tables.write(lambda connection: delete_events(connection, [goes.id]))
-    assert column(outbox, "SELECT id FROM outbox_attempt ORDER BY id") == [stays.id, stays.id + 1]
-    tables.write(journal.prune_journal)
-    assert column(outbox, "SELECT id FROM outbox_attempt") == [stays.id]
+    transactions.write(lambda connection: delete_events(connection, [deleted.id]))
+    assert column(outbox, "SELECT id FROM outbox_attempt ORDER BY id") == [kept.id, kept.id + 1]
+    transactions.write(journal.prune_journal)
+    assert column(outbox, "SELECT id FROM outbox_attempt") == [kept.id]
 
 
 def test_orphans_are_not_forgotten_when_newer_events_come(
@@ -124,19 +128,22 @@ def test_orphans_are_not_forgotten_when_newer_events_come(
     monkeypatch.setattr(orphans, "WINDOW_SIZE", 10)
     outbox.add([event(), event()])
     outbox.run("DELETE FROM outbox_ready")
-    assert found(monitor)["orphans"].events == 2
+    assert findings_by_cause(monitor)["orphans"].events == 2
     outbox.add([event() for _ in range(30)])
-    relay, tables = outbox.relay(), Transactions(outbox.engine)
+    relay, transactions = outbox.relay(), Transactions(outbox.engine)
     relay.settle(sent=relay.read())
-    while tables.write(lambda connection: orphans.scan_next_window(connection, "a")):
+    while transactions.write(lambda connection: orphans.scan_next_window(connection, "a")):
         pass
-    assert found(monitor)["orphans"].events == 2
+    assert findings_by_cause(monitor)["orphans"].events == 2
     outbox.run("DELETE FROM outbox_event WHERE id NOT IN (SELECT id FROM outbox_receipt)")
-    tables.write(orphans.remove_resolved_incidents)
-    assert (found(monitor), tables.read(lambda connection: notes.newest(connection, notes.ORPHANS))) == ({}, [])
+    transactions.write(orphans.remove_resolved_incidents)
+    assert (
+        findings_by_cause(monitor),
+        transactions.read(lambda connection: incidents.newest(connection, incidents.ORPHANS)),
+    ) == ({}, [])
 
 
-def test_lost_commits_are_a_finding_until_they_are_settled(outbox: SqlOutbox, monitor: Monitor) -> None:
+def test_lost_commits_are_reported_until_an_operator_resolves_the_finding(outbox: SqlOutbox, monitor: Monitor) -> None:
     outbox.add([event(key="k") for _ in range(5)])
     relay = outbox.relay()
     relay.settle(sent=(sent := relay.read()))
@@ -145,36 +152,39 @@ def test_lost_commits_are_a_finding_until_they_are_settled(outbox: SqlOutbox, mo
     with pytest.raises(DatabaseUnavailableError, match="lost commits"):
         relay.store.has_work([])
     relay.store.journal.record_state(WORKING)
-    assert f"rows {sent[2].key.id:,} to {sent[4].key.id:,}" in found(monitor)["database-rewound"].title
+    assert f"rows {sent[2].key.id:,} to {sent[4].key.id:,}" in findings_by_cause(monitor)["database-rewound"].title
     Transactions(outbox.engine).write(
         lambda c: acknowledge(c, "database-rewound", by="ada", reason="redone", resolved=True)
     )
-    assert found(monitor) == {}
+    assert findings_by_cause(monitor) == {}
 
 
 @pytest.mark.parametrize("shared_outbox", ["mysql", "postgres"], indirect=True)
-@pytest.mark.parametrize("what", ["pruned", "event", "receipt"])
-def test_after_a_reconnect_a_loss_is_told_from_pruning(outbox: SqlOutbox, monitor: Monitor, what: str) -> None:
+@pytest.mark.parametrize("deleted", ["pruned", "event", "receipt"])
+def test_lost_commits_are_distinguished_from_pruning_after_a_reconnect(
+    outbox: SqlOutbox, monitor: Monitor, deleted: str
+) -> None:
     relay = outbox.relay()
     for _ in range(2):
         outbox.add([event(key="k")])
         relay.settle(sent=(sent := relay.read()))
     outbox.add([event(key="k")])
-    number, row, _ = sent[0].key
-    for table in ("outbox_receipt", "outbox_event")[: 1 if what == "receipt" else 2]:
-        outbox.run(f"DELETE FROM {table} WHERE id {'<=' if what == 'pruned' else '='} {row}")
-    if what == "receipt":
+    partition, row_id, _ = sent[0].key
+    for table in ("outbox_receipt", "outbox_event")[: 1 if deleted == "receipt" else 2]:
+        outbox.run(f"DELETE FROM {table} WHERE id {'<=' if deleted == 'pruned' else '='} {row_id}")
+    if deleted == "receipt":
         outbox.run(
-            f"INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES ({number}, {row}, 0, {number})"
+            "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash)"
+            f" VALUES ({partition}, {row_id}, 0, {partition})"
         )
     relay.store._engine.dispose()
     relay.store.members()
     relay.store.journal.record_state(WORKING)
-    finding = found(monitor).get("database-rewound")
-    assert (finding and finding.severity) == {"pruned": None, "event": "critical", "receipt": "warning"}[what]
+    finding = findings_by_cause(monitor).get("database-rewound")
+    assert (finding and finding.severity) == {"pruned": None, "event": "critical", "receipt": "warning"}[deleted]
 
 
-def test_without_its_table_the_journal_warns_and_status_says_what_it_misses(
+def test_missing_statistics_table_causes_a_warning_and_a_partial_view_finding(
     outbox: SqlOutbox, monitor: Monitor, caplog: pytest.LogCaptureFixture
 ) -> None:
     relay = outbox.relay()
@@ -182,7 +192,7 @@ def test_without_its_table_the_journal_warns_and_status_says_what_it_misses(
     try:
         assert not relay.store.journal.record_counts({"things": 1}, {})
         assert relay.store.renew(60.0, relay.leases) == []
-        assert found(monitor)["partial-view"].commands == ["pillarbox init"]
+        assert findings_by_cause(monitor)["partial-view"].commands == ["pillarbox init"]
     finally:
         outbox.run("ALTER TABLE elsewhere RENAME TO outbox_stats")
     assert "events are published without it" in caplog.text
@@ -190,19 +200,19 @@ def test_without_its_table_the_journal_warns_and_status_says_what_it_misses(
 
 @pytest.mark.parametrize(
     "shared_outbox",
-    ["mysql", "postgres", *(pytest.param(one, marks=pytest.mark.long) for one in ("mysql57", "mariadb"))],
+    ["mysql", "postgres", *(pytest.param(name, marks=pytest.mark.long) for name in ("mysql57", "mariadb"))],
     indirect=True,
 )
-@pytest.mark.parametrize("of", ["table", "rows"])
-def test_a_lock_is_named_with_its_holder_and_the_printed_statement_ends_it(
-    outbox: SqlOutbox, monitor: Monitor, of: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("lock_type", ["table", "rows"])
+def test_lock_is_reported_with_its_holder_and_the_suggested_statement_releases_it(
+    outbox: SqlOutbox, monitor: Monitor, lock_type: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(locks, "MIN_LOCK_SECONDS", 0)
     outbox.add([event()])
     outbox.run("UPDATE outbox_event SET recorded_at = '2026-01-01 00:00:00'")
     table = "LOCK TABLE outbox_ready" + ("" if outbox.dialect == "postgresql" else " WRITE")
     statement, engine = (
-        table if of == "table" else "SELECT * FROM outbox_ready FOR UPDATE",
+        table if lock_type == "table" else "SELECT * FROM outbox_ready FOR UPDATE",
         create_engine(outbox.url, poolclass=NullPool),
     )
 
@@ -215,13 +225,13 @@ def test_a_lock_is_named_with_its_holder_and_the_printed_statement_ends_it(
         holder.exec_driver_sql(statement)
         for waiter in waiters:
             waiter.start()
-        wait_until(lambda: "lock" in found(monitor) or time.sleep(0.2), 30, "the finding")
-        (finding,) = (one for one in monitor.status().findings if one.cause == "lock")  # who waits is not named
+        wait_until(lambda: "lock" in findings_by_cause(monitor) or time.sleep(0.2), 30, "the finding")
+        (finding,) = (item for item in monitor.status().findings if item.cause == "lock")  # waiters are not reported
         if outbox.dialect == "postgresql" or engine.dialect.server_version_info[0] == 9:
             assert statement in finding.evidence[0]
-        if finding.subject or of == "rows":
+        if finding.subject or lock_type == "rows":
             outbox.run(finding.commands[0])
-            wait_until(lambda: not any(one.is_alive() for one in waiters), 30, "those that waited")
+            wait_until(lambda: not any(waiter.is_alive() for waiter in waiters), 30, "the waiting sessions")
     finally:
         with suppress(exc.DBAPIError):
             holder.invalidate()

@@ -1,4 +1,4 @@
-"""Held keys on every database: what an operator sees, and what his word changes."""
+"""Listing, releasing, skipping and replaying held keys, on every database."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from tests.sql_outbox import SqlOutbox
 Parked = dict[str, tuple[str, int, int]]
 
 
-class Queue(NamedTuple):
-    """A held key: its dead head, and the events behind it."""
+class HeldKey(NamedTuple):
+    """The events of a held key. The first is the head, which blocks the others."""
 
     key: str
     messages: list[Message]
@@ -37,9 +37,9 @@ class Queue(NamedTuple):
         return self.messages[0].event_id
 
 
-def give_up(outbox: SqlOutbox, numbers: list[int]) -> None:
-    """As a relay does."""
-    ids = ",".join(map(str, numbers))
+def dead_letter_rows(outbox: SqlOutbox, row_ids: list[int]) -> None:
+    """Turn these ready rows into dead letters, as a relay does."""
+    ids = ",".join(map(str, row_ids))
     outbox.run(
         "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, attempts, error, error_at)"
         f" SELECT partition_no, key_hash, id, destination_no, 'DEAD', 1, 'refused', '2026-01-01' FROM outbox_ready"
@@ -48,25 +48,27 @@ def give_up(outbox: SqlOutbox, numbers: list[int]) -> None:
     )
 
 
-def moved(outbox: SqlOutbox) -> int:
+def move_due(outbox: SqlOutbox) -> int:
     relay = outbox.relay()
     return len(relay.store.move_due(relay.leases, 10))
 
 
-def dead_key(outbox: SqlOutbox, key: str, behind: int = 2, mode: str = "dead", state: str = "DEAD") -> Queue:
+def hold_key(outbox: SqlOutbox, key: str, behind: int = 2, mode: str = "dead", state: str = "DEAD") -> HeldKey:
     messages = [event(key=key) for _ in range(1 + behind)]
-    numbers = outbox.add(messages)
-    give_up(outbox, numbers)
-    key_hash, destination_hash, ids = hash_of(key), hash_of("things"), ",".join(map(str, numbers[1:])) or "0"
+    row_ids = outbox.add(messages)
+    dead_letter_rows(outbox, row_ids)
+    key_hash, destination_hash, ids = hash_of(key), hash_of("things"), ",".join(map(str, row_ids[1:])) or "0"
     due = "NULL" if mode == "dead" else "'2100-01-01'"
     outbox.run(
-        f"UPDATE outbox_parked SET state = 'HELD', attempts = 0, destination_hash = {destination_hash} WHERE id IN ({ids})",
-        f"UPDATE outbox_parked SET state = '{state}', claims = 2 WHERE id = {numbers[0]}",
-        "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason)"
-        f" VALUES ({partition_of(key_hash)}, {key_hash}, {destination_hash}, '{mode}', {numbers[0]}, {due},"
+        f"UPDATE outbox_parked SET state = 'HELD', attempts = 0, destination_hash = {destination_hash}"
+        f" WHERE id IN ({ids})",
+        f"UPDATE outbox_parked SET state = '{state}', claims = 2 WHERE id = {row_ids[0]}",
+        "INSERT INTO outbox_hold (partition_no, key_hash,"
+        " destination_hash, mode, head_id, due_at, since, destination, reason)"
+        f" VALUES ({partition_of(key_hash)}, {key_hash}, {destination_hash}, '{mode}', {row_ids[0]}, {due},"
         " '2026-01-01', 'things', 'refused')",
     )
-    return Queue(key, messages)
+    return HeldKey(key, messages)
 
 
 def modes(outbox: SqlOutbox) -> dict[int, str]:
@@ -97,46 +99,47 @@ def audit(outbox: SqlOutbox) -> list[Any]:
 
 
 def test_a_replay_stays_parked_and_sets_its_key_to_drain(outbox: SqlOutbox) -> None:
-    one, other = dead_key(outbox, "a"), dead_key(outbox, "b")
+    held, other = hold_key(outbox, "a"), hold_key(outbox, "b")
     with outbox.engine.begin() as connection:
-        assert replay(connection, [one.head], by="ann", reason="mended") == 1
-    found = parked(outbox)
-    assert found[one.head] == ("RETRY", 0, 0)
-    assert [found[one.event_id][0] for one in one.messages[1:]] == ["HELD", "HELD"]
-    assert found[other.head][0] == "DEAD"
+        assert replay(connection, [held.head], by="ann", reason="fixed") == 1
+    rows = parked(outbox)
+    assert rows[held.head] == ("RETRY", 0, 0)
+    assert [rows[message.event_id][0] for message in held.messages[1:]] == ["HELD", "HELD"]
+    assert rows[other.head][0] == "DEAD"
     assert modes(outbox) == {hash_of("a"): "drain", hash_of("b"): "dead"}
-    assert audit(outbox) == [("ann", "mended", 1, "refused")]
-    assert moved(outbox) == 0, "the owner of the partition sends it, in order"
+    assert audit(outbox) == [("ann", "fixed", 1, "refused")]
+    assert move_due(outbox) == 0, "the relay publishes it from the parked table, in order"
     with outbox.engine.begin() as connection:
-        assert replay(connection, [one.head], by="ann", reason="again") == 0
+        assert replay(connection, [held.head], by="ann", reason="again") == 0
 
 
 def test_a_replay_of_one_that_is_not_the_head_waits_for_its_turn(outbox: SqlOutbox) -> None:
-    queue = dead_key(outbox, "a")
-    ids = f"(SELECT id FROM outbox_event WHERE event_id = '{queue.messages[1].event_id}')"
+    held = hold_key(outbox, "a")
+    ids = f"(SELECT id FROM outbox_event WHERE event_id = '{held.messages[1].event_id}')"
     outbox.run(f"UPDATE outbox_parked SET state = 'DEAD' WHERE id = {ids}")
     with outbox.engine.begin() as connection:
-        assert replay(connection, [queue.messages[1].event_id], by="ann", reason="") == 1
+        assert replay(connection, [held.messages[1].event_id], by="ann", reason="") == 1
     assert modes(outbox) == {hash_of("a"): "dead"}
-    assert parked(outbox)[queue.messages[1].event_id] == ("RETRY", 0, 0)
+    assert parked(outbox)[held.messages[1].event_id] == ("RETRY", 0, 0)
 
 
-def test_a_replay_of_a_key_that_is_not_held_is_due_for_the_mover(outbox: SqlOutbox) -> None:
-    queue = dead_key(outbox, "a", behind=0)
+def test_replay_of_a_key_that_is_not_held_becomes_due_immediately(outbox: SqlOutbox) -> None:
+    held = hold_key(outbox, "a", behind=0)
     outbox.run("DELETE FROM outbox_hold")
     with outbox.engine.begin() as connection:
         assert replay(connection, RelayDeadLetterFilter(), by="ann", reason="") == 1
-    assert parked(outbox)[queue.head] == ("RETRY", 0, 0)
-    assert moved(outbox) == 1
+    assert parked(outbox)[held.head] == ("RETRY", 0, 0)
+    assert move_due(outbox) == 1
 
 
-def test_a_replay_of_thousands_sets_each_hold_to_drain(outbox: SqlOutbox) -> None:
+def test_large_replay_sets_each_hold_to_drain(outbox: SqlOutbox) -> None:
     keys = [f"key-{n}" for n in range(700)]
-    give_up(outbox, outbox.add([event(key=key) for key in keys]))
+    dead_letter_rows(outbox, outbox.add([event(key=key) for key in keys]))
     with outbox.engine.begin() as connection:
         connection.execute(
             text(
-                "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
+                "INSERT INTO outbox_hold (partition_no, key_hash,"
+                " destination_hash, mode, head_id, since, destination, reason)"
                 f" SELECT partition_no, key_hash, {hash_of('things')}, 'dead', id, '2026-01-01', 'things', ''"
                 " FROM outbox_parked"
             )
@@ -147,97 +150,99 @@ def test_a_replay_of_thousands_sets_each_hold_to_drain(outbox: SqlOutbox) -> Non
     assert len(modes(outbox)) == 700
 
 
-def test_a_buried_letter_is_kept_for_the_record_and_its_key_goes_on(outbox: SqlOutbox) -> None:
-    queue = dead_key(outbox, "a")
+def test_discarded_dead_letter_is_kept_for_auditing_and_unblocks_its_key(outbox: SqlOutbox) -> None:
+    held = hold_key(outbox, "a")
     with outbox.engine.begin() as connection:
         with pytest.raises(ConfigError):
-            discard(connection, [queue.head], by=" ", reason="obsolete")
-        assert discard(connection, [queue.head, queue.messages[1].event_id], by="ann", reason="obsolete") == 1
-        assert discard(connection, [queue.head], by="ann", reason="obsolete") == 0
-        assert replay(connection, [queue.head], by="ann", reason="") == 0
-        found = count_deliveries(connection)
-    assert parked(outbox)[queue.head][0] == "DISCARDED"
+            discard(connection, [held.head], by=" ", reason="obsolete")
+        assert discard(connection, [held.head, held.messages[1].event_id], by="ann", reason="obsolete") == 1
+        assert discard(connection, [held.head], by="ann", reason="obsolete") == 0
+        assert replay(connection, [held.head], by="ann", reason="") == 0
+        result = count_deliveries(connection)
+    assert parked(outbox)[held.head][0] == "DISCARDED"
     assert modes(outbox) == {hash_of("a"): "drain"}
     assert audit(outbox) == [("ann", "discarded: obsolete", 1, "refused")]
-    assert (found.counts["DISCARDED"], found.counts["HELD"], found.counts["DEAD"]) == (1, 2, 0)
+    assert (result.counts["DISCARDED"], result.counts["HELD"], result.counts["DEAD"]) == (1, 2, 0)
     with outbox.engine.connect() as connection:
         shown = connection.execute(text("SELECT status FROM outbox_status ORDER BY id")).scalars().all()
     assert shown == ["DISCARDED", "HELD", "HELD"]
 
 
-def test_what_is_held_is_listed_with_its_reason(outbox: SqlOutbox) -> None:
-    first, second = dead_key(outbox, "ключ"), dead_key(outbox, "b", behind=1, mode="backoff", state="RETRY")
-    whole = (
-        "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason)"
+def test_holds_are_listed_with_their_reason(outbox: SqlOutbox) -> None:
+    first, second = hold_key(outbox, "ключ"), hold_key(outbox, "b", behind=1, mode="backoff", state="RETRY")
+    destination_hold = (
+        "INSERT INTO outbox_hold (partition_no, key_hash,"
+        " destination_hash, mode, head_id, due_at, since, destination, reason)"
         f" VALUES (3, -1, {hash_of('things')}, 'outage', 0, '2100-01-01', '2026-02-01', 'things', 'no leader')"
     )
-    outbox.run(whole)
+    outbox.run(destination_hold)
     with outbox.engine.connect() as connection:
-        found = ops.list_holds(connection, destination=None, limit=10)
+        result = ops.list_holds(connection, destination=None, limit=10)
         assert ops.list_holds(connection, destination=None, limit=1).total == 3
         assert ops.list_holds(connection, destination="others", limit=10) == ([], 0)
-        assert ops.list_holds(connection, destination="things", limit=10) == found
-    assert found.total == 3
-    by_key = {one.key: one for one in found.keys}
-    assert found.keys[-1].key is None, "the oldest first"
-    one = by_key["ключ"]
-    assert (one.partition_no, one.destination, one.mode) == (partition_of(hash_of("ключ")), "things", "dead")
-    assert (one.head_event_id, one.waiting, one.due_at, one.reason) == (first.head, 2, None, "refused")
-    assert one.since.utcoffset() is not None
+        assert ops.list_holds(connection, destination="things", limit=10) == result
+    assert result.total == 3
+    by_key = {hold.key: hold for hold in result.keys}
+    assert result.keys[-1].key is None, "the oldest first"
+    hold = by_key["ключ"]
+    assert (hold.partition_no, hold.destination, hold.mode) == (partition_of(hash_of("ключ")), "things", "dead")
+    assert (hold.head_event_id, hold.waiting, hold.due_at, hold.reason) == (first.head, 2, None, "refused")
+    assert hold.since.utcoffset() is not None
     assert (by_key["b"].head_event_id, by_key["b"].waiting, by_key["b"].mode) == (second.head, 1, "backoff")
     assert by_key["b"].due_at is not None
     assert (by_key[None].mode, by_key[None].reason) == ("outage", "no leader")
     assert json.dumps(by_key[None]._asdict(), default=str)
 
 
-def test_releasing_a_key_lets_go_what_waits_and_leaves_the_dead_one_dead(outbox: SqlOutbox) -> None:
-    queue, tables = dead_key(outbox, "a"), Transactions(outbox.engine)
-    dead_key(outbox, "b")
-    assert ops.release_key(tables, "a", "elsewhere") == 0
-    assert ops.release_key(tables, "nobody", None) == 0
-    assert ops.release_key(tables, "a", "things") == 1
+def test_releasing_a_key_unblocks_its_events_and_keeps_the_dead_letter(outbox: SqlOutbox) -> None:
+    held, transactions = hold_key(outbox, "a"), Transactions(outbox.engine)
+    hold_key(outbox, "b")
+    assert ops.release_key(transactions, "a", "elsewhere") == 0
+    assert ops.release_key(transactions, "nobody", None) == 0
+    assert ops.release_key(transactions, "a", "things") == 1
     assert modes(outbox) == {hash_of("a"): "drain", hash_of("b"): "dead"}
-    assert parked(outbox)[queue.head][0] == "DEAD"
+    assert parked(outbox)[held.head][0] == "DEAD"
 
 
-def test_releasing_a_destination_lets_go_all_its_keys_and_no_others(outbox: SqlOutbox) -> None:
-    tables = Transactions(outbox.engine)
+def test_releasing_a_destination_unblocks_only_its_own_keys(outbox: SqlOutbox) -> None:
+    transactions = Transactions(outbox.engine)
     for key in ("a", "b", "c"):
-        dead_key(outbox, key, behind=0)
+        hold_key(outbox, key, behind=0)
     outbox.run(
         f"UPDATE outbox_hold SET destination_hash = 9, destination = 'x' WHERE key_hash = {hash_of('c')}",
         "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
         f" VALUES (3, {EVERY_KEY}, {hash_of('things')}, 'outage', 0, '2026-02-01', 'things', '')",
     )
-    assert ops.release_destination(tables, "things") == 3
+    assert ops.release_destination(transactions, "things") == 3
     assert modes(outbox) == {hash_of("a"): "drain", hash_of("b"): "drain", EVERY_KEY: "drain", hash_of("c"): "dead"}
 
 
 @pytest.mark.parametrize(("mode", "state"), [("dead", "DEAD"), ("backoff", "RETRY")])
-def test_skipping_a_key_buries_its_head_whether_it_is_dead_or_still_tried(
+def test_skipping_a_key_discards_its_head_whether_it_is_dead_or_retrying(
     outbox: SqlOutbox, mode: str, state: str
 ) -> None:
-    queue, tables = dead_key(outbox, "a", mode=mode, state=state), Transactions(outbox.engine)
-    other = dead_key(outbox, "b", behind=0)
-    assert ops.skip(tables, "nobody", None, by="ann", reason="") == 0
-    assert ops.skip(tables, "a", None, by="ann", reason="cannot be right") == 1
-    found = parked(outbox)
-    assert [found[one.event_id][0] for one in queue.messages] == ["DISCARDED", "HELD", "HELD"]
-    assert found[other.head][0] == "DEAD"
+    held, transactions = hold_key(outbox, "a", mode=mode, state=state), Transactions(outbox.engine)
+    other = hold_key(outbox, "b", behind=0)
+    assert ops.skip(transactions, "nobody", None, by="ann", reason="") == 0
+    assert ops.skip(transactions, "a", None, by="ann", reason="cannot be right") == 1
+    rows = parked(outbox)
+    assert [rows[message.event_id][0] for message in held.messages] == ["DISCARDED", "HELD", "HELD"]
+    assert rows[other.head][0] == "DEAD"
     assert modes(outbox) == {hash_of("a"): "drain", hash_of("b"): "dead"}
     assert audit(outbox) == [("ann", "discarded: cannot be right", 1, "refused")]
 
 
 def test_only_the_deliveries_to_the_held_destination_are_touched(outbox: SqlOutbox) -> None:
     message = event(key="a")
-    (number,) = outbox.add([message], [Destination("audit")])
-    give_up(outbox, [number])
+    (row_id,) = outbox.add([message], [Destination("audit")])
+    dead_letter_rows(outbox, [row_id])
     key_hash = hash_of("a")
     for name, destination_no in (("things", 0), ("audit", 1)):
         outbox.run(
             f"UPDATE outbox_parked SET destination_hash = {hash_of(name)} WHERE destination_no = {destination_no}",
-            "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
-            f" VALUES ({partition_of(key_hash)}, {key_hash}, {hash_of(name)}, 'dead', {number}, '2026-01-01',"
+            "INSERT INTO outbox_hold (partition_no, key_hash,"
+            " destination_hash, mode, head_id, since, destination, reason)"
+            f" VALUES ({partition_of(key_hash)}, {key_hash}, {hash_of(name)}, 'dead', {row_id}, '2026-01-01',"
             f" '{name}', '')",
         )
     ordering_keys = [OrderingKey(partition_of(key_hash), key_hash, hash_of("audit"))]
@@ -249,13 +254,13 @@ def test_only_the_deliveries_to_the_held_destination_are_touched(outbox: SqlOutb
             text("SELECT destination_no, state FROM outbox_parked ORDER BY destination_no")
         ).all()
         held = connection.execute(text("SELECT destination, mode FROM outbox_hold")).all()
-    assert [tuple(one) for one in states] == [(0, "DEAD"), (1, "DISCARDED")]
-    assert {tuple(one) for one in held} == {("things", "dead"), ("audit", "drain")}
+    assert [tuple(row) for row in states] == [(0, "DEAD"), (1, "DISCARDED")]
+    assert {tuple(row) for row in held} == {("things", "dead"), ("audit", "drain")}
 
 
-def test_two_operators_at_once_bury_a_letter_once(outbox: SqlOutbox) -> None:
-    queues = [dead_key(outbox, f"key-{n}", behind=0) for n in range(20)]
-    ids, discarded = [one.head for one in queues], list[int]()
+def test_concurrent_discards_discard_each_dead_letter_once(outbox: SqlOutbox) -> None:
+    held_keys = [hold_key(outbox, f"key-{n}", behind=0) for n in range(20)]
+    ids, discarded = [held.head for held in held_keys], list[int]()
 
     def work(order: list[str]) -> None:
         discarded.append(Transactions(outbox.engine).write(lambda c: discard(c, order, by="me", reason="")))

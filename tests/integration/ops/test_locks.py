@@ -1,4 +1,4 @@
-"""A relay and an application never wait for each other's rows. SQLite has one lock for everything and is left out."""
+"""A relay and an application never wait for each other's row locks. SQLite has a single lock and is excluded."""
 
 from collections.abc import Iterator
 
@@ -22,12 +22,12 @@ pytestmark = [pytest.mark.services, pytest.mark.parametrize("shared_outbox", DAT
 
 @pytest.fixture
 def business(outbox: SqlOutbox) -> Iterator[Engine]:
-    """The application's engine: REPEATABLE READ, and a wait for a lock is a failure after one second."""
+    """Return the application's engine, which uses REPEATABLE READ and a one-second lock timeout."""
     engine = create_engine(outbox.url, isolation_level="REPEATABLE READ")
     postgres = outbox.dialect == "postgresql"
 
     @sqlalchemy_event.listens_for(engine, "begin")
-    def be_impatient(connection) -> None:  # type: ignore[no-untyped-def]
+    def set_lock_timeout(connection) -> None:  # type: ignore[no-untyped-def]
         sql = "SET LOCAL lock_timeout = '1s'" if postgres else "SET SESSION innodb_lock_wait_timeout = 1"
         connection.exec_driver_sql(sql)
 
@@ -38,14 +38,14 @@ def business(outbox: SqlOutbox) -> Iterator[Engine]:
 def test_an_application_adds_events_while_any_transaction_of_a_relay_is_open(
     outbox: SqlOutbox, business: Engine
 ) -> None:
-    """C042, C043: no gap is locked, not even at the end of the table."""
-    engine, beside = relay_engine(outbox.url), list[int]()
+    """The relay takes no gap locks, not even at the end of the table."""
+    engine, inserted = relay_engine(outbox.url), list[int]()
 
     def add_before_commit(conn: object, cursor: object, statement: str, *rest: object) -> None:
         if statement == "COMMIT":
             with business.begin() as application:
                 rows = [insert.build_row(event(key=f"key-{n}")) for n in range(20)]
-                beside.append(len(insert.insert(application, rows)))
+                inserted.append(len(insert.insert(application, rows)))
 
     outbox.add([event(key=f"key-{n}") for n in range(100)])
     sqlalchemy_event.listen(engine, "before_cursor_execute", add_before_commit)
@@ -57,12 +57,12 @@ def test_an_application_adds_events_while_any_transaction_of_a_relay_is_open(
     assert relay.store.move_due(relay.leases, 10)
     relay.leave()
     relay.store.close()
-    assert len(beside) >= 5
-    assert len(outbox.states()) == 100 + sum(beside)
+    assert len(inserted) >= 5
+    assert len(outbox.states()) == 100 + sum(inserted)
 
 
 def test_a_relay_does_not_wait_for_events_that_are_not_committed(outbox: SqlOutbox, business: Engine) -> None:
-    """C015, C042: on a small table MySQL would rather scan it, and wait for each row that is locked."""
+    """On a small table MySQL prefers a full scan, which would wait for each locked row."""
     publisher = MemoryPublisher()
     store = PollingStore(
         relay_engine(outbox.url, timeouts=Timeouts(lock=FOREVER, statement=FOREVER)), relay_id="r", lease=30.0
@@ -79,12 +79,12 @@ def test_a_relay_does_not_wait_for_events_that_are_not_committed(outbox: SqlOutb
         application.rollback()
 
 
-def test_nothing_is_locked_while_events_are_on_their_way(outbox: SqlOutbox, business: Engine) -> None:
-    """C044: what is read is sent outside of any transaction."""
+def test_no_rows_are_locked_while_events_are_in_flight(outbox: SqlOutbox, business: Engine) -> None:
+    """The relay publishes outside of any transaction."""
     outbox.add([event(key=f"key-{n}") for n in range(50)])
     relay = outbox.relay()
-    found = relay.read()
+    deliveries = relay.read()
     with business.begin() as other:
         for table in ("outbox_ready", "outbox_event", "outbox_partition"):
             assert other.exec_driver_sql(f"SELECT 1 FROM {table} FOR UPDATE").fetchall()
-    assert relay.settle(sent=found).sent == 50
+    assert relay.settle(sent=deliveries).sent == 50

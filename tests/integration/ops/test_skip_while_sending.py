@@ -1,4 +1,4 @@
-"""An operator skips the event that holds up its key at the moment in which the relay tries it again."""
+"""An operator skips the head of a held key while the relay is retrying it."""
 
 import pytest
 
@@ -9,28 +9,30 @@ from tests.sql_outbox import SqlOutbox
 
 
 @pytest.mark.parametrize("state", ["RETRY", "DEAD"])
-def test_what_fails_after_it_was_skipped_stays_buried_and_its_key_goes_on(outbox: SqlOutbox, state: str) -> None:
+def test_event_that_fails_after_it_was_skipped_stays_discarded_and_unblocks_its_key(
+    outbox: SqlOutbox, state: str
+) -> None:
     first, second, third = outbox.add([event(key="a") for _ in range(3)])
     relay = outbox.relay()
     head, *behind = relay.read()
     mode = "backoff" if state == "RETRY" else "dead"
     relay.settle(
-        parked=[park(head, "RETRY", 0.0), *(park(one, "HELD") for one in behind)],
+        parked=[park(head, "RETRY", 0.0), *(park(delivery, "HELD") for delivery in behind)],
         holds=[hold_on(head, "backoff", 0.0)],
     )
-    (again,) = relay.store.read_parked(ordering_key_of(head), 1, 10**6).deliveries
+    (retried,) = relay.store.read_parked(ordering_key_of(head), 1, 10**6).deliveries
     with outbox.engine.begin() as connection:
         assert skip_heads(connection, [ordering_key_of(head)], by="ann", reason="cannot be right") == 1
     settled = relay.settle(
-        parked_again=[park(again, state, 5.0 if state == "RETRY" else None)],  # type: ignore[arg-type]
-        holds=[hold_on(again, mode, 5.0)],  # type: ignore[arg-type]
+        parked_again=[park(retried, state, 5.0 if state == "RETRY" else None)],  # type: ignore[arg-type]
+        holds=[hold_on(retried, mode, 5.0)],  # type: ignore[arg-type]
     )
     assert settled == SettleResult(0, 0, vanished=(head.key,))
     assert outbox.states() == {(first, 0): "DISCARDED", (second, 0): "HELD", (third, 0): "HELD"}
-    assert [one.mode for one in relay.store.holds(range(16), drain_only=True)] == ["drain"]
+    assert [hold.mode for hold in relay.store.holds(range(16), drain_only=True)] == ["drain"]
 
 
-def test_what_arrives_after_it_was_skipped_has_its_receipt(outbox: SqlOutbox) -> None:
+def test_event_that_is_confirmed_after_it_was_skipped_gets_a_receipt(outbox: SqlOutbox) -> None:
     outbox.add([event(key="a")])
     relay = outbox.relay()
     (head,) = relay.read()

@@ -1,4 +1,4 @@
-"""Held rows without a hold are found a page at a time, however many others are held."""
+"""Held rows whose hold is missing are found page by page, however many other rows are held."""
 
 import pytest
 from sqlalchemy import Connection
@@ -6,57 +6,66 @@ from sqlalchemy import Connection
 from pillarbox.relay.polling.parked import SCAN_PAGE_SIZE, LostHoldScanner, release_unheld_rows
 from tests.sql_outbox import SqlOutbox
 
-LONG, GONE, LAST = 5, SCAN_PAGE_SIZE + 30, 2 * SCAN_PAGE_SIZE + 50
+LONG_KEY, UNHELD_KEY, LAST_KEY = 5, SCAN_PAGE_SIZE + 30, 2 * SCAN_PAGE_SIZE + 50
 
 
 @pytest.fixture(autouse=True)
 def held(outbox: SqlOutbox) -> None:
-    """Two partitions with a held row of each of many keys, and 3 pages of them in one; one hold is gone."""
+    """Create a held row for each of many keys in two partitions.
+
+    ``LONG_KEY`` has three extra pages of rows in partition 0. ``UNHELD_KEY`` has no hold in partition 1.
+    """
     moment = "'2020-01-01'" if outbox.dialect != "postgresql" else "timestamptz '2020-01-01'"
-    rows = [(number, key_hash, key_hash) for number in (0, 1) for key_hash in range(1, LAST + 1)]
-    rows += [(0, LONG, 1_000 + extra) for extra in range(3 * SCAN_PAGE_SIZE)]
+    rows = [(partition, key_hash, key_hash) for partition in (0, 1) for key_hash in range(1, LAST_KEY + 1)]
+    rows += [(0, LONG_KEY, 1_000 + extra) for extra in range(3 * SCAN_PAGE_SIZE)]
     holds = [
-        (number, key_hash) for number, key_hash, event in rows if event == key_hash and (number, key_hash) != (1, GONE)
+        (partition, key_hash)
+        for partition, key_hash, row_id in rows
+        if row_id == key_hash and (partition, key_hash) != (1, UNHELD_KEY)
     ]
     with outbox.engine.begin() as connection:
         for table in ("outbox_hold", "outbox_parked"):
             connection.exec_driver_sql(f"DELETE FROM {table}")
-        values = ", ".join(f"({n}, {event}, 0, {key_hash}, 'HELD', 1, 7, '', {moment})" for n, key_hash, event in rows)
+        values = ", ".join(
+            f"({n}, {row_id}, 0, {key_hash}, 'HELD', 1, 7, '', {moment})" for n, key_hash, row_id in rows
+        )
         connection.exec_driver_sql(
-            "INSERT INTO outbox_parked (partition_no, id, destination_no, key_hash, state, attempts, destination_hash, error, error_at)"
+            "INSERT INTO outbox_parked (partition_no, id, destination_no, key_hash, state, attempts,"
+            " destination_hash, error, error_at)"
             f" VALUES {values}"
         )
         values = ", ".join(f"({n}, {key_hash}, 7, 'dead', 1, {moment}, 'things', '')" for n, key_hash in holds)
         connection.exec_driver_sql(
-            "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
+            "INSERT INTO outbox_hold (partition_no, key_hash,"
+            " destination_hash, mode, head_id, since, destination, reason)"
             f" VALUES {values}"
         )
 
 
-def test_the_walk_comes_by_everywhere_and_begins_again(outbox: SqlOutbox) -> None:
-    walk = LostHoldScanner()
+def test_scan_covers_every_key_and_then_starts_again(outbox: SqlOutbox) -> None:
+    scanner = LostHoldScanner()
     with outbox.engine.begin() as connection:
-        looks = [walk.scan(connection, [0, 1]) for _ in range(6)]
-    assert looks[0] == []
-    assert [look for look in looks if look] == [[(1, GONE)]] * 2
-    assert walk.scan(connection, []) == []
+        pages = [scanner.scan(connection, [0, 1]) for _ in range(6)]
+    assert pages[0] == []
+    assert [page for page in pages if page] == [[(1, UNHELD_KEY)]] * 2
+    assert scanner.scan(connection, []) == []
 
 
-def test_what_has_lost_its_hold_comes_due_and_nothing_else_does(outbox: SqlOutbox) -> None:
+def test_only_rows_without_a_hold_become_due(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
-        assert release_unheld_rows(connection, [(1, GONE), (1, GONE + 1), (0, LONG)]) == 1
+        assert release_unheld_rows(connection, [(1, UNHELD_KEY), (1, UNHELD_KEY + 1), (0, LONG_KEY)]) == 1
     with outbox.engine.begin() as connection:
-        assert in_retry(connection) == [(1, GONE)]
+        assert in_retry(connection) == [(1, UNHELD_KEY)]
         connection.exec_driver_sql("DELETE FROM outbox_hold WHERE key_hash = 5")
-        assert release_unheld_rows(connection, [(0, LONG)]) == 3 * SCAN_PAGE_SIZE + 1
+        assert release_unheld_rows(connection, [(0, LONG_KEY)]) == 3 * SCAN_PAGE_SIZE + 1
 
 
-def test_a_hold_on_the_whole_destination_holds_them_all(outbox: SqlOutbox) -> None:
+def test_hold_on_the_whole_destination_covers_every_key(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
         connection.exec_driver_sql("UPDATE outbox_hold SET key_hash = -1 WHERE partition_no = 1 AND key_hash = 1")
-        walk = LostHoldScanner()
-        assert [walk.scan(connection, [0, 1]) for _ in range(4)] == [[]] * 4
-        assert release_unheld_rows(connection, [(1, GONE), (1, 1)]) == 0
+        scanner = LostHoldScanner()
+        assert [scanner.scan(connection, [0, 1]) for _ in range(4)] == [[]] * 4
+        assert release_unheld_rows(connection, [(1, UNHELD_KEY), (1, 1)]) == 0
 
 
 def in_retry(connection: Connection) -> list[tuple[int, int]]:

@@ -1,4 +1,4 @@
-"""The endpoints over real sockets: verdicts, deadlines, floods, and ports that are taken."""
+"""The probe and metrics endpoints over real sockets, including slow clients, floods and ports that are in use."""
 
 import http.client
 import json
@@ -16,10 +16,10 @@ from pillarbox.telemetry.backlog import BacklogReading
 from pillarbox.telemetry.metrics import RelaySnapshot
 from pillarbox.telemetry.server import ListenAddress, relay_routes, serve
 
-ANY = ListenAddress("127.0.0.1", 0)
+ANY_PORT = ListenAddress("127.0.0.1", 0)
 
 
-class Shown:
+class FakeRelays:
     def __init__(self, health: Health) -> None:
         self.health = health
 
@@ -31,13 +31,13 @@ class Shown:
 
 
 @pytest.fixture
-def shown() -> Shown:
-    return Shown(Health(True, True))
+def relays() -> FakeRelays:
+    return FakeRelays(Health(True, True))
 
 
 @pytest.fixture
-def address(shown: Shown) -> Iterator[ListenAddress]:
-    with serve(ANY, relay_routes(shown)) as bound:
+def address(relays: FakeRelays) -> Iterator[ListenAddress]:
+    with serve(ANY_PORT, relay_routes(relays)) as bound:
         yield bound
 
 
@@ -45,20 +45,20 @@ def get(address: ListenAddress, path: str, method: str = "GET") -> tuple[int, by
     connection = http.client.HTTPConnection(address.host, address.port, timeout=10)
     try:
         connection.request(method, path)
-        answer = connection.getresponse()
-        return answer.status, answer.read()
+        response = connection.getresponse()
+        return response.status, response.read()
     finally:
         connection.close()
 
 
-def test_a_relay_that_is_alive_but_not_ready_is_told_apart(shown: Shown, address: ListenAddress) -> None:
+def test_health_and_readiness_are_reported_separately(relays: FakeRelays, address: ListenAddress) -> None:
     assert (get(address, "/health")[0], get(address, "/ready")[0]) == (200, 200)
-    shown.health = Health(True, False, ("the broker is out of reach",))
+    relays.health = Health(True, False, ("the broker is unreachable",))
     assert get(address, "/health")[0] == 200
     status, body = get(address, "/ready?verbose=1")
     assert status == 503
-    assert json.loads(body)["relays"][0]["problems"] == ["the broker is out of reach"]
-    shown.health = Health(False, False)
+    assert json.loads(body)["relays"][0]["problems"] == ["the broker is unreachable"]
+    relays.health = Health(False, False)
     assert get(address, "/health")[0] == 503
 
 
@@ -71,30 +71,34 @@ def test_metrics_are_prometheus_text(address: ListenAddress) -> None:
 @pytest.mark.parametrize(
     ("method", "path", "status"), [("GET", "/", 404), ("HEAD", "/health", 200), ("POST", "/health", 501)]
 )
-def test_anything_else_is_refused(address: ListenAddress, method: str, path: str, status: int) -> None:
+def test_other_paths_and_methods_get_the_right_status(
+    address: ListenAddress, method: str, path: str, status: int
+) -> None:
     assert get(address, path, method)[0] == status
 
 
-def test_clients_that_trickle_are_cut_and_do_not_keep_others_out(monkeypatch: pytest.MonkeyPatch, shown: Shown) -> None:
+def test_slow_clients_are_disconnected_and_do_not_block_others(
+    monkeypatch: pytest.MonkeyPatch, relays: FakeRelays
+) -> None:
     monkeypatch.setattr(server, "REQUEST_TIMEOUT", 1.0)
-    with serve(ANY, relay_routes(shown)) as bound:
+    with serve(ANY_PORT, relay_routes(relays)) as bound:
         slow = [socket.create_connection(bound, timeout=10) for _ in range(server.WORKERS)]
-        for one in slow:
-            one.sendall(b"GET /health HTTP/1.1\r\n")
+        for client in slow:
+            client.sendall(b"GET /health HTTP/1.1\r\n")
         status, _ = get(bound, "/health")  # waits for a worker that was freed
         assert status == 200
-        for one in slow:
-            one.settimeout(10)
-            assert one.recv(100) == b""
-            one.close()
+        for client in slow:
+            client.settimeout(10)
+            assert client.recv(100) == b""
+            client.close()
 
 
-def test_a_flood_of_connections_costs_no_threads(address: ListenAddress) -> None:
+def test_flood_of_connections_starts_no_extra_threads(address: ListenAddress) -> None:
     before = threading.active_count()
     flood = [socket.create_connection(address, timeout=10) for _ in range(3 * server.MAX_CONNECTIONS)]
     assert threading.active_count() <= before + server.WORKERS
-    for one in flood:
-        one.close()
+    for client in flood:
+        client.close()
     deadline = time.monotonic() + 10
     while True:
         try:
@@ -104,26 +108,26 @@ def test_a_flood_of_connections_costs_no_threads(address: ListenAddress) -> None
             assert time.monotonic() < deadline
 
 
-def test_a_port_that_is_taken_is_said_with_its_code(address: ListenAddress, shown: Shown) -> None:
+def test_used_port_raises_listen_error(address: ListenAddress, relays: FakeRelays) -> None:
     with pytest.raises(ListenError, match=rf"Cannot listen on 127.0.0.1:{address.port}: Address already in use"):
-        serve(address, relay_routes(shown)).__enter__()
+        serve(address, relay_routes(relays)).__enter__()
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "no-such-host.invalid"])
-def test_an_address_of_another_machine_is_said_with_its_code(shown: Shown, host: str) -> None:
+def test_address_of_another_machine_raises_listen_error(relays: FakeRelays, host: str) -> None:
     with pytest.raises(ListenError):
-        serve(ListenAddress(host, 0), relay_routes(shown)).__enter__()
+        serve(ListenAddress(host, 0), relay_routes(relays)).__enter__()
 
 
 @pytest.mark.parametrize(
-    "given", ["", "9464", "localhost", "127.0.0.1:", "127.0.0.1:x", "127.0.0.1:65536", "::1:80", ":-1"]
+    "text", ["", "9464", "localhost", "127.0.0.1:", "127.0.0.1:x", "127.0.0.1:65536", "::1:80", ":-1"]
 )
-def test_what_is_no_address_is_refused(given: str) -> None:
+def test_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError):
-        ListenAddress.parse(given)
+        ListenAddress.parse(text)
 
 
-@pytest.mark.parametrize(("given", "host"), [(":80", ""), ("[::1]:80", "::1"), ("0.0.0.0:80", "0.0.0.0")])
-def test_every_usual_way_to_write_an_address_is_understood(given: str, host: str) -> None:
-    assert ListenAddress.parse(given) == (host, 80)
-    assert str(ListenAddress.parse(given)) == given
+@pytest.mark.parametrize(("text", "host"), [(":80", ""), ("[::1]:80", "::1"), ("0.0.0.0:80", "0.0.0.0")])
+def test_common_address_formats_are_parsed(text: str, host: str) -> None:
+    assert ListenAddress.parse(text) == (host, 80)
+    assert str(ListenAddress.parse(text)) == text

@@ -1,4 +1,4 @@
-"""One trace from the request to the handler, as the SDK's exporter sees it."""
+"""A single trace leads from the request to the handler. The tests inspect the spans that the SDK exports."""
 
 import asyncio
 import json
@@ -40,14 +40,14 @@ from pillarbox.tracing.spans import MAX_BATCH_SPANS, MAX_EVENT_SPANS, SendSpans
 from pillarbox_lab.conformance.publisher_harness import message
 from tests.acceptance.shop import Shop
 
-THEIRS = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 
 @pytest.fixture
 def spans() -> Iterator[Spans]:
     exporter, provider = Spans(), TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(exporter))
-    with patch.object(trace, "_TRACER_PROVIDER", provider):  # the public way works once in a process
+    with patch.object(trace, "_TRACER_PROVIDER", provider):  # set_tracer_provider() works only once per process
         yield exporter
 
 
@@ -60,17 +60,17 @@ def span(name: str) -> Any:
     return trace.get_tracer("shop").start_as_current_span(name)
 
 
-def below(spans: Spans, parent: Any) -> list[ReadableSpan]:
-    return [one for one in spans.get_finished_spans() if one.parent and one.parent[:2] == parent.context[:2]]
+def children_of(spans: Spans, parent: Any) -> list[ReadableSpan]:
+    return [item for item in spans.get_finished_spans() if item.parent and item.parent[:2] == parent.context[:2]]
 
 
-def carry(shop: Shop, consumer: Consumer, events: int = 1) -> None:
+def publish_and_consume(shop: Shop, consumer: Consumer, events: int = 1) -> None:
     relay_for(shop.database, shop.broker).run(until_empty=True)
     with consumer.start(timeout=60) as running:
         running.wait_until(lambda: running.stats.applied == events, timeout=60)
 
 
-def traced(parent: str = THEIRS, to: str = "orders") -> Any:
+def traced(parent: str = TRACEPARENT, to: str = "orders") -> Any:
     return message(Topic(to))._replace(headers=json.dumps({"traceparent": parent}))
 
 
@@ -80,12 +80,12 @@ def test_one_trace_goes_from_the_request_to_the_handler(
     shop = Shop.made(sqlite_url, broker_url)
     if broker_name == "kafka":
         source = destination = request.getfixturevalue("make_topic")(1)
-        place = {"messaging.destination.partition.id": "0", "messaging.kafka.offset": 0}
+        position = {"messaging.destination.partition.id": "0", "messaging.kafka.offset": 0}
         admin = request.getfixturevalue("kafka_admin")
-        own = [dead_letter_name(source, source), retry_name(source, source)]
-        request.addfinalizer(lambda: wait(admin.delete_topics(own).values(), 30))
+        consumer_topics = [dead_letter_name(source, source), retry_name(source, source)]
+        request.addfinalizer(lambda: wait(admin.delete_topics(consumer_topics).values(), 30))
     else:
-        source, destination, place = "orders", "orders:order.created", {}
+        source, destination, position = "orders", "orders:order.created", {}
         with pika.BlockingConnection(pika.URLParameters(broker_url)) as connection:
             channel = connection.channel()
             channel.exchange_declare(source, "topic", durable=True)
@@ -100,11 +100,11 @@ def test_one_trace_goes_from_the_request_to_the_handler(
 
     with span("POST /orders") as posted:
         (event_id,) = shop.place(1, to=source)
-    carry(shop, consumer)
+    publish_and_consume(shop, consumer)
 
-    *_, sent, processed = below(spans, posted)  # a new topic may refuse the first attempt
+    *_, sent, processed = children_of(spans, posted)  # a new topic may refuse the first attempt
     assert (sent.name, sent.kind) == (f"send {destination}", SpanKind.CLIENT)
-    assert dict(sent.attributes) == place | {
+    assert dict(sent.attributes) == position | {
         "messaging.system": broker_name,
         "messaging.operation.name": "send",
         "messaging.operation.type": "send",
@@ -114,10 +114,10 @@ def test_one_trace_goes_from_the_request_to_the_handler(
     assert (processed.name, processed.kind) == (f"process {source}", SpanKind.CONSUMER)
     assert processed.attributes["messaging.consumer.group.name"] == source
     assert [link.context.span_id for link in processed.links] == [posted.context.span_id]
-    assert [one.name for one in below(spans, processed)] == ["reserve"]
+    assert [item.name for item in children_of(spans, processed)] == ["reserve"]
 
 
-def test_async_writers_and_handlers_are_in_the_trace_and_so_is_each_failure(spans: Spans, shop: Shop) -> None:
+def test_async_writers_handlers_and_failures_are_traced(spans: Spans, shop: Shop) -> None:
     url = shop.database.replace("sqlite:", "sqlite+aiosqlite:")
     consumer = Consumer(
         "stock",
@@ -141,23 +141,27 @@ def test_async_writers_and_handlers_are_in_the_trace_and_so_is_each_failure(span
 
     with span("POST /orders") as posted:
         asyncio.run(post())
-    carry(shop, consumer)
-    _, failed, applied = below(spans, posted)
+    publish_and_consume(shop, consumer)
+    _, failed, applied = children_of(spans, posted)
     assert (failed.status.status_code, failed.attributes["error.type"]) == (StatusCode.ERROR, "KeyError")
-    assert (applied.status.is_ok, len(below(spans, applied))) == (True, 1)
+    assert (applied.status.is_ok, len(children_of(spans, applied))) == (True, 1)
 
 
 @pytest.mark.parametrize(
-    "own", [{"traceparent": THEIRS}, {"Traceparent": "x"}, {"full": "x" * (MAX_HEADERS_BYTES - 20)}]
+    "headers", [{"traceparent": TRACEPARENT}, {"Traceparent": "x"}, {"full": "x" * (MAX_HEADERS_BYTES - 20)}]
 )
-def test_headers_that_name_a_trace_or_leave_no_room_stay_as_they_are(spans: Spans, shop: Shop, own: dict) -> None:
+def test_headers_are_unchanged_if_they_have_a_trace_context_or_no_room_for_one(
+    spans: Spans, shop: Shop, headers: dict
+) -> None:
     with span("POST /orders"), sqlite_engine(shop.database).begin() as connection:
-        Outbox().add_all(connection, [Event({}, type="a", headers=one) for one in (own, {"tenant": "7"})], to="orders")
+        Outbox().add_all(
+            connection, [Event({}, type="a", headers=item) for item in (headers, {"tenant": "7"})], to="orders"
+        )
     kept, joined = (json.loads(text) for (text,) in shop.rows("SELECT headers FROM outbox_event ORDER BY id"))
-    assert (kept, set(joined)) == (own, {"tenant", "traceparent"})
+    assert (kept, set(joined)) == (headers, {"tenant", "traceparent"})
 
 
-def test_a_batch_of_a_consumer_begins_a_trace_with_128_links(spans: Spans, shop: Shop) -> None:
+def test_consumer_batch_starts_a_new_trace_with_128_links(spans: Spans, shop: Shop) -> None:
     consumer = Consumer(
         "stock", database=shop.database, broker=shop.broker, sources=["orders"], settings=ConsumerSettings(batch=200)
     )
@@ -167,35 +171,37 @@ def test_a_batch_of_a_consumer_begins_a_trace_with_128_links(spans: Spans, shop:
 
     with span("POST /orders"):
         shop.place(150)
-    carry(shop, consumer, 150)
-    (batch,) = [one for one in spans.get_finished_spans() if one.kind is SpanKind.CONSUMER]
+    publish_and_consume(shop, consumer, 150)
+    (batch,) = [item for item in spans.get_finished_spans() if item.kind is SpanKind.CONSUMER]
     assert batch.attributes["messaging.batch.message_count"] == 150
     assert (batch.parent, len(batch.links), batch.dropped_links) == (None, 128, 0)
 
 
-def test_a_relays_spans_and_links_are_bounded_by_the_second(spans: Spans) -> None:
+def test_relay_spans_and_links_are_limited_per_second(spans: Spans) -> None:
     relay = SendSpans("kafka", iter([0.0] * 31 + [1.0] * 30).__next__)
     for _second in range(2):
         spans.clear()
         for _ in range(30):
             relay.record([traced()] * 500, [Confirmed()] * 500, 1)
-        found = spans.get_finished_spans()
-        assert (len(found), sum(one.parent is not None for one in found)) == (
+        finished = spans.get_finished_spans()
+        assert (len(finished), sum(item.parent is not None for item in finished)) == (
             MAX_EVENT_SPANS + MAX_BATCH_SPANS,
             MAX_EVENT_SPANS,
         )
-        assert sum(len(one.links) + one.dropped_links for one in found) == 128
+        assert sum(len(item.links) + item.dropped_links for item in finished) == 128
 
 
-def test_only_what_was_sampled_and_tried_has_a_span(spans: Spans) -> None:
-    batch = [traced(THEIRS[:-1] + "0"), traced("1" * 55, "other"), traced(), traced()]
+def test_only_sampled_and_attempted_events_have_a_span(spans: Spans) -> None:
+    batch = [traced(TRACEPARENT[:-1] + "0"), traced("1" * 55, "other"), traced(), traced()]
     SendSpans("kafka").record(batch, [Confirmed(), Confirmed(), Rejected("too large", True), Withheld("behind")], 1)
-    event, whole = spans.get_finished_spans()
+    event, batch_span = spans.get_finished_spans()
     assert (event.attributes["error.type"], event.status.description) == ("rejected", "too large")
-    assert (whole.name, whole.attributes["error.type"], len(whole.links)) == ("send", "rejected", 1)
+    assert (batch_span.name, batch_span.attributes["error.type"], len(batch_span.links)) == ("send", "rejected", 1)
 
 
-def test_a_broken_span_processor_holds_no_event_up(spans: Spans, shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_span_processor_does_not_block_events(
+    spans: Spans, shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
     class Broken(SpanProcessor):
         def on_end(self, span: ReadableSpan) -> None:
             raise RuntimeError
@@ -207,11 +213,11 @@ def test_a_broken_span_processor_holds_no_event_up(spans: Spans, shop: Shop, cap
     assert (relay.stats.sent, caplog.messages.count("failed to record spans")) == (3, 1)
 
 
-def test_off_nothing_is_imported_and_kafkas_instrumented_classes_are_not_used(shop: Shop) -> None:
+def test_disabled_tracing_imports_nothing_and_avoids_instrumented_kafka_classes(shop: Shop) -> None:
     program = f"""
 import sys, confluent_kafka
 del confluent_kafka.Producer, confluent_kafka.Consumer  # the names that automatic instrumentation replaces
-import pillarbox.brokers.kafka, pillarbox.brokers.kafka
+import pillarbox.brokers.kafka.publisher, pillarbox.brokers.kafka.source
 from pillarbox import *
 with sqlite_engine({shop.database!r}).begin() as connection:
     Outbox().add(connection, Event({{}}, type="placed"), to="orders")

@@ -11,36 +11,36 @@ from pillarbox.errors import ConfigError, InvalidUrlError
 POSTGRES, MYSQL = "postgresql://app@db/shop", "mysql://app@db/shop"
 
 
-def config(**more: object) -> Config:
-    return Config(**({"database": POSTGRES, "broker": "kafka://k:1"} | more))  # type: ignore[arg-type]
+def config(**overrides: object) -> Config:
+    return Config(**({"database": POSTGRES, "broker": "kafka://k:1"} | overrides))  # type: ignore[arg-type]
 
 
-# Which relays -----------------------------------------------------------------------------------------------------
+# Planning ---------------------------------------------------------------------------------------------------------
 
 
-def test_one_outbox_is_one_relay_with_the_name_that_was_given() -> None:
-    (one,) = plan_relays(config(relay=RelayConfig(id="r")))
-    assert (one.outbox, one.relay_id) == ("default", "r")
+def test_single_outbox_gets_one_relay_with_the_configured_id() -> None:
+    (plan,) = plan_relays(config(relay=RelayConfig(id="r")))
+    assert (plan.outbox, plan.relay_id) == ("default", "r")
 
 
-def test_several_outboxes_make_names_that_differ_and_fit() -> None:
+def test_several_outboxes_get_distinct_relay_ids_within_the_length_limit() -> None:
     several = config(
         outboxes={"shop": OutboxConfig(database=MYSQL), "billing": OutboxConfig(database=POSTGRES, broker="amqp://b")},
         relay=RelayConfig(id="r" * 64),
     )
-    made = plan_relays(several)
-    assert [one.outbox for one in made] == ["shop", "billing"]
-    assert len({one.relay_id for one in made}) == 2
-    assert {len(one.relay_id) for one in made} == {64}
-    assert [one.config.broker for one in made[:2]] == ["kafka://k:1", "amqp://b"]
+    plans = plan_relays(several)
+    assert [plan.outbox for plan in plans] == ["shop", "billing"]
+    assert len({plan.relay_id for plan in plans}) == 2
+    assert {len(plan.relay_id) for plan in plans} == {64}
+    assert [plan.config.broker for plan in plans[:2]] == ["kafka://k:1", "amqp://b"]
 
 
-def test_a_database_that_was_given_on_the_command_line_wins_over_the_table_of_outboxes() -> None:
+def test_database_on_the_command_line_overrides_the_outboxes_section() -> None:
     both = config(outboxes={"shop": OutboxConfig(database=MYSQL)})
-    assert [one.outbox for one in plan_relays(both, ignore_outboxes=True)] == ["default"]
+    assert [plan.outbox for plan in plan_relays(both, ignore_outboxes=True)] == ["default"]
 
 
-def test_settings_that_no_restart_mends_are_refused_before_anything_starts() -> None:
+def test_invalid_settings_are_rejected_before_any_relay_starts() -> None:
     with pytest.raises(ConfigError, match="No broker"):
         plan_relays(Config(outboxes={"shop": OutboxConfig(database=MYSQL)}))
     with pytest.raises(InvalidUrlError):
@@ -49,15 +49,15 @@ def test_settings_that_no_restart_mends_are_refused_before_anything_starts() -> 
         plan_relays(config(database=MYSQL, relay=RelayConfig(listen=True)))
 
 
-def test_among_several_only_those_on_postgresql_listen() -> None:
+def test_only_postgresql_outboxes_listen_when_there_are_several() -> None:
     several = config(
         outboxes={"a": OutboxConfig(database=MYSQL), "b": OutboxConfig(database=POSTGRES)},
         relay=RelayConfig(listen=True),
     )
-    assert [one.config.relay.listen for one in plan_relays(several)] == [False, True]
+    assert [plan.config.relay.listen for plan in plan_relays(several)] == [False, True]
 
 
-# When they are started again --------------------------------------------------------------------------------------
+# Restarts ---------------------------------------------------------------------------------------------------------
 
 
 def test_the_restart_delay_doubles_up_to_30_seconds() -> None:

@@ -1,4 +1,4 @@
-"""Replays come in batches at a limited rate, and walk once through the dead letters."""
+"""A replay runs in batches at a limited rate and visits each dead letter once."""
 
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
@@ -16,8 +16,8 @@ from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_harness import Owner, park
 
 
-class StillClock:
-    """Moves only when somebody waits on it."""
+class ManualClock:
+    """A clock that advances only when `wait` is called."""
 
     def __init__(self) -> None:
         self.seconds, self.waits = 0.0, list[float]()
@@ -33,36 +33,36 @@ class StillClock:
         self.seconds += seconds
 
 
-Graveyard = tuple[Transactions, Callable[[], None]]
+DeadLetters = tuple[Transactions, Callable[[], None]]
 
 
 @pytest.fixture
-def graveyard(tmp_path: Path) -> Iterator[Graveyard]:
-    """500 dead letters, and a function that lets everything that was replayed die again."""
+def dead_letters(tmp_path: Path) -> Iterator[DeadLetters]:
+    """Create 500 dead letters. Yield the database and a function that makes all replayed events fail again."""
     engine = relay_engine(f"sqlite:///{tmp_path / 'a.db'}")
     install(engine)
     outbox = Outbox(bind=engine)
     relay = Owner(PollingStore(engine, relay_id="r", lease=60)).enter()
 
-    def die() -> None:
+    def fail_all() -> None:
         relay.store.move_due(relay.leases, 1_000)
-        relay.settle(parked=[park(one, "DEAD") for one in relay.read()])
+        relay.settle(parked=[park(delivery, "DEAD") for delivery in relay.read()])
 
     with engine.begin() as connection:
         for n in range(500):
             outbox.add(connection, Event({"n": n}, type="a" if n % 2 else "b", aggregate=("x", n)), to="t")
-    die()
-    yield Transactions(engine), die
+    fail_all()
+    yield Transactions(engine), fail_all
     engine.dispose()
 
 
-def replay_all(tables: Transactions, which: RelayDeadLetterFilter, **how: object) -> Iterator[int]:
-    return replay(tables, tables.read(lambda c: take_snapshot(c, which)), by="me", reason="", **how)
+def replay_all(transactions: Transactions, selection: RelayDeadLetterFilter, **options: object) -> Iterator[int]:
+    return replay(transactions, transactions.read(lambda c: take_snapshot(c, selection)), by="me", reason="", **options)
 
 
-def test_a_rate_of_100_takes_5_seconds_for_500(graveyard: Graveyard) -> None:
-    clock = StillClock()
-    assert list(replay_all(graveyard[0], RelayDeadLetterFilter(), rate=100, clock=clock, sleep=clock.wait)) == [
+def test_a_rate_of_100_takes_5_seconds_for_500(dead_letters: DeadLetters) -> None:
+    clock = ManualClock()
+    assert list(replay_all(dead_letters[0], RelayDeadLetterFilter(), rate=100, clock=clock, sleep=clock.wait)) == [
         100,
         100,
         100,
@@ -72,34 +72,34 @@ def test_a_rate_of_100_takes_5_seconds_for_500(graveyard: Graveyard) -> None:
     assert clock.seconds == pytest.approx(5)
 
 
-def test_without_a_rate_nothing_waits_and_batches_are_bounded(graveyard: Graveyard) -> None:
-    clock = StillClock()
-    moved = list(replay_all(graveyard[0], RelayDeadLetterFilter(), rate=0, clock=clock, sleep=clock.wait))
+def test_unlimited_rate_never_waits_and_keeps_batches_bounded(dead_letters: DeadLetters) -> None:
+    clock = ManualClock()
+    moved = list(replay_all(dead_letters[0], RelayDeadLetterFilter(), rate=0, clock=clock, sleep=clock.wait))
     assert (sum(moved), max(moved), clock.waits) == (500, BATCH_SIZE, [])
 
 
-def test_letters_that_die_again_meanwhile_are_not_taken_twice(graveyard: Graveyard) -> None:
-    tables, die = graveyard
+def test_dead_letters_that_fail_again_during_a_replay_are_not_replayed_twice(dead_letters: DeadLetters) -> None:
+    transactions, fail_all = dead_letters
     moved = 0
-    for batch in replay_all(tables, RelayDeadLetterFilter(event_type="a"), rate=0):
+    for batch in replay_all(transactions, RelayDeadLetterFilter(event_type="a"), rate=0):
         moved += batch
-        die()
+        fail_all()
     assert moved == 250
     twice = "SELECT 1 FROM outbox_replay GROUP BY id HAVING COUNT(*) > 1"
-    assert tables.read(lambda c: c.execute(text(twice)).all()) == []
-    assert tables.read(lambda c: len(take_snapshot(c, RelayDeadLetterFilter()))) == 500
+    assert transactions.read(lambda c: c.execute(text(twice)).all()) == []
+    assert transactions.read(lambda c: len(take_snapshot(c, RelayDeadLetterFilter()))) == 500
 
 
-def test_ending_it_early_leaves_the_rest_dead(graveyard: Graveyard) -> None:
-    tables, _ = graveyard
-    batches = replay_all(tables, RelayDeadLetterFilter(), rate=0)
+def test_stopping_a_replay_early_leaves_the_remaining_dead_letters(dead_letters: DeadLetters) -> None:
+    transactions, _ = dead_letters
+    batches = replay_all(transactions, RelayDeadLetterFilter(), rate=0)
     assert next(batches) == BATCH_SIZE
     batches.close()
-    assert tables.read(lambda c: len(take_snapshot(c, RelayDeadLetterFilter()))) == 500 - BATCH_SIZE
+    assert transactions.read(lambda c: len(take_snapshot(c, RelayDeadLetterFilter()))) == 500 - BATCH_SIZE
 
 
-def test_a_rate_below_one_still_moves_one_at_a_time(graveyard: Graveyard) -> None:
-    clock = StillClock()
-    batches = replay_all(graveyard[0], RelayDeadLetterFilter(), rate=0.5, clock=clock, sleep=clock.wait)
+def test_a_rate_below_one_still_moves_one_at_a_time(dead_letters: DeadLetters) -> None:
+    clock = ManualClock()
+    batches = replay_all(dead_letters[0], RelayDeadLetterFilter(), rate=0.5, clock=clock, sleep=clock.wait)
     assert [next(batches) for _ in range(3)] == [1, 1, 1]
     assert clock.seconds == pytest.approx(4)

@@ -1,4 +1,4 @@
-"""The alerts, the board and the runbooks that are shipped fit the findings, metrics and commands that there are."""
+"""The shipped alerts, Grafana dashboard and runbooks match the existing findings, metrics and commands."""
 
 import json
 import re
@@ -14,20 +14,20 @@ from tests.prometheus import DEPLOY, assert_rings, promtool
 
 
 @pytest.mark.integration  # downloads promtool
-def test_each_alert_rings_for_its_reason_and_a_rolling_update_rings_none() -> None:
+def test_each_alert_fires_for_its_cause_and_none_fires_during_a_rolling_update() -> None:
     promtool("test", "rules", DEPLOY / "alerts.test.yaml")
 
 
 @pytest.mark.integration  # downloads promtool
-def test_each_cause_that_needs_a_person_rings_one_alert(tmp_path: Path) -> None:
-    causes = set(CAUSES) - {"backlog", "retries"}  # OutboxLate rings for those that last
+def test_each_cause_that_needs_an_operator_fires_one_alert(tmp_path: Path) -> None:
+    causes = set(CAUSES) - {"backlog", "retries"}  # OutboxLate fires if these persist
     assert_rings(
-        "\n".join(f'pillarbox_outbox_finding{{outbox="a",cause="{one}"}} 2' for one in causes), causes, tmp_path
+        "\n".join(f'pillarbox_outbox_finding{{outbox="a",cause="{cause}"}} 2' for cause in causes), causes, tmp_path
     )
 
 
 @pytest.mark.integration  # downloads promtool
-def test_the_board_asks_in_valid_promql_for_metrics_that_exist(tmp_path: Path) -> None:
+def test_grafana_dashboard_uses_valid_promql_and_existing_metrics(tmp_path: Path) -> None:
     text = (DEPLOY / "grafana.json").read_text().replace("$__rate_interval", "1m")
     assert set(re.findall(r"pillarbox_\w+", text)) <= set(metric_names())
     queries = [target["expr"] for panel in json.loads(text)["panels"] for target in panel["targets"]]
@@ -49,6 +49,6 @@ def test_the_runbooks_name_only_commands_options_and_runbooks_that_exist() -> No
         command, words = root, line.split()
         while words and hasattr(command, "commands"):
             command = command.commands[words.pop(0)]
-        known = {name for one in command.params for name in (*one.opts, *one.secondary_opts)}
+        known = {name for parameter in command.params for name in (*parameter.opts, *parameter.secondary_opts)}
         assert {word for word in words if word.startswith("--")} <= known, line
         assert command.name != "runbook" or words[0] in runbooks(), line
