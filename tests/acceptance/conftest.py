@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance.planted import World, open_world
+from tests.acceptance.pipeline import Pipeline, open_pipeline
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop
 
@@ -29,7 +29,7 @@ def shop(tmp_path: Path) -> Shop:
 
 
 @pytest.fixture
-def world(request: pytest.FixtureRequest, inline: Inline) -> Iterator[World]:
+def pipeline(request: pytest.FixtureRequest, inline: Inline) -> Iterator[Pipeline]:
     """Return a shop with orders and a consumer. Parametrize it indirectly with `PAIRS` to choose the servers."""
-    with open_world(request, inline, getattr(request, "param", "sqlite+embedded")) as pipeline:
+    with open_pipeline(request, inline, getattr(request, "param", "sqlite+embedded")) as pipeline:
         yield pipeline

@@ -64,9 +64,9 @@ def test_a_mistyped_option_is_a_usage_error(inline: Inline, command: list[str]) 
 
 def test_config_show_prints_the_source_of_each_value_and_masks_passwords(inline: Inline, tmp_path: Path) -> None:
     (tmp_path / "pillarbox.toml").write_text("[relay]\nbatch = 5\n", encoding="utf-8")
-    env = {"PILLARBOX_DATABASE": "mysql://app:geheim@db/shop", "PILLARBOX_RELAY__BACTH": "1"}
+    env = {"PILLARBOX_DATABASE": "mysql://app:s3cret@db/shop", "PILLARBOX_RELAY__BACTH": "1"}
 
-    result = inline.run("config", "show", "--broker", "kafka://u:geheim@k", "--json", env=env)
+    result = inline.run("config", "show", "--broker", "kafka://u:s3cret@k", "--json", env=env)
 
     settings = {setting["key"]: (setting["value"], setting["source"]) for setting in result.json["settings"]}
     assert settings["database"] == ("mysql://app:***@db/shop", "environment PILLARBOX_DATABASE")
@@ -74,10 +74,10 @@ def test_config_show_prints_the_source_of_each_value_and_masks_passwords(inline:
     assert settings["relay.batch"] == (5, "file pillarbox.toml")
     assert settings["relay.lease"] == (60, "default")
     assert "Unknown environment variable `PILLARBOX_RELAY__BACTH`" in result.err
-    assert "geheim" not in result.out + result.err
+    assert "s3cret" not in result.out + result.err
     table = inline.run("config", "show", env=env)
     assert "relay.batch" in table.out
-    assert "geheim" not in table.out
+    assert "s3cret" not in table.out
 
 
 def test_an_unknown_key_in_the_file_stops_every_command_that_reads_it(inline: Inline, tmp_path: Path) -> None:

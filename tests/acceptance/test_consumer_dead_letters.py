@@ -44,7 +44,7 @@ def under_test(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Broke
 
 
 @pytest.fixture
-def world(under_test: BrokerUnderTest, tmp_path: Path) -> Iterator[ConsumerHarness]:
+def harness(under_test: BrokerUnderTest, tmp_path: Path) -> Iterator[ConsumerHarness]:
     engine: Engine = consumer_engine(f"sqlite:///{tmp_path / 'inbox.db'}")
     install(engine, ["inbox"])
     yield ConsumerHarness(under_test, engine)
@@ -52,10 +52,10 @@ def world(under_test: BrokerUnderTest, tmp_path: Path) -> Iterator[ConsumerHarne
 
 
 def test_replayed_dead_letter_is_applied_once_and_only_by_the_consumer_that_failed(
-    world: ConsumerHarness, inline: Inline
+    harness: ConsumerHarness, inline: Inline
 ) -> None:
-    consumer, fixed = world.consumer(), list[bool]()
-    healthy = world.consumer_of_things() if world.under_test.capabilities.broadcast else None
+    consumer, fixed = harness.consumer(), list[bool]()
+    healthy = harness.consumer_of_things() if harness.under_test.capabilities.broadcast else None
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -63,10 +63,10 @@ def test_replayed_dead_letter_is_applied_once_and_only_by_the_consumer_that_fail
         if event.payload.n == 2 and not fixed:
             raise KeyError("stock")
 
-    sent = [world.message(n, key=f"k{n}") for n in range(4)]
-    world.send(*sent)
+    sent = [harness.message(n, key=f"k{n}") for n in range(4)]
+    harness.send(*sent)
     failing_id = sent[2].event_id
-    options = ["--consumer", consumer.name, "--source", world.source, "--broker", str(world.under_test.broker)]
+    options = ["--consumer", consumer.name, "--source", harness.source, "--broker", str(harness.under_test.broker)]
 
     def run(*arguments: str) -> Any:
         result = inline.run("dead-letters", *arguments, *options, "--json")
@@ -86,7 +86,7 @@ def test_replayed_dead_letter_is_applied_once_and_only_by_the_consumer_that_fail
         assert run("replay", failing_id, "--by", "ann", "--reason", "fixed")["replayed"] == 1
         running.wait_until(lambda: consumer.stats.applied == 4, 40)
         assert run("list") == {"dead_letters": []}
-    applied = [event_id for event_id, note in zip(world.effects(), world.notes(), strict=True) if note == "fixed"]
+    applied = [event_id for event_id, note in zip(harness.effects(), harness.notes(), strict=True) if note == "fixed"]
     assert sorted(applied) == sorted(message.event_id for message in sent)
     if healthy is not None:
         assert healthy.stats.received == 4
@@ -110,9 +110,9 @@ main()
 
 
 def test_a_replay_killed_in_the_middle_and_run_again_applies_each_event_once(
-    world: ConsumerHarness, inline: Inline
+    harness: ConsumerHarness, inline: Inline
 ) -> None:
-    consumer, fixed = world.consumer(), list[bool]()
+    consumer, fixed = harness.consumer(), list[bool]()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -120,9 +120,9 @@ def test_a_replay_killed_in_the_middle_and_run_again_applies_each_event_once(
             raise KeyError("stock")
         write_effect(session, event.id)
 
-    sent = [world.message(n) for n in range(4)]
-    world.send(*sent)
-    options = ["--consumer", consumer.name, "--source", world.source, "--broker", str(world.under_test.broker)]
+    sent = [harness.message(n) for n in range(4)]
+    harness.send(*sent)
+    options = ["--consumer", consumer.name, "--source", harness.source, "--broker", str(harness.under_test.broker)]
     arguments = ["dead-letters", "replay", "--all", "--yes", *options]
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 4, 40)
@@ -137,7 +137,7 @@ def test_a_replay_killed_in_the_middle_and_run_again_applies_each_event_once(
         assert second_run.returncode == 0, second_run.stderr
         assert second_run.stderr.count("), requested by ") == 3  # one log line for each replay
         running.wait_until(lambda: consumer.stats.duplicates == 1 and consumer.stats.applied == 4, 40)
-    assert sorted(world.effects()) == sorted(message.event_id for message in sent)
+    assert sorted(harness.effects()) == sorted(message.event_id for message in sent)
 
 
 def test_unknown_consumers_and_invalid_selections_are_rejected(inline: Inline, tmp_path: Path) -> None:

@@ -9,7 +9,14 @@ from typing import Any
 
 import pytest
 
-from tests.acceptance.incidents import INCIDENTS, Incident, Scene, consumer_dead_letter, rows_deleted_by_hand, until
+from tests.acceptance.incidents import (
+    INCIDENTS,
+    Deployment,
+    Incident,
+    consumer_dead_letter,
+    rows_deleted_by_hand,
+    until,
+)
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.test_relay_endpoints import ANYWHERE, get
 from tests.prometheus import assert_rings
@@ -28,13 +35,17 @@ QUICK = {(consumer_dead_letter, "postgres"), (rows_deleted_by_hand, "mysql")}
     ],
 )
 def test_incident_is_diagnosed_alerted_and_resolved(
-    cause_incident: Callable[[Scene], Incident], database: str, request: pytest.FixtureRequest, cli: Cli, inline: Inline
+    cause_incident: Callable[[Deployment], Incident],
+    database: str,
+    request: pytest.FixtureRequest,
+    cli: Cli,
+    inline: Inline,
 ) -> None:
     latest_findings: list[dict[str, Any]] = []
 
     def findings(expected_text: str = "") -> list[dict[str, Any]]:
-        scene.supervise()
-        latest_findings[:] = inline.run("status", "--json", env=scene.shop.env).json["findings"]
+        deployment.supervise()
+        latest_findings[:] = inline.run("status", "--json", env=deployment.shop.env).json["findings"]
         return [
             item
             for item in latest_findings
@@ -43,15 +54,15 @@ def test_incident_is_diagnosed_alerted_and_resolved(
 
     with ExitStack() as stack:
         stack.callback(
-            lambda: print(latest_findings, *(relay.err[-1500:] for relay in scene.relays[-1:] if latest_findings))
+            lambda: print(latest_findings, *(relay.err[-1500:] for relay in deployment.relays[-1:] if latest_findings))
         )
-        scene = Scene(request, database, cli, stack)
-        incident, started_at = cause_incident(scene), time.monotonic()
+        deployment = Deployment(request, database, cli, stack)
+        incident, started_at = cause_incident(deployment), time.monotonic()
         until(lambda: findings(incident.expected_text), incident.cause, 60)
         seconds, finding = time.monotonic() - started_at, findings(incident.expected_text)[0]
-        status_text = inline.run("status", env=scene.shop.env).out
+        status_text = inline.run("status", env=deployment.shop.env).out
 
-        exporter = scene.start("metrics", *ANYWHERE)
+        exporter = deployment.start("metrics", *ANYWHERE)
         exporter.wait_for(incident.cause, 60)
         assert incident.cause in get(exporter, "/ready")[1]
         assert_rings(get(exporter, "/metrics")[1], [incident.cause], cli.folder)
@@ -63,20 +74,20 @@ def test_incident_is_diagnosed_alerted_and_resolved(
             to_resolve = [finding]
         for item in to_resolve:
             for line in item["commands"]:
-                run_suggested_command(scene, inline, line)
-        scene.add(5)
-        until(lambda: not scene.count("outbox_status WHERE status <> 'SENT'") and not findings(), "recovery")
+                run_suggested_command(deployment, inline, line)
+        deployment.add(5)
+        until(lambda: not deployment.count("outbox_status WHERE status <> 'SENT'") and not findings(), "recovery")
     print(f"diagnosed after {seconds:.1f} s\n{status_text}")
 
 
-def run_suggested_command(scene: Scene, inline: Inline, line: str) -> None:
+def run_suggested_command(deployment: Deployment, inline: Inline, line: str) -> None:
     _, *arguments = shlex.split(line)
     if arguments == ["relay"]:
-        scene.start_relay()
+        deployment.start_relay()
     elif arguments[0] == "reconcile":
-        report = inline.run(*arguments, "--inbox", scene.inbox, "--json", env=scene.shop.env).json
-        assert report["found"]["ghost"] == scene.ghosts, report
+        report = inline.run(*arguments, "--inbox", deployment.inbox, "--json", env=deployment.shop.env).json
+        assert report["found"]["ghost"] == deployment.ghosts, report
     else:
         needs_confirmation = "replay" in arguments
-        result = inline.run(*arguments, *["--yes"] * needs_confirmation, env=scene.shop.env)
+        result = inline.run(*arguments, *["--yes"] * needs_confirmation, env=deployment.shop.env)
         assert result.code == 0 or (arguments == ["doctor"] and result.out), result

@@ -17,7 +17,7 @@ from pillarbox.ops.reconcile import Scope, reconcile
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql import inbox as inbox_sql
 from pillarbox.ops_factory import open_systems
-from tests.acceptance.planted import KAFKA, PAIRS, QUERIES, RABBITMQ, World
+from tests.acceptance.pipeline import KAFKA, PAIRS, QUERIES, RABBITMQ, Pipeline
 from tests.acceptance.processes import COMMAND, Cli, environment
 from tests.acceptance.shop import Shop
 
@@ -30,55 +30,55 @@ print(used.ru_maxrss // 1024, used.ru_utime + used.ru_stime)
 """
 
 
-@pytest.mark.parametrize("world", PAIRS, indirect=True)
-def test_each_injected_inconsistency_is_found_and_repaired_once(world: World) -> None:
-    injected = world.plant(40)
-    result = world.run(*RECONCILE_ALL)
-    assert (result.code, world.lines("found")) == (1, world.visible(injected)), result
+@pytest.mark.parametrize("pipeline", PAIRS, indirect=True)
+def test_each_injected_inconsistency_is_found_and_repaired_once(pipeline: Pipeline) -> None:
+    injected = pipeline.inject_inconsistencies(40)
+    result = pipeline.run(*RECONCILE_ALL)
+    assert (result.code, pipeline.read_report("found")) == (1, pipeline.detectable(injected)), result
     assert "2 in flight" in result.out
     assert "pillarbox requeue --file found" in result.out
-    if not world.shop.broker.startswith("amqp"):
-        assert world.run("trace", injected["lost"], "--json").json["verdict"]["name"] == "lost"
+    if not pipeline.shop.broker.startswith("amqp"):
+        assert pipeline.run("trace", injected["lost"], "--json").json["verdict"]["name"] == "lost"
 
     requeue = ("requeue", "--file", "found", "--unapplied", "--json")
-    assert world.run(*requeue).json["requeued"] == 4
-    assert world.run("dead-letters", "replay", "--file", "found", "--yes", "--json").json["replayed"] == 1
-    world.relay()
-    assert world.run(*requeue).json["requeued"] == 0
-    assert not {"orphan", "dead", "lost"} & world.run(*RECONCILE_ALL, "--json").json["found"].keys()
+    assert pipeline.run(*requeue).json["requeued"] == 4
+    assert pipeline.run("dead-letters", "replay", "--file", "found", "--yes", "--json").json["replayed"] == 1
+    pipeline.relay()
+    assert pipeline.run(*requeue).json["requeued"] == 0
+    assert not {"orphan", "dead", "lost"} & pipeline.run(*RECONCILE_ALL, "--json").json["found"].keys()
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
-@pytest.mark.parametrize("world", [KAFKA, RABBITMQ], indirect=True)
+@pytest.mark.parametrize("pipeline", [KAFKA, RABBITMQ], indirect=True)
 def test_inconsistencies_are_found_among_a_million_events_in_bounded_memory_after_a_kill(
-    world: World, cli: Cli
+    pipeline: Pipeline, cli: Cli
 ) -> None:
-    injected, work_file = world.plant(1_000_000), cli.folder / "found.work"
+    injected, work_file = pipeline.inject_inconsistencies(1_000_000), cli.folder / "found.work"
     arguments, started_at = (*RECONCILE_ALL, "--timeout", "600", "--json"), time.monotonic()
-    with cli.started(*arguments, env=world.shop.env) as killed:
+    with cli.started(*arguments, env=pipeline.shop.env) as killed:
         killed.until(lambda: work_file.exists() and work_file.stat().st_size > 10_000_000, timeout=600)
         killed.process.kill()
     command = [sys.executable, "-c", MEASURE_RESOURCES, *COMMAND, *arguments, "--resume"]
-    report, used = subprocess.check_output(command, cwd=cli.folder, env=environment(world.shop.env)).splitlines()
+    report, used = subprocess.check_output(command, cwd=cli.folder, env=environment(pipeline.shop.env)).splitlines()
     print(f"{time.monotonic() - started_at:.0f} s; MiB and CPU seconds: {used.decode()}; {report.decode()}")
-    assert world.lines("found") == world.visible(injected)
+    assert pipeline.read_report("found") == pipeline.detectable(injected)
     assert json.loads(report)["read"]["outbox"] == 1_000_011
     assert int(used.split()[0]) < 300
 
 
 def test_run_that_is_interrupted_after_every_batch_gives_the_same_result(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "FIRST_WINDOW_SIZE", 10)
     monkeypatch.setattr(inbox_sql, "SCAN_SIZE", 10)
-    world.plant(20)
+    pipeline.inject_inconsistencies(20)
 
     def interrupt(rows: int) -> None:
         raise KeyboardInterrupt
 
-    with open_systems({"outbox": Config(database=world.shop.database, broker=world.shop.broker)}) as systems:
-        run = partial(reconcile, systems, Scope(grace=0), world.inline.folder / "found")
+    with open_systems({"outbox": Config(database=pipeline.shop.database, broker=pipeline.shop.broker)}) as systems:
+        run = partial(reconcile, systems, Scope(grace=0), pipeline.inline.folder / "found")
         uninterrupted, resumed, interruptions = run(), None, 0
         while resumed is None:
             try:
@@ -91,82 +91,86 @@ def test_run_that_is_interrupted_after_every_batch_gives_the_same_result(
         uninterrupted.found,
         uninterrupted.examples,
     )
-    assert [path.name for path in world.inline.folder.glob("found*")] == ["found"]
+    assert [path.name for path in pipeline.inline.folder.glob("found*")] == ["found"]
 
 
-def test_ghosts_are_found_after_a_restore_that_left_no_event_in_the_time_range(world: World) -> None:
-    world.order(10)
-    world.relay()
-    world.sql("DELETE FROM outbox_event WHERE id > 3", "DELETE FROM outbox_receipt WHERE id > 3")
-    world.sql("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00'")
-    assert world.run("reconcile", "--since", "1h", "--json").json["found"] == {"ghost": 7}
+def test_ghosts_are_found_after_a_restore_that_left_no_event_in_the_time_range(pipeline: Pipeline) -> None:
+    pipeline.order(10)
+    pipeline.relay()
+    pipeline.sql("DELETE FROM outbox_event WHERE id > 3", "DELETE FROM outbox_receipt WHERE id > 3")
+    pipeline.sql("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00'")
+    assert pipeline.run("reconcile", "--since", "1h", "--json").json["found"] == {"ghost": 7}
 
 
-def test_pruned_events_records_by_key_and_events_of_another_outbox_are_not_ghosts(world: World) -> None:
-    world.order(5)
-    world.relay()
-    other = Shop.made(world.shop.database, world.shop.broker, "billing_")
-    world.order(1)
+def test_pruned_events_records_by_key_and_events_of_another_outbox_are_not_ghosts(pipeline: Pipeline) -> None:
+    pipeline.order(5)
+    pipeline.relay()
+    other = Shop.made(pipeline.shop.database, pipeline.shop.broker, "billing_")
+    pipeline.order(1)
     other.place(2)
-    world.run("relay", "--until-empty", "--table-prefix", "billing_")
-    assert world.run("prune", "--keep", "0").code == 0
-    with Session(world.engine) as session, session.begin():
+    pipeline.run("relay", "--until-empty", "--table-prefix", "billing_")
+    assert pipeline.run("prune", "--keep", "0").code == 0
+    with Session(pipeline.engine) as session, session.begin():
         Inbox("stock").once_by_key(session, "order 7")
-    assert world.run("reconcile", "--json").json["found"] == {"ghost": 2}
-    (world.inline.folder / "pillarbox.toml").write_text(
+    assert pipeline.run("reconcile", "--json").json["found"] == {"ghost": 2}
+    (pipeline.inline.folder / "pillarbox.toml").write_text(
         f'[outboxes.shop]\ndatabase = "{other.database}"\n'
         f'[outboxes.billing]\ndatabase = "{other.database}"\ntable_prefix = "billing_"\n'
     )
-    result = world.run("reconcile", "--outbox", "shop", "--json")
+    result = pipeline.run("reconcile", "--outbox", "shop", "--json")
     assert (result.code, result.json["benign"]) == (0, {"maybe_pruned": 5, "in_flight": 1})
 
 
-def test_consumer_is_behind_only_for_its_own_event_types_and_after_the_grace_period(world: World) -> None:
-    world.order(2)
-    world.relay()
-    world.mark_all()
-    world.order(1)
-    world.shop.place(4, event_type="order.viewed")
-    world.relay()
-    assert world.run("reconcile", "--json").json["benign"] == {"in_flight": 1}
-    assert world.run("reconcile", "--grace", "0", "--json").json["found"] == {"behind": 1}
-    assert world.run("reconcile", "--grace", "0", "--consumer", "new=orders", "--json").json["found"] == {"behind": 7}
+def test_consumer_is_behind_only_for_its_own_event_types_and_after_the_grace_period(pipeline: Pipeline) -> None:
+    pipeline.order(2)
+    pipeline.relay()
+    pipeline.record_all_as_applied()
+    pipeline.order(1)
+    pipeline.shop.place(4, event_type="order.viewed")
+    pipeline.relay()
+    assert pipeline.run("reconcile", "--json").json["benign"] == {"in_flight": 1}
+    assert pipeline.run("reconcile", "--grace", "0", "--json").json["found"] == {"behind": 1}
+    assert pipeline.run("reconcile", "--grace", "0", "--consumer", "new=orders", "--json").json["found"] == {
+        "behind": 7
+    }
 
 
-@pytest.mark.parametrize("world", [KAFKA], indirect=True)
-def test_messages_removed_by_broker_retention_are_not_reported_as_lost(world: World, kafka_admin: AdminClient) -> None:
-    ids = world.order(5, "one key")
-    world.relay()
-    ((partition,),) = world.shop.rows("SELECT DISTINCT broker_partition FROM outbox_receipt")
-    for removed in kafka_admin.delete_records([TopicPartition(world.topic, partition, 3)]).values():
+@pytest.mark.parametrize("pipeline", [KAFKA], indirect=True)
+def test_messages_removed_by_broker_retention_are_not_reported_as_lost(
+    pipeline: Pipeline, kafka_admin: AdminClient
+) -> None:
+    ids = pipeline.order(5, "one key")
+    pipeline.relay()
+    ((partition,),) = pipeline.shop.rows("SELECT DISTINCT broker_partition FROM outbox_receipt")
+    for removed in kafka_admin.delete_records([TopicPartition(pipeline.topic, partition, 3)]).values():
         removed.result(60)
-    result = world.run("reconcile", "--json")
+    result = pipeline.run("reconcile", "--json")
     assert (result.code, result.json["benign"]) == (0, {"expired": 3})
-    assert "removed by retention" in world.run("trace", ids[0], "--timeout", "30").out
+    assert "removed by retention" in pipeline.run("trace", ids[0], "--timeout", "30").out
 
 
-def test_unavailable_system_is_reported_and_read_when_the_run_is_resumed(world: World) -> None:
-    world.order(3)
-    world.relay()
-    log = world.inline.folder / "log.db"
+def test_unavailable_system_is_reported_and_read_when_the_run_is_resumed(pipeline: Pipeline) -> None:
+    pipeline.order(3)
+    pipeline.relay()
+    log = pipeline.inline.folder / "log.db"
     moved_log = log.rename(log.with_name("away"))
-    partial_answer = world.run("reconcile", "--out", "found")
-    assert (partial_answer.code, world.lines("found")) == (4, [])
+    partial_answer = pipeline.run("reconcile", "--out", "found")
+    assert (partial_answer.code, pipeline.read_report("found")) == (4, [])
     assert "UNAVAILABLE: topic orders" in partial_answer.out
     moved_log.rename(log)
-    world.run("reconcile", "--out", "found", "--resume", "--since", "2h").says("PB-078", "other options")
-    assert world.run("reconcile", "--out", "found", "--resume", "--json").json["read"] == {"outbox": 3, "broker": 3}
-    world.run("reconcile", "--out", "found", "--resume").says("PB-078", "nothing to resume")
-    world.run("reconcile", "--out", "no/such/folder").says("PB-078")
+    pipeline.run("reconcile", "--out", "found", "--resume", "--since", "2h").says("PB-078", "other options")
+    assert pipeline.run("reconcile", "--out", "found", "--resume", "--json").json["read"] == {"outbox": 3, "broker": 3}
+    pipeline.run("reconcile", "--out", "found", "--resume").says("PB-078", "nothing to resume")
+    pipeline.run("reconcile", "--out", "no/such/folder").says("PB-078")
 
 
-def test_ghosts_are_found_in_a_separate_inbox_except_for_consumers_of_other_outboxes(world: World) -> None:
-    (old,) = world.order(1)
-    world.relay()
-    world.sql("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00'")
-    stock, ghost = Shop.made(f"sqlite:///{world.inline.folder / 'stock.db'}", ""), str(world.ids.new())
-    for consumer, event_id in (("stock", old), ("stock", ghost), ("mail", world.ids.new())):
+def test_ghosts_are_found_in_a_separate_inbox_except_for_consumers_of_other_outboxes(pipeline: Pipeline) -> None:
+    (old,) = pipeline.order(1)
+    pipeline.relay()
+    pipeline.sql("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00'")
+    stock, ghost = Shop.made(f"sqlite:///{pipeline.inline.folder / 'stock.db'}", ""), str(pipeline.ids.new())
+    for consumer, event_id in (("stock", old), ("stock", ghost), ("mail", pipeline.ids.new())):
         stock.execute(f"INSERT INTO inbox_event VALUES ('{consumer}', '{event_id}', datetime('now'))")
-    result = world.run("reconcile", "--inbox", stock.database, "--out", "found", "--json")
-    assert (world.lines("found"), result.json["benign"]) == ([("ghost", ghost)], {"other_outbox": 1})
-    assert "lost in a restore" in world.run("trace", ghost, "--inbox", stock.database).out
+    result = pipeline.run("reconcile", "--inbox", stock.database, "--out", "found", "--json")
+    assert (pipeline.read_report("found"), result.json["benign"]) == ([("ghost", ghost)], {"other_outbox": 1})
+    assert "lost in a restore" in pipeline.run("trace", ghost, "--inbox", stock.database).out

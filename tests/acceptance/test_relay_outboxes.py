@@ -150,7 +150,7 @@ def test_invalid_outboxes_section_is_rejected_at_startup(cli: Cli, table: str, m
 
 def test_outboxes_can_be_named_in_the_environment_and_are_shown_masked(cli: Cli) -> None:
     env = {
-        "PILLARBOX_OUTBOXES__SHOP__DATABASE": "mysql://app:geheim@db/shop",
+        "PILLARBOX_OUTBOXES__SHOP__DATABASE": "mysql://app:s3cret@db/shop",
         "PILLARBOX_OUTBOXES__SHOP__BROKER": "amqp://mq",
     }
     result = cli.run("config", "show", env=env)
@@ -158,4 +158,4 @@ def test_outboxes_can_be_named_in_the_environment_and_are_shown_masked(cli: Cli)
     assert "outboxes.shop.database" in result.out
     assert "mysql://app:***@db/shop" in result.out
     assert "Unknown" not in result.err
-    assert "geheim" not in result.out + result.err
+    assert "s3cret" not in result.out + result.err

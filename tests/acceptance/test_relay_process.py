@@ -51,7 +51,7 @@ def test_another_relay_publishes_the_events_of_a_killed_relay_when_the_lease_exp
         relay.until(lambda: shop.rows("SELECT COUNT(*) FROM outbox_receipt") == [(1000,)])
 
 
-@pytest.mark.parametrize("broker", ["kafka://127.0.0.1:1", "amqp://guest:geheim@127.0.0.1:1"])
+@pytest.mark.parametrize("broker", ["kafka://127.0.0.1:1", "amqp://guest:s3cret@127.0.0.1:1"])
 def test_relay_waits_for_an_unavailable_broker_without_counting_attempts(cli: Cli, shop: Shop, broker: str) -> None:
     shop.place(3)
     settings = ("--broker", broker, "--broker-deadline", "2", "--lease", "30", "--log-json")
@@ -61,7 +61,7 @@ def test_relay_waits_for_an_unavailable_broker_without_counting_attempts(cli: Cl
         result = relay.ended(30)
     assert result.code == 0, result.err
     result.says("PB-005")
-    assert "geheim" not in result.err
+    assert "s3cret" not in result.err
     assert all(json.loads(line) for line in result.err.splitlines() if line.startswith("{"))
     assert shop.rows("SELECT COUNT(*), MAX(attempts), MAX(claims) FROM outbox_ready") == [(3, 0, 0)]
 

@@ -7,40 +7,40 @@ from uuid import uuid4
 import pytest
 from sqlalchemy import make_url
 
-from tests.acceptance.planted import PAIRS, World
+from tests.acceptance.pipeline import PAIRS, Pipeline
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
 from tests.waiting import wait_until
 
 
-@pytest.mark.parametrize("world", PAIRS, indirect=True)
-def test_event_is_traced_to_its_consumer_and_each_suggested_command_advances_it(world: World) -> None:
-    (event_id,) = world.order(1)
-    trace = ("trace", event_id, "--consumer", f"stock={world.source}", "--timeout", "30")
+@pytest.mark.parametrize("pipeline", PAIRS, indirect=True)
+def test_event_is_traced_to_its_consumer_and_each_suggested_command_advances_it(pipeline: Pipeline) -> None:
+    (event_id,) = pipeline.order(1)
+    trace = ("trace", event_id, "--consumer", f"stock={pipeline.source}", "--timeout", "30")
 
     def expect_verdict(name: str) -> list[str]:
-        result = world.run(*trace, "--json").json
+        result = pipeline.run(*trace, "--json").json
         assert result["verdict"]["name"] == name, result
         return shlex.split(result["verdict"]["command"])[1:]
 
-    world.delete(event_id, "outbox_ready")
-    assert world.run(*expect_verdict("orphan")).code == 0
-    world.shop.kill_all()
-    assert world.run(*expect_verdict("dead")).code == 0
-    world.relay()
+    pipeline.delete(event_id, "outbox_ready")
+    assert pipeline.run(*expect_verdict("orphan")).code == 0
+    pipeline.shop.kill_all()
+    assert pipeline.run(*expect_verdict("dead")).code == 0
+    pipeline.relay()
     expect_verdict("not_applied")
-    world.poison = event_id
-    with world.consuming():
-        wait_until(lambda: "in its dead letters" in world.run(*trace).out, 60)
-        wait_until(lambda: world.shop.rows("SELECT 1 FROM inbox_effect WHERE state = 'dead'") != [], 60)
-        assert world.run("reconcile", "--json").json["found"] == {"consumer_dead_letter": 1}
-        world.poison = ""
+    pipeline.poison = event_id
+    with pipeline.consuming():
+        wait_until(lambda: "in its dead letters" in pipeline.run(*trace).out, 60)
+        wait_until(lambda: pipeline.shop.rows("SELECT 1 FROM inbox_effect WHERE state = 'dead'") != [], 60)
+        assert pipeline.run("reconcile", "--json").json["found"] == {"consumer_dead_letter": 1}
+        pipeline.poison = ""
         command = expect_verdict("consumer_dead_letter")
-        wait_until(lambda: world.run(*command).code == 0, 60)  # RabbitMQ may still be requeuing the message
-        world.wait_for_marks(1)
-    result = world.run(*trace)
+        wait_until(lambda: pipeline.run(*command).code == 0, 60)  # RabbitMQ may still be requeuing the message
+        pipeline.wait_for_inbox_records(1)
+    result = pipeline.run(*trace)
     assert (result.code, result.out.splitlines()[0]) == (0, "Published, and applied by stock.")
-    at_broker = "does not keep delivered messages" if world.shop.broker.startswith("amqp") else "read back at"
+    at_broker = "does not keep delivered messages" if pipeline.shop.broker.startswith("amqp") else "read back at"
     positions = [
         result.out.index(step) for step in ("committed", "requeued for", "replayed for", "published to", at_broker)
     ]

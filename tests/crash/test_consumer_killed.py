@@ -48,40 +48,40 @@ def mysql(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 
 def assert_recovers_after_kill(
-    world: ConsumerHarness, script: ConsumerScript, point: str, start_successor: Callable[[], subprocess.Popen[str]]
+    harness: ConsumerHarness, script: ConsumerScript, point: str, start_successor: Callable[[], subprocess.Popen[str]]
 ) -> None:
     """Kill a consumer at ``point`` and check that its successor completes the work.
 
     ``start_successor`` must return a process that has received every message, or that exits once it has.
     """
-    with world.database.begin() as connection:
+    with harness.database.begin() as connection:
         connection.execute(text("DELETE FROM inbox_event"))
-    sent = [world.message(n, key=f"k{n % 7}") for n in range(EVENTS)]
-    world.send(*sent)
+    sent = [harness.message(n, key=f"k{n % 7}") for n in range(EVENTS)]
+    harness.send(*sent)
     script.run_until_killed_at(point)
     with start_successor() as successor:
         duplicates = duplicates_of(successor)
-    assert sorted(world.effects()) == sorted(message.event_id for message in sent)
-    with world.database.connect() as connection:
+    assert sorted(harness.effects()) == sorted(message.event_id for message in sent)
+    with harness.database.connect() as connection:
         assert connection.scalar(text("SELECT count(*) FROM inbox_event")) == EVENTS
     if point == "consumer.after-commit":
         assert duplicates > 0  # otherwise the kill missed its fault point
-    assert world.under_test.unacknowledged(world.source, script.name) == 0
+    assert harness.under_test.unacknowledged(harness.source, script.name) == 0
 
 
 def run_on_rabbitmq(engine: Engine, url: str, folder: Path, *, point: str, mode: str, driver: str) -> None:
     rabbit = Rabbit(url)
-    world = ConsumerHarness(rabbit, engine)
+    harness = ConsumerHarness(rabbit, engine)
     database = engine.url.set(drivername=driver).render_as_string(hide_password=False)
 
-    script = ConsumerScript(folder, database, url, world.source, mode)
+    script = ConsumerScript(folder, database, url, harness.source, mode)
 
     def start_successor() -> subprocess.Popen[str]:
         # The queue's message count is accurate only after the broker has noticed that the process is gone.
-        wait_until(lambda: rabbit.channel.queue_declare(world.source, passive=True).method.consumer_count == 0)
-        return script.start_successor(rabbit.unacknowledged(world.source, script.name))
+        wait_until(lambda: rabbit.channel.queue_declare(harness.source, passive=True).method.consumer_count == 0)
+        return script.start_successor(rabbit.unacknowledged(harness.source, script.name))
 
-    assert_recovers_after_kill(world, script, point, start_successor)
+    assert_recovers_after_kill(harness, script, point, start_successor)
     rabbit.connection.close()
 
 
@@ -113,12 +113,12 @@ def test_kafka_consumer_killed_at_a_fault_point_applies_each_event_once(
 ) -> None:
     """The successor is the same static member, so the group does not have to wait for the session to time out."""
     kafka = Kafka(kafka_url, kafka_admin, make_topic)
-    world = ConsumerHarness(kafka, mysql)
+    harness = ConsumerHarness(kafka, mysql)
     script = ConsumerScript(
         tmp_path,
         mysql.url.render_as_string(hide_password=False),
         kafka_url,
-        world.source,
+        harness.source,
         mode,
         name=unique("stock"),
         options={"config": {"group.instance.id": "stock-1", "session.timeout.ms": 6000}},
@@ -128,12 +128,12 @@ def test_kafka_consumer_killed_at_a_fault_point_applies_each_event_once(
         # An offset commit of the killed process may still be in flight, so the remaining count is not reliable.
         successor = script.start_successor(None)
         try:
-            wait_until(lambda: kafka.unacknowledged(world.source, script.name) == 0)
+            wait_until(lambda: kafka.unacknowledged(harness.source, script.name) == 0)
             successor.terminate()
         except BaseException:
             successor.kill()
             raise
         return successor
 
-    assert_recovers_after_kill(world, script, point, start_successor)
+    assert_recovers_after_kill(harness, script, point, start_successor)
     kafka.clean_up()

@@ -32,7 +32,7 @@ def engine(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 @pytest.fixture
-def world(engine: Engine, rabbitmq_url: str) -> Iterator[ConsumerHarness]:
+def harness(engine: Engine, rabbitmq_url: str) -> Iterator[ConsumerHarness]:
     rabbit = Rabbit(rabbitmq_url)
     yield ConsumerHarness(rabbit, engine)
     rabbit.connection.close()
@@ -40,10 +40,15 @@ def world(engine: Engine, rabbitmq_url: str) -> Iterator[ConsumerHarness]:
 
 @contextmanager
 def supervised(
-    world: ConsumerHarness, log: Path, poison: list[str], lifetime: float = 0, **options: Any
+    harness: ConsumerHarness, log: Path, poison: list[str], lifetime: float = 0, **options: Any
 ) -> Iterator[None]:
-    database = world.database.url.render_as_string(hide_password=False)
-    arguments = {"name": "stock", "database": database, "broker": world.under_test.broker, "sources": [world.source]}
+    database = harness.database.url.render_as_string(hide_password=False)
+    arguments = {
+        "name": "stock",
+        "database": database,
+        "broker": harness.under_test.broker,
+        "sources": [harness.source],
+    }
     config = json.dumps({"arguments": arguments | options, "poison": poison, "lifetime": lifetime})
     command = [sys.executable, "-m", "tests.crash.poisoned_consumer", config]
     with log.open("w") as out, subprocess.Popen(command, stdout=out, stderr=out, process_group=0) as process:
@@ -54,36 +59,36 @@ def supervised(
             print(log.read_text())
 
 
-def dead_letter_ids(world: ConsumerHarness) -> set[str]:
-    with world.database.connect() as connection:
+def dead_letter_ids(harness: ConsumerHarness) -> set[str]:
+    with harness.database.connect() as connection:
         return set(connection.scalars(text("SELECT event_id FROM inbox_effect WHERE state = 'dead'")))
 
 
 def assert_only_poison_events_are_dead_lettered(
-    world: ConsumerHarness, folder: Path, indexes: list[int], **options: Any
+    harness: ConsumerHarness, folder: Path, indexes: list[int], **options: Any
 ) -> None:
-    sent = [world.message(n, key=f"k{n % 4}") for n in range(30)]
+    sent = [harness.message(n, key=f"k{n % 4}") for n in range(30)]
     poison, name = [sent[index].event_id for index in indexes], unique("stock")
-    world.send(*sent)
-    with supervised(world, folder / "log", poison, name=name, **options):
-        wait_until(lambda: len(world.effects()) + len(poison) >= len(sent), 300)
-    assert sorted(world.effects() + poison) == sorted(message.event_id for message in sent)
-    assert dead_letter_ids(world) == set(poison)
-    letters = world.under_test.dead_letters(f"{world.source}.{name}.dead", len(poison))
+    harness.send(*sent)
+    with supervised(harness, folder / "log", poison, name=name, **options):
+        wait_until(lambda: len(harness.effects()) + len(poison) >= len(sent), 300)
+    assert sorted(harness.effects() + poison) == sorted(message.event_id for message in sent)
+    assert dead_letter_ids(harness) == set(poison)
+    letters = harness.under_test.dead_letters(f"{harness.source}.{name}.dead", len(poison))
     assert len(letters) >= len(poison)
     assert all("crash-loop" in str(message.headers) for message in letters)
 
 
 def test_poison_event_is_isolated_among_batches_and_workers_and_other_events_are_applied(
-    world: ConsumerHarness, tmp_path: Path
+    harness: ConsumerHarness, tmp_path: Path
 ) -> None:
-    assert_only_poison_events_are_dead_lettered(world, tmp_path, [9], batch=5, workers=3)
+    assert_only_poison_events_are_dead_lettered(harness, tmp_path, [9], batch=5, workers=3)
 
 
 @pytest.mark.long
-def test_async_consumer_isolates_two_poison_events(world: ConsumerHarness, tmp_path: Path) -> None:
-    database = world.database.url.set(drivername="postgresql+asyncpg").render_as_string(hide_password=False)
-    assert_only_poison_events_are_dead_lettered(world, tmp_path, [9, 10], workers=3, database=database)
+def test_async_consumer_isolates_two_poison_events(harness: ConsumerHarness, tmp_path: Path) -> None:
+    database = harness.database.url.set(drivername="postgresql+asyncpg").render_as_string(hide_password=False)
+    assert_only_poison_events_are_dead_lettered(harness, tmp_path, [9, 10], workers=3, database=database)
 
 
 @pytest.mark.long
@@ -97,14 +102,14 @@ def test_poison_event_is_isolated_on_kafka_which_has_no_redelivery_flag(
     kafka.clean_up()
 
 
-def test_slow_event_is_not_blamed_for_external_kills(world: ConsumerHarness, tmp_path: Path) -> None:
-    slow, log = world.message(1), tmp_path / "log"
-    world.send(slow)
-    with supervised(world, log, [slow.event_id], lifetime=0.7):
+def test_slow_event_is_not_blamed_for_external_kills(harness: ConsumerHarness, tmp_path: Path) -> None:
+    slow, log = harness.message(1), tmp_path / "log"
+    harness.send(slow)
+    with supervised(harness, log, [slow.event_id], lifetime=0.7):
         wait_until(
             lambda: log.read_text().count("trying it in isolation") >= 2 and log.read_text().count("ended with") > 10,
             300,
         )
-    with supervised(world, log, []):
-        wait_until(lambda: world.effects() == [slow.event_id])
-    assert not dead_letter_ids(world)
+    with supervised(harness, log, []):
+        wait_until(lambda: harness.effects() == [slow.event_id])
+    assert not dead_letter_ids(harness)

@@ -64,8 +64,8 @@ def test_consumer_resumes_after_a_one_minute_broker_outage(
     """Running handlers finish. Unacknowledged messages are redelivered and recognized by their inbox record."""
     handled: dict[str | None, list[int]] = defaultdict(list)
     with broker() as private_broker:
-        world = ConsumerHarness(private_broker.connect(), engine)
-        consumer = world.consumer(**mode)
+        harness = ConsumerHarness(private_broker.connect(), engine)
+        consumer = harness.consumer(**mode)
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -73,19 +73,19 @@ def test_consumer_resumes_after_a_one_minute_broker_outage(
             write_effect(session, event.id, str(event.payload.n))
             handled[event.key].append(event.payload.n)
 
-        sent = [world.message(n, key=f"k{n % KEYS}") for n in range(BEFORE + AFTER)]
-        world.send(*sent[:BEFORE])
+        sent = [harness.message(n, key=f"k{n % KEYS}") for n in range(BEFORE + AFTER)]
+        harness.send(*sent[:BEFORE])
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.applied > BEFORE / 10, 60)
             assert consumer.stats.applied < BEFORE, "the consumer finished before the outage began"
             private_broker.stop()
             time.sleep(OUTAGE_SECONDS)  # the outage itself
             private_broker.start()
-            world.under_test = private_broker.connect()
-            world.send(*sent[BEFORE:])
-            running.wait_until(lambda: len(world.effects()) >= len(sent), 90)
-        world.assert_all_acknowledged(consumer, timeout=30)
-        assert sorted(world.effects()) == sorted(message.event_id for message in sent), "lost or twice"
+            harness.under_test = private_broker.connect()
+            harness.send(*sent[BEFORE:])
+            running.wait_until(lambda: len(harness.effects()) >= len(sent), 90)
+        harness.assert_all_acknowledged(consumer, timeout=30)
+        assert sorted(harness.effects()) == sorted(message.event_id for message in sent), "lost or twice"
         # Kafka's client hides the outage, but the redelivered messages still show up as duplicates.
         assert consumer.stats.broker_errors + consumer.stats.duplicates > 0, "the outage had no effect"
         assert (consumer.stats.dead, consumer.stats.retried, consumer.stats.dropped) == (0, 0, 0)

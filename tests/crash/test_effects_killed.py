@@ -23,7 +23,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.inbox import idempotency_key
 from pillarbox.ops.effects import Decision, in_doubt, resolve
-from tests.crash.paying import EXIT_IN_DOUBT, Delivery
+from tests.crash.payment_process import EXIT_IN_DOUBT, Delivery
 from tests.paths import ROOT
 from tests.payment_server import Bank, payment_server
 from tests.servers import fresh_database
@@ -167,7 +167,7 @@ class Processes:
     """Runs each delivery in a process of its own."""
 
     def __init__(self) -> None:
-        command = [sys.executable, "-m", "tests.crash.paying"]
+        command = [sys.executable, "-m", "tests.crash.payment_process"]
         self._parent = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def start(self, delivery: Delivery) -> int:

@@ -40,7 +40,7 @@ def login(request: Request) -> User | None:
 
 
 @dataclass
-class Seen:
+class DashboardPage:
     """A response from the dashboard, with methods to follow its links and submit its form."""
 
     client: TestClient
@@ -58,19 +58,19 @@ class Seen:
     def ticket(self) -> str:
         return re.findall(r'name="ticket" value="(.*?)"', self.response.text)[0]
 
-    def says(self, *parts: str) -> Seen:
+    def says(self, *parts: str) -> DashboardPage:
         assert not [part for part in parts if part not in self.text], self.text
         return self
 
-    def go(self, link: str) -> Seen:
-        return Seen(self.client, self.client.get(str(self.response.url.join(link))))
+    def go(self, link: str) -> DashboardPage:
+        return DashboardPage(self.client, self.client.get(str(self.response.url.join(link))))
 
-    def click(self, label: str) -> Seen:
+    def click(self, label: str) -> DashboardPage:
         return self.go(html.unescape(re.findall(f'href="([^"]*)">{label}', self.says(label).response.text)[0]))
 
-    def send(self, headers: dict[str, str] | None = None, **fields: str) -> Seen:
+    def send(self, headers: dict[str, str] | None = None, **fields: str) -> DashboardPage:
         form = {"ticket": self.ticket, "reason": "it is fixed"} | fields
-        return Seen(self.client, self.client.post(str(self.response.url), data=form, headers=headers))
+        return DashboardPage(self.client, self.client.post(str(self.response.url), data=form, headers=headers))
 
 
 class Office:
@@ -89,10 +89,10 @@ class Office:
         )
         return Starlette(routes=[Mount("/ops/outbox", self.stack.enter_context(closing(dashboard)))])
 
-    def open(self, link: str = "", user: str = "ann", language: str = "en", **options: Any) -> Seen:
+    def open(self, link: str = "", user: str = "ann", language: str = "en", **options: Any) -> DashboardPage:
         """Request a page from a new dashboard instance, as if another process served it."""
         client = TestClient(self.application(**options), headers={"x-user": user, "accept-language": language})
-        return Seen(client, client.get(f"/ops/outbox/{link}"))
+        return DashboardPage(client, client.get(f"/ops/outbox/{link}"))
 
     def add(self, *keys: str, payload: Any = None, available_at: Any = None, **fields: Any) -> list[str]:
         events = [Event(payload or {"n": 1}, type="order.created", key=key, **fields) for key in keys]
@@ -122,7 +122,7 @@ class Office:
 
         return consumer
 
-    def doubt(self, event_id: str) -> None:
+    def add_effect_in_doubt(self, event_id: str) -> None:
         def charge(key: str) -> None:
             raise TimeoutError("the bank did not respond")
 

@@ -84,7 +84,7 @@ def test_consumer_dead_letters_are_replayed_or_closed_and_effects_are_resolved(o
         form.send(first="1").says("the consumer applied it", "Replay 1 event to stock?")
     form.go("dead").click("Close the consumers").send().go("dead").says("No dead letters")
 
-    office.doubt(ids[0])
+    office.add_effect_in_doubt(ids[0])
     form = form.go("consumers").says("1 effect is in doubt").click("Resolve…")
     for answer in ("paid", "[" * 1_900):
         form = form.send(verdict="done", answer=answer).says("Nothing was changed", "PB-010")

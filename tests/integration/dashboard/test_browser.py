@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from pillarbox.dashboard.standalone import running
-from tests.acceptance.incidents import INCIDENTS, Incident, Scene, until
+from tests.acceptance.incidents import INCIDENTS, Deployment, Incident, until
 from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import ANYWHERE
 from tests.integration.dashboard.chromium import DESKTOP, PHONE, ZOOMED, chromium, find_violations, wait_until_loaded
@@ -62,7 +62,7 @@ def new_page(browser: Any) -> Iterator[Callable[..., Any]]:
 @pytest.fixture
 def dashboard_url(office: Office) -> Iterator[str]:
     """Serve a dashboard that has a problem on every screen, and yield its URL."""
-    office.doubt(office.add("10040", "10041", payload={"poison": "no such article"})[0])
+    office.add_effect_in_doubt(office.add("10040", "10041", payload={"poison": "no such article"})[0])
     office.add("10039")
     office.block("10042", "10043", "10044", behind=2)
     with office.consumer().start(60):
@@ -190,16 +190,22 @@ def test_event_can_be_found_with_the_keyboard_and_copied(new_page: Any, dashboar
 @pytest.mark.parametrize("database", ["postgres", "mysql"])
 @pytest.mark.parametrize("cause_incident", INCIDENTS)
 def test_incident_is_shown_and_resolved_in_the_dashboard(
-    cause_incident: Callable[[Scene], Incident], database: str, request: pytest.FixtureRequest, cli: Cli, new_page: Any
+    cause_incident: Callable[[Deployment], Incident],
+    database: str,
+    request: pytest.FixtureRequest,
+    cli: Cli,
+    new_page: Any,
 ) -> None:
     def wait_for(selector: str, text: str = "") -> None:
-        until(lambda: scene.supervise() or page.locator(selector, has_text=text).count(), f"{selector} {text}", 200)
+        until(
+            lambda: deployment.supervise() or page.locator(selector, has_text=text).count(), f"{selector} {text}", 200
+        )
 
     with ExitStack() as stack:
-        scene, page = Scene(request, database, cli, stack), new_page()
-        incident = cause_incident(scene)
+        deployment, page = Deployment(request, database, cli, stack), new_page()
+        incident = cause_incident(deployment)
         stack.callback(lambda: print(page.inner_text("body")))
-        dashboard = scene.start("dashboard", *ANYWHERE, "--inbox", scene.inbox, "--by", "ann")
+        dashboard = deployment.start("dashboard", *ANYWHERE, "--inbox", deployment.inbox, "--by", "ann")
         dashboard.until(lambda: "token=" in dashboard.out, 90)
         page.goto(dashboard.out.split()[-1])
         card = f"#{incident.cause}-1"
@@ -210,21 +216,21 @@ def test_incident_is_shown_and_resolved_in_the_dashboard(
         save_screenshot(page, f"{cause_incident.__name__}-{database}")
 
         incident.fix()
-        resolve_incident(page, scene, incident.cause)
-        scene.add(5)
-        until(lambda: not scene.count("outbox_status WHERE status <> 'SENT'"), "all to be sent", 200)
+        resolve_incident(page, deployment, incident.cause)
+        deployment.add(5)
+        until(lambda: not deployment.count("outbox_status WHERE status <> 'SENT'"), "all to be sent", 200)
         page.click(".brand")
         wait_for("h1", "No problems found")
 
 
-def resolve_incident(page: Any, scene: Scene, cause: str) -> None:
+def resolve_incident(page: Any, deployment: Deployment, cause: str) -> None:
     """Resolve the incident by following the links in its finding."""
     if cause == "no-relay":
         assert page.inner_text(".command code") == "pillarbox relay"
-        scene.start_relay()
+        deployment.start_relay()
     elif cause == "database-rewound":
         follow(page, "ghosts")
-        assert page.inner_text("h1") == f"{scene.ghosts} ghosts"
+        assert page.inner_text("h1") == f"{deployment.ghosts} ghosts"
         assert not find_violations(page)
         save_screenshot(page, "ghosts")
         follow(page, "close")

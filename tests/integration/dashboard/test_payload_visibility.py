@@ -15,12 +15,12 @@ from pillarbox.consumer.failure_handling import format_reason
 from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode
 from pillarbox.inbox import Effects
-from tests.integration.dashboard.harness import Office, Seen
+from tests.integration.dashboard.harness import DashboardPage, Office
 
 PRIVATE = "Zq9private"
 
 
-def pages_that_quote_the_payload(start: Seen) -> set[str]:
+def pages_that_quote_the_payload(start: DashboardPage) -> set[str]:
     """Follow every link of the dashboard, and return the names of the pages that contain the private value."""
     quoting, visited, links = set(), set(), ["./"]
     while links:

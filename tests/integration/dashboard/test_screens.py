@@ -20,7 +20,7 @@ from pillarbox.ops.status import Status
 from tests.acceptance.incidents import APPLICATION, until
 from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import ANYWHERE, address
-from tests.integration.dashboard.harness import SCREENS, SECRET, Office, Seen
+from tests.integration.dashboard.harness import SCREENS, SECRET, DashboardPage, Office
 
 UNREACHABLE = "postgresql://nobody:hush@127.0.0.1:1/away"
 
@@ -73,7 +73,7 @@ def test_hanging_query_runs_once_and_does_not_block_requests() -> None:
 
 def test_unavailable_systems_are_reported_and_the_rest_is_still_shown(office: Office) -> None:
     office.block("a")
-    office.doubt("one")
+    office.add_effect_in_doubt("one")
     dead = office.open("dead", inboxes=[UNREACHABLE], metrics=["http://127.0.0.1:1/metrics"])
     dead.says("At least 1 dead letter", "No response from", "PB-004").go("consumers").says("PB-083", "billing")
 
@@ -143,7 +143,7 @@ def test_demo_shows_its_incidents_on_the_dashboard_and_cleans_up(cli: Cli) -> No
         httpx.Client(follow_redirects=True, timeout=60, trust_env=False) as client,
     ):
         demo.until(lambda: "token=" in demo.out, 120)
-        overview_page = Seen(client, client.get(re.findall(r"http\S+", demo.out)[0]))
+        overview_page = DashboardPage(client, client.get(re.findall(r"http\S+", demo.out)[0]))
         for words in ("6 dead letters", "1 effect in doubt", "No relay is running", "publishing"):
             until(lambda words=words: words in overview_page.go("now").text, words)
         until(lambda: "invoice.issued" in overview_page.go("dead").text, "the dead letters")

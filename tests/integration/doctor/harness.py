@@ -26,7 +26,7 @@ def on(*names: Any) -> Any:
 on_servers = on("postgres", "mysql", *OTHERS)
 
 
-def said(result: Result) -> str:
+def evidence_text(result: Result) -> str:
     return "\n".join(evidence.text for evidence in result.evidence)
 
 
@@ -64,14 +64,16 @@ class Patient:
         with self.engine.connect() as connection:
             return {} if self.postgres else {"binlog_from": str(commits.binlog_end(connection))}
 
-    def look(self, check: str, **options: Any) -> Result:
+    def run_check(self, check: str, **options: Any) -> Result:
         (result,) = examine(Config(**self.settings), Options(only=[check], **options)).results
         return result
 
     def has(self, check: str, verdict: str, expected_text: str = "", *, within: float = 0, **options: Any) -> Result:
         """Assert that a check has this verdict and evidence text, immediately or ``within`` that many seconds."""
         deadline = time.monotonic() + within
-        while (result := self.look(check, **options)).verdict != verdict or expected_text not in said(result):
+        while (result := self.run_check(check, **options)).verdict != verdict or expected_text not in evidence_text(
+            result
+        ):
             assert time.monotonic() < deadline, result.evidence
             time.sleep(0.3)  # MySQL refreshes its transaction list only if it has not been read recently
         return result
@@ -80,7 +82,7 @@ class Patient:
         """Run the SQL that the doctor has printed."""
         self.execute(*(line for evidence in result.evidence for line in evidence.fix.splitlines()))
 
-    def turns(self, check: str, verdict: str, *statements: str, within: float = 0) -> None:
+    def assert_detects_and_fixes(self, check: str, verdict: str, *statements: str, within: float = 0) -> None:
         """Assert that a check passes, has this verdict after the statements, and passes again after its own fix."""
         self.has(check, "pass", within=within)
         self.execute(*statements)

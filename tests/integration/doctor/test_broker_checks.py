@@ -5,7 +5,7 @@ import pytest
 from confluent_kafka import Producer
 
 from pillarbox import relay_for
-from tests.integration.doctor.harness import Patient, on, said
+from tests.integration.doctor.harness import Patient, evidence_text, on
 from tests.kafka_broker import PASSWORD, KafkaBroker
 from tests.management import Management, with_api
 from tests.servers import bootstrap_of, unique
@@ -28,7 +28,7 @@ def test_each_dangerous_topic_setting_is_reported(patient: Patient, kafka_url: s
         max_message_bytes="1000",
     )
     patient.order(2, to=[unique("t"), unsafe_topic])
-    evidence = said(patient.has("kafka-topics", "fail", "min.insync.replicas 1", within=60))
+    evidence = evidence_text(patient.has("kafka-topics", "fail", "min.insync.replicas 1", within=60))
     for expected_text in ("no topic", "unclean", "compacted", "retention.ms = -1", "max.message.bytes = 1000"):
         assert expected_text in evidence
 

@@ -11,7 +11,7 @@ from pillarbox.config import Config
 from pillarbox.doctor import Options, Verdict, examine
 from pillarbox.inbox.deduplication_sql import insert_record
 from tests.acceptance.shop import Shop
-from tests.integration.doctor.harness import OTHERS, Patient, on, on_servers, said
+from tests.integration.doctor.harness import OTHERS, Patient, evidence_text, on, on_servers
 
 LONG_AGO = "'2020-01-01 00:00:00'"
 
@@ -23,7 +23,7 @@ def test_orders_committed_separately_from_their_events_are_detected(patient: Pat
     patient.has("atomic-writes", "pass", "57 ", **since)
     patient.order(57, 58, 59, apart=True)
     result = patient.has("atomic-writes", "warn", "57 ", **since)
-    assert (": 57, 58, 59" if patient.postgres else "3 wrote no other table") in said(result)
+    assert (": 57, 58, 59" if patient.postgres else "3 wrote no other table") in evidence_text(result)
 
     # Pruning and later updates of a row must not be reported.
     since = patient.from_now()
@@ -68,15 +68,23 @@ def test_idle_transaction_is_reported_and_its_fix_ends_it(patient: Patient) -> N
 
 def test_changes_to_prefixed_postgres_tables_are_detected_and_fixed(postgres_url: str) -> None:
     patient = Patient(postgres_url, "a_")
-    patient.turns("unique-event-id", "fail", "ALTER TABLE a_outbox_event DROP CONSTRAINT a_outbox_event_event_id")
-    patient.turns("indexes", "fail", "ALTER TABLE a_outbox_ready DROP CONSTRAINT a_outbox_ready_pkey")
-    patient.turns("indexes", "fail", "DROP INDEX a_outbox_parked_due")
-    patient.turns("indexes", "warn", "ALTER TABLE a_outbox_ready SET (autovacuum_enabled = off)")
-    patient.turns("inbox-unique-key", "fail", "ALTER TABLE inbox_event DROP CONSTRAINT inbox_event_pkey")
-    patient.turns("inbox-unique-key", "warn", "ALTER TABLE inbox_event ALTER event_id TYPE varchar(100)")
-    patient.turns("sequence-cache", "fail", "ALTER SEQUENCE a_outbox_event_id_seq CACHE 20")
+    patient.assert_detects_and_fixes(
+        "unique-event-id", "fail", "ALTER TABLE a_outbox_event DROP CONSTRAINT a_outbox_event_event_id"
+    )
+    patient.assert_detects_and_fixes(
+        "indexes", "fail", "ALTER TABLE a_outbox_ready DROP CONSTRAINT a_outbox_ready_pkey"
+    )
+    patient.assert_detects_and_fixes("indexes", "fail", "DROP INDEX a_outbox_parked_due")
+    patient.assert_detects_and_fixes("indexes", "warn", "ALTER TABLE a_outbox_ready SET (autovacuum_enabled = off)")
+    patient.assert_detects_and_fixes(
+        "inbox-unique-key", "fail", "ALTER TABLE inbox_event DROP CONSTRAINT inbox_event_pkey"
+    )
+    patient.assert_detects_and_fixes(
+        "inbox-unique-key", "warn", "ALTER TABLE inbox_event ALTER event_id TYPE varchar(100)"
+    )
+    patient.assert_detects_and_fixes("sequence-cache", "fail", "ALTER SEQUENCE a_outbox_event_id_seq CACHE 20")
     trigger = "BEFORE UPDATE ON a_outbox_partition FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()"
-    patient.turns("fencing", "warn", f"CREATE TRIGGER quiet {trigger}")
+    patient.assert_detects_and_fixes("fencing", "warn", f"CREATE TRIGGER quiet {trigger}")
     patient.execute("CREATE PUBLICATION other FOR TABLE a_outbox_event")
     patient.has("relays", "fail", "the publication other")
     with patient.engine.begin() as connection:
@@ -88,11 +96,15 @@ def test_changes_to_prefixed_postgres_tables_are_detected_and_fixed(postgres_url
 @on("mysql", *OTHERS)
 def test_changes_to_prefixed_mysql_tables_are_detected_and_fixed(database_url: str) -> None:
     patient = Patient(database_url, "a_")
-    patient.turns("unique-event-id", "fail", "ALTER TABLE a_outbox_event DROP INDEX a_outbox_event_event_id")
-    patient.turns("indexes", "fail", "ALTER TABLE a_outbox_ready DROP PRIMARY KEY")
-    patient.turns("inbox-unique-key", "fail", "ALTER TABLE inbox_event DROP PRIMARY KEY")
-    patient.turns("inbox-unique-key", "warn", "ALTER TABLE inbox_event CONVERT TO CHARACTER SET utf8mb4")
-    patient.turns(
+    patient.assert_detects_and_fixes(
+        "unique-event-id", "fail", "ALTER TABLE a_outbox_event DROP INDEX a_outbox_event_event_id"
+    )
+    patient.assert_detects_and_fixes("indexes", "fail", "ALTER TABLE a_outbox_ready DROP PRIMARY KEY")
+    patient.assert_detects_and_fixes("inbox-unique-key", "fail", "ALTER TABLE inbox_event DROP PRIMARY KEY")
+    patient.assert_detects_and_fixes(
+        "inbox-unique-key", "warn", "ALTER TABLE inbox_event CONVERT TO CHARACTER SET utf8mb4"
+    )
+    patient.assert_detects_and_fixes(
         "fencing", "warn", "CREATE TRIGGER t BEFORE UPDATE ON a_outbox_partition FOR EACH ROW SET NEW.token = 0"
     )
     since = patient.from_now()
@@ -154,7 +166,7 @@ def test_check_without_privileges_is_unknown_until_the_suggested_grant_is_run(pa
 def test_read_only_user_gets_a_complete_report(patient: Patient) -> None:
     patient.order(1)
     with patient.user() as (_, patient.settings["database"]):
-        patient.cure(patient.look("unique-event-id"))
+        patient.cure(patient.run_check("unique-event-id"))
         report = examine(Config(**patient.settings))
     assert not report.errors
     assert {"replicas", "idle-locks"} <= {result.name for result in report.with_verdict(Verdict.UNKNOWN)}

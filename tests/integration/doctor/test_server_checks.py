@@ -38,10 +38,16 @@ def test_postgres_settings_that_can_lose_commits_are_detected_and_fixed(
     monkeypatch.delitem(OPTIONS, "fsync")  # ALTER SYSTEM cannot override a command-line option
     with own_postgres() as server:
         patient = Patient(server.url)
-        patient.turns("durable-commits", "fail", "ALTER SYSTEM SET fsync = off", "SELECT pg_reload_conf()", within=30)
-        patient.turns("durable-commits", "fail", "CREATE USER shop", "ALTER USER shop SET synchronous_commit = off")
-        patient.turns("durable-commits", "fail", "ALTER DATABASE postgres SET synchronous_commit = off")
-        patient.turns("durable-commits", "fail", "ALTER TABLE outbox_ready SET UNLOGGED")
+        patient.assert_detects_and_fixes(
+            "durable-commits", "fail", "ALTER SYSTEM SET fsync = off", "SELECT pg_reload_conf()", within=30
+        )
+        patient.assert_detects_and_fixes(
+            "durable-commits", "fail", "CREATE USER shop", "ALTER USER shop SET synchronous_commit = off"
+        )
+        patient.assert_detects_and_fixes(
+            "durable-commits", "fail", "ALTER DATABASE postgres SET synchronous_commit = off"
+        )
+        patient.assert_detects_and_fixes("durable-commits", "fail", "ALTER TABLE outbox_ready SET UNLOGGED")
         patient.has("connections", "pass")
         patient.has("replicas", "pass", "no replica")
         with running(
@@ -72,10 +78,10 @@ def test_unsafe_mysql_settings_are_detected_and_fixed(monkeypatch: pytest.Monkey
         patient.has("atomic-writes", "unknown", binlog_from="nothing.000001:4")
 
         patient.cure(patient.has("durable-commits", "fail", "innodb_flush_log_at_trx_commit = 2"))
-        patient.turns("durable-commits", "fail", "SET GLOBAL sync_binlog = 0")
-        patient.turns("auto-increment", "warn", "SET GLOBAL auto_increment_increment = 2")
+        patient.assert_detects_and_fixes("durable-commits", "fail", "SET GLOBAL sync_binlog = 0")
+        patient.assert_detects_and_fixes("auto-increment", "warn", "SET GLOBAL auto_increment_increment = 2")
         reader, *_ = [stack.enter_context(patient.engine.connect()) for _ in range(10)]
-        patient.turns("connections", "warn", "SET GLOBAL max_connections = 15", within=30)
+        patient.assert_detects_and_fixes("connections", "warn", "SET GLOBAL max_connections = 15", within=30)
 
         patient.has("replicas", "pass", "no replica")
         end = commits.binlog_end(reader)

@@ -101,11 +101,11 @@ def test_an_empty_variable_counts_as_not_set(tmp_path: Path) -> None:
 
 
 def test_passwords_are_masked_in_listed_settings_and_in_errors(tmp_path: Path) -> None:
-    loaded = read(tmp_path, PILLARBOX_DATABASE="mysql://u:geheim@h/d", PILLARBOX_BROKER="amqp://u:geheim@h")
-    assert "geheim" not in str(loaded.settings())
+    loaded = read(tmp_path, PILLARBOX_DATABASE="mysql://u:s3cret@h/d", PILLARBOX_BROKER="amqp://u:s3cret@h")
+    assert "s3cret" not in str(loaded.settings())
     with pytest.raises(ConfigError) as raised:
-        read(tmp_path, PILLARBOX_RELAY__BATCH="mysql://u:geheim@h/d")
-    assert "geheim" not in str(raised.value)
+        read(tmp_path, PILLARBOX_RELAY__BATCH="mysql://u:s3cret@h/d")
+    assert "s3cret" not in str(raised.value)
 
 
 def test_every_setting_can_be_given_in_the_environment(tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ QUERIES = ("--business", "SELECT event_id FROM orders", "--applied", "stock=SELE
 
 
 @dataclass
-class World:
+class Pipeline:
     """A shop, a broker and a consumer. The consumer's handler fails for the event whose ID is ``poison``."""
 
     inline: Inline
@@ -78,10 +78,10 @@ class World:
         with consumer.start(60):
             yield consumer
 
-    def wait_for_marks(self, count: int) -> None:
+    def wait_for_inbox_records(self, count: int) -> None:
         wait_until(lambda: self.shop.rows("SELECT COUNT(*) FROM inbox_event") == [(count,)], 60)
 
-    def mark_all(self) -> None:
+    def record_all_as_applied(self) -> None:
         """Write the inbox records and rows that a consumer would write for every published event."""
         sent = "FROM outbox_event e JOIN outbox_receipt r ON r.id = e.id"
         self.sql(
@@ -95,7 +95,7 @@ class World:
             condition = f"id = {row_id}" if table.startswith("outbox") else f"event_id = '{event_id}'"
             self.sql(f"DELETE FROM {table} WHERE {condition}")
 
-    def plant(self, clean: int) -> dict[str, str]:
+    def inject_inconsistencies(self, clean: int) -> dict[str, str]:
         """Inject the inconsistencies among ``clean`` healthy events. Return the affected event ID for each kind."""
         self.order(clean // 2)
         self.relay()
@@ -118,7 +118,7 @@ class World:
         self.relay()
         (injected["behind"],) = self.order(1)
         self.relay()
-        self.mark_all()
+        self.record_all_as_applied()
         for kind in ("lost", "not_applied", "behind", "in_doubt"):
             self.delete(injected[kind], "inbox_event", "reserved")
         self.delete(injected["ghost"], "outbox_receipt", "outbox_event", "orders")
@@ -129,7 +129,7 @@ class World:
         self.order(2)  # in flight
         return injected
 
-    def visible(self, injected: dict[str, str]) -> list[tuple[str, str]]:
+    def detectable(self, injected: dict[str, str]) -> list[tuple[str, str]]:
         """Return the inconsistencies that can be detected with this broker.
 
         A RabbitMQ queue cannot be read back, so a loss shows only at the consumer. NATS drops duplicates itself.
@@ -141,7 +141,7 @@ class World:
             (overrides.get(kind, kind), event_id) for kind, event_id in injected.items() if overrides.get(kind, kind)
         )
 
-    def lines(self, name: str) -> list[tuple[str, str]]:
+    def read_report(self, name: str) -> list[tuple[str, str]]:
         records = map(json.loads, (self.inline.folder / name).read_text().splitlines())
         return sorted((record["kind"], record["event_id"]) for record in records)
 
@@ -151,7 +151,7 @@ def _time_out(key: str) -> None:
 
 
 @contextmanager
-def open_world(request: pytest.FixtureRequest, inline: Inline, pair: str) -> Iterator[World]:
+def open_pipeline(request: pytest.FixtureRequest, inline: Inline, pair: str) -> Iterator[Pipeline]:
     database, kind = pair.split("+")
     broker = f"embedded:///{inline.folder / 'log.db'}" if kind == "embedded" else request.getfixturevalue(f"{kind}_url")
     topic = source = "orders"
@@ -166,9 +166,9 @@ def open_world(request: pytest.FixtureRequest, inline: Inline, pair: str) -> Ite
                 channel.exchange_declare(topic, "topic", durable=True)
                 channel.queue_declare(source, durable=True, arguments={"x-max-length": 1_000})
                 channel.queue_bind(source, topic, "#")
-        world = World(inline, Shop.made(request.getfixturevalue(f"{database}_url"), broker), topic, source)
-        stack.callback(world.engine.dispose)
-        yield world
+        pipeline = Pipeline(inline, Shop.made(request.getfixturevalue(f"{database}_url"), broker), topic, source)
+        stack.callback(pipeline.engine.dispose)
+        yield pipeline
 
 
 KAFKA = pytest.param("mysql+kafka", marks=[pytest.mark.services, pytest.mark.kafka])

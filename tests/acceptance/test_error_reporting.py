@@ -59,24 +59,24 @@ def test_invalid_database_url_is_rejected(cli: Cli) -> None:
     "url",
     [
         "nonsense",
-        "oracle://u:geheim@h/db",
-        "mysql+nosuch://u:geheim@h/db",
+        "oracle://u:s3cret@h/db",
+        "mysql+nosuch://u:s3cret@h/db",
         "mysql://h:x/db",
-        "mysql://u:p@ss:w/geheim@h/db",
+        "mysql://u:p@ss:w/s3cret@h/db",
     ],
 )
 def test_a_bad_database_url_is_refused_by_every_command(inline: Inline, command: list[str], url: str) -> None:
     result = inline.run(*command, env=with_database(url))
     assert result.code == 3
     result.says("error [PB-00", "fix: ")
-    assert "geheim" not in result.err
+    assert "s3cret" not in result.err
 
 
 def test_invalid_broker_url_is_rejected(cli: Cli, shop: Shop) -> None:
-    result = cli.run("relay", env=shop.env | {"PILLARBOX_BROKER": "ftp://u:geheim@h"})
+    result = cli.run("relay", env=shop.env | {"PILLARBOX_BROKER": "ftp://u:s3cret@h"})
     assert result.code == 3
     result.says("error [PB-002]", "'ftp'", "kafka")
-    assert "geheim" not in result.err
+    assert "s3cret" not in result.err
 
 
 @pytest.mark.parametrize("url", ["nonsense", "kafka://", "amqp://h:port", "embedded://"])
@@ -118,44 +118,44 @@ def test_missing_broker_client_error_shows_the_install_command(
 
 
 def test_unreachable_database_is_reported(cli: Cli) -> None:
-    result = cli.run("relay", "--until-empty", env=with_database(f"postgresql://u:geheim@{CLOSED_PORT}/db"))
+    result = cli.run("relay", "--until-empty", env=with_database(f"postgresql://u:s3cret@{CLOSED_PORT}/db"))
     assert result.code == 4
     result.says("error [PB-004]", CLOSED_PORT, "fix: ")
-    assert "geheim" not in result.err
+    assert "s3cret" not in result.err
 
 
 @pytest.mark.parametrize("command", NEEDS_DATABASE, ids=" ".join)
 @pytest.mark.parametrize("scheme", ["mysql", "postgresql"])
 def test_unreachable_database_is_reported_by_every_command(inline: Inline, command: list[str], scheme: str) -> None:
-    result = inline.run(*command, env=with_database(f"{scheme}://u:geheim@{CLOSED_PORT}/db"))
+    result = inline.run(*command, env=with_database(f"{scheme}://u:s3cret@{CLOSED_PORT}/db"))
     assert result.code == 4
     result.says("error [PB-004]", CLOSED_PORT, "fix: ")
-    assert "geheim" not in result.err
+    assert "s3cret" not in result.err
 
 
 @pytest.mark.parametrize("database_name", ["mysql", "postgres", "mariadb102"], indirect=True)
 def test_wrong_database_credentials_are_reported(cli: Cli, database_url: str) -> None:
-    wrong = make_url(database_url).set(username="nobody_here", password="geheim").render_as_string(hide_password=False)
+    wrong = make_url(database_url).set(username="nobody_here", password="s3cret").render_as_string(hide_password=False)
     result = cli.run("init", env=with_database(wrong))
     assert result.code == 6
     result.says("error [PB-008]", "fix: ")
-    assert "geheim" not in result.err
+    assert "s3cret" not in result.err
 
 
 def test_wrong_broker_password_stops_a_relay_that_runs_until_empty(cli: Cli, shop: Shop, rabbitmq_url: str) -> None:
     host = rabbitmq_url.split("@", 1)[1]
-    result = cli.run("relay", "--until-empty", env=shop.env | {"PILLARBOX_BROKER": f"amqp://guest:geheim@{host}"})
+    result = cli.run("relay", "--until-empty", env=shop.env | {"PILLARBOX_BROKER": f"amqp://guest:s3cret@{host}"})
     assert result.code == 6
     result.says("error [PB-008]", "fix: ")
-    assert "geheim" not in result.err
+    assert "s3cret" not in result.err
 
 
 @pytest.mark.parametrize(
     ("options", "code", "error"),
     [
-        (["--database", f"mysql://u:geheim@{CLOSED_PORT}/x"], 4, "PB-004"),
-        (["--broker", f"amqp://u:geheim@{CLOSED_PORT}"], 4, "PB-005"),
-        (["--broker", "ftp://u:geheim@h"], 3, "PB-002"),
+        (["--database", f"mysql://u:s3cret@{CLOSED_PORT}/x"], 4, "PB-004"),
+        (["--broker", f"amqp://u:s3cret@{CLOSED_PORT}"], 4, "PB-005"),
+        (["--broker", "ftp://u:s3cret@h"], 3, "PB-002"),
     ],
     ids=str,
 )
@@ -163,7 +163,7 @@ def test_demo_reports_errors_like_the_other_commands(cli: Cli, options: list[str
     result = cli.run("demo", "--only", "outbox", "--orders", "1", *options)
     assert result.code == code
     result.says(f"[{error}]", "fix: ")
-    assert "geheim" not in result.err
+    assert "s3cret" not in result.err
 
 
 # Tables -----------------------------------------------------------------------------------------------------------
