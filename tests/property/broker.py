@@ -92,7 +92,7 @@ class Broker:
 class FaultyPublisher:
     """One relay's publisher. After a message fails, later messages with its ordering key in that call are withheld."""
 
-    capabilities = PublisherCapabilities(scheme="dice", positions=True, headers=True)
+    capabilities = PublisherCapabilities(scheme="faulty", positions=True, headers=True)
 
     def __init__(self, broker: Broker, injector: FaultInjector, rates: FaultRates, random: Random) -> None:
         self._broker = broker

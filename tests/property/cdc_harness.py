@@ -116,5 +116,8 @@ class _ModeAwareTransaction(_SqlTransaction):
         self._mode = modes.POLLING
 
     def add(self, messages: Sequence[Message], more: Sequence[Destination]) -> None:
-        rows = [build_row(one, () if self._log_only else more, ordered=one.event_type != UNORDERED) for one in messages]
+        rows = [
+            build_row(message, () if self._log_only else more, ordered=message.event_type != UNORDERED)
+            for message in messages
+        ]
         self._mode = self._writer.write(ConnectionExecutor(self._connection), rows, self._mode)

@@ -24,14 +24,14 @@ from tests.waiting import wait_until
 
 def reject_event(harness: CdcHarness, number: int) -> None:
     harness.broker.answer = lambda message: (
-        Rejected("too ugly", permanent=True) if int(message.payload) == number else None
+        Rejected("invalid payload", permanent=True) if int(message.payload) == number else None
     )
 
 
 def replay_all(harness: CdcHarness) -> None:
     harness.broker.answer = None
     with harness.engine.begin() as connection:
-        replay(connection, RelayDeadLetterFilter(), by="test", reason="mended")
+        replay(connection, RelayDeadLetterFilter(), by="test", reason="fixed")
 
 
 @pytest.mark.parametrize("database_name", DATABASES, indirect=True)
@@ -58,7 +58,9 @@ def test_rejected_event_holds_only_its_own_key_until_it_is_replayed(harness: Cdc
     harness.add(1, "a")
     assert sorted(harness.drain()) == [1, 4, 5]
     assert harness.states() == {"SENT": 3, "DEAD": 1, "HELD": 2}
-    assert harness.sql("SELECT last_error FROM outbox_status WHERE status = 'DEAD'") == [("permanent: too ugly",)]
+    assert harness.sql("SELECT last_error FROM outbox_status WHERE status = 'DEAD'") == [
+        ("permanent: invalid payload",)
+    ]
 
     harness.add(1, "a")
     replay_all(harness)

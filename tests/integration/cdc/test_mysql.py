@@ -46,7 +46,7 @@ def test_relay_recovers_when_the_log_is_purged_or_reset_before_it_was_read(harne
 
 def test_different_log_file_with_the_same_name_is_not_read(harness: CdcHarness) -> None:
     harness.add(2)
-    harness.sql("UPDATE outbox_log SET log_position = JSON_SET(log_position, '$.born', 1)")
+    harness.sql("UPDATE outbox_log SET log_position = JSON_SET(log_position, '$.file_created_at', 1)")
 
     assert_loss_is_reported_and_recovered(harness, "not the file that was read")
 

@@ -113,12 +113,12 @@ def test_event_is_not_published_while_its_commit_waits_for_a_standby(
 def test_another_client_on_the_slot_is_reported_and_not_disconnected(harness: CdcHarness) -> None:
     harness.add()
     with psycopg.connect(
-        harness.url.replace("+psycopg", ""), replication="database", application_name="stranger", autocommit=True
+        harness.url.replace("+psycopg", ""), replication="database", application_name="other_client", autocommit=True
     ) as other:
         options = f"(proto_version '1', publication_names '{harness.slot}')"
         other.pgconn.exec_(f"START_REPLICATION SLOT {harness.slot} LOGICAL 0/0 {options}".encode())
         with harness.relay().started():
-            wait_until(lambda: "(stranger)" in findings(harness).get("log-unreadable", ""))
+            wait_until(lambda: "(other_client)" in findings(harness).get("log-unreadable", ""))
             other.close()
             wait_until(lambda: harness.arrived == [1])
 

@@ -166,7 +166,7 @@ def test_archive_table_receives_every_pruned_event_with_its_deliveries(outbox: S
 def test_archive_function_receives_every_event_before_it_is_pruned(outbox: SqlOutbox, engine: Engine) -> None:
     specs = [*random_events(100, 6), EventSpec(["SENT"], [1])]
     insert_events(outbox, specs)
-    prunable = {one.number: one for one in specs if one.is_prunable(7, 30)}
+    prunable = {delivery.number: delivery for delivery in specs if delivery.is_prunable(7, 30)}
     archived: list[ArchivedEvent] = []
 
     def archive(rows: list[ArchivedEvent]) -> None:

@@ -48,7 +48,7 @@ def test_liveness_tracker_reports_how_long_the_loop_has_stalled() -> None:
         assert tracker.health(broker_reachable=True).ready
         clock.advance(55)
         health = tracker.health(broker_reachable=True)
-        assert (health.live, health.ready) == (True, False), "a frozen server is no reason to restart"
+        assert (health.live, health.ready) == (True, False), "a frozen database must not cause a restart"
         clock.advance(2)
         health = tracker.health(broker_reachable=True)
     assert not health.live

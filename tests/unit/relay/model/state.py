@@ -35,7 +35,7 @@ class Relay(NamedTuple):
 class State(NamedTuple):
     """The state of the whole system."""
 
-    # writers
+    # the writers
     todo: str  # the keys of the events that are not written yet
     keys: str  # the key of each event ID that has been assigned
     open: int  # the events in uncommitted transactions
