@@ -57,9 +57,7 @@ class TestEmbedded(ConsumerConformance):
         yield engine
         engine.dispose()
 
-    def test_a_source_that_does_not_exist_is_named_at_the_start(
-        self, harness: ConsumerHarness, under_test: Embedded
-    ) -> None:
+    def test_missing_source_is_reported_at_startup(self, harness: ConsumerHarness, under_test: Embedded) -> None:
         """The embedded log creates it instead."""
         consumer = harness.consumer_of_things(sources=["not-there-yet"])
         with consumer.start() as running:

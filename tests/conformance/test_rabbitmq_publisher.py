@@ -59,8 +59,8 @@ class TestRabbitMQ(PublisherConformance):
 
 class TestRabbitMQ4(PublisherConformance):
     # Bulk takes time, and is the client's affair and not the broker's.
-    test_all_arrive_once_and_each_key_in_the_order_of_the_list = None  # type: ignore[assignment]
-    test_a_batch_larger_than_any_window_keeps_its_order = None  # type: ignore[assignment]
+    test_messages_arrive_once_and_in_order_for_each_key = None  # type: ignore[assignment]
+    test_very_large_batch_keeps_its_order = None  # type: ignore[assignment]
     test_threads_may_share_a_publisher = None  # type: ignore[assignment]
 
     @pytest.fixture

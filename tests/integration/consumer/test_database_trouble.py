@@ -196,7 +196,7 @@ def test_a_transaction_that_the_server_undid_is_never_taken_for_applied(behind: 
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
     assert behind.harness.notes() == ["first", "second"]
-    assert behind.harness.marks(consumer) == consumer.stats.applied == 1
+    assert behind.harness.inbox_count(consumer) == consumer.stats.applied == 1
 
 
 def test_a_commit_whose_answer_was_lost_is_found_done_by_its_mark(behind: BehindProxy) -> None:
@@ -343,7 +343,11 @@ def test_a_handler_that_would_end_the_transaction_takes_no_neighbour_of_its_batc
     harness.send(*[harness.message(n) for n in range(3)])
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 3)
-    assert (sorted(harness.notes()), harness.marks(consumer), len(harness.dead(consumer))) == (["0", "2"], 2, 1)
+    assert (sorted(harness.notes()), harness.inbox_count(consumer), len(harness.dead_letters(consumer))) == (
+        ["0", "2"],
+        2,
+        1,
+    )
 
 
 def test_a_commit_that_could_not_be_refused_is_noticed(direct: Engine) -> None:
@@ -360,10 +364,10 @@ def test_a_commit_that_could_not_be_refused_is_noticed(direct: Engine) -> None:
     harness.send(harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    (dead,) = harness.dead(consumer)
+    (dead,) = harness.dead_letters(consumer)
     assert "PB-043" in dead.headers["deadLetterReason"]
     assert "may have been committed" in dead.headers["deadLetterReason"]
-    assert (dead.headers["deadLetterAttempts"], harness.notes(), harness.marks(consumer)) == ("1", ["before"], 0)
+    assert (dead.headers["deadLetterAttempts"], harness.notes(), harness.inbox_count(consumer)) == ("1", ["before"], 0)
 
 
 def test_an_engine_in_autocommit_is_used_in_transactions_or_refused(direct: Engine, sqlite_url: str) -> None:

@@ -45,7 +45,7 @@ def test_a_statement_that_takes_too_long_is_cancelled_and_the_event_tried_again(
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
     assert tries[1] - tries[0] < 10
-    assert (len(harness.effects()), harness.marks(consumer)) == (1, 1)
+    assert (len(harness.effects()), harness.inbox_count(consumer)) == (1, 1)
     assert (consumer.stats.timeouts, consumer.stats.retried, consumer.stats.database_unavailable) == (1, 1, 0)
 
 
@@ -89,7 +89,7 @@ def test_a_handler_that_cannot_be_interrupted_keeps_its_event_to_itself_until_it
     harness.send(message, message, message)
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 3, 20)
-    assert (most[0], len(harness.effects()), harness.marks(consumer)) == (1, 1, 1)
+    assert (most[0], len(harness.effects()), harness.inbox_count(consumer)) == (1, 1, 1)
     assert consumer.stats.timeouts == 1
 
 

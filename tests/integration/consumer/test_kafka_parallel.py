@@ -97,5 +97,5 @@ def test_a_handler_that_works_while_its_partition_moves_may_finish_and_is_not_ac
             go_on.set()
             two.wait_until(lambda: len(harness.effects()) == 30, WAIT)
     assert len(set(harness.effects())) == 30
-    assert harness.marks(first) == 30
+    assert harness.inbox_count(first) == 30
     assert sorted(event_id for event_id in harness.effects() if event_id in handled)  # those that finished stand

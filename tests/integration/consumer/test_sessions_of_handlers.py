@@ -57,7 +57,7 @@ def test_a_handler_gets_a_session_of_the_class_that_it_names(direct: Engine) -> 
     harness.send(harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    assert (consumer.stats.applied, len(harness.effects()), harness.marks(consumer)) == (1, 1, 1)
+    assert (consumer.stats.applied, len(harness.effects()), harness.inbox_count(consumer)) == (1, 1, 1)
 
 
 @pytest.mark.parametrize("direct", ["postgres"], indirect=True)

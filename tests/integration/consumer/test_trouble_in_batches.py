@@ -43,7 +43,7 @@ def test_the_database_away_in_the_middle_of_a_batch_charges_nobody_and_applies_a
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 12, 20)
     assert sorted(map(int, behind.harness.notes())) == list(range(12))
-    assert (behind.harness.marks(consumer), consumer.stats.dead, consumer.stats.applied) == (12, 0, 12)
+    assert (behind.harness.inbox_count(consumer), consumer.stats.dead, consumer.stats.applied) == (12, 0, 12)
 
 
 def test_a_batch_whose_commit_had_no_answer_is_found_done_by_its_marks(behind: BehindProxy) -> None:
@@ -118,6 +118,6 @@ def test_a_deadlock_in_handlers_of_workers_is_tried_again_as_a_whole(behind: Beh
         harness.send(harness.message(2, key="b"))
         running.wait_until(lambda: consumer.stats.acknowledged == 2, 30)
     assert sorted(note for note in harness.notes() if note in ("a", "b")) != []
-    assert (len(harness.effects()), harness.marks(consumer)) == (4, 2)
+    assert (len(harness.effects()), harness.inbox_count(consumer)) == (4, 2)
     assert consumer.stats.retried >= 1
     assert consumer.stats.dead == 0

@@ -108,7 +108,7 @@ def test_renewal_and_settlement_both_prolong_the_lease(outbox: MemoryOutbox, clo
     assert (state.owner, state.free, state.free_in) == ("a", False, 1.0)
 
 
-def test_a_released_partition_is_free_at_once_and_no_crash(outbox: MemoryOutbox) -> None:
+def test_released_partition_is_free_immediately_and_counts_no_crash(outbox: MemoryOutbox) -> None:
     outbox.add([message(1)])
     first, second = entered(outbox), entered(outbox, "b")
     first.release([going_on(acquired(first).lease, in_flight_max_id=1)])

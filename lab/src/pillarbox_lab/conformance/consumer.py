@@ -1,16 +1,20 @@
-"""The contract of a consumer and its source: each event's effect once, acknowledged only after its commit.
+"""The conformance suite for consuming from a broker.
 
-Subclass :class:`ConsumerConformance` in a test module and give it two fixtures::
+It checks that each event is applied exactly once, and that its message is acknowledged only after the commit.
+
+Subclass `ConsumerConformance` in a test module and define two fixtures::
 
     class TestMyBroker(ConsumerConformance):
         @pytest.fixture
         def under_test(self) -> BrokerUnderTest: ...
 
         @pytest.fixture
-        def database(self) -> Engine: ...  # a database with the inbox table (pillarbox init --part inbox)
+        def database(self) -> Engine: ...  # must have the inbox table (pillarbox init --part inbox)
 
-The suite makes two tables of its own in the database, ``conformance_effect`` and ``conformance_only_once``. The halves
-can be run alone: ``DeliveryConformance`` for another broker, ``TransactionConformance`` for another database.
+The suite creates the tables `conformance_effect` and `conformance_only_once` in the database.
+
+To test only a new broker, subclass `DeliveryConformance`. To test only a new database, subclass
+`TransactionConformance`. The other `consumer_*` modules contain further suites that take the same fixtures.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from pillarbox_lab.conformance.consumer_transactions import TransactionConforman
 
 
 class ConsumerConformance(DeliveryConformance, TransactionConformance):
-    """What a broker and a database must do together."""
+    """All delivery and transaction tests, run against one broker and one database."""
 
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""Many events in one transaction: together where nothing fails, each alone where something does."""
+"""Conformance tests for batches: events share a transaction, and are retried individually if it fails."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from pillarbox_lab.conformance.consumer_harness import (
 
 
 class BatchConformance:
-    """Needs the fixtures of :class:`~.consumer.ConsumerConformance`."""
+    """Batch tests that depend on the broker. Requires the `under_test` and `database` fixtures."""
 
     @pytest.fixture
     def harness(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerHarness:
-        """The broker, the database and a source of this test's own."""
+        """Return a harness with a new, empty topic or queue."""
         return ConsumerHarness(under_test, database)
 
-    def test_many_events_share_a_transaction_and_are_handed_over_together(self, harness: ConsumerHarness) -> None:
+    def test_batch_handler_receives_many_events_in_one_transaction(self, harness: ConsumerHarness) -> None:
         consumer, sizes = harness.consumer(batch=50), list[int]()
 
         @consumer.on_batch("thing.happened")
@@ -46,13 +46,13 @@ class BatchConformance:
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 100, WAIT)
         harness.assert_all_acknowledged(consumer)
-        assert sum(sizes) == harness.marks(consumer) == consumer.stats.applied == 100
+        assert sum(sizes) == harness.inbox_count(consumer) == consumer.stats.applied == 100
         assert 10 < max(sizes) <= 50
         for k in range(7):
-            own = [int(note) for note in harness.notes() if int(note) % 7 == k]
-            assert own == list(range(k, 100, 7))
+            applied = [int(note) for note in harness.notes() if int(note) % 7 == k]
+            assert applied == list(range(k, 100, 7))
 
-    def test_handlers_of_single_events_share_the_transaction_of_their_batch(self, harness: ConsumerHarness) -> None:
+    def test_single_event_handlers_share_the_transaction_of_their_batch(self, harness: ConsumerHarness) -> None:
         consumer, sessions = harness.consumer(batch=20), list[Session]()
 
         @consumer.on("thing.happened")
@@ -66,7 +66,9 @@ class BatchConformance:
         assert harness.notes() == [str(n) for n in range(20)]
         assert len({id(session) for session in sessions}) < 20
 
-    def test_one_bad_event_fails_its_batch_once_and_is_tried_alone_from_then_on(self, harness: ConsumerHarness) -> None:
+    def test_failing_event_fails_its_batch_once_and_is_then_retried_individually(
+        self, harness: ConsumerHarness
+    ) -> None:
         consumer, calls = harness.consumer(batch=20), Counter[int]()
 
         @consumer.on("thing.happened")
@@ -81,14 +83,14 @@ class BatchConformance:
             running.wait_until(lambda: consumer.stats.acknowledged == 10, WAIT)
         harness.assert_all_acknowledged(consumer)
         assert sorted(harness.notes()) == [str(n) for n in range(10) if n != 5]
-        (dead,) = harness.dead(consumer)
+        (dead,) = harness.dead_letters(consumer)
         assert dead.headers[dead_letters.ATTEMPTS] == "3"
-        assert harness.marks(consumer) == consumer.stats.applied == 9
+        assert harness.inbox_count(consumer) == consumer.stats.applied == 9
         assert consumer.stats.batches_split <= 1
         assert calls.pop(5) == 3 + consumer.stats.batches_split
         assert max(calls.values()) <= 1 + consumer.stats.batches_split
 
-    def test_the_events_behind_a_failing_one_of_their_key_wait_for_it(self, harness: ConsumerHarness) -> None:
+    def test_later_events_of_a_key_wait_for_a_failing_event(self, harness: ConsumerHarness) -> None:
         consumer, failed = harness.consumer(batch=20), list[int]()
 
         @consumer.on("thing.happened")
@@ -106,9 +108,9 @@ class BatchConformance:
             by_key[note.split()[0]].append(note.split()[1])
         assert by_key == {"even": list("02468"), "odd": list("13579")}
 
-    def test_a_copy_in_the_same_batch_and_one_in_a_later_batch_are_duplicates(self, harness: ConsumerHarness) -> None:
-        consumer, one = harness.consumer_of_things(batch=10), harness.message(1)
-        harness.send(one, harness.message(2), one, harness.message(3), *[one] * 97)
+    def test_duplicates_are_detected_within_a_batch_and_across_batches(self, harness: ConsumerHarness) -> None:
+        consumer, repeated = harness.consumer_of_things(batch=10), harness.message(1)
+        harness.send(repeated, harness.message(2), repeated, harness.message(3), *[repeated] * 97)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 101, WAIT)
         harness.assert_all_acknowledged(consumer)
@@ -137,7 +139,7 @@ class BatchConformance:
         for k in range(3):
             assert [int(note[3:]) for note in harness.notes() if note.startswith(f"k{k}")] == list(range(k, 40, 3))
 
-    def test_what_cannot_be_decoded_does_not_fail_the_batch_it_came_with(self, harness: ConsumerHarness) -> None:
+    def test_undecodable_message_does_not_fail_its_batch(self, harness: ConsumerHarness) -> None:
         consumer = harness.consumer_of_things(batch=10, on_unknown_type="skip")
         harness.send(
             harness.message(1), harness.message(payload=b"{"), harness.message(event_type="other"), harness.message(4)
@@ -148,12 +150,12 @@ class BatchConformance:
         assert (consumer.stats.dead, consumer.stats.unhandled, consumer.stats.batches_split) == (1, 1, 0)
 
     @pytest.mark.parametrize("point", ["consumer.after-handler", "consumer.after-commit"])
-    def test_a_crash_applies_a_batch_once_all_of_it_or_nothing(self, harness: ConsumerHarness, point: str) -> None:
+    def test_batch_is_applied_atomically_and_once_despite_a_crash(self, harness: ConsumerHarness, point: str) -> None:
         consumer = harness.consumer_of_things(batch=10)
         harness.send(*[harness.message(n) for n in range(5)])
         with crash_at(point), pytest.raises(Crash), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
-        assert len(harness.effects()) == harness.marks(consumer)
+        assert len(harness.effects()) == harness.inbox_count(consumer)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
         harness.assert_all_acknowledged(consumer)
@@ -161,16 +163,14 @@ class BatchConformance:
 
 
 class BatchTransactionConformance:
-    """The part that databases keep. Needs the same fixtures."""
+    """Batch tests that depend on the database. Requires the `under_test` and `database` fixtures."""
 
     @pytest.fixture
     def harness(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerHarness:
-        """The broker, the database and a source of this test's own."""
+        """Return a harness with a new, empty topic or queue."""
         return ConsumerHarness(under_test, database)
 
-    def test_one_of_many_that_fails_leaves_nothing_of_itself_and_all_of_the_others(
-        self, harness: ConsumerHarness
-    ) -> None:
+    def test_failing_event_is_rolled_back_and_the_rest_of_its_batch_is_applied(self, harness: ConsumerHarness) -> None:
         consumer = harness.consumer(batch=20)
 
         @consumer.on_batch("thing.happened")
@@ -180,15 +180,15 @@ class BatchTransactionConformance:
             if any(event.payload.n == 3 for event in events):
                 raise ValueError("never")
 
-        known = harness.message(0)
-        harness.send(known, *[harness.message(n, key=f"k{n}") for n in range(1, 8)], known)
+        repeated = harness.message(0)
+        harness.send(repeated, *[harness.message(n, key=f"k{n}") for n in range(1, 8)], repeated)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 9, WAIT)
         assert sorted(harness.notes()) == list("0124567")
-        assert (harness.marks(consumer), consumer.stats.dead, consumer.stats.duplicates) == (7, 1, 1)
+        assert (harness.inbox_count(consumer), consumer.stats.dead, consumer.stats.duplicates) == (7, 1, 1)
 
     @pytest.mark.parametrize("ending", ["commit", "rollback", "close"])
-    def test_a_handler_that_ends_the_transaction_of_a_batch_is_refused_and_singled_out(
+    def test_only_the_event_whose_handler_ends_the_batch_transaction_is_dead_lettered(
         self, harness: ConsumerHarness, ending: str
     ) -> None:
         consumer = harness.consumer(batch=20)
@@ -202,13 +202,13 @@ class BatchTransactionConformance:
         harness.send(*[harness.message(n, key=f"k{n}") for n in range(5)])
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
-        (dead,) = harness.dead(consumer)
+        (dead,) = harness.dead_letters(consumer)
         assert "HandlerEndedTransactionError: [PB-043]" in dead.headers[dead_letters.REASON]
         assert sorted(harness.notes()) == list("0134")
-        assert harness.marks(consumer) == 4
+        assert harness.inbox_count(consumer) == 4
 
-    def test_an_error_swallowed_by_one_handler_of_a_batch_loses_no_event(self, harness: ConsumerHarness) -> None:
-        """PostgreSQL has undone the whole batch by then, and answers COMMIT by a rollback without a word."""
+    def test_database_error_swallowed_by_a_handler_in_a_batch_loses_no_event(self, harness: ConsumerHarness) -> None:
+        """After a failed statement, PostgreSQL aborts the transaction and silently turns COMMIT into a rollback."""
         consumer = harness.consumer(batch=20)
 
         @consumer.on("thing.happened")
@@ -222,4 +222,4 @@ class BatchTransactionConformance:
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
         assert (consumer.stats.applied, consumer.stats.dead) in {(5, 0), (4, 1)}
-        assert len(harness.effects()) == harness.marks(consumer) == consumer.stats.applied
+        assert len(harness.effects()) == harness.inbox_count(consumer) == consumer.stats.applied

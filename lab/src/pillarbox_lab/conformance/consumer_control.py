@@ -1,4 +1,4 @@
-"""Handlers that hang, and consumers that pause or stop: what is interrupted, what waits, and what comes again."""
+"""Conformance tests for handler timeouts and for pausing and stopping a consumer."""
 
 from __future__ import annotations
 
@@ -15,68 +15,68 @@ from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, Co
 
 
 class ControlConformance:
-    """Needs the fixtures of :class:`~.consumer.ConsumerConformance`."""
+    """Timeout, pause and shutdown tests. Requires the `under_test` and `database` fixtures."""
 
     @pytest.fixture
     def harness(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerHarness:
-        """The broker, the database and a source of this test's own."""
+        """Return a harness with a new, empty topic or queue."""
         return ConsumerHarness(under_test, database)
 
     @pytest.mark.parametrize("workers", [1, 2])
-    def test_a_handler_that_hangs_is_reported_with_its_stack_interrupted_and_tried_again(
+    def test_hanging_handler_is_logged_with_its_stack_then_interrupted_and_retried(
         self, harness: ConsumerHarness, workers: int, caplog: pytest.LogCaptureFixture
     ) -> None:
-        consumer, tries = harness.consumer(workers=workers, handler_timeout=0.3), list[int]()
+        consumer, attempts = harness.consumer(workers=workers, handler_timeout=0.3), list[int]()
 
         @consumer.on("thing.happened")
         def handle_and_hang(event: Received[Thing], session: Session) -> None:
             write_effect(session, event.id, str(event.payload.n))
-            tries.append(event.payload.n)
-            until = time.monotonic() + WAIT
-            while event.payload.n == 1 and tries.count(1) == 1 and time.monotonic() < until:
+            attempts.append(event.payload.n)
+            deadline = time.monotonic() + WAIT
+            while event.payload.n == 1 and attempts.count(1) == 1 and time.monotonic() < deadline:
                 time.sleep(0.001)
 
         harness.send(harness.message(1), harness.message(2))
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
         harness.assert_all_acknowledged(consumer)
-        assert (tries, harness.notes()) == ([1, 1, 2], ["1", "2"])
+        assert (attempts, harness.notes()) == ([1, 1, 2], ["1", "2"])
         assert (consumer.stats.timeouts, consumer.stats.retried) == (1, 1)
         (report,) = [record.getMessage() for record in caplog.records if "timed out" in record.getMessage()]
         assert "in handle_and_hang" in report
         assert "time.sleep(0.001)" in report
 
-    def test_an_event_whose_handler_always_hangs_is_set_aside(self, harness: ConsumerHarness) -> None:
+    def test_event_is_dead_lettered_if_its_handler_always_hangs(self, harness: ConsumerHarness) -> None:
         consumer = harness.consumer(handler_timeout=0.2)
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
             write_effect(session, event.id, str(event.payload.n))
-            until = time.monotonic() + WAIT
-            while event.payload.n == 1 and time.monotonic() < until:
+            deadline = time.monotonic() + WAIT
+            while event.payload.n == 1 and time.monotonic() < deadline:
                 time.sleep(0.001)
 
         harness.send(harness.message(1), harness.message(2))
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
-        (dead,) = harness.dead(consumer)
+        (dead,) = harness.dead_letters(consumer)
         assert "HandlerTimeoutError: [PB-049]" in dead.headers[dead_letters.REASON]
         assert (harness.notes(), consumer.stats.timeouts) == (["2"], 3)
 
-    def test_a_paused_consumer_begins_nothing_and_goes_on_where_it_was(self, harness: ConsumerHarness) -> None:
-        consumer, entered, go_on = harness.consumer(), threading.Event(), threading.Event()
+    def test_paused_consumer_starts_no_handler_and_resumes_where_it_stopped(self, harness: ConsumerHarness) -> None:
+        consumer, entered, proceed = harness.consumer(), threading.Event(), threading.Event()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
             write_effect(session, event.id, str(event.payload.n))
             entered.set()
-            assert go_on.wait(WAIT)
+            assert proceed.wait(WAIT)
 
         harness.send(*[harness.message(n) for n in range(3)])
         with consumer.start() as running:
             assert entered.wait(WAIT)
             consumer.pause()
-            go_on.set()
+            proceed.set()
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
             harness.send(harness.message(3))
             with pytest.raises(TimeoutError):
@@ -96,7 +96,7 @@ class ControlConformance:
             running.wait_until(lambda: consumer.stats.received, 0.3)
         assert harness.effects() == []
 
-    def test_workers_that_outlast_the_drain_deadline_are_interrupted_and_their_events_come_again(
+    def test_handlers_exceeding_the_shutdown_timeout_are_interrupted_and_their_events_redelivered(
         self, harness: ConsumerHarness
     ) -> None:
         consumer, entered, hang = harness.consumer(workers=2, shutdown_timeout=0.3), threading.Event(), [True]
@@ -105,8 +105,8 @@ class ControlConformance:
         def handle(event: Received[Thing], session: Session) -> None:
             write_effect(session, event.id)
             entered.set()
-            until = time.monotonic() + WAIT
-            while hang and time.monotonic() < until:
+            deadline = time.monotonic() + WAIT
+            while hang and time.monotonic() < deadline:
                 time.sleep(0.001)
 
         harness.send(harness.message())
@@ -114,16 +114,16 @@ class ControlConformance:
         assert entered.wait(WAIT)
         with pytest.raises(TimeoutError, match="is still running"):
             running.stop()
-        until = time.monotonic() + WAIT
-        while running.alive and time.monotonic() < until:
+        deadline = time.monotonic() + WAIT
+        while running.alive and time.monotonic() < deadline:
             time.sleep(0.01)
-        assert (running.alive, harness.effects(), harness.marks(consumer), consumer.stats.acknowledged) == (
+        assert (running.alive, harness.effects(), harness.inbox_count(consumer), consumer.stats.acknowledged) == (
             False,
             [],
             0,
             0,
         )
         hang.clear()
-        with consumer.start() as again:
-            again.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+        with consumer.start() as restarted:
+            restarted.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
         assert len(harness.effects()) == 1

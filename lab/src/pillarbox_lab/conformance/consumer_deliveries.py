@@ -1,4 +1,4 @@
-"""Deliveries, acknowledgements and dead letters: what brokers keep of the consumer's contract."""
+"""Conformance tests for the broker's part in consuming: delivery, acknowledgment and dead-lettering."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from pillarbox_lab.conformance.consumer_harness import (
 
 
 class DeliveryConformance:
-    """Needs the fixtures ``under_test`` and ``database`` of :class:`~.consumer.ConsumerConformance`."""
+    """Consumer tests that depend on the broker. Requires the `under_test` and `database` fixtures."""
 
     @pytest.fixture
     def harness(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerHarness:
-        """The broker, the database and a source of this test's own."""
+        """Return a harness with a new, empty topic or queue."""
         return ConsumerHarness(under_test, database)
 
-    # Once ------------------------------------------------------------------------------------------------------------
+    # Applying each event once
 
-    def test_an_event_is_applied_and_everything_it_carries_arrives(self, harness: ConsumerHarness) -> None:
+    def test_handler_receives_every_field_of_the_event(self, harness: ConsumerHarness) -> None:
         consumer, seen = harness.consumer(), list[Received[Thing]]()
 
         @consumer.on("thing.happened")
@@ -53,9 +53,9 @@ class DeliveryConformance:
         assert event.headers == {"trace": "ünï-☃", "empty": ""}
         assert (event.content_type, event.source) == ("application/json", harness.source)
         assert harness.effects() == [message.event_id]
-        assert harness.marks(consumer) == 1
+        assert harness.inbox_count(consumer) == 1
 
-    def test_raw_bytes_arrive_untouched(self, harness: ConsumerHarness) -> None:
+    def test_raw_bytes_arrive_unchanged(self, harness: ConsumerHarness) -> None:
         consumer, seen = harness.consumer(), list[bytes]()
 
         @consumer.on("thing.happened")
@@ -70,7 +70,7 @@ class DeliveryConformance:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
         assert sorted(seen) == [b"", body]
 
-    def test_an_event_delivered_again_is_not_applied_again(self, harness: ConsumerHarness) -> None:
+    def test_redelivered_event_is_not_applied_again(self, harness: ConsumerHarness) -> None:
         consumer, message = harness.consumer_of_things(), harness.message(1)
         harness.send(message, message, harness.message(2), message)
         with consumer.start() as running:
@@ -80,7 +80,7 @@ class DeliveryConformance:
         assert (consumer.stats.applied, consumer.stats.duplicates) == (2, 2)
 
     def test_each_consumer_name_applies_every_event(self, harness: ConsumerHarness) -> None:
-        harness.need("broadcast")
+        harness.require("broadcast")
         first, second = harness.consumer_of_things(), harness.consumer_of_things()
         message = harness.message()
         harness.send(message)
@@ -95,18 +95,20 @@ class DeliveryConformance:
         def handle(event: Received[Thing]) -> None:
             applied[event.key].append(event.payload.n)
             if event.payload.n == 3 and len(applied[event.key]) == 4:
-                raise ConnectionError("a passing failure must not let the next one overtake")
+                raise ConnectionError("a transient failure must not reorder the events of a key")
 
         harness.send(*[harness.message(n, key=f"k{n % 3}") for n in range(30)])
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 30, WAIT)
-        firsts = {key: list(dict.fromkeys(seen)) for key, seen in applied.items()}
-        assert firsts == {key: sorted(seen) for key, seen in firsts.items()}
-        assert sum(len(seen) for seen in firsts.values()) == 30
+        first_attempts = {key: list(dict.fromkeys(seen)) for key, seen in applied.items()}
+        assert first_attempts == {key: sorted(seen) for key, seen in first_attempts.items()}
+        assert sum(len(seen) for seen in first_attempts.values()) == 30
 
-    # Setting aside ---------------------------------------------------------------------------------------------------
+    # Dead-lettering
 
-    def test_a_poison_message_is_set_aside_with_its_reason_and_the_rest_goes_on(self, harness: ConsumerHarness) -> None:
+    def test_poison_message_is_dead_lettered_with_its_reason_and_later_events_are_applied(
+        self, harness: ConsumerHarness
+    ) -> None:
         consumer = harness.consumer()
 
         @consumer.on("thing.happened")
@@ -121,7 +123,7 @@ class DeliveryConformance:
             running.wait_until(lambda: consumer.stats.acknowledged == 3, WAIT)
         harness.assert_all_acknowledged(consumer)
         assert harness.notes() == ["1", "3"]
-        (dead,) = harness.dead(consumer)
+        (dead,) = harness.dead_letters(consumer)
         assert (dead.body, dead.key) == (poison.payload, poison.key)
         assert (dead.headers["id"], dead.headers["eventType"]) == (poison.event_id, poison.event_type)
         assert dead.headers["trace"] == "t-1"
@@ -133,7 +135,7 @@ class DeliveryConformance:
         assert datetime.fromisoformat(dead.headers[dead_letters.AT]).utcoffset() is not None
         assert (consumer.stats.applied, consumer.stats.dead, consumer.stats.retried) == (2, 1, 2)
 
-    def test_what_cannot_be_decoded_is_set_aside_at_once(self, harness: ConsumerHarness) -> None:
+    def test_undecodable_message_is_dead_lettered_without_retries(self, harness: ConsumerHarness) -> None:
         consumer = harness.consumer_of_things()
         harness.under_test.send_foreign(harness.source, b"\x00\xffhello")
         harness.send(
@@ -145,11 +147,11 @@ class DeliveryConformance:
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
         harness.assert_all_acknowledged(consumer)
-        dead = harness.dead(consumer, at_least=4)
+        dead = harness.dead_letters(consumer, at_least=4)
         assert len(dead) == 4
         assert {letter.headers[dead_letters.ATTEMPTS] for letter in dead} == {"1"}
         assert all("PB-016" in letter.headers[dead_letters.REASON] for letter in dead)
-        assert b"\x00\xffhello" in {one.body for one in dead}
+        assert b"\x00\xffhello" in {letter.body for letter in dead}
         assert harness.notes() == ["7"]
         assert consumer.stats.retried == 0
 
@@ -160,11 +162,11 @@ class DeliveryConformance:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
         harness.assert_all_acknowledged(consumer)
         assert (consumer.stats.unhandled, consumer.stats.applied, consumer.stats.dead) == (1, 1, 0)
-        assert harness.marks(consumer) == 1
+        assert harness.inbox_count(consumer) == 1
 
-    # Crashes and stops -----------------------------------------------------------------------------------------------
+    # Crashes and shutdown
 
-    def test_a_crash_between_commit_and_acknowledgement_delivers_again_and_applies_once(
+    def test_event_is_redelivered_but_not_reapplied_after_a_crash_between_commit_and_acknowledgment(
         self, harness: ConsumerHarness
     ) -> None:
         consumer, message = harness.consumer_of_things(), harness.message()
@@ -179,12 +181,14 @@ class DeliveryConformance:
         assert (consumer.stats.applied, consumer.stats.duplicates) == (1, 1)
         assert harness.effects() == [message.event_id]
 
-    def test_a_crash_before_the_commit_leaves_nothing_and_the_event_comes_again(self, harness: ConsumerHarness) -> None:
+    def test_event_is_rolled_back_and_redelivered_after_a_crash_before_the_commit(
+        self, harness: ConsumerHarness
+    ) -> None:
         consumer, message = harness.consumer_of_things(), harness.message()
         harness.send(message)
         with crash_at("consumer.after-handler"), pytest.raises(Crash), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
-        assert (harness.effects(), harness.marks(consumer)) == ([], 0)
+        assert (harness.effects(), harness.inbox_count(consumer)) == ([], 0)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
         assert harness.effects() == [message.event_id]
@@ -192,21 +196,21 @@ class DeliveryConformance:
     def test_a_stop_finishes_the_event_in_progress_and_acknowledges_nothing_else(
         self, harness: ConsumerHarness
     ) -> None:
-        """C001: what was fetched and not handled is delivered again at once, in order."""
-        consumer, entered, go_on = harness.consumer(), threading.Event(), threading.Event()
+        """Messages that were fetched but not handled are redelivered immediately and in order."""
+        consumer, entered, proceed = harness.consumer(), threading.Event(), threading.Event()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
             write_effect(session, event.id, str(event.payload.n))
             if event.payload.n == 2:
                 entered.set()
-                assert go_on.wait(WAIT)
+                assert proceed.wait(WAIT)
 
         harness.send(*[harness.message(n) for n in range(6)])
         with consumer.start():
             assert entered.wait(WAIT)
             consumer.stop()
-            go_on.set()
+            proceed.set()
         assert harness.notes() == ["0", "1", "2"]
         assert consumer.stats.acknowledged == 3
         with consumer.start() as running:
@@ -214,10 +218,10 @@ class DeliveryConformance:
         assert harness.notes() == ["0", "1", "2", "3", "4", "5"]
         assert consumer.stats.duplicates == 0
 
-    # Starting --------------------------------------------------------------------------------------------------------
+    # Startup
 
-    def test_a_source_that_does_not_exist_is_named_at_the_start(self, harness: ConsumerHarness) -> None:
-        harness.need("missing_sources")
+    def test_missing_source_is_reported_at_startup(self, harness: ConsumerHarness) -> None:
+        harness.require("missing_sources")
         consumer = harness.consumer(sources=["no-such-source-here"])
         consumer.on("thing.happened")(_ignore)
         with pytest.raises(SourceMissingError, match=r"PB-042.*no-such-source-here"):

@@ -1,4 +1,4 @@
-"""What the consumer suite is given: a broker that it can publish to and look into, and a database."""
+"""The broker interface that the consumer suites require, and the helpers that they share."""
 
 from __future__ import annotations
 
@@ -24,16 +24,24 @@ from pillarbox.retry import RetryPolicy
 
 
 class ConsumerCapabilities(NamedTuple):
-    """What a broker's source declares; a test that needs more is skipped and names what is missing."""
+    """The optional features that a broker supports. Tests that need a missing feature are skipped.
+
+    Attributes:
+        scheme: The broker's URL scheme, which identifies it in skip messages.
+        missing_sources: The consumer detects a missing topic or queue at startup.
+        broadcast: Each consumer name receives every message, as with a topic. False if consumers compete for the
+            messages, as with a queue.
+        unacknowledged: The broker can report how many messages a consumer has not acknowledged.
+    """
 
     scheme: str
-    missing_sources: bool = True  # a topic or queue that does not exist is noticed at the start
-    broadcast: bool = True  # every consumer name reads everything (a topic), instead of sharing it (a queue)
-    unacknowledged: bool = True  # the broker can tell how much a consumer has not finished
+    missing_sources: bool = True
+    broadcast: bool = True
+    unacknowledged: bool = True
 
 
 class DeadCopy(NamedTuple):
-    """A message found in a dead-letter destination."""
+    """A message read from a dead letter topic or queue."""
 
     key: str | None
     headers: dict[str, str]
@@ -41,33 +49,33 @@ class DeadCopy(NamedTuple):
 
 
 class BrokerUnderTest(Protocol):
-    """The broker's side of the suite. Implement it once for your broker."""
+    """The operations that the consumer suites perform on a broker. Implement this protocol for your broker."""
 
     capabilities: ConsumerCapabilities
 
     @property
     def broker(self) -> str | Broker:
-        """What ``Consumer(broker=…)`` takes."""
+        """The value to pass as `Consumer(broker=...)`."""
         ...
 
     def new_source(self) -> str:
-        """Make an empty topic or queue that nobody has used."""
+        """Create an empty topic or queue with a unique name, and return the name."""
         ...
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Publish to ``message.destination``, a source, as the relay would; confirmed when this returns."""
+        """Publish each message to its `destination` as a relay would, and wait for the broker's confirmation."""
         ...
 
     def send_foreign(self, source: str, body: bytes) -> None:
-        """Publish a message that no outbox wrote: without headers."""
+        """Publish a message without headers, as a producer other than Pillarbox might."""
         ...
 
     def dead_letters(self, name: str, at_least: int) -> list[DeadCopy]:
-        """All messages of a dead-letter topic or queue, once there are ``at_least`` so many (a few seconds)."""
+        """Return all messages of a dead letter topic or queue, waiting a few seconds for `at_least` to arrive."""
         ...
 
     def unacknowledged(self, source: str, consumer: str) -> int:
-        """Messages of a source that the consumer, which is stopped, has not finished, by the broker's own word."""
+        """Return the broker's count of messages in `source` that the stopped consumer has not acknowledged."""
         ...
 
 
@@ -82,34 +90,37 @@ effect = Table(
 only_once = Table("conformance_only_once", _tables, Column("name", String(50), primary_key=True))
 
 WAIT = 30.0
-"""Seconds that a test waits for something to happen; joining a Kafka group takes a few."""
+"""The timeout for waits in tests, in seconds. It is generous because joining a Kafka group takes several seconds."""
 
 QUICK_RETRY = RetryPolicy(base=0.01, cap=0.02, max_attempts=3)
 
 
 @dataclass(frozen=True, slots=True)
 class Thing:
-    """The typed payload of these tests."""
+    """The typed payload of the test events."""
 
     n: int
 
 
 class Crash(BaseException):
-    """Ends a consumer at a fault point, as a killed process would end: nothing after it runs."""
+    """Simulates a killed process at a fault point. As a `BaseException`, it bypasses the consumer's error handling."""
 
 
-def group_consumer_arguments(flat: dict[str, Any]) -> dict[str, Any]:
+def group_consumer_arguments(options: dict[str, Any]) -> dict[str, Any]:
     """Move options such as ``workers`` and ``retry`` into the ``settings`` and ``failures`` that a Consumer takes."""
-    arguments = dict(flat)
+    arguments = dict(options)
     for argument, options_class in (("settings", ConsumerSettings), ("failures", FailurePolicy)):
-        names = {option.name for option in fields(options_class)} & flat.keys()
+        names = {option.name for option in fields(options_class)} & options.keys()
         arguments[argument] = options_class(**{name: arguments.pop(name) for name in names})
     return arguments
 
 
 @dataclass(slots=True)
 class ConsumerHarness:
-    """One test's broker, database and source."""
+    """The broker, the database and a new topic or queue (`source`) for one test.
+
+    Test handlers call `write_effect()` to insert a row. Tests read the committed rows with `effects()` and `notes()`.
+    """
 
     under_test: BrokerUnderTest
     database: Engine
@@ -122,10 +133,11 @@ class ConsumerHarness:
             for table in _tables.sorted_tables:
                 connection.execute(delete(table))
         self.source = self.under_test.new_source()
-        self._reader = self.database.execution_options(pillarbox_begin="DEFERRED")  # SQLite: read beside an open write
+        # On SQLite, a deferred transaction can read while a handler holds the write lock.
+        self._reader = self.database.execution_options(pillarbox_begin="DEFERRED")
 
     def consumer_of_things(self, name: str | None = None, **changes: Any) -> Consumer:
-        """A consumer whose one handler writes one row per event."""
+        """Create a consumer with one handler, which writes an effect row with the payload's `n` as its note."""
         consumer = self.consumer(name, **changes)
 
         @consumer.on("thing.happened")
@@ -135,7 +147,12 @@ class ConsumerHarness:
         return consumer
 
     def consumer(self, name: str | None = None, **changes: Any) -> Consumer:
-        """A consumer of this test's source that retries quickly."""
+        """Create a consumer of `source` with short retry delays and no handlers.
+
+        Args:
+            name: The consumer's name. Defaults to a unique name.
+            **changes: Arguments of `Consumer`, or fields of `ConsumerSettings` or `FailurePolicy`.
+        """
         arguments: dict[str, Any] = {
             "database": self.database,
             "broker": self.under_test.broker,
@@ -145,50 +162,50 @@ class ConsumerHarness:
         return Consumer(name or f"c-{uuid4().hex[:12]}", **group_consumer_arguments(arguments | changes))
 
     def message(self, n: int = 1, **changes: Any) -> Message:
-        """An event as the outbox would store it, for this test's source; ``Thing(n)`` is its payload."""
+        """Build a message for `source` with the payload `Thing(n)`. `changes` override its fields."""
         return a_message(self.source, n, **changes)
 
     def send(self, *messages: Message) -> None:
-        """Publish events to this test's source."""
+        """Publish the messages and wait for the broker's confirmation."""
         self.under_test.send(messages)
 
     def effects(self) -> list[str]:
-        """The event ids whose effect is committed, in order."""
+        """Return the event IDs of the committed effect rows, in insertion order."""
         with self._reader.connect() as connection:
             return list(connection.scalars(select(effect.c.event_id).order_by(effect.c.seq)))
 
     def notes(self) -> list[str]:
-        """The notes of committed effects, in order."""
+        """Return the notes of the committed effect rows, in insertion order."""
         with self._reader.connect() as connection:
             return list(connection.scalars(select(effect.c.note).order_by(effect.c.seq)))
 
-    def marks(self, consumer: Consumer) -> int:
-        """How many events the inbox holds for a consumer."""
+    def inbox_count(self, consumer: Consumer) -> int:
+        """Return the number of inbox records that the consumer has committed."""
         with self._reader.connect() as connection:
             query = select(func.count()).select_from(inbox_event).where(inbox_event.c.consumer == consumer.name)
             return int(connection.scalar(query) or 0)
 
-    def need(self, capability: str) -> None:
-        """Skip the test where the broker lacks a capability."""
+    def require(self, capability: str) -> None:
+        """Skip the test if the broker lacks the named field of `ConsumerCapabilities`."""
         if not getattr(self.under_test.capabilities, capability):
             pytest.skip(f"{self.under_test.capabilities.scheme} lacks the capability {capability!r}")
 
     def assert_all_acknowledged(self, consumer: Consumer, timeout: float = 10.0) -> None:
-        """The broker, as far as it can tell, has nothing left for the (stopped) consumer."""
-        until = time.monotonic() + timeout
-        left = -1
-        while self.under_test.capabilities.unacknowledged and left != 0 and time.monotonic() < until:
-            left = self.under_test.unacknowledged(self.source, consumer.name)
-        assert left <= 0, f"{left} messages are not acknowledged"
+        """Assert that the stopped consumer has acknowledged every message, if the broker can report that."""
+        deadline = time.monotonic() + timeout
+        remaining = -1
+        while self.under_test.capabilities.unacknowledged and remaining != 0 and time.monotonic() < deadline:
+            remaining = self.under_test.unacknowledged(self.source, consumer.name)
+        assert remaining <= 0, f"{remaining} messages are not acknowledged"
 
-    def dead(self, consumer: Consumer, at_least: int = 1) -> list[DeadCopy]:
-        """The consumer's dead letters of this test's source."""
+    def dead_letters(self, consumer: Consumer, at_least: int = 1) -> list[DeadCopy]:
+        """Return the consumer's dead letters for `source`, waiting for `at_least` to arrive."""
         return self.under_test.dead_letters(f"{self.source}.{consumer.name}.dead", at_least)
 
 
 def a_message(source: str, n: int = 1, /, **changes: Any) -> Message:
-    """An event as the outbox would store it; ``Thing(n)`` is its payload."""
-    made = Message(
+    """Build a message for `source` with the payload `Thing(n)`. `changes` override its fields."""
+    message = Message(
         event_id=str(uuid4()),
         event_type="thing.happened",
         schema_version=1,
@@ -202,17 +219,21 @@ def a_message(source: str, n: int = 1, /, **changes: Any) -> Message:
         destination=source,
         routing_key=None,
     )
-    return made._replace(**changes)
+    return message._replace(**changes)
 
 
 def write_effect(session: Session, event_id: str, note: str = "") -> None:
-    """What a handler does in these tests."""
+    """Insert an effect row, which stands for a handler's business data."""
     session.execute(insert(effect).values(event_id=event_id, note=note))
 
 
 @contextmanager
 def crash_at(point: str, when: Callable[[], bool] = lambda: True) -> Iterator[threading.Event]:
-    """Raise Crash in whatever thread reaches the fault point, once; the event tells that it happened."""
+    """Raise `Crash` in the first thread that reaches the fault point while `when()` is true.
+
+    Yields:
+        An event that is set when the crash has happened.
+    """
     happened = threading.Event()
 
     def hook(name: str) -> None:

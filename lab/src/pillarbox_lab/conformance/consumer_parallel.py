@@ -1,4 +1,4 @@
-"""Several handlers at once: what keeps its order, what does not wait, and what is acknowledged."""
+"""Conformance tests for several workers: concurrency across keys, order within a key, and acknowledgments."""
 
 from __future__ import annotations
 
@@ -25,20 +25,22 @@ SLOW_RETRY = RetryPolicy(base=1.0, cap=1.0, max_attempts=3, jitter=False)
 
 
 class ParallelConformance:
-    """Needs the fixtures of :class:`~.consumer.ConsumerConformance`; the database must let writers work side by side,
-    and its engine have eight connections."""
+    """Tests for concurrent handlers. Requires the `under_test` and `database` fixtures.
+
+    The database must support concurrent writers, and the engine's pool must allow eight connections.
+    """
 
     @pytest.fixture
     def harness(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerHarness:
-        """The broker, the database and a source of this test's own."""
+        """Return a harness with a new, empty topic or queue."""
         return ConsumerHarness(under_test, database)
 
     def test_events_of_different_keys_are_handled_at_the_same_time(self, harness: ConsumerHarness) -> None:
-        consumer, meet = harness.consumer(workers=3), threading.Barrier(3)
+        consumer, barrier = harness.consumer(workers=3), threading.Barrier(3)
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
-            meet.wait(WAIT)
+            barrier.wait(WAIT)
             write_effect(session, event.id, str(event.payload.n))
 
         harness.send(*[harness.message(n, key=key) for n, key in enumerate(["a", "b", None])])
@@ -48,39 +50,37 @@ class ParallelConformance:
         assert sorted(harness.notes()) == ["0", "1", "2"]
 
     def test_events_of_one_key_keep_their_order_and_are_handled_one_at_a_time(self, harness: ConsumerHarness) -> None:
-        consumer, seen, inside = (
+        consumer, seen, active_keys = (
             harness.consumer(workers=4),
             defaultdict[str | None, list[int]](list),
             set[str | None](),
         )
-        together = list[str | None]()
+        overlapping_keys = list[str | None]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
-            if event.key in inside:
-                together.append(event.key)
-            inside.add(event.key)
-            first = event.payload.n not in seen[event.key]
+            if event.key in active_keys:
+                overlapping_keys.append(event.key)
+            active_keys.add(event.key)
+            is_first_attempt = event.payload.n not in seen[event.key]
             seen[event.key].append(event.payload.n)
             write_effect(session, event.id, str(event.payload.n))
-            inside.discard(event.key)
-            if event.payload.n % 10 == 5 and first:
-                raise ConnectionError("a passing failure must not let the next one of its key overtake")
+            active_keys.discard(event.key)
+            if event.payload.n % 10 == 5 and is_first_attempt:
+                raise ConnectionError("a transient failure must not reorder the events of a key")
 
         harness.send(*[harness.message(n, key=f"k{n % 5}") for n in range(60)])
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 60, WAIT)
         harness.assert_all_acknowledged(consumer)
-        assert together == []
-        firsts = {key: list(dict.fromkeys(numbers)) for key, numbers in seen.items()}
-        assert firsts == {f"k{k}": list(range(k, 60, 5)) for k in range(5)}
+        assert overlapping_keys == []
+        first_attempts = {key: list(dict.fromkeys(numbers)) for key, numbers in seen.items()}
+        assert first_attempts == {f"k{k}": list(range(k, 60, 5)) for k in range(5)}
         assert (consumer.stats.applied, consumer.stats.retried) == (60, 6)
         assert sorted(map(int, harness.notes())) == list(range(60))
 
     @pytest.mark.parametrize("workers", [1, 3])
-    def test_a_failing_event_waits_with_its_key_and_the_other_keys_go_on(
-        self, harness: ConsumerHarness, workers: int
-    ) -> None:
+    def test_failing_event_blocks_its_own_key_but_not_other_keys(self, harness: ConsumerHarness, workers: int) -> None:
         consumer, failed = harness.consumer(workers=workers, retry=SLOW_RETRY), threading.Event()
 
         @consumer.on("thing.happened")
@@ -101,28 +101,26 @@ class ParallelConformance:
     def test_a_stop_finishes_all_handlers_in_progress_and_acknowledges_nothing_else(
         self, harness: ConsumerHarness
     ) -> None:
-        consumer, entered, go_on = harness.consumer(workers=2), threading.Semaphore(0), threading.Event()
+        consumer, entered, proceed = harness.consumer(workers=2), threading.Semaphore(0), threading.Event()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
             write_effect(session, event.id, str(event.payload.n))
             entered.release()
-            assert go_on.wait(WAIT)
+            assert proceed.wait(WAIT)
 
         harness.send(*[harness.message(n, key=f"k{n}") for n in range(6)])
         with consumer.start():
             assert all(entered.acquire(timeout=WAIT) for _ in range(2))
             consumer.stop()
-            go_on.set()
+            proceed.set()
         assert len(harness.effects()) == consumer.stats.acknowledged == 2
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.applied == 6, WAIT)
         harness.assert_all_acknowledged(consumer)
         assert len(set(harness.effects())) == len(harness.effects()) == 6
 
-    def test_a_worker_that_crashes_ends_the_consumer_and_the_event_is_applied_once(
-        self, harness: ConsumerHarness
-    ) -> None:
+    def test_worker_crash_stops_the_consumer_and_the_event_is_applied_once(self, harness: ConsumerHarness) -> None:
         consumer, message = harness.consumer_of_things(workers=2), harness.message()
         harness.send(message)
         with crash_at("consumer.after-commit"), pytest.raises(Crash), consumer.start() as running:
@@ -132,7 +130,7 @@ class ParallelConformance:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
         assert (harness.effects(), consumer.stats.duplicates) == ([message.event_id], 1)
 
-    def test_what_is_given_up_is_set_aside_while_others_are_handled(self, harness: ConsumerHarness) -> None:
+    def test_failing_events_are_dead_lettered_while_others_are_applied(self, harness: ConsumerHarness) -> None:
         consumer = harness.consumer(workers=3)
 
         @consumer.on("thing.happened")
@@ -145,5 +143,5 @@ class ParallelConformance:
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 12, WAIT)
         harness.assert_all_acknowledged(consumer)
-        assert len(harness.dead(consumer, at_least=3)) == consumer.stats.dead == 3
+        assert len(harness.dead_letters(consumer, at_least=3)) == consumer.stats.dead == 3
         assert sorted(map(int, harness.notes())) == [n for n in range(12) if n % 4]

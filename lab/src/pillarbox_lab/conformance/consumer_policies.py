@@ -1,4 +1,4 @@
-"""What the user decides: which errors are worth another attempt, and what becomes of messages nobody is waiting for."""
+"""Conformance tests for `FailurePolicy`: handler errors, malformed messages and unknown event types."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, Co
 
 
 class NoSuchOrder(LookupError):
-    """Never cured by waiting."""
+    """An error that a retry cannot fix."""
 
 
-class OldNews(NoSuchOrder):
-    """Not even worth a dead letter."""
+class ObsoleteOrder(NoSuchOrder):
+    """An error whose event should be dropped instead of dead-lettered."""
 
 
 class PolicyConformance:
-    """Needs the fixtures of :class:`~.consumer.ConsumerConformance`."""
+    """Failure policy tests. Requires the `under_test` and `database` fixtures."""
 
     @pytest.fixture
     def harness(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerHarness:
-        """The broker, the database and a source of this test's own."""
+        """Return a harness with a new, empty topic or queue."""
         return ConsumerHarness(under_test, database)
 
-    def test_errors_are_classed_by_their_most_specific_type(self, harness: ConsumerHarness) -> None:
-        consumer = harness.consumer(on_error={LookupError: "retry", NoSuchOrder: "dead_letter", OldNews: "drop"})
-        errors = {1: KeyError("x"), 2: NoSuchOrder("y"), 3: OldNews("z"), 4: ValueError("w")}
+    def test_most_specific_exception_type_selects_the_action(self, harness: ConsumerHarness) -> None:
+        consumer = harness.consumer(on_error={LookupError: "retry", NoSuchOrder: "dead_letter", ObsoleteOrder: "drop"})
+        errors = {1: KeyError("x"), 2: NoSuchOrder("y"), 3: ObsoleteOrder("z"), 4: ValueError("w")}
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -49,44 +49,47 @@ class PolicyConformance:
             running.wait_until(lambda: consumer.stats.acknowledged == 6, WAIT)
         harness.assert_all_acknowledged(consumer)
         assert sorted(harness.notes()) == ["0", "5"]
-        assert harness.marks(consumer) == 2
+        assert harness.inbox_count(consumer) == 2
         attempts = {
-            letter.headers["id"]: letter.headers[dead_letters.ATTEMPTS] for letter in harness.dead(consumer, at_least=3)
+            letter.headers["id"]: letter.headers[dead_letters.ATTEMPTS]
+            for letter in harness.dead_letters(consumer, at_least=3)
         }
         assert attempts == {sent[1].event_id: "3", sent[2].event_id: "1", sent[4].event_id: "3"}
         assert (consumer.stats.dropped, consumer.stats.dead, consumer.stats.retried) == (1, 3, 4)
 
-    def test_attempts_are_counted_over_restarts_and_begin_again_with_a_replay(self, harness: ConsumerHarness) -> None:
+    def test_attempts_are_counted_across_restarts_and_reset_by_a_replay(self, harness: ConsumerHarness) -> None:
         calls: list[str] = []
 
         def consumer() -> Consumer:
-            made = harness.consumer("fails", retry=RetryPolicy(base=0.3, cap=0.3, max_attempts=4, jitter=False))
+            consumer = harness.consumer("fails", retry=RetryPolicy(base=0.3, cap=0.3, max_attempts=4, jitter=False))
 
-            @made.on("thing.happened")
+            @consumer.on("thing.happened")
             def handle(event: Received[Thing]) -> None:
                 calls.append(event.id)
                 if len(calls) < 8:
                     raise ValueError("not yet")
 
-            return made
+            return consumer
 
         harness.send(harness.message())
         for restart in range(2):
-            with consumer().start() as running:
+            with make_consumer().start() as running:
                 running.wait_until(lambda seen=restart: len(calls) > seen, WAIT)  # type: ignore[misc]
-        last = consumer()
+        last = make_consumer()
         with last.start() as running:
             running.wait_until(lambda: last.stats.dead == 1, WAIT)
             assert len(calls) == 4
             with open_dead_letters(harness.under_test.broker, "fails", harness.source) as queue:
-                noted: list[str] = []
-                request = ReplayRequest("ann", "mended", datetime.now(UTC))
-                replay(queue, DeadLetterFilter(), request, on_message=lambda dead: noted.append(dead.attempts))
-            assert noted == ["4"]
+                recorded_attempts: list[str] = []
+                request = ReplayRequest("ann", "fixed", datetime.now(UTC))
+                replay(
+                    queue, DeadLetterFilter(), request, on_message=lambda dead: recorded_attempts.append(dead.attempts)
+                )
+            assert recorded_attempts == ["4"]
             running.wait_until(lambda: last.stats.applied == 1, WAIT)
         assert len(calls) == 8
 
-    def test_foreign_messages_can_be_skipped_and_are_counted_but_not_an_event_that_does_not_fit(
+    def test_skip_policy_skips_malformed_messages_but_dead_letters_a_payload_of_the_wrong_type(
         self, harness: ConsumerHarness
     ) -> None:
         consumer = harness.consumer_of_things(on_malformed="skip")
@@ -100,12 +103,12 @@ class PolicyConformance:
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
         harness.assert_all_acknowledged(consumer)
-        (dead,) = harness.dead(consumer)
+        (dead,) = harness.dead_letters(consumer)
         assert dead.body == b'{"n":"many"}'
         assert (consumer.stats.skipped, consumer.stats.dead, harness.notes()) == (3, 1, ["7"])
 
     @pytest.mark.parametrize("workers", [1, 2])
-    def test_a_foreign_message_can_end_the_consumer_and_stays_with_the_broker(
+    def test_raise_policy_stops_the_consumer_at_a_malformed_message_without_acknowledging_it(
         self, harness: ConsumerHarness, workers: int
     ) -> None:
         harness.under_test.send_foreign(harness.source, b"hello")
@@ -117,32 +120,30 @@ class PolicyConformance:
         with lenient.start() as running:
             running.wait_until(lambda: lenient.stats.skipped == lenient.stats.acknowledged == 1, WAIT)
 
-    def test_events_of_an_unknown_type_are_set_aside_unless_the_user_says_otherwise(
-        self, harness: ConsumerHarness
-    ) -> None:
+    def test_unknown_event_type_is_dead_lettered_by_default(self, harness: ConsumerHarness) -> None:
         consumer = harness.consumer_of_things()
         harness.send(harness.message(event_type="something.else"), harness.message(2))
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
-        (dead,) = harness.dead(consumer)
+        (dead,) = harness.dead_letters(consumer)
         assert "PB-048" in dead.headers[dead_letters.REASON]
         assert (consumer.stats.unhandled, consumer.stats.dead, harness.notes()) == (0, 1, ["2"])
 
-    def test_an_event_of_an_unknown_type_can_end_the_consumer_and_stays_with_the_broker(
+    def test_raise_policy_stops_the_consumer_at_an_unknown_event_type_without_acknowledging_it(
         self, harness: ConsumerHarness
     ) -> None:
         harness.send(harness.message(event_type="something.else"))
         consumer = harness.consumer_of_things("strict", on_unknown_type="raise")
         with pytest.raises(UnknownEventTypeError, match=r"PB-048.*something\.else"), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
-        later = Consumer(
+        upgraded = Consumer(
             "strict", database=harness.database, broker=harness.under_test.broker, sources=[harness.source]
         )
 
-        @later.on("something.else")
+        @upgraded.on("something.else")
         def handle(event: Received[Thing], session: Session) -> None:
-            write_effect(session, event.id, "now there is one")
+            write_effect(session, event.id, "handled after the upgrade")
 
-        with later.start() as running:
-            running.wait_until(lambda: later.stats.acknowledged == 1, WAIT)
-        assert harness.notes() == ["now there is one"]
+        with upgraded.start() as running:
+            running.wait_until(lambda: upgraded.stats.acknowledged == 1, WAIT)
+        assert harness.notes() == ["handled after the upgrade"]

@@ -1,4 +1,4 @@
-"""Acknowledging in any order: what is finished never comes again, what is not always does."""
+"""Conformance tests for out-of-order acknowledgments: an unacknowledged message is always redelivered."""
 
 from __future__ import annotations
 
@@ -9,40 +9,43 @@ from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, 
 
 
 class PositionConformance:
-    """Needs the fixture ``under_test`` of :class:`~.consumer.ConsumerConformance`."""
+    """Acknowledgment tests for a broker's `Source`. Requires the `under_test` fixture."""
 
     @pytest.fixture
     def source_harness(self, under_test: BrokerUnderTest) -> SourceHarness:
-        """The broker and a source of this test's own."""
+        """Return a harness with a new, empty topic or queue."""
         return SourceHarness(under_test)
 
-    def test_what_is_not_finished_comes_again_however_much_behind_it_is(self, source_harness: SourceHarness) -> None:
+    def test_unacknowledged_message_is_redelivered_even_if_later_ones_were_acknowledged(
+        self, source_harness: SourceHarness
+    ) -> None:
         sent = source_harness.send(*[source_harness.message(n) for n in range(6)])
         with source_harness.member() as member:
-            got = fetch(member, 6)
-            assert ids(got) == sent
-            member.acknowledge([got[5], got[1]])
-            member.acknowledge([got[4], got[2], got[0]])
+            received = fetch(member, 6)
+            assert ids(received) == sent
+            member.acknowledge([received[5], received[1]])
+            member.acknowledge([received[4], received[2], received[0]])
         with source_harness.member() as member:
-            again = fetch(member, 1)
-            assert ids(again)[0] == sent[3]  # the only one for sure: a log gives those behind it, too
+            redelivered = fetch(member, 1)
+            # Only this message is guaranteed. A log-based broker also redelivers the messages after it.
+            assert ids(again)[0] == sent[3]
 
-    def test_when_the_gap_is_closed_everything_is_finished(self, source_harness: SourceHarness) -> None:
+    def test_nothing_is_redelivered_once_the_acknowledgment_gap_is_closed(self, source_harness: SourceHarness) -> None:
         source_harness.send(*[source_harness.message(n) for n in range(5)])
         with source_harness.member() as member:
-            got = fetch(member, 5)
-            member.acknowledge(got[1:])
-            member.acknowledge(got[:1])
+            received = fetch(member, 5)
+            member.acknowledge(received[1:])
+            member.acknowledge(received[:1])
         (last,) = source_harness.send(source_harness.message(9))
         with source_harness.member() as member:
             assert ids(fetch(member, 1)) == [last]
 
-    def test_each_key_goes_on_beside_one_that_is_not_finished(self, source_harness: SourceHarness) -> None:
+    def test_unacknowledged_message_does_not_block_other_keys(self, source_harness: SourceHarness) -> None:
         sent = source_harness.send(*[source_harness.message(n, key=f"k{n}") for n in range(12)])
         with source_harness.member() as member:
-            got = fetch(member, 12)
-            slow = got[3]
-            member.acknowledge([one for one in got if one is not slow])
+            received = fetch(member, 12)
+            slow = received[3]
+            member.acknowledge([incoming for incoming in received if incoming is not slow])
             assert member.owns(slow)
             more = source_harness.send(*[source_harness.message(n, key=f"k{n}") for n in range(3)])
             assert sorted(ids(fetch(member, 3))) == sorted(more)
@@ -50,7 +53,9 @@ class PositionConformance:
             assert ids([slow])[0] in ids(fetch(member, 4))
         assert len(set(sent)) == 12
 
-    def test_a_pause_delivers_nothing_and_loses_nothing(self, source_harness: SourceHarness) -> None:
+    def test_polling_with_a_limit_of_zero_delivers_nothing_and_loses_nothing(
+        self, source_harness: SourceHarness
+    ) -> None:
         with source_harness.member() as member:
             sent = source_harness.send(*[source_harness.message(n) for n in range(4)])
             for _ in range(8):

@@ -1,4 +1,4 @@
-"""Putting a message back: it comes again later, to its own consumer alone, as it was."""
+"""Conformance tests for `Source.retry_later()`: the message is redelivered later, unchanged, to the same consumer."""
 
 from __future__ import annotations
 
@@ -13,40 +13,40 @@ from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, 
 
 
 class RetryConformance:
-    """Needs the fixture ``under_test`` of :class:`~.consumer.ConsumerConformance`."""
+    """Delayed redelivery tests for a broker's `Source`. Requires the `under_test` fixture."""
 
     @pytest.fixture
     def source_harness(self, under_test: BrokerUnderTest) -> SourceHarness:
-        """The broker and a source of this test's own."""
+        """Return a harness with a new, empty topic or queue."""
         return SourceHarness(under_test)
 
-    def test_a_message_that_is_put_back_comes_again_in_time_as_it_was(self, source_harness: SourceHarness) -> None:
+    def test_retried_message_is_redelivered_unchanged_after_the_delay(self, source_harness: SourceHarness) -> None:
         source_harness.send(source_harness.message(headers='{"trace":"ünï-☃","empty":""}', key="k-1"))
         with source_harness.member() as member:
             (first,) = fetch(member, 1)
             assert first.attempts == 0
-            put = time.monotonic()
+            retried_at = time.monotonic()
             member.retry_later(first, 0.5, "ValueError: not yet ☃", 2)
             member.acknowledge([first])
-            (again,) = fetch(member, 1)
-            assert time.monotonic() - put >= 0.45
-            assert again.attempts == 2
-            assert (again.source, again.key, again.headers, again.body) == (
+            (redelivered,) = fetch(member, 1)
+            assert time.monotonic() - retried_at >= 0.45
+            assert redelivered.attempts == 2
+            assert (redelivered.source, redelivered.key, redelivered.headers, redelivered.body) == (
                 first.source,
                 first.key,
                 first.headers,
                 first.body,
             )
-            assert not retries.HEADERS & again.headers.keys()
-            member.retry_later(again, 0.0, "ValueError: still not", 3)
-            member.acknowledge([again])
+            assert not retries.HEADERS & redelivered.headers.keys()
+            member.retry_later(redelivered, 0.0, "ValueError: still not", 3)
+            member.acknowledge([redelivered])
             (third,) = fetch(member, 1)
             assert (third.attempts, third.headers, third.body) == (3, first.headers, first.body)
             member.acknowledge([third])
         with source_harness.member() as member:
             assert nothing_comes(member, 1.0)
 
-    def test_others_go_on_while_it_waits_and_a_short_wait_is_not_held_up_by_a_long_one(
+    def test_long_retry_delay_blocks_neither_new_messages_nor_shorter_delays(
         self, source_harness: SourceHarness
     ) -> None:
         source_harness.send(*[source_harness.message(n) for n in range(3)])
@@ -55,40 +55,40 @@ class RetryConformance:
             member.retry_later(slow, 60.0, "later", 1)
             member.retry_later(quick, 0.2, "soon", 1)
             member.acknowledge([slow, quick, other])
-            (more,) = source_harness.send(source_harness.message(9))
-            got = fetch(member, 2)
-            assert set(ids(got)) == {more, *ids([quick])}
-            member.acknowledge(got)
+            (new_id,) = source_harness.send(source_harness.message(9))
+            received = fetch(member, 2)
+            assert set(ids(received)) == {new_id, *ids([quick])}
+            member.acknowledge(received)
             assert nothing_comes(member, 0.5)
 
-    def test_it_comes_again_to_its_own_consumer_alone(self, source_harness: SourceHarness) -> None:
+    def test_retried_message_is_redelivered_only_to_its_own_consumer(self, source_harness: SourceHarness) -> None:
         source_harness.send(source_harness.message())
-        with source_harness.member() as one, source_harness.member("another") as two:
-            first, mine, others = whoever_gets_it(one, two)
+        with source_harness.member() as member_a, source_harness.member("another") as member_b:
+            first, receiver, bystander = receive_from_either(member_a, member_b)
             if source_harness.under_test.capabilities.broadcast:
-                others.acknowledge(fetch(others, 1))
-            mine.retry_later(first, 0.1, "again", 1)
-            mine.acknowledge([first])
-            again = fetch(mine, 1)
-            assert ids(again) == ids([first])
-            assert nothing_comes(others, 1.0)
-            mine.acknowledge(again)
+                bystander.acknowledge(fetch(bystander, 1))
+            receiver.retry_later(first, 0.1, "again", 1)
+            receiver.acknowledge([first])
+            redelivered = fetch(receiver, 1)
+            assert ids(redelivered) == ids([first])
+            assert nothing_comes(bystander, 1.0)
+            receiver.acknowledge(redelivered)
 
-    def test_what_was_put_back_and_not_finished_survives_its_consumer(self, source_harness: SourceHarness) -> None:
+    def test_pending_retry_survives_a_consumer_restart(self, source_harness: SourceHarness) -> None:
         source_harness.send(source_harness.message())
         with source_harness.member() as member:
             (first,) = fetch(member, 1)
             member.retry_later(first, 0.3, "again", 4)
             member.acknowledge([first])
         with source_harness.member() as member:
-            (again,) = fetch(member, 1)
-            assert again.attempts == 4
+            (redelivered,) = fetch(member, 1)
+            assert redelivered.attempts == 4
         with source_harness.member() as member:
             (once_more,) = fetch(member, 1)
             assert (ids([once_more]), once_more.attempts) == (ids([first]), 4)
             member.acknowledge([once_more])
 
-    def test_a_dead_letter_after_a_retry_carries_the_original_and_nothing_of_the_retry(
+    def test_dead_letter_after_a_retry_has_the_original_headers_and_no_retry_headers(
         self, source_harness: SourceHarness
     ) -> None:
         source_harness.send(source_harness.message(headers='{"trace":"t-1"}'))
@@ -96,9 +96,9 @@ class RetryConformance:
             (first,) = fetch(member, 1)
             member.retry_later(first, 0.1, "once", 1)
             member.acknowledge([first])
-            (again,) = fetch(member, 1)
-            member.dead_letter(again, "ValueError: for good", 2)
-            member.acknowledge([again])
+            (redelivered,) = fetch(member, 1)
+            member.dead_letter(redelivered, "ValueError: for good", 2)
+            member.acknowledge([redelivered])
             name = dead_letters.dead_letter_name(source_harness.source, source_harness.consumer)
             (dead,) = source_harness.under_test.dead_letters(name, 1)
             assert dead.body == first.body
@@ -112,11 +112,14 @@ class RetryConformance:
             assert not retries.HEADERS & dead.headers.keys()
 
 
-def whoever_gets_it(one: Source, two: Source) -> tuple[IncomingMessage, Source, Source]:
-    """The first message, the member that got it, and the other one: a queue gives it to one of them."""
-    end = time.monotonic() + WAIT
-    while time.monotonic() < end:
-        for mine, others in ((one, two), (two, one)):
-            for incoming in mine.poll(0.1, 1):
-                return incoming, mine, others
-    raise AssertionError("nobody got it")
+def whoever_gets_it(member_a: Source, member_b: Source) -> tuple[IncomingMessage, Source, Source]:
+    """Poll both members until a message arrives. Return the message, its receiver and the other member.
+
+    A queue delivers a message to only one of its consumers, and the test cannot choose which.
+    """
+    deadline = time.monotonic() + WAIT
+    while time.monotonic() < deadline:
+        for receiver, bystander in ((member_a, member_b), (member_b, member_a)):
+            for incoming in receiver.poll(0.1, 1):
+                return incoming, receiver, bystander
+    raise AssertionError("Neither member received the message")

@@ -1,4 +1,4 @@
-"""One event, one transaction: the mark and the handlers' writes. What databases keep of the consumer's contract."""
+"""Conformance tests for the database's part in consuming: the inbox record and the handlers' writes are atomic."""
 
 from __future__ import annotations
 
@@ -22,33 +22,33 @@ from pillarbox_lab.conformance.consumer_harness import (
 
 
 class TransactionConformance:
-    """Needs the fixtures ``under_test`` and ``database`` of :class:`~.consumer.ConsumerConformance`."""
+    """Consumer tests that depend on the database. Requires the `under_test` and `database` fixtures."""
 
     @pytest.fixture
     def harness(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerHarness:
-        """The broker, the database and a source of this test's own."""
+        """Return a harness with a new, empty topic or queue."""
         return ConsumerHarness(under_test, database)
 
-    def test_a_failing_handler_leaves_nothing_behind_and_is_tried_again(self, harness: ConsumerHarness) -> None:
-        consumer, tries = harness.consumer(), list[int]()
+    def test_failing_handler_is_rolled_back_and_retried(self, harness: ConsumerHarness) -> None:
+        consumer, inbox_counts = harness.consumer(), list[int]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
-            tries.append(harness.marks(consumer))
+            inbox_counts.append(harness.inbox_count(consumer))
             write_effect(session, event.id)
-            if len(tries) < 3:
+            if len(inbox_counts) < 3:
                 raise ValueError("not yet")
 
         message = harness.message()
         harness.send(message)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-        assert tries == [0, 0, 0]
+        assert inbox_counts == [0, 0, 0]
         assert (consumer.stats.retried, consumer.stats.applied) == (2, 1)
         assert harness.effects() == [message.event_id]
 
-    def test_a_handler_that_swallows_the_error_of_a_statement_loses_no_event(self, harness: ConsumerHarness) -> None:
-        """PostgreSQL has undone the transaction by then, and answers COMMIT by a rollback without a word."""
+    def test_database_error_swallowed_by_a_handler_loses_no_event(self, harness: ConsumerHarness) -> None:
+        """After a failed statement, PostgreSQL aborts the transaction and silently turns COMMIT into a rollback."""
         consumer = harness.consumer()
 
         @consumer.on("thing.happened")
@@ -61,9 +61,9 @@ class TransactionConformance:
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
         assert (consumer.stats.applied, consumer.stats.dead) in {(1, 0), (0, 1)}
-        assert len(harness.effects()) == harness.marks(consumer) == consumer.stats.applied
+        assert len(harness.effects()) == harness.inbox_count(consumer) == consumer.stats.applied
 
-    def test_what_may_fail_can_be_tried_in_a_savepoint(self, harness: ConsumerHarness) -> None:
+    def test_failed_statement_in_a_savepoint_does_not_fail_the_event(self, harness: ConsumerHarness) -> None:
         consumer = harness.consumer()
 
         @consumer.on("thing.happened")
@@ -75,10 +75,10 @@ class TransactionConformance:
         harness.send(harness.message())
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-        assert len(harness.effects()) == harness.marks(consumer) == consumer.stats.applied == 1
+        assert len(harness.effects()) == harness.inbox_count(consumer) == consumer.stats.applied == 1
 
-    def test_handlers_of_one_type_share_one_mark_and_one_transaction(self, harness: ConsumerHarness) -> None:
-        consumer, tries = harness.consumer(), list[int]()
+    def test_handlers_of_one_type_share_one_inbox_record_and_one_transaction(self, harness: ConsumerHarness) -> None:
+        consumer, attempts = harness.consumer(), list[int]()
 
         @consumer.on("thing.happened")
         def first(event: Received[Thing], session: Session) -> None:
@@ -86,20 +86,18 @@ class TransactionConformance:
 
         @consumer.on("thing.happened")
         def second(connection: Connection, event: Received[Thing]) -> None:
-            tries.append(1)
-            if len(tries) == 1:
-                raise ValueError("the first handler's row must go, too")
+            attempts.append(1)
+            if len(attempts) == 1:
+                raise ValueError("the first handler's row must be rolled back too")
             connection.execute(insert(only_once).values(name="second"))
 
         harness.send(harness.message())
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
         assert harness.notes() == ["first"]
-        assert harness.marks(consumer) == 1
+        assert harness.inbox_count(consumer) == 1
 
-    def test_a_unique_violation_in_the_handler_is_a_failure_and_not_already_done(
-        self, harness: ConsumerHarness
-    ) -> None:
+    def test_unique_violation_in_a_handler_is_a_failure_and_not_a_duplicate(self, harness: ConsumerHarness) -> None:
         consumer = harness.consumer()
 
         @consumer.on("thing.happened")
@@ -107,18 +105,20 @@ class TransactionConformance:
             write_effect(session, event.id)
             session.execute(insert(only_once).values(name="the same"))
 
-        one, two = harness.message(1), harness.message(2)
-        harness.send(one, two)
+        first, second = harness.message(1), harness.message(2)
+        harness.send(first, second)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
-        (dead,) = harness.dead(consumer)
+        (dead,) = harness.dead_letters(consumer)
         assert "IntegrityError" in dead.headers[dead_letters.REASON]
-        assert len(harness.effects()) == harness.marks(consumer) == 1
-        assert {*harness.effects(), dead.headers["id"]} == {one.event_id, two.event_id}
+        assert len(harness.effects()) == harness.inbox_count(consumer) == 1
+        assert {*harness.effects(), dead.headers["id"]} == {first.event_id, second.event_id}
         assert consumer.stats.duplicates == 0
 
     @pytest.mark.parametrize("ending", ["commit", "rollback", "close", "swallowed commit", "connection commit"])
-    def test_a_handler_that_ends_the_transaction_itself_is_refused(self, harness: ConsumerHarness, ending: str) -> None:
+    def test_event_is_dead_lettered_if_its_handler_ends_the_transaction(
+        self, harness: ConsumerHarness, ending: str
+    ) -> None:
         consumer = harness.consumer()
 
         @consumer.on("thing.happened")
@@ -127,19 +127,19 @@ class TransactionConformance:
             try:
                 owner = session.connection() if "connection" in ending else session
                 getattr(owner, ending.split()[-1])()
-            except Exception:  # what careless code does
+            except Exception:  # simulates a handler that catches every error
                 if "swallowed" not in ending:
                     raise
 
         harness.send(harness.message())
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-        (dead,) = harness.dead(consumer)
+        (dead,) = harness.dead_letters(consumer)
         assert "HandlerEndedTransactionError: [PB-043]" in dead.headers[dead_letters.REASON]
         assert harness.effects() == []
-        assert harness.marks(consumer) == 0
+        assert harness.inbox_count(consumer) == 0
 
-    def test_savepoints_are_the_handlers_own(self, harness: ConsumerHarness) -> None:
+    def test_handler_can_release_and_roll_back_savepoints(self, harness: ConsumerHarness) -> None:
         consumer = harness.consumer()
 
         @consumer.on("thing.happened")

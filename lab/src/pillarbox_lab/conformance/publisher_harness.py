@@ -1,4 +1,4 @@
-"""What the publisher suite needs to be given: a broker that it can publish to and read back from."""
+"""The broker interface that the publisher suite requires, and the helpers that its tests share."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from pillarbox.events.message import Message
 
 
 class Arrived(NamedTuple):
-    """A message as a reader of the broker finds it. ``headers`` is everything that is not body, key or place."""
+    """A message read back from the broker.
+
+    `headers` contains all metadata other than the key, the partition and the offset.
+    """
 
     headers: dict[str, str]
     body: bytes
@@ -29,52 +32,55 @@ class Arrived(NamedTuple):
 
 
 class PublisherUnderTest(Protocol):
-    """The broker's side of the suite. Implement it once for your broker."""
+    """The operations that the publisher suite performs on a broker. Implement this protocol for your broker."""
 
     too_large: int | None
-    """A payload of so many bytes is refused by the broker; None: it takes everything."""
+    """A payload size in bytes that the broker rejects, or None if the broker has no size limit."""
 
     def publisher(self) -> Publisher:
-        """A new publisher, not opened, with a deadline of 10 seconds or so."""
+        """Return a new, unopened publisher with a publish timeout of about 10 seconds."""
         ...
 
     def new_destination(self) -> Destination:
-        """Make an empty topic, or an exchange with a queue, that nobody has used."""
+        """Create an empty topic, or an exchange with a bound queue, under a unique name."""
         ...
 
     def missing_destination(self) -> Destination | None:
-        """A destination that does not exist, and that publishing does not create; None: there is no such thing."""
+        """Return a destination that does not exist, or None if the broker creates destinations on demand."""
         ...
 
     def create(self, destination: Destination) -> None:
-        """Make a missing destination exist."""
+        """Create a destination that `missing_destination()` returned."""
         ...
 
     def arrived(self, destination: Destination, at_least: int) -> list[Arrived]:
-        """All that arrived, once there are ``at_least`` so many (a few seconds), in order within a partition."""
+        """Return the messages of a destination, in order within each partition.
+
+        Wait a few seconds for `at_least` messages to arrive.
+        """
         ...
 
 
 @dataclass(slots=True)
 class PublisherHarness:
-    """One test's broker, with messages to send."""
+    """The broker for one publisher test."""
 
     under_test: PublisherUnderTest
 
     @contextmanager
     def publisher(self) -> Iterator[Publisher]:
-        """An opened publisher, closed at the end."""
+        """Open a new publisher, and close it when the block ends."""
         with closing(self.under_test.publisher()) as publisher:
             publisher.open()
             yield publisher
 
     def arrived_ids(self, destination: Destination, at_least: int) -> list[str]:
-        """Event ids of what arrived."""
-        return [one.headers["id"] for one in self.under_test.arrived(destination, at_least)]
+        """Return the event IDs of the destination's messages, waiting for `at_least` to arrive."""
+        return [arrived.headers["id"] for arrived in self.under_test.arrived(destination, at_least)]
 
 
 def message(to: Destination, /, **changes: Any) -> Message:
-    """A message with everything in it; ``changes`` replace fields."""
+    """Build a message for a destination, with a key and an aggregate. `changes` override its fields."""
     base = Message(
         event_id=str(uuid4()),
         event_type="thing.happened",
@@ -93,23 +99,27 @@ def message(to: Destination, /, **changes: Any) -> Message:
 
 
 def messages(to: Destination, count: int, *, keys: int = 7) -> list[Message]:
-    """``count`` messages that take turns between ``keys`` keys; the payload is the number."""
+    """Build `count` messages that cycle through `keys` keys. Each payload is the message's index."""
     return [message(to, key=f"k-{n % keys}", payload=str(n).encode()) for n in range(count)]
 
 
-def same(sent: Sequence[Message], arrived: Sequence[Arrived]) -> bool:
-    """Each sent message arrived exactly once, byte for byte, and nothing else did."""
-    found = {one.headers["id"]: one.body for one in arrived}
-    return len(found) == len(arrived) and found == {one.event_id: one.payload for one in sent}
+def arrived_exactly_once(sent: Sequence[Message], arrived: Sequence[Arrived]) -> bool:
+    """Return whether each sent message arrived exactly once with the same payload, and no other message arrived."""
+    bodies = {item.headers["id"]: item.body for item in arrived}
+    return len(bodies) == len(arrived) and bodies == {item.event_id: item.payload for item in sent}
 
 
-def kinds(outcomes: list[Outcome]) -> dict[str, int]:
-    """How many of each kind; a failure then shows the reasons."""
-    odd = [outcome for outcome in outcomes if not isinstance(outcome, Confirmed)]
-    return Counter(type(outcome).__name__ for outcome in outcomes) if not odd else Counter(map(repr, outcomes))
+def count_outcomes(outcomes: list[Outcome]) -> dict[str, int]:
+    """Return `{"Confirmed": count}` if all outcomes are confirmations.
+
+    Otherwise count the outcomes by their `repr`, so that a failing assertion shows the reasons.
+    """
+    if all(isinstance(outcome, Confirmed) for outcome in outcomes):
+        return Counter(type(outcome).__name__ for outcome in outcomes)
+    return Counter(map(repr, outcomes))
 
 
-def needs(there: bool, name: str) -> None:
-    """Skip the test when the publisher does not declare the capability."""
-    if not there:
+def require_capability(declared: bool, name: str) -> None:
+    """Skip the test if the publisher does not declare the capability."""
+    if not declared:
         pytest.skip(f"needs the capability {name!r}, which this publisher does not declare")

@@ -1,4 +1,4 @@
-"""One member of one consumer, driven by hand: what the suites for sources work with."""
+"""Helpers for tests that call a broker's `Source` directly, without a `Consumer`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, a_
 
 @dataclass(slots=True)
 class SourceHarness:
-    """A broker, a source of this test's own and the name of a consumer."""
+    """The broker, a new topic or queue (`source`) and a consumer name for one test."""
 
     under_test: BrokerUnderTest
     consumer: str = field(default_factory=lambda: f"c-{uuid4().hex[:12]}")
@@ -28,7 +28,7 @@ class SourceHarness:
 
     @contextmanager
     def member(self, consumer: str | None = None, **options: Any) -> Iterator[Source]:
-        """A member of the consumer, open until the end of the block."""
+        """Open a `Source` as one member of the consumer group, and close it when the block ends."""
         source = make_source(self.under_test.broker, consumer or self.consumer, [self.source], options)
         source.open()
         try:
@@ -37,34 +37,44 @@ class SourceHarness:
             source.close()
 
     def send(self, *messages: Message) -> list[str]:
-        """Publish events to this test's source; their ids."""
+        """Publish the messages and return their event IDs."""
         self.under_test.send(messages)
         return [message.event_id for message in messages]
 
     def message(self, n: int = 1, **changes: Any) -> Message:
-        """An event for this test's source."""
+        """Build a message for `source` with the payload `Thing(n)`. `changes` override its fields."""
         return a_message(self.source, n, **changes)
 
 
-def fetch(member: Source, number: int, *, within: float = WAIT, limit: int = 100) -> list[IncomingMessage]:
-    """Poll until ``number`` messages came; AssertionError with those that did after ``within`` seconds."""
-    found: list[IncomingMessage] = []
-    until = time.monotonic() + within
-    while len(found) < number:
-        assert time.monotonic() < until, f"{len(found)} of {number} messages came: {ids(found)}"
-        found += member.poll(0.1, min(limit, number - len(found)))
-    return found
+def fetch(member: Source, count: int, *, within: float = WAIT, limit: int = 100) -> list[IncomingMessage]:
+    """Poll until `count` messages have arrived, and return them.
+
+    Args:
+        member: The source to poll.
+        count: The number of messages to wait for.
+        within: The timeout in seconds.
+        limit: The maximum number of messages to request in one poll.
+
+    Raises:
+        AssertionError: The timeout expired. The error lists the messages that did arrive.
+    """
+    received: list[IncomingMessage] = []
+    deadline = time.monotonic() + within
+    while len(received) < count:
+        assert time.monotonic() < until, f"Only {len(received)} of {count} messages arrived: {ids(received)}"
+        received += member.poll(0.1, min(limit, count - len(received)))
+    return received
 
 
 def nothing_comes(member: Source, seconds: float) -> bool:
-    """True when the member gets nothing for so long."""
-    until = time.monotonic() + seconds
-    while time.monotonic() < until:
+    """Poll for `seconds` and return whether no message arrived."""
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
         if member.poll(0.1, 10):
             return False
     return True
 
 
 def ids(messages: Sequence[IncomingMessage]) -> list[str]:
-    """The event ids of delivered messages."""
+    """Return the event IDs of the messages."""
     return [message.headers.get(ID, "") for message in messages]

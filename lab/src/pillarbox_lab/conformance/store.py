@@ -1,6 +1,6 @@
-"""The contract of a relay's store: who owns a partition, what is read, and what a settlement changes.
+"""The conformance suite for a relay's `Store`: partition leases, reading, settling and holds.
 
-Subclass :class:`StoreConformance` in a test module and give it one fixture::
+Subclass `StoreConformance` in a test module and define one fixture::
 
     class TestMyStore(StoreConformance):
         @pytest.fixture
@@ -19,9 +19,9 @@ from pillarbox_lab.conformance.store_settling import SettlingConformance
 
 
 class StoreConformance(OwningConformance, ReadingConformance, SettlingConformance, HoldingConformance):
-    """What every store must do. A skip names the capability that it does not declare."""
+    """All store tests. A test is skipped if it needs a capability that the store does not declare."""
 
     @pytest.fixture
     def harness(self, under_test: StoreUnderTest) -> StoreHarness:
-        """The outbox, events and relays for it."""
+        """Return a harness for the store under test."""
         return StoreHarness(under_test)

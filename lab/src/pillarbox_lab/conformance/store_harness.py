@@ -1,4 +1,4 @@
-"""What the store's suite needs: relays on one outbox, and a hand on its insides."""
+"""The interface that the store suite requires, and helpers that drive a store without running a relay."""
 
 from __future__ import annotations
 
@@ -36,15 +36,21 @@ PARTITIONS = 16
 
 
 class StoreCapabilities(NamedTuple):
-    """What a store can be asked to show. A test that needs what is missing is skipped, naming it."""
+    """The optional features that a store under test supports. Tests that need a missing feature are skipped.
 
-    can_break: bool = True  # the writing of receipts can be made to fail
-    sees_open_writers: bool = True  # a transaction can be open beside the relay's own
-    skips_locked: bool = False  # a claim passes over what another one has locked, and does not wait for it
+    Attributes:
+        can_break: `StoreUnderTest.broken_receipts()` is implemented.
+        sees_open_writers: A writer can keep a transaction open while the relay runs its own.
+        skips_locked: A claim skips partitions that another relay has locked, instead of waiting for them.
+    """
+
+    can_break: bool = True
+    sees_open_writers: bool = True
+    skips_locked: bool = False
 
 
 class StoredReceipt(NamedTuple):
-    """A receipt as it is stored."""
+    """A stored receipt: the relay and fencing token that settled a delivery, and its position in the broker."""
 
     relay: str
     token: int
@@ -53,76 +59,79 @@ class StoredReceipt(NamedTuple):
 
 
 class OpenTransaction(Protocol):
-    """A writer's transaction that stays open."""
+    """A writer's transaction that stays open until the test ends it."""
 
     def add(self, messages: Sequence[Message]) -> list[int]:
-        """Write events; returns their row ids."""
+        """Insert events and return their row IDs."""
         ...
 
     def commit(self) -> None:
-        """Let others see them."""
+        """Commit the transaction."""
         ...
 
     def rollback(self) -> None:
-        """Forget them."""
+        """Roll the transaction back."""
         ...
 
 
 class StoreUnderTest(Protocol):
-    """The store's side of the suite: one empty outbox of 16 partitions. Implement it once for your store."""
+    """An empty outbox with 16 partitions, and direct access to its rows. Implement this protocol for your store."""
 
     capabilities: StoreCapabilities
 
     def store(self, relay_id: str, *, lease: float = 60.0) -> Store:
-        """A store of its own for this relay, on the same outbox; not entered yet."""
+        """Return a new store on this outbox for the given relay, without registering the relay."""
         ...
 
     def add(self, messages: Sequence[Message], more: Sequence[Destination] = ()) -> list[int]:
-        """Commit events, each for its own destination and for ``more``; returns their row ids in order."""
+        """Commit events and return their row IDs in order.
+
+        Each event is addressed to its own destination and to every destination in `more`.
+        """
         ...
 
     def schedule(self, message: Message, seconds: float) -> int:
-        """Commit an event that may go in so many seconds."""
+        """Commit an event that becomes due in `seconds`, and return its row ID."""
         ...
 
     def begin(self) -> OpenTransaction:
-        """A writer's transaction."""
+        """Begin a writer's transaction."""
         ...
 
     def states(self) -> dict[tuple[int, int], str]:
-        """PENDING, SENT, or what it is parked as, for each (row id, destination number)."""
+        """Return each delivery's state by (row ID, destination number): PENDING, SENT or its parked state."""
         ...
 
     def receipts(self) -> dict[tuple[int, int], StoredReceipt]:
-        """The receipts by (row id, destination number)."""
+        """Return the receipts by (row ID, destination number)."""
         ...
 
     def parked(self) -> dict[tuple[int, int], tuple[str, int, str]]:
-        """State, attempts and error of parked rows by (row id, destination number)."""
+        """Return the state, attempts and error of each parked row by (row ID, destination number)."""
         ...
 
     def pass_time(self, seconds: float) -> None:
-        """Make leases, registrations and due times older by so much; waiting is a way, too."""
+        """Make leases, registrations and due times `seconds` older, by editing their timestamps or by sleeping."""
         ...
 
     def lose_event(self, number: int) -> None:
-        """Delete the event with this row id, but not its work rows."""
+        """Delete the event with this row ID, but keep its ready and parked rows."""
         ...
 
     def lose_work(self, key: DeliveryKey) -> None:
-        """Delete a ready row by hand."""
+        """Delete a ready row, bypassing the store."""
         ...
 
     def ready_again(self, delivery: Delivery) -> None:
-        """Put the work row of a sent delivery back, as an operator's hand might."""
+        """Insert the ready row of a sent delivery again, as an operator might do by hand."""
         ...
 
     def edit_partition(self, number: int, **columns: int) -> None:
-        """Write low_watermark, in_flight_max_id, recovery_max_id or crashes of a partition by hand."""
+        """Set a partition's `low_watermark`, `in_flight_max_id`, `recovery_max_id` or `crashes` directly."""
         ...
 
     def lease_for(self, number: int, seconds: float) -> None:
-        """Write by hand that a partition is leased for so long."""
+        """Make a partition's lease expire in `seconds`, bypassing the store."""
         ...
 
     def empty_partitions(self) -> None:
@@ -130,48 +139,48 @@ class StoreUnderTest(Protocol):
         ...
 
     def set_mode(self, ordering_key: OrderingKey, mode: str) -> None:
-        """What an operator does: another mode for a hold."""
+        """Change the mode of a hold, as an operator's command does."""
         ...
 
     def claiming(self, relay_id: str, numbers: Sequence[int]) -> AbstractContextManager[Sequence[int]]:
-        """Inside the block, this relay's claim of partitions is not committed yet; gives what it takes."""
+        """Claim partitions for a relay and yield their numbers. The claim stays uncommitted until the block ends."""
         ...
 
     def broken_receipts(self) -> AbstractContextManager[None]:
-        """Inside the block, writing a receipt fails."""
+        """Make every attempt to write a receipt fail until the block ends."""
         ...
 
 
 @dataclass(slots=True)
 class StoreHarness:
-    """One test's outbox."""
+    """The outbox for one store test."""
 
     under_test: StoreUnderTest
 
     def add(self, count: int = 1, **changes: Any) -> list[int]:
-        """Commit ``count`` events with keys of their own."""
+        """Commit `count` events and return their row IDs. Each has a different key, unless `changes` sets one."""
         return self.under_test.add([event(**({"key": f"key-{n}"} | changes)) for n in range(count)])
 
     def relay(self, relay_id: str = "a", *, lease: float = 60.0) -> Owner:
-        """A relay that has entered."""
+        """Return a registered relay that owns no partitions yet."""
         store = self.under_test.store(relay_id, lease=lease)
         store.register(lease)
         return Owner(store, lease)
 
     def states(self) -> list[str]:
-        """The states of all deliveries, by row id and destination."""
-        found = self.under_test.states()
-        return [found[place] for place in sorted(found)]
+        """Return the states of all deliveries, ordered by row ID and destination number."""
+        states = self.under_test.states()
+        return [states[key] for key in sorted(states)]
 
 
 class Owner:
-    """A relay without its loop: the store of one, and the partitions that it owns.
+    """A relay without a loop or a broker: the test calls each step itself.
 
-    To get events sent, given up or retried in a test of something else::
+    Tests of other features can use it to mark events as sent, dead or waiting for a retry::
 
         relay = Owner(store).enter()
         relay.settle(sent=relay.read())
-        relay.settle(parked=[park(one, "DEAD") for one in relay.read()])
+        relay.settle(parked=[park(delivery, "DEAD") for delivery in relay.read()])
         relay.leave()
     """
 
@@ -181,46 +190,46 @@ class Owner:
         self.owned: dict[int, Partition] = {}
 
     def enter(self) -> Owner:
-        """Register, and take all partitions that are free."""
+        """Register the relay and acquire all free partitions."""
         self.store.register(self.seconds)
         self.acquire()
         return self
 
     def leave(self) -> None:
-        """Give everything up, for others to take at once."""
+        """Release all partitions and deregister, so that other relays can acquire them immediately."""
         self.store.release(self.progress(self.owned))
         self.store.deregister()
         self.owned.clear()
 
     def acquire(self, numbers: Sequence[int] = range(PARTITIONS)) -> list[Partition]:
-        """Take what is free."""
-        found = list(self.store.acquire(list(numbers)))
-        self.owned.update((one.lease.partition_no, one) for one in found)
-        return found
+        """Acquire those of the given partitions that are free, and return them."""
+        acquired = list(self.store.acquire(list(numbers)))
+        self.owned.update((partition.lease.partition_no, partition) for partition in acquired)
+        return acquired
 
     def lease(self, number: int) -> Lease:
-        """Of a partition that was acquired."""
+        """Return the lease of an acquired partition."""
         return self.owned[number].lease
 
     @property
     def leases(self) -> list[Lease]:
-        """Of all that was acquired."""
-        return [one.lease for one in self.owned.values()]
+        """The leases of all acquired partitions."""
+        return [partition.lease for partition in self.owned.values()]
 
     def read(self, *, held: Collection[int] = ()) -> list[Delivery]:
-        """Read all that is ready in the partitions owned; a store may need several readings for that."""
+        """Return all ready deliveries in the acquired partitions, reading from the store as often as necessary."""
         after = dict.fromkeys(sorted(self.owned), 0)
-        found: list[Delivery] = []
+        deliveries: list[Delivery] = []
         more = True
         while more:
-            reading = self.store.read([Span(*one) for one in after.items()], 10_000, 10**8, held)
-            found += reading.deliveries
-            after.update((one.key.partition_no, one.key.id) for one in reading.deliveries)
+            reading = self.store.read([Span(*position) for position in after.items()], 10_000, 10**8, held)
+            deliveries += reading.deliveries
+            after.update((delivery.key.partition_no, delivery.key.id) for delivery in reading.deliveries)
             more = reading.more and bool(reading.deliveries)
-        return found
+        return deliveries
 
     def progress(self, numbers: Collection[int], low_watermark: int = 0, in_flight_max_id: int = 0) -> list[Progress]:
-        """For these partitions."""
+        """Build a progress record for each of the given partitions."""
         return [Progress(self.lease(number), low_watermark, in_flight_max_id, 0, 0) for number in sorted(set(numbers))]
 
     def settle(
@@ -233,7 +242,7 @@ class Owner:
         holds: Sequence[Hold] = (),
         freed: Sequence[OrderingKey] = (),
     ) -> SettleResult:
-        """Settle; confirmed ones at partition 1 and offsets equal to their row ids."""
+        """Settle the outcomes. Receipts record broker partition 1, and the row ID as the offset."""
         return self.store.settle(
             self.settlement(
                 sent=sent, parked=parked, sent_parked=sent_parked, parked_again=parked_again, holds=holds, freed=freed
@@ -250,15 +259,15 @@ class Owner:
         holds: Sequence[Hold] = (),
         freed: Sequence[OrderingKey] = (),
     ) -> Settlement:
-        """With the progress of all partitions that it names."""
-        keys = [one.key for one in (*sent, *sent_parked)] + [one.key for one in (*parked, *parked_again)]
+        """Build a settlement that includes the progress of every partition that it affects."""
+        keys = [row.key for row in (*sent, *sent_parked)] + [row.key for row in (*parked, *parked_again)]
         numbers = {key.partition_no for key in keys}
-        numbers |= {one.ordering_key.partition_no for one in holds} | {one.partition_no for one in freed}
+        numbers |= {hold.ordering_key.partition_no for hold in holds} | {key.partition_no for key in freed}
         return Settlement(
             self.progress(numbers),
-            [Sent(one.key, 1, one.key.id) for one in sent],
+            [Sent(delivery.key, 1, delivery.key.id) for delivery in sent],
             parked,
-            [SentParked(one.key, one.key_hash, 1, one.key.id) for one in sent_parked],
+            [SentParked(delivery.key, delivery.key_hash, 1, delivery.key.id) for delivery in sent_parked],
             parked_again,
             holds,
             freed,
@@ -266,7 +275,7 @@ class Owner:
 
 
 def event(**changes: Any) -> Message:
-    """A message with everything in it; ``changes`` replace fields."""
+    """Build a message with a key and an aggregate. `changes` override its fields."""
     base = Message(
         event_id=str(uuid4()),
         event_type="thing.happened",
@@ -284,21 +293,21 @@ def event(**changes: Any) -> Message:
     return base._replace(**changes)
 
 
-def needs(capability: bool, name: str) -> None:
-    """Skip, naming what the store does not declare."""
+def require_capability(capability: bool, name: str) -> None:
+    """Skip the test if the store does not declare the capability."""
     if not capability:
         pytest.skip(f"this store does not declare {name}")
 
 
 def ordering_key_of(delivery: Delivery) -> OrderingKey:
-    """What the delivery must stay in order with."""
+    """Return the ordering key of a delivery."""
     return OrderingKey(delivery.key.partition_no, delivery.key_hash, hash_of(delivery.message.destination))
 
 
 def park(
     delivery: Delivery, state: Literal["RETRY", "HELD", "DEAD"], due_in: float | None = None, error: str = "no"
 ) -> Parked:
-    """One more failed attempt, or a later event of a key that is held."""
+    """Build the parked row for a delivery. RETRY and DEAD count as an attempt, but HELD does not."""
     return Parked(delivery.key, ordering_key_of(delivery), state, due_in, delivery.attempts + (state != "HELD"), error)
 
 
@@ -308,7 +317,7 @@ def hold_on(
     due_in: float | None = None,
     key_hash: int | None = None,
 ) -> Hold:
-    """A hold with this delivery as its head; ``key_hash`` for another key than its own."""
+    """Build a hold with the delivery as its first event. Pass `key_hash` to hold a different key."""
     ordering_key = ordering_key_of(delivery)
     ordering_key = ordering_key if key_hash is None else ordering_key._replace(key_hash=key_hash)
     return Hold(ordering_key, mode, delivery.key.id, due_in, delivery.message.destination, "it failed")

@@ -1,17 +1,17 @@
-"""The store's contract, first part: registering, acquiring, renewing, releasing."""
+"""Conformance tests for registering relays and for acquiring, renewing and releasing partition leases."""
 
 from __future__ import annotations
 
 import threading
 
 from pillarbox.relay.store import Lease, Progress, Settlement
-from pillarbox_lab.conformance.store_harness import PARTITIONS, Owner, StoreHarness, needs
+from pillarbox_lab.conformance.store_harness import PARTITIONS, Owner, StoreHarness, require_capability
 
 
 class OwningConformance:
-    """Ownership."""
+    """Lease tests, included in `StoreConformance`."""
 
-    def test_living_relays_are_seen_until_they_leave_or_their_time_is_over(self, harness: StoreHarness) -> None:
+    def test_relay_is_listed_until_it_deregisters_or_its_registration_expires(self, harness: StoreHarness) -> None:
         first, second = harness.relay("b"), harness.relay("a")
         assert list(first.store.members().relays) == ["a", "b"]
         second.store.deregister()
@@ -22,12 +22,11 @@ class OwningConformance:
         assert list(second.store.members().relays) == ["b"]
 
     def test_a_partition_has_one_owner(self, harness: StoreHarness) -> None:
-        """C018."""
         first, second = harness.relay("a"), harness.relay("b")
-        assert [one.lease.partition_no for one in first.acquire([3, 1, 2])] == [1, 2, 3]
-        assert [one.lease.partition_no for one in second.acquire([1, 2, 3, 4])] == [4]
+        assert [partition.lease.partition_no for partition in first.acquire([3, 1, 2])] == [1, 2, 3]
+        assert [partition.lease.partition_no for partition in second.acquire([1, 2, 3, 4])] == [4]
         states = first.store.members().partitions
-        assert [(one.partition_no, one.owner, one.free) for one in states][1:6] == [
+        assert [(partition.partition_no, partition.owner, partition.free) for partition in states][1:6] == [
             (1, "a", False),
             (2, "a", False),
             (3, "a", False),
@@ -36,8 +35,7 @@ class OwningConformance:
         ]
         assert 58 < states[1].free_in <= 60
 
-    def test_relays_that_acquire_at_the_same_moment_share_without_overlap(self, harness: StoreHarness) -> None:
-        """C018."""
+    def test_concurrent_relays_never_acquire_the_same_partition(self, harness: StoreHarness) -> None:
         relays = [harness.relay(name) for name in "abc"]
         start = threading.Barrier(len(relays))
 
@@ -46,7 +44,7 @@ class OwningConformance:
             for number in range(PARTITIONS):
                 relay.acquire([number])
 
-        threads = [threading.Thread(target=take, args=(relay,)) for relay in relays]
+        threads = [threading.Thread(target=acquire_each, args=(relay,)) for relay in relays]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -54,50 +52,48 @@ class OwningConformance:
         taken = [number for relay in relays for number in relay.owned]
         assert sorted(taken) == list(range(PARTITIONS))
 
-    def test_a_claim_under_way_holds_up_no_other_one_and_nothing_is_taken_twice(self, harness: StoreHarness) -> None:
-        """C018, C042."""
-        needs(harness.under_test.capabilities.skips_locked, "skips_locked")
+    def test_uncommitted_claim_neither_blocks_another_relay_nor_overlaps_with_it(self, harness: StoreHarness) -> None:
+        require_capability(harness.under_test.capabilities.skips_locked, "skips_locked")
         second = harness.relay("b")
         with harness.under_test.claiming("a", [0, 1, 2]) as taken:
-            found = [one.lease.partition_no for one in second.acquire()]
-        assert (list(taken), found) == ([0, 1, 2], list(range(3, PARTITIONS)))
+            acquired = [partition.lease.partition_no for partition in second.acquire()]
+        assert (list(taken), acquired) == ([0, 1, 2], list(range(3, PARTITIONS)))
         assert second.acquire() == []
 
-    def test_nobody_takes_a_partition_before_its_lease_ends_and_anybody_then(self, harness: StoreHarness) -> None:
+    def test_partition_can_be_acquired_only_after_its_lease_expires(self, harness: StoreHarness) -> None:
         first, second = harness.relay("a", lease=60.0), harness.relay("b")
         first.acquire([0])
         harness.under_test.pass_time(50)
         assert second.acquire([0]) == []
         harness.under_test.pass_time(11)
-        (found,) = second.acquire([0])
-        assert (found.lease.token, found.lease.nonce != first.lease(0).nonce) == (2, True)
+        (partition,) = second.acquire([0])
+        assert (partition.lease.token, partition.lease.nonce != first.lease(0).nonce) == (2, True)
 
-    def test_renewal_prolongs_the_lease_and_names_what_is_lost(self, harness: StoreHarness) -> None:
+    def test_renewal_extends_leases_and_returns_the_lost_ones(self, harness: StoreHarness) -> None:
         first, second = harness.relay("a"), harness.relay("b")
         first.acquire([0, 1])
         harness.under_test.pass_time(50)
         assert list(first.store.renew(60.0, [first.lease(0)])) == []
         harness.under_test.pass_time(50)
-        assert [one.lease.partition_no for one in second.acquire([0, 1])] == [1]
+        assert [partition.lease.partition_no for partition in second.acquire([0, 1])] == [1]
         assert list(first.store.renew(60.0, first.leases)) == [first.lease(1)]
 
-    def test_a_lease_that_no_clock_can_have_written_is_over(self, harness: StoreHarness) -> None:
+    def test_lease_that_ends_implausibly_far_in_the_future_counts_as_expired(self, harness: StoreHarness) -> None:
         first, second = harness.relay("a"), harness.relay("b")
         first.acquire([0])
         harness.under_test.lease_for(0, 3_600.0)
         assert second.store.members().partitions[0].free
         assert len(second.acquire([0])) == 1
 
-    def test_a_released_partition_is_free_at_once_and_no_crash(self, harness: StoreHarness) -> None:
-        """C020."""
+    def test_released_partition_is_free_immediately_and_counts_no_crash(self, harness: StoreHarness) -> None:
         harness.add(9)
         first, second = harness.relay("a"), harness.relay("b")
         first.acquire([0])
         first.store.release([Progress(first.lease(0), 2, 7, 0, 0)])
-        (found,) = second.acquire([0])
-        assert (found.low_watermark, found.recovery_max_id, found.crashes) == (2, 0, 0)
+        (partition,) = second.acquire([0])
+        assert (partition.low_watermark, partition.recovery_max_id, partition.crashes) == (2, 0, 0)
 
-    def test_a_stale_lease_releases_nothing(self, harness: StoreHarness) -> None:
+    def test_stale_lease_cannot_release_a_partition(self, harness: StoreHarness) -> None:
         first, second = harness.relay("a"), harness.relay("b")
         first.acquire([0])
         harness.under_test.pass_time(61)
@@ -106,51 +102,54 @@ class OwningConformance:
         assert second.store.members().partitions[0].owner == "b"
         assert list(second.store.renew(60.0, second.leases)) == []
 
-    def test_a_crash_with_events_on_their_way_is_counted_and_bounded(self, harness: StoreHarness) -> None:
+    def test_crash_with_events_in_flight_is_counted_and_recovery_ends_at_the_last_event(
+        self, harness: StoreHarness
+    ) -> None:
         numbers = harness.add(3)
         first = harness.relay("a")
         first.acquire([0])
         for crashes in (1, 2):
-            first.store.settle(_moved(first, 0, in_flight_max_id=numbers[-1] + 500, crashes=crashes - 1))
+            first.store.settle(_progress_settlement(first, 0, in_flight_max_id=numbers[-1] + 500, crashes=crashes - 1))
             harness.under_test.pass_time(61)
             first = harness.relay(f"after-{crashes}")
-            (found,) = first.acquire([0])
-            assert (found.recovery_max_id, found.crashes) == (numbers[-1], crashes)
+            (partition,) = first.acquire([0])
+            assert (partition.recovery_max_id, partition.crashes) == (numbers[-1], crashes)
 
-    def test_a_crash_with_nothing_on_its_way_is_none(self, harness: StoreHarness) -> None:
+    def test_crash_with_nothing_in_flight_is_not_counted(self, harness: StoreHarness) -> None:
         harness.add(3)
         first, second = harness.relay("a"), harness.relay("b")
         first.acquire([0])
         harness.under_test.pass_time(61)
-        (found,) = second.acquire([0])
-        assert (found.recovery_max_id, found.crashes) == (0, 0)
+        (partition,) = second.acquire([0])
+        assert (partition.recovery_max_id, partition.crashes) == (0, 0)
 
-    def test_a_relay_that_dies_idle_clears_its_partitions_and_one_that_was_at_work_does_not(
-        self, harness: StoreHarness
-    ) -> None:
-        """No event kills relays that die without one, too; but the culprit may have been in another partition."""
+    def test_crash_counts_are_reset_only_if_the_relay_crashed_while_idle(self, harness: StoreHarness) -> None:
+        """An idle relay's crash cannot be caused by an event.
+
+        A busy relay's crash can be, and the poison event may be in any of its partitions.
+        """
         last = harness.add(3)[-1]
         relay = harness.relay("a")
         relay.acquire([0, 1])
         for number in (0, 1):
-            relay.store.settle(_moved(relay, number, in_flight_max_id=last, crashes=4))
-        for name, at_work, crashes in (("b", True, [5, 5]), ("c", False, [6, 5]), ("d", False, [0, 0])):
+            relay.store.settle(_progress_settlement(relay, number, in_flight_max_id=last, crashes=4))
+        for name, busy, crashes in (("b", True, [5, 5]), ("c", False, [6, 5]), ("d", False, [0, 0])):
             harness.under_test.pass_time(61)
             relay = harness.relay(name)
-            assert [one.crashes for one in relay.acquire([0, 1])] == crashes
-            if at_work:
-                relay.store.settle(_moved(relay, 0, in_flight_max_id=last, crashes=5))
+            assert [partition.crashes for partition in relay.acquire([0, 1])] == crashes
+            if busy:
+                relay.store.settle(_progress_settlement(relay, 0, in_flight_max_id=last, crashes=5))
 
-    def test_ids_that_are_used_again_after_a_restore_are_read_from_the_start(self, harness: StoreHarness) -> None:
+    def test_low_watermark_above_the_highest_id_is_reset_after_a_restore(self, harness: StoreHarness) -> None:
         (number,) = harness.add()
         harness.under_test.edit_partition(0, low_watermark=number + 1_000)
         relay = harness.relay()
-        (found,) = relay.acquire([0])
-        assert found.low_watermark == 0
+        (partition,) = relay.acquire([0])
+        assert partition.low_watermark == 0
         harness.under_test.edit_partition(1, low_watermark=number)
         assert relay.acquire([1])[0].low_watermark == number
 
-    def test_a_partition_table_that_was_emptied_fills_again(self, harness: StoreHarness) -> None:
+    def test_emptied_partition_table_is_refilled(self, harness: StoreHarness) -> None:
         relay = harness.relay()
         relay.acquire()
         harness.under_test.empty_partitions()
@@ -159,13 +158,13 @@ class OwningConformance:
         assert len(relay.store.members().partitions) == PARTITIONS
         assert len(relay.acquire()) == PARTITIONS
 
-    def test_taking_no_partition_is_no_error(self, harness: StoreHarness) -> None:
+    def test_acquiring_and_releasing_no_partitions_is_allowed(self, harness: StoreHarness) -> None:
         relay = harness.relay()
         assert relay.acquire([]) == []
         relay.store.release([])
         assert list(relay.store.renew(60.0, [Lease(0, 1, 1)])) == [Lease(0, 1, 1)]
 
 
-def _moved(owner: Owner, number: int, *, in_flight_max_id: int, crashes: int) -> Settlement:
-    found = owner.owned[number]
-    return Settlement([Progress(found.lease, 0, in_flight_max_id, found.recovery_max_id, crashes)])
+def _moved(relay: Owner, number: int, *, in_flight_max_id: int, crashes: int) -> Settlement:
+    partition = relay.owned[number]
+    return Settlement([Progress(partition.lease, 0, in_flight_max_id, partition.recovery_max_id, crashes)])
