@@ -1,11 +1,11 @@
 """An outbox on a real database, with direct access to its tables, for the store conformance suite and other tests."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+from collections.abc import Sequence
 from contextlib import contextmanager
-from datetime import UTC, datetime, timedelta
-
-from sqlalchemy import Connection, Engine, text
-
+from datetime import UTC
+from datetime import datetime
+from datetime import timedelta
 from pillarbox.db.clock import after
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.inspection import detect_capabilities
@@ -13,11 +13,20 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql import insert
-from pillarbox.relay.polling.leases import Claim, acquire
+from pillarbox.relay.polling.leases import Claim
+from pillarbox.relay.polling.leases import acquire
 from pillarbox.relay.polling.statements import LeaseTerms
-from pillarbox.relay.polling.store import PollingStore, statements_for
-from pillarbox.relay.store import Delivery, DeliveryKey, OrderingKey
-from pillarbox_lab.conformance.store_harness import Owner, StoreCapabilities, StoredReceipt
+from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.polling.store import statements_for
+from pillarbox.relay.store import Delivery
+from pillarbox.relay.store import DeliveryKey
+from pillarbox.relay.store import OrderingKey
+from pillarbox_lab.conformance.store_harness import Owner
+from pillarbox_lab.conformance.store_harness import StoreCapabilities
+from pillarbox_lab.conformance.store_harness import StoredReceipt
+from sqlalchemy import Connection
+from sqlalchemy import Engine
+from sqlalchemy import text
 
 SUBTRACT_SECONDS = {
     "postgresql": "{column} - {seconds} * interval '1 second'",
@@ -143,21 +152,21 @@ class SqlOutbox:
         with self.engine.begin() as connection:
             return [tuple(row) for row in connection.execute(text(sql))]
 
-    def pass_time(self, seconds: float) -> None:
+    def advance_time(self, seconds: float) -> None:
         for table, column in DEADLINE_COLUMNS.items():
             earlier = SUBTRACT_SECONDS[self.dialect].format(column=column, seconds=seconds).replace(":", "\\:")
             self.run(f"UPDATE {table} SET {column} = {earlier} WHERE {column} > '1971-01-01'")
 
-    def lose_event(self, number: int) -> None:
+    def delete_event_row(self, number: int) -> None:
         self.run(f"DELETE FROM outbox_event WHERE id = {number}")
 
-    def lose_work(self, key: DeliveryKey) -> None:
+    def delete_ready_row(self, key: DeliveryKey) -> None:
         self.run(
             "DELETE FROM outbox_ready WHERE "
             + " AND ".join(f"{name} = {value}" for name, value in key._asdict().items())
         )
 
-    def ready_again(self, delivery: Delivery) -> None:
+    def restore_ready_row(self, delivery: Delivery) -> None:
         values = ", ".join(map(str, (*delivery.key, delivery.key_hash)))
         self.run(f"INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES ({values})")
 
@@ -165,14 +174,14 @@ class SqlOutbox:
         changes = ", ".join(f"{name} = {value:d}" for name, value in columns.items())
         self.run(f"UPDATE outbox_partition SET {changes} WHERE partition_no = {number}")
 
-    def lease_for(self, number: int, seconds: float) -> None:
+    def set_lease_duration(self, number: int, seconds: float) -> None:
         with self.engine.begin() as connection:
             until = after(connection, str(seconds))
             connection.execute(
                 text(f"UPDATE outbox_partition SET leased_until = {until} WHERE partition_no = {number}")
             )
 
-    def empty_partitions(self) -> None:
+    def delete_partition_rows(self) -> None:
         self.run("DELETE FROM outbox_partition")
 
     def set_mode(self, ordering_key: OrderingKey, mode: str) -> None:

@@ -12,7 +12,7 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.consumer import ConsumerCapabilities, ConsumerConformance, DeadCopy
+from pillarbox_lab.conformance.consumer import ConsumerCapabilities, ConsumerConformance, DeadLetterCopy
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 
 
@@ -33,11 +33,11 @@ class Embedded:
         publisher.publish(messages)
         publisher.close()
 
-    def send_foreign(self, source: str, body: bytes) -> None:
+    def send_raw(self, source: str, body: bytes) -> None:
         self.log.append([NewRecord(source, None, [], body)])
 
-    def dead_letters(self, name: str, at_least: int) -> list[DeadCopy]:
-        return [DeadCopy(record.key, record.headers, record.body) for record in self.log.records(name)]
+    def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
+        return [DeadLetterCopy(record.key, record.headers, record.body) for record in self.log.records(name)]
 
     def unacknowledged(self, source: str, consumer: str) -> int:
         return self.log.lag(consumer).get(source, 0)
@@ -59,7 +59,7 @@ class TestEmbedded(ConsumerConformance):
 
     def test_missing_source_is_reported_at_startup(self, harness: ConsumerHarness, under_test: Embedded) -> None:
         """The embedded log creates it instead."""
-        consumer = harness.consumer_of_things(sources=["not-there-yet"])
+        consumer = harness.recording_consumer(sources=["not-there-yet"])
         with consumer.start() as running:
             harness.send(harness.message(destination="not-there-yet"))
             running.wait_until(lambda: consumer.stats.applied == 1)

@@ -12,7 +12,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import (
     ConsumerCapabilities,
-    DeadCopy,
+    DeadLetterCopy,
     DeliveryConformance,
     TransactionConformance,
 )
@@ -35,11 +35,11 @@ class InMemory:
         for message in messages:
             self.broker.send(message)
 
-    def send_foreign(self, source: str, body: bytes) -> None:
+    def send_raw(self, source: str, body: bytes) -> None:
         self.broker.publish(source, body, {})
 
-    def dead_letters(self, name: str, at_least: int) -> list[DeadCopy]:
-        return [DeadCopy(*record) for record in self.broker.records(name)]
+    def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
+        return [DeadLetterCopy(*record) for record in self.broker.records(name)]
 
     def unacknowledged(self, source: str, consumer: str) -> int:
         return self.broker.unacknowledged(source, consumer)

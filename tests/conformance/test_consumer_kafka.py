@@ -12,7 +12,7 @@ from sqlalchemy import Engine
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance
+from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadLetterCopy, DeliveryConformance
 from tests.conformance.shared_database import shared_database
 from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic
@@ -36,22 +36,22 @@ class Kafka:
         assert all(isinstance(outcome, Confirmed) for outcome in publisher.publish(messages))
         publisher.close()
 
-    def send_foreign(self, source: str, body: bytes) -> None:
+    def send_raw(self, source: str, body: bytes) -> None:
         producer = Producer({"bootstrap.servers": bootstrap_of(self.broker)})
         producer.produce(source, body)
         assert producer.flush(20) == 0
 
-    def dead_letters(self, name: str, at_least: int) -> list[DeadCopy]:
+    def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
         client = self._client("nobody")
         client.assign([TopicPartition(name, 0, 0)])
-        found: list[DeadCopy] = []
+        found: list[DeadLetterCopy] = []
         until = time.monotonic() + 20
         while time.monotonic() < until:
             for message in client.consume(100, timeout=0.2):
                 if message.error() is None:
                     headers = {key: value.decode() for key, value in message.headers() or ()}
                     key = message.key()
-                    found.append(DeadCopy(key and key.decode(), headers, message.value()))
+                    found.append(DeadLetterCopy(key and key.decode(), headers, message.value()))
             if len(found) >= max(at_least, client.get_watermark_offsets(TopicPartition(name, 0), timeout=10)[1]):
                 break
         client.close()

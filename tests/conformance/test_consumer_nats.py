@@ -10,7 +10,7 @@ from pillarbox.brokers.nats.url import DEAD_STREAM, dead_letter_subject, durable
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import KEY, Message
-from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance
+from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadLetterCopy, DeliveryConformance
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from tests.conformance.shared_database import shared_database
 from tests.nats_server import Streams
@@ -32,16 +32,16 @@ class Nats:
         assert all(isinstance(outcome, Confirmed) for outcome in publisher.publish(messages))
         publisher.close()
 
-    def send_foreign(self, source: str, body: bytes) -> None:
+    def send_raw(self, source: str, body: bytes) -> None:
         self.streams.publish(source, body)
 
-    def dead_letters(self, name: str, at_least: int) -> list[DeadCopy]:
+    def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
         source, consumer = name.removesuffix(".dead").rsplit(".", 1)
         until = time.monotonic() + 10
         while True:
             found = self.streams.messages(DEAD_STREAM, dead_letter_subject(source, consumer))
             if len(found) >= at_least or time.monotonic() > until:
-                return [DeadCopy(one.key, _with_key(one), one.body) for one in found]
+                return [DeadLetterCopy(one.key, _with_key(one), one.body) for one in found]
 
     def unacknowledged(self, source: str, consumer: str) -> int:
         info = self.streams.api(f"CONSUMER.INFO.{source}.{durable_name(consumer, source)}")

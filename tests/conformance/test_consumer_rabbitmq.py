@@ -11,7 +11,7 @@ from sqlalchemy import Engine
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance
+from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadLetterCopy, DeliveryConformance
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from tests.conformance.shared_database import shared_database
 
@@ -36,16 +36,16 @@ class Rabbit:
         assert all(isinstance(outcome, Confirmed) for outcome in publisher.publish(messages))
         publisher.close()
 
-    def send_foreign(self, source: str, body: bytes) -> None:
+    def send_raw(self, source: str, body: bytes) -> None:
         self.channel.basic_publish("", source, body)
 
-    def dead_letters(self, name: str, at_least: int) -> list[DeadCopy]:
-        found: list[DeadCopy] = []
+    def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
+        found: list[DeadLetterCopy] = []
         until = time.monotonic() + 10
         while time.monotonic() < until:
             method, properties, body = self.channel.basic_get(name, auto_ack=True)
             if method is not None:
-                found.append(DeadCopy(properties.headers.get("key"), properties.headers, body))
+                found.append(DeadLetterCopy(properties.headers.get("key"), properties.headers, body))
             elif len(found) >= at_least:
                 break
         return found
@@ -71,7 +71,7 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 class TestRabbitMQ(DeliveryConformance):
     def test_each_consumer_name_applies_every_event(self, harness: ConsumerHarness, under_test: Rabbit) -> None:
         """On RabbitMQ each consumer has a queue of its own, bound to the same exchange."""
-        first, second = harness.consumer_of_things(), harness.consumer_of_things(sources=[f"{harness.source}-2"])
+        first, second = harness.recording_consumer(), harness.recording_consumer(sources=[f"{harness.source}-2"])
         under_test.channel.queue_declare(f"{harness.source}-2", durable=True)
         under_test.channel.queue_bind(f"{harness.source}-2", harness.source)
         message = harness.message()

@@ -23,7 +23,7 @@ from tests.sql_outbox import SqlOutbox
 class InMemory:
     """The executable specification. Implements StoreUnderTest."""
 
-    capabilities = StoreCapabilities(can_break=False)
+    capabilities = StoreCapabilities(can_fail_receipts=False)
 
     def __init__(self) -> None:
         self.clock = FakeClock()
@@ -51,26 +51,26 @@ class InMemory:
     def parked(self) -> dict[tuple[int, int], tuple[str, int, str]]:
         return self.outbox.parked()
 
-    def pass_time(self, seconds: float) -> None:
+    def advance_time(self, seconds: float) -> None:
         self.clock.advance(seconds)
 
-    def lose_event(self, number: int) -> None:
+    def delete_event_row(self, number: int) -> None:
         self.outbox.forget_event(number)
 
-    def lose_work(self, key: DeliveryKey) -> None:
+    def delete_ready_row(self, key: DeliveryKey) -> None:
         del self.tables.ready[key]
 
-    def ready_again(self, delivery: Delivery) -> None:
+    def restore_ready_row(self, delivery: Delivery) -> None:
         self.tables.ready[delivery.key] = ReadyRow(delivery.key_hash)
 
     def edit_partition(self, number: int, **columns: int) -> None:
         for name, value in columns.items():
             setattr(self.tables.partitions[number], name, value)
 
-    def lease_for(self, number: int, seconds: float) -> None:
+    def set_lease_duration(self, number: int, seconds: float) -> None:
         self.tables.partitions[number].leased_until = self.clock.now() + timedelta(seconds=seconds)
 
-    def empty_partitions(self) -> None:
+    def delete_partition_rows(self) -> None:
         self.tables.partitions.clear()
 
     def set_mode(self, ordering_key: OrderingKey, mode: str) -> None:

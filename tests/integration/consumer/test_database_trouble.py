@@ -36,7 +36,7 @@ class BehindProxy:
     engine: Engine
 
     def consumer(self, **changes: Any) -> Consumer:
-        return self.harness.consumer_of_things(database=self.engine, **changes)
+        return self.harness.recording_consumer(database=self.engine, **changes)
 
 
 @pytest.fixture(scope="module", params=["postgres", "mysql"])
@@ -402,7 +402,7 @@ def test_a_copy_of_an_event_in_a_frozen_process_holds_up_no_other_event(
     """Its transaction keeps the mark; the one worker of the healthy consumer does not wait for it."""
     if batch > 1 and direct.dialect.name == "mysql":
         pytest.skip("a batch waits there for as long as innodb_lock_wait_timeout says")
-    consumer = behind.harness.consumer_of_things(workers=1, batch=batch)
+    consumer = behind.harness.recording_consumer(workers=1, batch=batch)
     messages = [behind.harness.message(n, key=str(n)) for n in range(1, 9)]
     with direct.connect() as frozen:
         insert_record(frozen, consumer.name, messages[2].event_id)
@@ -419,7 +419,7 @@ def test_the_server_ends_the_transaction_of_a_frozen_consumer(direct: Engine, mo
     """And a consumer that had nothing to do for as long goes on without an error."""
     monkeypatch.setattr(inbox_connection, "IDLE_TIMEOUT_SECONDS", 2.0)
     harness = ConsumerHarness(InMemory(), direct)
-    consumer, message = harness.consumer_of_things(), harness.message()
+    consumer, message = harness.recording_consumer(), harness.message()
     frozen, idle = InboxConnection(direct), InboxConnection(direct)
     assert idle.write(lambda connection: insert_record(connection, consumer.name, "before"))
     insert_records_nowait(frozen.begin().connection(), consumer.name, [message.event_id], frozen.idle_timeout)

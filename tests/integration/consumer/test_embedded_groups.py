@@ -28,7 +28,7 @@ def harness(tmp_path: Path) -> Iterator[ConsumerHarness]:
 
 
 def test_two_members_share_the_partitions_and_apply_everything_once(harness: ConsumerHarness) -> None:
-    first, second = (harness.consumer_of_things("shared", broker_options={"lease": 1.0}) for _ in range(2))
+    first, second = (harness.recording_consumer("shared", broker_options={"lease": 1.0}) for _ in range(2))
     with first.start(), second.start() as running:
         running.wait_until(lambda: harness.send(harness.message(key=str(time.monotonic()))) or second.stats.applied > 0)
         sent = len(harness.under_test.log.records(harness.source))  # type: ignore[attr-defined]

@@ -136,7 +136,7 @@ def test_distinct_events_are_each_applied_once(broker: Any, database: Engine) ->
         events += [cloudevent(source, b"1001"), cloudevent(source, uuid)]
     harness = ConsumerHarness(broker, database)
     broker.send_raw(harness.source, [(headers, BODY) for headers in events * 2])
-    consumer = harness.consumer_of_things()
+    consumer = harness.recording_consumer()
     stats = consumer.stats
     with consumer.start() as running:
         running.wait_until(lambda: stats.applied + stats.duplicates + stats.dead == 2 * len(events), WAIT)
@@ -161,7 +161,7 @@ def test_random_headers_reach_the_dead_letters_unchanged(broker: Any, database: 
     sent["e-1"][b"deadLetterReplayed"] = b"0/0"
     harness = ConsumerHarness(broker, database)
     broker.send_raw(harness.source, [*((headers, b"not JSON") for headers in sent.values()), (event(b"last"), BODY)])
-    consumer = harness.consumer_of_things()
+    consumer = harness.recording_consumer()
     with consumer.start() as running:
         running.wait_until(lambda: (consumer.stats.applied, consumer.stats.dead) == (1, count), 4 * WAIT)
     with open_dead_letters(broker.broker, consumer.name, harness.source) as queue:

@@ -118,7 +118,7 @@ def test_foreign_bytes_in_keys_and_headers_reach_the_dead_letter_topic_as_they_w
     headers: Any = [("raw", b"\xff\x00"), ("none", None), ("twice", b"1"), ("twice", b"2")]
     producer.produce(harness.source, None, b"\xfekey", headers=headers)
     assert producer.flush(20) == 0
-    consumer = harness.consumer_of_things()
+    consumer = harness.recording_consumer()
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 1, 30)
     client = Client({"bootstrap.servers": bootstrap_of(kafka_url), "group.id": "nobody", "log_level": 0})

@@ -88,7 +88,7 @@ def test_a_handler_that_works_while_its_partition_moves_may_finish_and_is_not_ac
         assert go_on.wait(WAIT)
         handled.append(event.id)
 
-    second = harness.consumer_of_things("moving-2", workers=2)
+    second = harness.recording_consumer("moving-2", workers=2)
     harness.send(*[harness.message(n, key=f"k{n}") for n in range(30)])
     with first.start():
         assert entered.wait(WAIT)

@@ -23,8 +23,8 @@ from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
 from pillarbox_lab.conformance.consumer_dead_letters import REQUEST
-from pillarbox_lab.conformance.consumer_harness import QUICK_RETRY, ConsumerHarness, Thing, a_message, write_effect
-from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, nothing_comes
+from pillarbox_lab.conformance.consumer_harness import QUICK_RETRY, ConsumerHarness, Thing, make_message, write_effect
+from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
 from tests.conformance.test_consumer_nats import Nats
 from tests.nats_server import OwnNats, own_nats
 
@@ -62,7 +62,7 @@ def harness(nats: Nats, engine: Engine) -> ConsumerHarness:
 
 
 def test_a_server_that_is_killed_costs_a_pause_and_nothing_else(harness: ConsumerHarness, server: OwnNats) -> None:
-    consumer = harness.consumer_of_things(broker_options={"ack_wait": 2.0})
+    consumer = harness.recording_consumer(broker_options={"ack_wait": 2.0})
     harness.send(*[harness.message(n) for n in range(20)])
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied >= 20, WAIT)
@@ -75,7 +75,7 @@ def test_a_server_that_is_killed_costs_a_pause_and_nothing_else(harness: Consume
 
 @pytest.mark.long
 def test_a_server_that_freezes_is_waited_for(harness: ConsumerHarness, server: OwnNats) -> None:
-    consumer = harness.consumer_of_things(broker_options={"ack_wait": 1.0, "deadline": 1.0})
+    consumer = harness.recording_consumer(broker_options={"ack_wait": 1.0, "deadline": 1.0})
     harness.send(harness.message(1))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
@@ -93,7 +93,7 @@ def test_a_server_that_freezes_is_waited_for(harness: ConsumerHarness, server: O
 
 @pytest.mark.long
 def test_a_consumer_that_is_stopped_while_the_server_is_frozen_ends(harness: ConsumerHarness, server: OwnNats) -> None:
-    consumer = harness.consumer_of_things(broker_options={"deadline": 1.0})
+    consumer = harness.recording_consumer(broker_options={"deadline": 1.0})
     with consumer.start() as running:
         running.wait_until(lambda: running.alive, WAIT)
         server.send(signal.SIGSTOP)
@@ -105,7 +105,7 @@ def test_a_consumer_that_is_stopped_while_the_server_is_frozen_ends(harness: Con
 
 
 def test_a_consumer_deleted_at_the_server_is_made_again(harness: ConsumerHarness, nats: Nats) -> None:
-    consumer = harness.consumer_of_things()
+    consumer = harness.recording_consumer()
     harness.send(harness.message(1))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
@@ -176,7 +176,7 @@ def test_what_a_killed_process_held_comes_to_another_after_the_ack_wait(nats: Na
         assert ids(again) == sent[1:]
         assert all(one.redelivered for one in again)
         member.acknowledge(again)
-        assert nothing_comes(member, 1.2)
+        assert receives_nothing(member, 1.2)
 
 
 @pytest.mark.long
@@ -216,8 +216,8 @@ def test_patterns_and_several_sources_of_one_stream_come_by_one_consumer(nats: N
 
     assert runtime_of(consumer).may_receive(f"{name}.orders.created")
     assert not runtime_of(consumer).may_receive(f"{name}.other")
-    nats.send([a_message(f"{name}.orders.{kind}", n) for n, kind in enumerate(["created", "paid", "sent"])])
-    nats.send([a_message(plain, 3), a_message(f"{name}.other", 4)])
+    nats.send([make_message(f"{name}.orders.{kind}", n) for n, kind in enumerate(["created", "paid", "sent"])])
+    nats.send([make_message(plain, 3), make_message(f"{name}.other", 4)])
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 4, WAIT)
     assert set(seen) == {f"{pattern} 0", f"{pattern} 1", f"{pattern} 2", f"{plain} 3"}
@@ -236,11 +236,11 @@ def test_a_process_that_does_not_know_a_source_yet_gets_nothing_of_it(nats: Nats
     old, new = _member(nats.broker, f"{name}.a"), make_source(nats.broker, "stock", [f"{name}.a", f"{name}.b"], {})
     old.open()
     new.open()
-    nats.send([a_message(f"{name}.b", n) for n in range(20)])
+    nats.send([make_message(f"{name}.b", n) for n in range(20)])
     got = fetch(new, 20)
     new.retry_later(got[0], 0.0, "again", 1)
     new.acknowledge(got)
-    assert nothing_comes(old, 0.3)
+    assert receives_nothing(old, 0.3)
     assert fetch(new, 1)[0].source == f"{name}.b"
     old.close()
     new.close()

@@ -14,7 +14,7 @@ from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
 from pillarbox.retry import RetryPolicy
 from pillarbox.testing.proxy import FaultProxy
-from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, nothing_comes
+from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 
 
@@ -140,7 +140,7 @@ def test_a_deleted_waiting_queue_is_made_again_at_the_second_try(behind: Behind)
         member.retry_later(incoming, 60.0, "much later", 1)
     member.retry_later(incoming, 60.0, "much later", 1)
     member.acknowledge([incoming])
-    assert nothing_comes(member, 0.3)
+    assert receives_nothing(member, 0.3)
     member.close()
 
 

@@ -15,13 +15,13 @@ __all__ = ["behind", "behind_consumer", "engine"]
 
 def test_a_stop_does_not_wait_for_every_message_that_a_silent_broker_cannot_take(behind_consumer: BehindProxy) -> None:
     harness, proxy = behind_consumer.harness, behind_consumer.proxy
-    consumer = harness.consumer_of_things(
+    consumer = harness.recording_consumer(
         broker=behind_consumer.url, batch=10, broker_options={"deadline": 1.0}, shutdown_timeout=1.0
     )
     consumer.pause()
     running = consumer.start()
     for _ in range(6):
-        harness.under_test.send_foreign(harness.source, b"no event")
+        harness.under_test.send_raw(harness.source, b"no event")
     time.sleep(0.5)  # they are with the client, but not handed out
     proxy.freeze()
     consumer.resume()

@@ -32,7 +32,7 @@ class BehindProxy:
     rabbit: Rabbit
 
     def consumer(self, options: str = "", **changes: Any) -> Consumer:
-        return self.harness.consumer_of_things(broker=self.url + options, **changes)
+        return self.harness.recording_consumer(broker=self.url + options, **changes)
 
 
 @pytest.fixture
@@ -154,7 +154,7 @@ def test_dead_letters_keep_their_properties_and_the_queue_has_the_arguments_that
     behind: BehindProxy,
 ) -> None:
     quorum = {"dead_queue_arguments": {"x-queue-type": "quorum"}}
-    consumer = behind.harness.consumer_of_things(broker=behind.url, broker_options=quorum)
+    consumer = behind.harness.recording_consumer(broker=behind.url, broker_options=quorum)
     properties = pika.BasicProperties(
         content_type="text/x-strange",
         message_id="m-1",
@@ -185,7 +185,7 @@ def test_a_broker_that_is_away_at_the_start_is_a_clear_error(behind: BehindProxy
 def test_refused_access_is_a_clear_error(behind: BehindProxy, change: dict[str, str]) -> None:
     url = make_url(behind.url).set(**change).render_as_string(hide_password=False)
     with pytest.raises(AccessDeniedError, match="PB-008") as caught:
-        behind.harness.consumer_of_things(broker=url).start()
+        behind.harness.recording_consumer(broker=url).start()
     assert "s3cr3t" not in str(caught.value)
 
 

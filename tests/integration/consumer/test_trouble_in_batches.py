@@ -63,7 +63,7 @@ def test_a_batch_whose_commit_had_no_answer_is_found_done_by_its_marks(behind: B
 
 def test_a_hundred_deliveries_of_one_event_have_one_effect_whoever_gets_them(behind: BehindProxy) -> None:
     """Two members with several workers each, all of them after the same mark."""
-    members = [behind.harness.consumer_of_things("one-name", workers=4, batch=size) for size in (1, 5)]
+    members = [behind.harness.recording_consumer("one-name", workers=4, batch=size) for size in (1, 5)]
     message = behind.harness.message(key=None)
     behind.harness.send(*[message] * 100)
     with members[0].start() as running, members[1].start():
@@ -82,7 +82,7 @@ def test_two_consumers_of_one_name_on_different_databases_share_the_events_and_e
     install(other, ["inbox"])
     worlds = behind.harness, ConsumerHarness(behind.harness.under_test, other)
     worlds[1].source = behind.harness.source
-    members = [harness.consumer_of_things("one-name") for harness in worlds]
+    members = [harness.recording_consumer("one-name") for harness in worlds]
     sent = [behind.harness.message(n, key=f"k{n}") for n in range(20)]
     behind.harness.send(*sent)
     with members[0].start() as running, members[1].start():

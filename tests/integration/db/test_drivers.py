@@ -51,7 +51,7 @@ def carries_a_relay(outbox: SqlOutbox) -> None:
         one.event_id: one for one in messages
     }
     assert slow.store.renew(60.0, slow.leases) == []
-    outbox.pass_time(61)
+    outbox.advance_time(61)
     relay = outbox.relay("quick")
     assert len(slow.settle(sent=old).lost) == len({one.key.partition_no for one in old})
     first, retry, dead, *rest = relay.read()
@@ -61,7 +61,7 @@ def carries_a_relay(outbox: SqlOutbox) -> None:
     assert relay.store.settle(settlement) == relay.store.settle(settlement) == SettleResult(4, 2)
     with outbox.engine.begin() as connection:
         assert replay(connection, RelayDeadLetterFilter(), by="ann", reason="☃") == 1
-    outbox.pass_time(2)
+    outbox.advance_time(2)
     assert relay.store.move_due(relay.leases, 10)
     with outbox.engine.begin() as connection:
         assert count_deliveries(connection).counts == {"PENDING": 2, "PROCESSING": 0, "RETRY": 0, "DEAD": 0, "SENT": 4}

@@ -221,7 +221,7 @@ def test_a_lost_partition_is_told_with_both_tokens(outbox: SqlOutbox, caplog: py
     outbox.add([message(key="k")])
     stale = outbox.relay("stale")
     (found,) = stale.read()
-    outbox.pass_time(61)
+    outbox.advance_time(61)
     outbox.relay("owner")
     with caplog.at_level(logging.WARNING, "pillarbox.db"):
         stale.settle(sent=[found])

@@ -1,22 +1,29 @@
 """Listing, counting, showing and replaying dead letters, on every database."""
 
-import threading
-
-import pytest
-from sqlalchemy import event as sqlalchemy_event
-
-from pillarbox.errors import ConfigError, DeadLetterNotFoundError
+from pillarbox.errors import ConfigError
+from pillarbox.errors import DeadLetterNotFoundError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.ops.dead_letters import get_dead_letter, list_dead_letters, take_snapshot
+from pillarbox.ops.dead_letters import get_dead_letter
+from pillarbox.ops.dead_letters import list_dead_letters
+from pillarbox.ops.dead_letters import take_snapshot
 from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 from pillarbox.ops.sql.facts import count_deliveries
-from pillarbox.ops.sql.repair import discard, replay
-from pillarbox.relay.store import Delivery, Settlement
+from pillarbox.ops.sql.repair import discard
+from pillarbox.ops.sql.repair import replay
+from pillarbox.relay.store import Delivery
+from pillarbox.relay.store import Settlement
 from pillarbox.retention.policy import RetentionPeriods
-from pillarbox.retention.pruner import Pruner, PruneSettings, run
-from pillarbox_lab.conformance.store_harness import event, hold_on, park
+from pillarbox.retention.pruner import PruneSettings
+from pillarbox.retention.pruner import Pruner
+from pillarbox.retention.pruner import run
+from pillarbox_lab.conformance.store_harness import event
+from pillarbox_lab.conformance.store_harness import hold_on
+from pillarbox_lab.conformance.store_harness import park
+from sqlalchemy import event as sqlalchemy_event
 from tests.sql_outbox import SqlOutbox
+import pytest
+import threading
 
 
 def add_dead_letters(
@@ -54,7 +61,7 @@ def test_deliveries_are_counted_by_state_with_the_age_of_the_oldest_unconfirmed(
         result = count_deliveries(connection)
         shown = connection.exec_driver_sql("SELECT status, COUNT(*) FROM outbox_status GROUP BY status").all()
     assert result.counts == dict(map(tuple, shown)) == counts
-    outbox.pass_time(61)
+    outbox.advance_time(61)
     with outbox.engine.begin() as connection:
         assert count_deliveries(connection).counts == counts | {"PENDING": 7, "PROCESSING": 0}, "the lease has expired"
     assert result.oldest_age is not None
@@ -102,7 +109,7 @@ def test_dead_letter_without_an_event_is_listed_but_never_replayed(outbox: SqlOu
     add_dead_letters(outbox, [lost, kept])
     with outbox.engine.begin() as connection:
         row_id = connection.exec_driver_sql(f"SELECT id FROM outbox_event WHERE event_id = '{lost.event_id}'").scalar()
-    outbox.lose_event(row_id)
+    outbox.delete_event_row(row_id)
     with outbox.engine.begin() as connection:
         assert [letter.event_id for letter in list_dead_letters(connection)] == [f"row:{row_id}", kept.event_id]
         assert [letter.event_id for letter in list_dead_letters(connection, 5, f"row:{row_id}")] == [kept.event_id]
@@ -116,7 +123,7 @@ def test_discarding_the_dead_letter_of_a_deleted_event_unblocks_its_key_and_is_p
     head, behind = by_id[first], by_id[second]
     relay.settle(parked=[park(head, "DEAD"), park(behind, "HELD")], holds=[hold_on(head, "dead")])
     relay.leave()
-    outbox.lose_event(first)
+    outbox.delete_event_row(first)
     with outbox.engine.begin() as connection:
         assert discard(connection, [f"row:{first}"], by="me", reason="deleted by hand") == 1
     assert outbox.rows("SELECT mode FROM outbox_hold") == [("drain",)]

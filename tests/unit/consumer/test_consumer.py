@@ -44,7 +44,7 @@ def test_a_consumer_without_handlers_does_not_run(harness: ConsumerHarness) -> N
 
 
 def test_a_consumer_runs_once_at_a_time_and_may_be_started_again(harness: ConsumerHarness) -> None:
-    consumer = harness.consumer_of_things()
+    consumer = harness.recording_consumer()
     for number in (1, 2):
         with consumer.start() as running:
             with pytest.raises(InvalidConsumerError, match="is already running"):
@@ -55,7 +55,7 @@ def test_a_consumer_runs_once_at_a_time_and_may_be_started_again(harness: Consum
 
 
 def test_a_stop_before_the_run_ends_it_at_once(harness: ConsumerHarness) -> None:
-    consumer = harness.consumer_of_things()
+    consumer = harness.recording_consumer()
     harness.send(harness.message())
     consumer.stop()
     consumer.run()
@@ -63,7 +63,7 @@ def test_a_stop_before_the_run_ends_it_at_once(harness: ConsumerHarness) -> None
 
 
 def test_waiting_in_vain_shows_the_counters(harness: ConsumerHarness) -> None:
-    with harness.consumer_of_things().start() as running, pytest.raises(TimeoutError, match="applied=0"):
+    with harness.recording_consumer().start() as running, pytest.raises(TimeoutError, match="applied=0"):
         running.wait_until(lambda: False, timeout=0.05)
 
 
@@ -116,7 +116,7 @@ def test_a_stop_does_not_wait_for_a_retry_that_is_due_later(harness: ConsumerHar
 
 
 def test_an_unknown_event_type_is_logged_once(harness: ConsumerHarness, caplog: pytest.LogCaptureFixture) -> None:
-    consumer = harness.consumer_of_things()
+    consumer = harness.recording_consumer()
     harness.send(*[harness.message(event_type="something.else") for _ in range(5)])
     with caplog.at_level(logging.INFO, "pillarbox.consumer"), consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 5)
@@ -129,7 +129,7 @@ def test_an_unknown_event_type_is_logged_once(harness: ConsumerHarness, caplog: 
 def test_the_log_names_the_event_that_was_given_up(
     harness: ConsumerHarness, caplog: pytest.LogCaptureFixture, foreign: str
 ) -> None:
-    consumer = harness.consumer_of_things(on_malformed=foreign)
+    consumer = harness.recording_consumer(on_malformed=foreign)
     broken = harness.message(payload=b"{")
     harness.send(broken)
     with consumer.start() as running:
@@ -140,7 +140,7 @@ def test_the_log_names_the_event_that_was_given_up(
 def test_a_dead_letter_that_cannot_be_written_stays_with_the_broker(
     harness: ConsumerHarness, under_test: InMemory
 ) -> None:
-    consumer = harness.consumer_of_things()
+    consumer = harness.recording_consumer()
     under_test.broker.dead_letters_unavailable = True
     harness.send(harness.message(payload=b"{"), harness.message(2))
     with consumer.start() as running:
@@ -174,14 +174,14 @@ def test_a_broker_that_goes_away_before_the_acknowledgement_delivers_again(
 def test_a_broker_that_is_away_at_the_start_is_a_clear_error(harness: ConsumerHarness, under_test: InMemory) -> None:
     under_test.broker.unavailable = True
     with pytest.raises(BrokerUnavailableError, match="PB-005"):
-        harness.consumer_of_things().start()
+        harness.recording_consumer().start()
 
 
 def test_a_consumer_that_need_not_be_there_at_once_waits_for_its_broker(
     harness: ConsumerHarness, under_test: InMemory, caplog: pytest.LogCaptureFixture
 ) -> None:
     under_test.broker.unavailable = True
-    with (consumer := harness.consumer_of_things()).start(timeout=0) as running:
+    with (consumer := harness.recording_consumer()).start(timeout=0) as running:
         running.wait_until(lambda: "PB-005" in caplog.text)
         under_test.broker.unavailable = False
         harness.send(harness.message())
@@ -206,7 +206,7 @@ def test_a_missing_client_names_the_line_that_installs_it(
     ]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, client, None)
-    consumer = harness.consumer_of_things(broker=url)
+    consumer = harness.recording_consumer(broker=url)
     with pytest.raises((MissingDependencyError, ModuleNotFoundError)) as caught:
         consumer.run()
     assert f"pip install 'pillarbox[{extra}]'" in str(caught.value)

@@ -109,7 +109,7 @@ class BatchConformance:
         assert by_key == {"even": list("02468"), "odd": list("13579")}
 
     def test_duplicates_are_detected_within_a_batch_and_across_batches(self, harness: ConsumerHarness) -> None:
-        consumer, repeated = harness.consumer_of_things(batch=10), harness.message(1)
+        consumer, repeated = harness.recording_consumer(batch=10), harness.message(1)
         harness.send(repeated, harness.message(2), repeated, harness.message(3), *[repeated] * 97)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 101, WAIT)
@@ -140,7 +140,7 @@ class BatchConformance:
             assert [int(note[3:]) for note in harness.notes() if note.startswith(f"k{k}")] == list(range(k, 40, 3))
 
     def test_undecodable_message_does_not_fail_its_batch(self, harness: ConsumerHarness) -> None:
-        consumer = harness.consumer_of_things(batch=10, on_unknown_type="skip")
+        consumer = harness.recording_consumer(batch=10, on_unknown_type="skip")
         harness.send(
             harness.message(1), harness.message(payload=b"{"), harness.message(event_type="other"), harness.message(4)
         )
@@ -151,7 +151,7 @@ class BatchConformance:
 
     @pytest.mark.parametrize("point", ["consumer.after-handler", "consumer.after-commit"])
     def test_batch_is_applied_atomically_and_once_despite_a_crash(self, harness: ConsumerHarness, point: str) -> None:
-        consumer = harness.consumer_of_things(batch=10)
+        consumer = harness.recording_consumer(batch=10)
         harness.send(*[harness.message(n) for n in range(5)])
         with crash_at(point), pytest.raises(Crash), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)

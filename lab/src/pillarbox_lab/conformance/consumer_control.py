@@ -89,7 +89,7 @@ class ControlConformance:
         assert consumer.stats.duplicates == 0
 
     def test_a_paused_consumer_can_be_stopped(self, harness: ConsumerHarness) -> None:
-        consumer = harness.consumer_of_things()
+        consumer = harness.recording_consumer()
         consumer.pause()
         harness.send(harness.message(1))
         with consumer.start() as running, pytest.raises(TimeoutError):

@@ -22,7 +22,7 @@ from pillarbox.brokers.dead_letters import (
 from pillarbox.brokers.registry import open_dead_letters
 from pillarbox.errors import SourceMissingError
 from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest, Crash, crash_at
-from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, nothing_comes
+from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
 
 REQUEST = ReplayRequest("ann@laptop", "the bug is fixed", datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC))
 
@@ -71,7 +71,7 @@ class DeadLetterConformance:
                 )
                 assert replayed.source == source_harness.source
                 assert not (dead_letters.ADDED | retries.HEADERS) & replayed.headers.keys()
-                assert nothing_comes(other, 1.0)
+                assert receives_nothing(other, 1.0)
             member.acknowledge([replayed])
         assert [dead.event_id for dead in list_dead_letters(source_harness)] == [sent[0], sent[2]]
         assert replay_dead_letters(source_harness, DeadLetterFilter(frozenset({sent[1]}))) == ReplayResult(
@@ -111,7 +111,7 @@ class DeadLetterConformance:
 
     def test_dead_letter_without_an_event_id_is_selected_by_its_location(self, source_harness: SourceHarness) -> None:
         with source_harness.member() as member:
-            source_harness.under_test.send_foreign(source_harness.source, b"\x00\xffhello")
+            source_harness.under_test.send_raw(source_harness.source, b"\x00\xffhello")
             (malformed,) = fetch(member, 1)
             member.dead_letter(malformed, "DeserializationError: no id", 1)
             member.acknowledge([malformed])
@@ -131,7 +131,7 @@ class DeadLetterConformance:
             pass
 
 
-def give_up(source_harness: SourceHarness, member: Source, count: int) -> list[str]:
+def create_dead_letters(source_harness: SourceHarness, member: Source, count: int) -> list[str]:
     """Publish `count` events, dead-letter them through `member` and return their IDs."""
     sent = source_harness.send(*[source_harness.message(n) for n in range(count)])
     for n, incoming in enumerate(fetch(member, count)):
@@ -140,14 +140,18 @@ def give_up(source_harness: SourceHarness, member: Source, count: int) -> list[s
     return sent
 
 
-def look(source_harness: SourceHarness, selection: DeadLetterFilter = DeadLetterFilter()) -> list[DeadLetterMessage]:
+def list_dead_letters(
+    source_harness: SourceHarness, selection: DeadLetterFilter = DeadLetterFilter()
+) -> list[DeadLetterMessage]:
     """Return the dead letters that match the filter."""
     broker = source_harness.under_test.broker
     with open_dead_letters(broker, source_harness.consumer, source_harness.source) as queue:
         return list(select_dead_letters(queue, selection))
 
 
-def send_again(source_harness: SourceHarness, selection: DeadLetterFilter, *, dry_run: bool = False) -> ReplayResult:
+def replay_dead_letters(
+    source_harness: SourceHarness, selection: DeadLetterFilter, *, dry_run: bool = False
+) -> ReplayResult:
     """Replay the dead letters that match the filter."""
     broker = source_harness.under_test.broker
     with open_dead_letters(broker, source_harness.consumer, source_harness.source) as queue:

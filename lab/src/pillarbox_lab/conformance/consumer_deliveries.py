@@ -71,7 +71,7 @@ class DeliveryConformance:
         assert sorted(seen) == [b"", body]
 
     def test_redelivered_event_is_not_applied_again(self, harness: ConsumerHarness) -> None:
-        consumer, message = harness.consumer_of_things(), harness.message(1)
+        consumer, message = harness.recording_consumer(), harness.message(1)
         harness.send(message, message, harness.message(2), message)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 4, WAIT)
@@ -81,7 +81,7 @@ class DeliveryConformance:
 
     def test_each_consumer_name_applies_every_event(self, harness: ConsumerHarness) -> None:
         harness.require("broadcast")
-        first, second = harness.consumer_of_things(), harness.consumer_of_things()
+        first, second = harness.recording_consumer(), harness.recording_consumer()
         message = harness.message()
         harness.send(message)
         with first.start(), second.start() as running:
@@ -136,8 +136,8 @@ class DeliveryConformance:
         assert (consumer.stats.applied, consumer.stats.dead, consumer.stats.retried) == (2, 1, 2)
 
     def test_undecodable_message_is_dead_lettered_without_retries(self, harness: ConsumerHarness) -> None:
-        consumer = harness.consumer_of_things()
-        harness.under_test.send_foreign(harness.source, b"\x00\xffhello")
+        consumer = harness.recording_consumer()
+        harness.under_test.send_raw(harness.source, b"\x00\xffhello")
         harness.send(
             harness.message(payload=b'{"n":"many"}'),
             harness.message(payload=b"{"),
@@ -156,7 +156,7 @@ class DeliveryConformance:
         assert consumer.stats.retried == 0
 
     def test_an_event_without_handler_can_be_skipped_and_is_counted(self, harness: ConsumerHarness) -> None:
-        consumer = harness.consumer_of_things(on_unknown_type="skip")
+        consumer = harness.recording_consumer(on_unknown_type="skip")
         harness.send(harness.message(event_type="something.else"), harness.message())
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
@@ -169,7 +169,7 @@ class DeliveryConformance:
     def test_event_is_redelivered_but_not_reapplied_after_a_crash_between_commit_and_acknowledgment(
         self, harness: ConsumerHarness
     ) -> None:
-        consumer, message = harness.consumer_of_things(), harness.message()
+        consumer, message = harness.recording_consumer(), harness.message()
         harness.send(message)
         with crash_at("consumer.after-commit"), pytest.raises(Crash), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
@@ -184,7 +184,7 @@ class DeliveryConformance:
     def test_event_is_rolled_back_and_redelivered_after_a_crash_before_the_commit(
         self, harness: ConsumerHarness
     ) -> None:
-        consumer, message = harness.consumer_of_things(), harness.message()
+        consumer, message = harness.recording_consumer(), harness.message()
         harness.send(message)
         with crash_at("consumer.after-handler"), pytest.raises(Crash), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)

@@ -40,7 +40,7 @@ class ConsumerCapabilities(NamedTuple):
     unacknowledged: bool = True
 
 
-class DeadCopy(NamedTuple):
+class DeadLetterCopy(NamedTuple):
     """A message read from a dead letter topic or queue."""
 
     key: str | None
@@ -66,11 +66,11 @@ class BrokerUnderTest(Protocol):
         """Publish each message to its `destination` as a relay would, and wait for the broker's confirmation."""
         ...
 
-    def send_foreign(self, source: str, body: bytes) -> None:
+    def send_raw(self, source: str, body: bytes) -> None:
         """Publish a message without headers, as a producer other than Pillarbox might."""
         ...
 
-    def dead_letters(self, name: str, at_least: int) -> list[DeadCopy]:
+    def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
         """Return all messages of a dead letter topic or queue, waiting a few seconds for `at_least` to arrive."""
         ...
 
@@ -136,7 +136,7 @@ class ConsumerHarness:
         # On SQLite, a deferred transaction can read while a handler holds the write lock.
         self._reader = self.database.execution_options(pillarbox_begin="DEFERRED")
 
-    def consumer_of_things(self, name: str | None = None, **changes: Any) -> Consumer:
+    def recording_consumer(self, name: str | None = None, **changes: Any) -> Consumer:
         """Create a consumer with one handler, which writes an effect row with the payload's `n` as its note."""
         consumer = self.consumer(name, **changes)
 
@@ -163,7 +163,7 @@ class ConsumerHarness:
 
     def message(self, n: int = 1, **changes: Any) -> Message:
         """Build a message for `source` with the payload `Thing(n)`. `changes` override its fields."""
-        return a_message(self.source, n, **changes)
+        return make_message(self.source, n, **changes)
 
     def send(self, *messages: Message) -> None:
         """Publish the messages and wait for the broker's confirmation."""
@@ -198,12 +198,12 @@ class ConsumerHarness:
             remaining = self.under_test.unacknowledged(self.source, consumer.name)
         assert remaining <= 0, f"{remaining} messages are not acknowledged"
 
-    def dead_letters(self, consumer: Consumer, at_least: int = 1) -> list[DeadCopy]:
+    def dead_letters(self, consumer: Consumer, at_least: int = 1) -> list[DeadLetterCopy]:
         """Return the consumer's dead letters for `source`, waiting for `at_least` to arrive."""
         return self.under_test.dead_letters(f"{self.source}.{consumer.name}.dead", at_least)
 
 
-def a_message(source: str, n: int = 1, /, **changes: Any) -> Message:
+def make_message(source: str, n: int = 1, /, **changes: Any) -> Message:
     """Build a message for `source` with the payload `Thing(n)`. `changes` override its fields."""
     message = Message(
         event_id=str(uuid4()),

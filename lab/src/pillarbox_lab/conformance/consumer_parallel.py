@@ -121,7 +121,7 @@ class ParallelConformance:
         assert len(set(harness.effects())) == len(harness.effects()) == 6
 
     def test_worker_crash_stops_the_consumer_and_the_event_is_applied_once(self, harness: ConsumerHarness) -> None:
-        consumer, message = harness.consumer_of_things(workers=2), harness.message()
+        consumer, message = harness.recording_consumer(workers=2), harness.message()
         harness.send(message)
         with crash_at("consumer.after-commit"), pytest.raises(Crash), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)

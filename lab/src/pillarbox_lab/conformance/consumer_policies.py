@@ -60,7 +60,7 @@ class PolicyConformance:
     def test_attempts_are_counted_across_restarts_and_reset_by_a_replay(self, harness: ConsumerHarness) -> None:
         calls: list[str] = []
 
-        def consumer() -> Consumer:
+        def make_consumer() -> Consumer:
             consumer = harness.consumer("fails", retry=RetryPolicy(base=0.3, cap=0.3, max_attempts=4, jitter=False))
 
             @consumer.on("thing.happened")
@@ -92,8 +92,8 @@ class PolicyConformance:
     def test_skip_policy_skips_malformed_messages_but_dead_letters_a_payload_of_the_wrong_type(
         self, harness: ConsumerHarness
     ) -> None:
-        consumer = harness.consumer_of_things(on_malformed="skip")
-        harness.under_test.send_foreign(harness.source, b"\x00\xffhello")
+        consumer = harness.recording_consumer(on_malformed="skip")
+        harness.under_test.send_raw(harness.source, b"\x00\xffhello")
         harness.send(
             harness.message(payload=b"{"),
             harness.message(content_type="text/csv"),
@@ -111,17 +111,17 @@ class PolicyConformance:
     def test_raise_policy_stops_the_consumer_at_a_malformed_message_without_acknowledging_it(
         self, harness: ConsumerHarness, workers: int
     ) -> None:
-        harness.under_test.send_foreign(harness.source, b"hello")
-        consumer = harness.consumer_of_things("strict", on_malformed="raise", workers=workers)
+        harness.under_test.send_raw(harness.source, b"hello")
+        consumer = harness.recording_consumer("strict", on_malformed="raise", workers=workers)
         with pytest.raises(DeserializationError, match="PB-016"), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
         assert consumer.stats.acknowledged == 0
-        lenient = harness.consumer_of_things("strict", on_malformed="skip")
+        lenient = harness.recording_consumer("strict", on_malformed="skip")
         with lenient.start() as running:
             running.wait_until(lambda: lenient.stats.skipped == lenient.stats.acknowledged == 1, WAIT)
 
     def test_unknown_event_type_is_dead_lettered_by_default(self, harness: ConsumerHarness) -> None:
-        consumer = harness.consumer_of_things()
+        consumer = harness.recording_consumer()
         harness.send(harness.message(event_type="something.else"), harness.message(2))
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
@@ -133,7 +133,7 @@ class PolicyConformance:
         self, harness: ConsumerHarness
     ) -> None:
         harness.send(harness.message(event_type="something.else"))
-        consumer = harness.consumer_of_things("strict", on_unknown_type="raise")
+        consumer = harness.recording_consumer("strict", on_unknown_type="raise")
         with pytest.raises(UnknownEventTypeError, match=r"PB-048.*something\.else"), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
         upgraded = Consumer(

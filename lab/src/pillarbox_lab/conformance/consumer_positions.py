@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest
-from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, nothing_comes
+from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
 
 
 class PositionConformance:
@@ -28,7 +28,7 @@ class PositionConformance:
         with source_harness.member() as member:
             redelivered = fetch(member, 1)
             # Only this message is guaranteed. A log-based broker also redelivers the messages after it.
-            assert ids(again)[0] == sent[3]
+            assert ids(redelivered)[0] == sent[3]
 
     def test_nothing_is_redelivered_once_the_acknowledgment_gap_is_closed(self, source_harness: SourceHarness) -> None:
         source_harness.send(*[source_harness.message(n) for n in range(5)])
@@ -61,4 +61,4 @@ class PositionConformance:
             for _ in range(8):
                 assert member.poll(0.1, 0) == []
             assert ids(fetch(member, 4, limit=2)) == sent
-            assert nothing_comes(member, 0.3)
+            assert receives_nothing(member, 0.3)

@@ -9,7 +9,7 @@ import pytest
 from pillarbox.brokers import dead_letters, retries
 from pillarbox.brokers.consuming import IncomingMessage, Source
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest
-from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, nothing_comes
+from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
 
 
 class RetryConformance:
@@ -44,7 +44,7 @@ class RetryConformance:
             assert (third.attempts, third.headers, third.body) == (3, first.headers, first.body)
             member.acknowledge([third])
         with source_harness.member() as member:
-            assert nothing_comes(member, 1.0)
+            assert receives_nothing(member, 1.0)
 
     def test_long_retry_delay_blocks_neither_new_messages_nor_shorter_delays(
         self, source_harness: SourceHarness
@@ -59,7 +59,7 @@ class RetryConformance:
             received = fetch(member, 2)
             assert set(ids(received)) == {new_id, *ids([quick])}
             member.acknowledge(received)
-            assert nothing_comes(member, 0.5)
+            assert receives_nothing(member, 0.5)
 
     def test_retried_message_is_redelivered_only_to_its_own_consumer(self, source_harness: SourceHarness) -> None:
         source_harness.send(source_harness.message())
@@ -71,7 +71,7 @@ class RetryConformance:
             receiver.acknowledge([first])
             redelivered = fetch(receiver, 1)
             assert ids(redelivered) == ids([first])
-            assert nothing_comes(bystander, 1.0)
+            assert receives_nothing(bystander, 1.0)
             receiver.acknowledge(redelivered)
 
     def test_pending_retry_survives_a_consumer_restart(self, source_harness: SourceHarness) -> None:
@@ -112,7 +112,7 @@ class RetryConformance:
             assert not retries.HEADERS & dead.headers.keys()
 
 
-def whoever_gets_it(member_a: Source, member_b: Source) -> tuple[IncomingMessage, Source, Source]:
+def receive_from_either(member_a: Source, member_b: Source) -> tuple[IncomingMessage, Source, Source]:
     """Poll both members until a message arrives. Return the message, its receiver and the other member.
 
     A queue delivers a message to only one of its consumers, and the test cannot choose which.

@@ -105,7 +105,7 @@ class PublisherOrderConformance:
         self, harness: PublisherHarness, too_large: int, at: int
     ) -> None:
         destination = harness.under_test.new_destination()
-        sent = messages(there, 60, keys=3)  # 20 messages for each key
+        sent = messages(destination, 60, keys=3)  # 20 messages for each key
         bad = 3 * at + 1
         sent[bad] = sent[bad]._replace(payload=b"x" * too_large)
         with harness.publisher() as publisher:
@@ -124,7 +124,7 @@ class PublisherOrderConformance:
     def test_each_rejected_message_withholds_its_own_key(self, harness: PublisherHarness, too_large: int) -> None:
         destination = harness.under_test.new_destination()
         sent = messages(destination, 80, keys=4)
-        for at in (9, 14):  # the third message of key k-1 and the fourth of key k-2
+        for index in (9, 14):  # the third message of key k-1 and the fourth of key k-2
             sent[index] = sent[index]._replace(payload=b"x" * (too_large + index))
         with harness.publisher() as publisher:
             outcomes = publisher.publish(sent)
@@ -167,7 +167,7 @@ class PublisherOrderConformance:
             sent[bad] = sent[bad]._replace(payload=b"x" * (too_large + bad))
         with harness.publisher() as publisher:
             outcomes = publisher.publish(sent, unordered)
-            assert kinds(publisher.publish(sent[14::2])) == {"Confirmed": 13}, (
+            assert count_outcomes(publisher.publish(sent[14::2])) == {"Confirmed": 13}, (
                 "the caller has dropped the rejected message"
             )
         rejected, others = outcomes[5], [outcomes[index] for index in unordered if index != 5]
@@ -246,7 +246,7 @@ class PublisherOrderConformance:
 # Helpers
 
 
-def begun_ahead(
+def publish_pipelined(
     publisher: Publisher, batches: Sequence[Sequence[Message]], unordered: Collection[int] = ()
 ) -> list[list[Outcome]]:
     """Publish the batches with two in flight at a time, as a relay does, and return the outcomes of each batch."""
@@ -261,11 +261,11 @@ def begun_ahead(
     return results + [wait_for_outcomes(batch) for batch in in_flight]
 
 
-def ended(wait: InFlightBatch, seconds: float = 30.0) -> list[Outcome]:
+def wait_for_outcomes(wait: InFlightBatch, seconds: float = 30.0) -> list[Outcome]:
     """Wait up to `seconds` for the outcomes of a batch."""
     deadline = time.monotonic() + seconds
     while (outcomes := wait(0.1)) is None:
-        assert time.monotonic() < until, "Timed out waiting for the outcomes of a batch"
+        assert time.monotonic() < deadline, "Timed out waiting for the outcomes of a batch"
     return outcomes
 
 
@@ -319,7 +319,7 @@ def confirmed_ids(sent: Sequence[Message], outcomes: Sequence[Outcome]) -> set[s
     return {item.event_id for item, outcome in zip(sent, outcomes, strict=True) if isinstance(outcome, Confirmed)}
 
 
-def kinds_of_key(sent: Sequence[Message], outcomes: Sequence[Outcome], key: str) -> dict[str, int]:
+def count_outcomes_of_key(sent: Sequence[Message], outcomes: Sequence[Outcome], key: str) -> dict[str, int]:
     """Count the outcomes of one key's messages by type."""
     return Counter(type(outcome).__name__ for item, outcome in zip(sent, outcomes, strict=True) if item.key == key)
 

@@ -12,7 +12,7 @@ from uuid import uuid4
 from pillarbox.brokers.consuming import IncomingMessage, Source
 from pillarbox.brokers.registry import make_source
 from pillarbox.events.message import ID, Message
-from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, a_message
+from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, make_message
 
 
 @dataclass(slots=True)
@@ -43,7 +43,7 @@ class SourceHarness:
 
     def message(self, n: int = 1, **changes: Any) -> Message:
         """Build a message for `source` with the payload `Thing(n)`. `changes` override its fields."""
-        return a_message(self.source, n, **changes)
+        return make_message(self.source, n, **changes)
 
 
 def fetch(member: Source, count: int, *, within: float = WAIT, limit: int = 100) -> list[IncomingMessage]:
@@ -61,12 +61,12 @@ def fetch(member: Source, count: int, *, within: float = WAIT, limit: int = 100)
     received: list[IncomingMessage] = []
     deadline = time.monotonic() + within
     while len(received) < count:
-        assert time.monotonic() < until, f"Only {len(received)} of {count} messages arrived: {ids(received)}"
+        assert time.monotonic() < deadline, f"Only {len(received)} of {count} messages arrived: {ids(received)}"
         received += member.poll(0.1, min(limit, count - len(received)))
     return received
 
 
-def nothing_comes(member: Source, seconds: float) -> bool:
+def receives_nothing(member: Source, seconds: float) -> bool:
     """Poll for `seconds` and return whether no message arrived."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:

@@ -12,13 +12,13 @@ from __future__ import annotations
 import pytest
 
 from pillarbox_lab.conformance.store_harness import StoreHarness, StoreUnderTest
-from pillarbox_lab.conformance.store_holding import HoldingConformance
-from pillarbox_lab.conformance.store_owning import OwningConformance
+from pillarbox_lab.conformance.store_holds import HoldConformance
+from pillarbox_lab.conformance.store_leases import LeaseConformance
 from pillarbox_lab.conformance.store_reading import ReadingConformance
 from pillarbox_lab.conformance.store_settling import SettlingConformance
 
 
-class StoreConformance(OwningConformance, ReadingConformance, SettlingConformance, HoldingConformance):
+class StoreConformance(LeaseConformance, ReadingConformance, SettlingConformance, HoldConformance):
     """All store tests. A test is skipped if it needs a capability that the store does not declare."""
 
     @pytest.fixture

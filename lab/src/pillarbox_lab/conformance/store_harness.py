@@ -39,12 +39,12 @@ class StoreCapabilities(NamedTuple):
     """The optional features that a store under test supports. Tests that need a missing feature are skipped.
 
     Attributes:
-        can_break: `StoreUnderTest.broken_receipts()` is implemented.
+        can_fail_receipts: `StoreUnderTest.broken_receipts()` is implemented.
         sees_open_writers: A writer can keep a transaction open while the relay runs its own.
         skips_locked: A claim skips partitions that another relay has locked, instead of waiting for them.
     """
 
-    can_break: bool = True
+    can_fail_receipts: bool = True
     sees_open_writers: bool = True
     skips_locked: bool = False
 
@@ -110,19 +110,19 @@ class StoreUnderTest(Protocol):
         """Return the state, attempts and error of each parked row by (row ID, destination number)."""
         ...
 
-    def pass_time(self, seconds: float) -> None:
+    def advance_time(self, seconds: float) -> None:
         """Make leases, registrations and due times `seconds` older, by editing their timestamps or by sleeping."""
         ...
 
-    def lose_event(self, number: int) -> None:
+    def delete_event_row(self, number: int) -> None:
         """Delete the event with this row ID, but keep its ready and parked rows."""
         ...
 
-    def lose_work(self, key: DeliveryKey) -> None:
+    def delete_ready_row(self, key: DeliveryKey) -> None:
         """Delete a ready row, bypassing the store."""
         ...
 
-    def ready_again(self, delivery: Delivery) -> None:
+    def restore_ready_row(self, delivery: Delivery) -> None:
         """Insert the ready row of a sent delivery again, as an operator might do by hand."""
         ...
 
@@ -130,11 +130,11 @@ class StoreUnderTest(Protocol):
         """Set a partition's `low_watermark`, `in_flight_max_id`, `recovery_max_id` or `crashes` directly."""
         ...
 
-    def lease_for(self, number: int, seconds: float) -> None:
+    def set_lease_duration(self, number: int, seconds: float) -> None:
         """Make a partition's lease expire in `seconds`, bypassing the store."""
         ...
 
-    def empty_partitions(self) -> None:
+    def delete_partition_rows(self) -> None:
         """Delete all rows of the partition table."""
         ...
 

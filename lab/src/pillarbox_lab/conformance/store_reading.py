@@ -87,7 +87,7 @@ class ReadingConformance:
         assert [delivery.key for delivery in stalled.read()] == [delivery.key for delivery in deliveries[1:]]
         ordering_key = ordering_key_of(deliveries[0])
         assert len(stalled.store.read_parked(ordering_key, 9, 10**6).deliveries) == 1
-        harness.under_test.pass_time(61)
+        harness.under_test.advance_time(61)
         other.acquire([ordering_key.partition_no])
         assert stalled.read() == []
         assert list(stalled.store.read_parked(ordering_key, 9, 10**6).deliveries) == []
@@ -103,7 +103,7 @@ class ReadingConformance:
 
     def test_a_row_without_its_event_is_an_orphan(self, harness: StoreHarness) -> None:
         first, lost, last = harness.add(3, key="k")
-        harness.under_test.lose_event(lost)
+        harness.under_test.delete_event_row(lost)
         relay = harness.relay()
         relay.acquire()
         reading = relay.store.read([Span(partition_of(hash_of("k")), 0)], 10, 10**6, ())
@@ -136,7 +136,7 @@ class ReadingConformance:
             others = relay.store.open_transactions() or frozenset()  # unrelated transactions on the same server
             writer_ids: frozenset[str] = frozenset()
             # Transactions can share an identifier. Retry until the writer's differs from those of older ones.
-            while not named:
+            while not writer_ids:
                 writer = harness.under_test.begin()
                 writer.add([event()])
                 writer_ids = _eventually(lambda: relay.store.open_transactions(), bool) - others
@@ -172,7 +172,7 @@ class ReadingConformance:
             holds=[hold_on(held, "backoff", 30.0)],
         )
         assert not relay.store.has_work(spans).due
-        harness.under_test.pass_time(31)
+        harness.under_test.advance_time(31)
         assert relay.store.has_work(spans).due
         assert not relay.store.has_work([Span(held.key.partition_no, 0)]).due or (
             held.key.partition_no == free.key.partition_no
@@ -199,13 +199,13 @@ class ReadingConformance:
         number = deliveries[0].key.partition_no
         harness.under_test.edit_partition(number, low_watermark=second)
         assert dict(relay.store.move_due(relay.leases, 10)) == {}
-        harness.under_test.pass_time(31)
+        harness.under_test.advance_time(31)
         assert dict(relay.store.move_due([], 10)) == {}
         assert dict(relay.store.move_due(relay.leases, 10)) == {number: first}
         (moved,) = relay.read()
         assert (moved.key, moved.attempts) == (deliveries[0].key, 1)
         relay.store.release(relay.progress([n for n in range(16) if n != number]))
-        harness.under_test.pass_time(61)
+        harness.under_test.advance_time(61)
         other = harness.relay("b")
         assert other.acquire([number])[0].low_watermark == first - 1
 
@@ -214,7 +214,7 @@ class ReadingConformance:
         relay = harness.relay()
         relay.acquire()
         assert (relay.read(), dict(relay.store.move_due(relay.leases, 10))) == ([], {})
-        harness.under_test.pass_time(601)
+        harness.under_test.advance_time(601)
         assert list(relay.store.move_due(relay.leases, 10).values()) == [number]
         assert [delivery.key.id for delivery in relay.read()] == [number]
 
@@ -224,11 +224,11 @@ class ReadingConformance:
         relay.acquire()
         (head,) = relay.read()
         relay.settle(parked=[park(head, "RETRY", 1.0)], holds=[hold_on(head, "backoff", 1.0)])
-        harness.under_test.pass_time(2)
+        harness.under_test.advance_time(2)
         assert dict(relay.store.move_due(relay.leases, 10)) == {}
         relay.settle(holds=[hold_on(head, "outage", 1.0, EVERY_KEY)])
         assert list(relay.settle(freed=[ordering_key_of(head)]).kept) == [ordering_key_of(head)]
-        harness.under_test.pass_time(61)
+        harness.under_test.advance_time(61)
         other.acquire()
         assert dict(relay.store.move_due(relay.leases, 10)) == {}
 
@@ -241,7 +241,7 @@ class ReadingConformance:
         relay.acquire()
         first, other = relay.read()
         relay.settle(parked=[park(first, "RETRY", 600.0), park(other, "DEAD")], holds=[hold_on(other, "dead")])
-        harness.under_test.pass_time(601)
+        harness.under_test.advance_time(601)
         relay.store.move_due(relay.leases, 2)
         assert len(relay.read()) == 2
         relay.store.move_due(relay.leases, 2)
@@ -253,7 +253,7 @@ class ReadingConformance:
         relay.acquire()
         deliveries = relay.read()
         relay.settle(parked=[park(delivery, "RETRY", 10.0 - n) for n, delivery in enumerate(deliveries)])
-        harness.under_test.pass_time(11)
+        harness.under_test.advance_time(11)
         assert list(relay.store.move_due(relay.leases, 2).values()) == [deliveries[2].key.id]
         assert [delivery.key.id for delivery in relay.read()] == [deliveries[2].key.id, deliveries[3].key.id]
 

@@ -16,7 +16,7 @@ class SettlingConformance:
         numbers = harness.add(40)
         first = harness.relay("first")
         first.acquire([0, 1, 2])
-        harness.under_test.pass_time(61)
+        harness.under_test.advance_time(61)
         relay = harness.relay("a")
         relay.acquire()
         deliveries = relay.read()
@@ -64,13 +64,13 @@ class SettlingConformance:
         harness.add(20)
         relay, other = harness.relay("a"), harness.relay("b")
         relay.acquire([0, 1])
-        harness.under_test.pass_time(50)
+        harness.under_test.advance_time(50)
         assert relay.store.settle(Settlement(relay.progress([0], low_watermark=3, in_flight_max_id=9))) == SettleResult(
             0, 0
         )
-        harness.under_test.pass_time(50)
+        harness.under_test.advance_time(50)
         assert [partition.lease.partition_no for partition in other.acquire([0, 1])] == [1]
-        harness.under_test.pass_time(61)
+        harness.under_test.advance_time(61)
         (partition,) = other.acquire([0])
         assert (partition.low_watermark, partition.recovery_max_id, partition.crashes) == (3, 9, 1)
 
@@ -97,7 +97,7 @@ class SettlingConformance:
         stale, owner = harness.relay("stale"), harness.relay("owner")
         stale.acquire()
         deliveries = stale.read()
-        harness.under_test.pass_time(61)
+        harness.under_test.advance_time(61)
         owner.acquire()
         settled = stale.settle(
             sent=deliveries[:20],
@@ -118,9 +118,9 @@ class SettlingConformance:
         stale.acquire()
         deliveries = stale.read()
         lost = deliveries[0].key.partition_no
-        harness.under_test.pass_time(50)
+        harness.under_test.advance_time(50)
         stale.store.renew(60.0, [lease for lease in stale.leases if lease.partition_no != lost])
-        harness.under_test.pass_time(50)
+        harness.under_test.advance_time(50)
         assert [partition.lease.partition_no for partition in owner.acquire()] == [lost]
         rest = [delivery for delivery in deliveries if delivery.key.partition_no != lost]
         settled = stale.settle(sent=deliveries[:-1], parked=[park(deliveries[-1], "DEAD")])
@@ -133,7 +133,7 @@ class SettlingConformance:
         old, new = harness.relay("a"), harness.relay("a")
         old.acquire()
         deliveries = old.read()
-        harness.under_test.pass_time(61)
+        harness.under_test.advance_time(61)
         new.acquire()
         assert (old.settle(sent=deliveries).sent, harness.states()) == (0, ["PENDING"] * 10)
 
@@ -158,8 +158,8 @@ class SettlingConformance:
         relay = harness.relay()
         relay.acquire()
         deliveries = relay.read()
-        harness.under_test.lose_work(deliveries[0].key)
-        harness.under_test.lose_work(deliveries[2].key)
+        harness.under_test.delete_ready_row(deliveries[0].key)
+        harness.under_test.delete_ready_row(deliveries[2].key)
         settled = relay.settle(sent=deliveries[:2], parked=[park(delivery, "DEAD") for delivery in deliveries[2:]])
         assert settled == SettleResult(1, 1, (), (deliveries[0].key, deliveries[2].key))
         states = harness.under_test.states()
@@ -172,9 +172,9 @@ class SettlingConformance:
         relay.acquire()
         deliveries = relay.read()
         relay.settle(sent=deliveries)
-        harness.under_test.ready_again(deliveries[0])
+        harness.under_test.restore_ready_row(deliveries[0])
         (third,) = harness.add(1, key="k")
-        harness.under_test.pass_time(61)
+        harness.under_test.advance_time(61)
         other = harness.relay("b")
         other.acquire()
         assert other.settle(sent=other.read()) == SettleResult(2, 0)
@@ -186,8 +186,8 @@ class SettlingConformance:
         }
 
     def test_failed_settlement_changes_nothing(self, harness: StoreHarness) -> None:
-        if not harness.under_test.capabilities.can_break:
-            pytest.skip("this store does not declare can_break")
+        if not harness.under_test.capabilities.can_fail_receipts:
+            pytest.skip("this store does not declare can_fail_receipts")
         harness.add(3, key="k")
         relay = harness.relay()
         relay.acquire()
@@ -274,7 +274,7 @@ class SettlingConformance:
         lease = relay.lease(delivery.key.partition_no)
         assert relay.store.increment_claims(lease, delivery.key._replace(destination_no=5), parked=False) == 0
         assert relay.store.increment_claims(lease, delivery.key, parked=True) == 0
-        harness.under_test.pass_time(61)
+        harness.under_test.advance_time(61)
         other.acquire()
         assert relay.store.increment_claims(lease, delivery.key, parked=False) == 0
         assert other.read()[0].claims == 0

@@ -12,10 +12,10 @@ from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Thing, write_effect
 
 SHORT_RETRY = RetryPolicy(base=0.5, cap=0.5, max_attempts=3, jitter=False)
-LONG = RetryPolicy(base=3.0, cap=3.0, max_attempts=3, jitter=False)  # longer than a shutdown takes
+LONG_RETRY = RetryPolicy(base=3.0, cap=3.0, max_attempts=3, jitter=False)  # longer than a shutdown takes
 
 
-class RetryInBrokerConformance:
+class NonBlockingRetryConformance:
     """Non-blocking retry tests. Requires the `under_test` and `database` fixtures."""
 
     @pytest.fixture
@@ -72,7 +72,7 @@ class RetryInBrokerConformance:
         assert (consumer.stats.retried, consumer.stats.dead) == (2, 1)
 
     def test_pending_retry_survives_a_consumer_restart(self, harness: ConsumerHarness) -> None:
-        name, message = harness.consumer_of_things().name, harness.message(1)
+        name, message = harness.recording_consumer().name, harness.message(1)
         first = harness.consumer(name, retry=LONG_RETRY, retry_mode="non_blocking")
 
         @first.on("thing.happened")
@@ -82,7 +82,7 @@ class RetryInBrokerConformance:
         harness.send(message)
         with first.start() as running:
             running.wait_until(lambda: first.stats.retried == 1, WAIT)
-        second = harness.consumer_of_things(name, retry=SHORT_RETRY, retry_mode="non_blocking")
+        second = harness.recording_consumer(name, retry=SHORT_RETRY, retry_mode="non_blocking")
         with second.start() as running:
             running.wait_until(lambda: second.stats.acknowledged == 1, WAIT)
         assert harness.effects() == [message.event_id]

@@ -8,7 +8,7 @@ from pillarbox.relay.store import Lease, Progress, Settlement
 from pillarbox_lab.conformance.store_harness import PARTITIONS, Owner, StoreHarness, require_capability
 
 
-class OwningConformance:
+class LeaseConformance:
     """Lease tests, included in `StoreConformance`."""
 
     def test_relay_is_listed_until_it_deregisters_or_its_registration_expires(self, harness: StoreHarness) -> None:
@@ -16,7 +16,7 @@ class OwningConformance:
         assert list(first.store.members().relays) == ["a", "b"]
         second.store.deregister()
         assert list(first.store.members().relays) == ["b"]
-        harness.under_test.pass_time(61)
+        harness.under_test.advance_time(61)
         assert list(second.store.members().relays) == []
         first.store.renew(60.0, [])
         assert list(second.store.members().relays) == ["b"]
@@ -39,7 +39,7 @@ class OwningConformance:
         relays = [harness.relay(name) for name in "abc"]
         start = threading.Barrier(len(relays))
 
-        def take(relay: Owner) -> None:
+        def acquire_each(relay: Owner) -> None:
             start.wait(10)
             for number in range(PARTITIONS):
                 relay.acquire([number])
@@ -63,25 +63,25 @@ class OwningConformance:
     def test_partition_can_be_acquired_only_after_its_lease_expires(self, harness: StoreHarness) -> None:
         first, second = harness.relay("a", lease=60.0), harness.relay("b")
         first.acquire([0])
-        harness.under_test.pass_time(50)
+        harness.under_test.advance_time(50)
         assert second.acquire([0]) == []
-        harness.under_test.pass_time(11)
+        harness.under_test.advance_time(11)
         (partition,) = second.acquire([0])
         assert (partition.lease.token, partition.lease.nonce != first.lease(0).nonce) == (2, True)
 
     def test_renewal_extends_leases_and_returns_the_lost_ones(self, harness: StoreHarness) -> None:
         first, second = harness.relay("a"), harness.relay("b")
         first.acquire([0, 1])
-        harness.under_test.pass_time(50)
+        harness.under_test.advance_time(50)
         assert list(first.store.renew(60.0, [first.lease(0)])) == []
-        harness.under_test.pass_time(50)
+        harness.under_test.advance_time(50)
         assert [partition.lease.partition_no for partition in second.acquire([0, 1])] == [1]
         assert list(first.store.renew(60.0, first.leases)) == [first.lease(1)]
 
     def test_lease_that_ends_implausibly_far_in_the_future_counts_as_expired(self, harness: StoreHarness) -> None:
         first, second = harness.relay("a"), harness.relay("b")
         first.acquire([0])
-        harness.under_test.lease_for(0, 3_600.0)
+        harness.under_test.set_lease_duration(0, 3_600.0)
         assert second.store.members().partitions[0].free
         assert len(second.acquire([0])) == 1
 
@@ -96,7 +96,7 @@ class OwningConformance:
     def test_stale_lease_cannot_release_a_partition(self, harness: StoreHarness) -> None:
         first, second = harness.relay("a"), harness.relay("b")
         first.acquire([0])
-        harness.under_test.pass_time(61)
+        harness.under_test.advance_time(61)
         second.acquire([0])
         first.store.release([Progress(first.lease(0), 99, 0, 0, 0)])
         assert second.store.members().partitions[0].owner == "b"
@@ -110,7 +110,7 @@ class OwningConformance:
         first.acquire([0])
         for crashes in (1, 2):
             first.store.settle(_progress_settlement(first, 0, in_flight_max_id=numbers[-1] + 500, crashes=crashes - 1))
-            harness.under_test.pass_time(61)
+            harness.under_test.advance_time(61)
             first = harness.relay(f"after-{crashes}")
             (partition,) = first.acquire([0])
             assert (partition.recovery_max_id, partition.crashes) == (numbers[-1], crashes)
@@ -119,7 +119,7 @@ class OwningConformance:
         harness.add(3)
         first, second = harness.relay("a"), harness.relay("b")
         first.acquire([0])
-        harness.under_test.pass_time(61)
+        harness.under_test.advance_time(61)
         (partition,) = second.acquire([0])
         assert (partition.recovery_max_id, partition.crashes) == (0, 0)
 
@@ -134,7 +134,7 @@ class OwningConformance:
         for number in (0, 1):
             relay.store.settle(_progress_settlement(relay, number, in_flight_max_id=last, crashes=4))
         for name, busy, crashes in (("b", True, [5, 5]), ("c", False, [6, 5]), ("d", False, [0, 0])):
-            harness.under_test.pass_time(61)
+            harness.under_test.advance_time(61)
             relay = harness.relay(name)
             assert [partition.crashes for partition in relay.acquire([0, 1])] == crashes
             if busy:
@@ -152,7 +152,7 @@ class OwningConformance:
     def test_emptied_partition_table_is_refilled(self, harness: StoreHarness) -> None:
         relay = harness.relay()
         relay.acquire()
-        harness.under_test.empty_partitions()
+        harness.under_test.delete_partition_rows()
         assert len(relay.store.renew(60.0, relay.leases)) == PARTITIONS
         relay.store.register(60.0)
         assert len(relay.store.members().partitions) == PARTITIONS
@@ -165,6 +165,6 @@ class OwningConformance:
         assert list(relay.store.renew(60.0, [Lease(0, 1, 1)])) == [Lease(0, 1, 1)]
 
 
-def _moved(relay: Owner, number: int, *, in_flight_max_id: int, crashes: int) -> Settlement:
+def _progress_settlement(relay: Owner, number: int, *, in_flight_max_id: int, crashes: int) -> Settlement:
     partition = relay.owned[number]
     return Settlement([Progress(partition.lease, 0, in_flight_max_id, partition.recovery_max_id, crashes)])

@@ -6,7 +6,7 @@ from pillarbox.relay.store import EVERY_KEY, SettleResult
 from pillarbox_lab.conformance.store_harness import Owner, StoreHarness, event, hold_on, ordering_key_of, park
 
 
-class HoldingConformance:
+class HoldConformance:
     """Hold tests, included in `StoreConformance`."""
 
     def test_hold_is_removed_only_when_no_event_waits_under_it(self, harness: StoreHarness) -> None:
@@ -96,7 +96,7 @@ class HoldingConformance:
         assert [hold.ordering_key for hold in relay.store.holds(range(16), drain_only=False)] == [ordering_key_of(head)]
 
 
-def owner_of_three(harness: StoreHarness) -> Owner:
+def relay_with_three_events(harness: StoreHarness) -> Owner:
     """Add three events with the same key, and return a relay that owns all partitions."""
     harness.add(3, key="k")
     relay = harness.relay()
