@@ -1,11 +1,11 @@
 """An outbox on a real database, with direct access to its tables, for the store conformance suite and other tests."""
 
-from collections.abc import Iterator
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from datetime import UTC
-from datetime import datetime
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+
+from sqlalchemy import Connection, Engine, text
+
 from pillarbox.db.clock import after
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.inspection import detect_capabilities
@@ -13,20 +13,11 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql import insert
-from pillarbox.relay.polling.leases import Claim
-from pillarbox.relay.polling.leases import acquire
+from pillarbox.relay.polling.leases import Claim, acquire
 from pillarbox.relay.polling.statements import LeaseTerms
-from pillarbox.relay.polling.store import PollingStore
-from pillarbox.relay.polling.store import statements_for
-from pillarbox.relay.store import Delivery
-from pillarbox.relay.store import DeliveryKey
-from pillarbox.relay.store import OrderingKey
-from pillarbox_lab.conformance.store_harness import Owner
-from pillarbox_lab.conformance.store_harness import StoreCapabilities
-from pillarbox_lab.conformance.store_harness import StoredReceipt
-from sqlalchemy import Connection
-from sqlalchemy import Engine
-from sqlalchemy import text
+from pillarbox.relay.polling.store import PollingStore, statements_for
+from pillarbox.relay.store import Delivery, DeliveryKey, OrderingKey
+from pillarbox_lab.conformance.store_harness import Owner, StoreCapabilities, StoredReceipt
 
 SUBTRACT_SECONDS = {
     "postgresql": "{column} - {seconds} * interval '1 second'",

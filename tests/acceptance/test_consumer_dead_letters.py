@@ -1,28 +1,25 @@
 """`pillarbox dead-letters` lists a consumer's dead letters and replays them to that consumer only, on every broker."""
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine
+from sqlalchemy.orm import Session
+
 from pillarbox import Received
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest
-from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
-from pillarbox_lab.conformance.consumer_harness import Thing
-from pillarbox_lab.conformance.consumer_harness import write_effect
-from sqlalchemy import Engine
-from sqlalchemy.orm import Session
-from tests.acceptance.processes import COMMAND
-from tests.acceptance.processes import Inline
-from tests.acceptance.processes import environment
+from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest, ConsumerHarness, Thing, write_effect
+from tests.acceptance.processes import COMMAND, Inline, environment
 from tests.conformance.test_consumer_embedded import Embedded
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_nats import Nats
 from tests.conformance.test_consumer_rabbitmq import Rabbit
-from typing import Any
-import pytest
-import subprocess
-import sys
 
 
 @pytest.fixture(params=["embedded", "kafka", "rabbitmq", "nats"])

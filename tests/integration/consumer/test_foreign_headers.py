@@ -20,7 +20,7 @@ from pillarbox.brokers.dead_letters import DeadLetterFilter, DeadLetterMessage
 from pillarbox.brokers.kafka.reader import readable_headers
 from pillarbox.brokers.nats.headers import parse_header_block
 from pillarbox.brokers.registry import open_dead_letters
-from pillarbox_lab.conformance.consumer_dead_letters import look, send_again
+from pillarbox_lab.conformance.consumer_dead_letters import list_dead_letters, replay_dead_letters
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
 from tests.conformance.shared_database import shared_database
@@ -64,7 +64,7 @@ class RawProperties(pika.BasicProperties):  # type: ignore[misc]
 
 
 class RawRabbit(Rabbit):
-    def send_raw(self, source: str, messages: list[tuple[Headers, bytes]]) -> None:
+    def send_with_headers(self, source: str, messages: list[tuple[Headers, bytes]]) -> None:
         for headers, body in messages:
             fields = {name: sized(b"S", value) for name, value in headers.items()}
             self.channel.basic_publish("", source, body, RawProperties(fields))
@@ -74,7 +74,7 @@ class RawRabbit(Rabbit):
 
 
 class RawKafka(Kafka):
-    def send_raw(self, source: str, messages: list[tuple[Headers, bytes]]) -> None:
+    def send_with_headers(self, source: str, messages: list[tuple[Headers, bytes]]) -> None:
         producer = Producer({"bootstrap.servers": bootstrap_of(self.broker)})
         for headers, body in messages:
             producer.produce(
@@ -87,7 +87,7 @@ class RawKafka(Kafka):
 
 
 class RawNats(Nats):
-    def send_raw(self, source: str, messages: list[tuple[Headers, bytes]]) -> None:
+    def send_with_headers(self, source: str, messages: list[tuple[Headers, bytes]]) -> None:
         address = urlsplit(self.broker)
         with socket.create_connection((address.hostname, address.port), WAIT) as client, client.makefile("rb") as lines:
             client.sendall(b'CONNECT {"verbose":false,"headers":true}\r\n')
@@ -135,7 +135,7 @@ def test_distinct_events_are_each_applied_once(broker: Any, database: Engine) ->
     for source in (b"/eu", b"/us", b"/\xe4", b"/\xfc"):
         events += [cloudevent(source, b"1001"), cloudevent(source, uuid)]
     harness = ConsumerHarness(broker, database)
-    broker.send_raw(harness.source, [(headers, BODY) for headers in events * 2])
+    broker.send_with_headers(harness.source, [(headers, BODY) for headers in events * 2])
     consumer = harness.recording_consumer()
     stats = consumer.stats
     with consumer.start() as running:
@@ -160,7 +160,9 @@ def test_random_headers_reach_the_dead_letters_unchanged(broker: Any, database: 
     sent = {f"e-{n}": event(b"e-%d" % n) | random_headers(rng, broker) for n in range(count)}
     sent["e-1"][b"deadLetterReplayed"] = b"0/0"
     harness = ConsumerHarness(broker, database)
-    broker.send_raw(harness.source, [*((headers, b"not JSON") for headers in sent.values()), (event(b"last"), BODY)])
+    broker.send_with_headers(
+        harness.source, [*((headers, b"not JSON") for headers in sent.values()), (event(b"last"), BODY)]
+    )
     consumer = harness.recording_consumer()
     with consumer.start() as running:
         running.wait_until(lambda: (consumer.stats.applied, consumer.stats.dead) == (1, count), 4 * WAIT)
@@ -175,11 +177,11 @@ def test_random_headers_reach_the_dead_letters_unchanged(broker: Any, database: 
 @pytest.mark.parametrize("first", [b"one", b"\xff"], ids=["plain", "escaped"])
 def test_a_nats_dead_letter_keeps_every_value_of_a_repeated_header(broker: RawNats, first: bytes) -> None:
     harness = SourceHarness(broker)
-    broker.send_raw(harness.source, [({b"tag": first + b"\r\ntag: two"}, BODY)])
+    broker.send_with_headers(harness.source, [({b"tag": first + b"\r\ntag: two"}, BODY)])
     with harness.member() as member:
         (message,) = fetch(member, 1)
         member.dead_letter(message, "failed", 1)
-    (dead,) = look(harness)
+    (dead,) = list_dead_letters(harness)
     assert message.headers == {"tag": "two"}
     values = [value.encode(errors="surrogateescape") for name, value in dead.handle[0].items() if str(name) == "tag"]
     assert values == [first, b"two"]
@@ -202,11 +204,11 @@ def test_a_kafka_header_name_that_is_not_utf8_does_not_crash_the_consumer(
     for module in ("producer", "message_accumulator"):
         monkeypatch.setattr(f"aiokafka.producer.{module}.DefaultRecordBatchBuilder", _DefaultRecordBatchBuilderPy)
     harness = SourceHarness(broker)
-    broker.send_raw(harness.source, [(event(b"0"), BODY)] * 50)  # CPython behaves differently after many calls
+    broker.send_with_headers(harness.source, [(event(b"0"), BODY)] * 50)  # CPython behaves differently after many calls
     asyncio.run(send())
     with harness.member() as member:
         member.dead_letter(fetch(member, 51)[-1], "unreadable", 1)
-    (dead,) = look(harness)
+    (dead,) = list_dead_letters(harness)
     assert readable_headers(dead.handle)[:4] == [("id", b"1"), ("\ufffd", b"x"), ("tenant", b"a"), ("\ufffd", b"y")]
 
 
@@ -253,7 +255,7 @@ def test_amqp_values_of_every_type_survive_retry_dead_letter_and_replay(broker: 
         for message in retried:
             member.dead_letter(message, "failed again", 2)
         member.acknowledge(retried)
-        send_again(harness, DeadLetterFilter())
+        replay_dead_letters(harness, DeadLetterFilter())
         replayed = fetch(member, len(tables))
     assert first[2].headers == {"large": "1e+30", "fraction": "3.75"}
     assert sorted(int(message.body) for message in replayed) == [*range(len(tables))]

@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from pillarbox.brokers.dead_letters import DeadLetterFilter
-from pillarbox_lab.conformance.consumer_dead_letters import look, send_again
+from pillarbox_lab.conformance.consumer_dead_letters import list_dead_letters, replay_dead_letters
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import Rabbit
@@ -48,9 +48,9 @@ def test_ten_mebibytes_are_delivered_put_back_given_up_and_replayed_byte_for_byt
         assert (sha256(again.body).digest(), again.attempts) == (sha256(LARGE).digest(), 1)
         member.dead_letter(again, "too much", 2)
         member.acknowledge([again])
-        (dead,) = look(source_harness)
+        (dead,) = list_dead_letters(source_harness)
         assert dead.size == len(LARGE)
-        assert send_again(source_harness, DeadLetterFilter()).replayed == 1
+        assert replay_dead_letters(source_harness, DeadLetterFilter()).replayed == 1
         (last,) = fetch(member, 1)
         assert sha256(last.body).digest() == sha256(LARGE).digest()
         member.acknowledge([last])

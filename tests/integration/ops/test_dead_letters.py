@@ -1,29 +1,22 @@
 """Listing, counting, showing and replaying dead letters, on every database."""
 
-from pillarbox.errors import ConfigError
-from pillarbox.errors import DeadLetterNotFoundError
+import threading
+
+import pytest
+from sqlalchemy import event as sqlalchemy_event
+
+from pillarbox.errors import ConfigError, DeadLetterNotFoundError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.ops.dead_letters import get_dead_letter
-from pillarbox.ops.dead_letters import list_dead_letters
-from pillarbox.ops.dead_letters import take_snapshot
+from pillarbox.ops.dead_letters import get_dead_letter, list_dead_letters, take_snapshot
 from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 from pillarbox.ops.sql.facts import count_deliveries
-from pillarbox.ops.sql.repair import discard
-from pillarbox.ops.sql.repair import replay
-from pillarbox.relay.store import Delivery
-from pillarbox.relay.store import Settlement
+from pillarbox.ops.sql.repair import discard, replay
+from pillarbox.relay.store import Delivery, Settlement
 from pillarbox.retention.policy import RetentionPeriods
-from pillarbox.retention.pruner import PruneSettings
-from pillarbox.retention.pruner import Pruner
-from pillarbox.retention.pruner import run
-from pillarbox_lab.conformance.store_harness import event
-from pillarbox_lab.conformance.store_harness import hold_on
-from pillarbox_lab.conformance.store_harness import park
-from sqlalchemy import event as sqlalchemy_event
+from pillarbox.retention.pruner import Pruner, PruneSettings, run
+from pillarbox_lab.conformance.store_harness import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
-import pytest
-import threading
 
 
 def add_dead_letters(

@@ -1,20 +1,17 @@
 """Debezium's record format and offsets, and the problems derived from a connector's status."""
 
 from dataclasses import replace
-from pillarbox.cdc.debezium.checks import ConnectorStatus
-from pillarbox.cdc.debezium.checks import find_problems
+from typing import Any
+
+import pytest
+
+from pillarbox.cdc.debezium.checks import ConnectorStatus, find_problems
 from pillarbox.cdc.debezium.connect import ConnectorState
-from pillarbox.cdc.debezium.databases import ConnectorLog
-from pillarbox.cdc.debezium.databases import parse_offset
+from pillarbox.cdc.debezium.databases import ConnectorLog, parse_offset
 from pillarbox.cdc.debezium.settings import RECORD_FORMAT
 from pillarbox.errors import DeserializationError
-from pillarbox.events.message import ID
-from pillarbox.events.message import PACKED
-from pillarbox.events.message import from_wire
-from pillarbox.events.message import to_headers
+from pillarbox.events.message import ID, PACKED, from_wire, to_headers
 from pillarbox_lab.conformance.consumer_harness import make_message
-from typing import Any
-import pytest
 
 HEALTHY = ConnectorStatus("shop", "cdc", ConnectorState("RUNNING", "RUNNING"), None, ConnectorLog(), 0, {}, False, "")
 MESSAGE = make_message("orders")

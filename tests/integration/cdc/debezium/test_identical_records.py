@@ -1,40 +1,33 @@
 """Polling, the log reader and Debezium produce identical Kafka records, so consumers see no difference."""
 
-from collections.abc import Iterator
-from collections.abc import Sequence
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
 from confluent_kafka import Message as Record
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
-from contextlib import contextmanager
-from datetime import UTC
-from datetime import datetime
+from sqlalchemy import Engine
+
 from pillarbox import relay_for
-from pillarbox.cdc.debezium.settings import ConnectorOptions
-from pillarbox.cdc.debezium.settings import NO_LOCK
+from pillarbox.cdc.debezium.settings import NO_LOCK, ConnectorOptions
 from pillarbox.cdc.state import read_mode
 from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
-from pillarbox.outbox.sql.insert import build_row
-from pillarbox.outbox.sql.insert import insert
+from pillarbox.outbox.sql.insert import build_row, insert
 from pillarbox_lab.conformance.consumer import DeliveryConformance
 from pillarbox_lab.conformance.consumer_harness import make_message
-from sqlalchemy import Engine
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_kafka import database as database
-from tests.integration.cdc.debezium.harness import connector_manager
-from tests.integration.cdc.debezium.harness import event_id_of
-from tests.integration.cdc.debezium.harness import records
-from tests.servers import DATABASES
-from tests.servers import bootstrap_of
-from tests.servers import fresh_database
-from tests.services_fixtures import MakeTopic
-from tests.services_fixtures import _need
+from tests.integration.cdc.debezium.harness import connector_manager, event_id_of, records
+from tests.servers import DATABASES, bootstrap_of, fresh_database
+from tests.services_fixtures import MakeTopic, _need
 from tests.waiting import wait_until
-from typing import Any
-import json
-import pytest
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
