@@ -1,4 +1,4 @@
-"""A run of the lab that is killed leaves its places on the servers; the next one knows them and removes them."""
+"""A lab run that is killed leaves its sandboxes on the servers. The next run recognizes and removes them."""
 
 import json
 import subprocess
@@ -35,7 +35,7 @@ with ExitStack() as stack:
 
 
 @pytest.mark.services
-def test_what_a_killed_run_has_left_is_recognised_and_removed(
+def test_leftovers_of_a_killed_run_are_recognized_and_removed(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rabbitmq_url: str
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -58,7 +58,7 @@ def test_what_a_killed_run_has_left_is_recognised_and_removed(
     check_name_conflicts(None, kafka)
     check_name_conflicts(None, rabbitmq_url)
 
-    removed = [one for url in databases for one in remove_leftovers(url, None)]
+    removed = [name for url in databases for name in remove_leftovers(url, None)]
     removed += remove_leftovers(None, kafka) + remove_leftovers(None, rabbitmq_url)
     exchange, topic = names[-1], names[-2]
     assert expected <= set(removed)
@@ -68,9 +68,9 @@ def test_what_a_killed_run_has_left_is_recognised_and_removed(
     for url in databases:
         assert not expected & _databases(url)
     admin = AdminClient({"bootstrap.servers": bootstrap_of(kafka), "log_level": 0})
-    until = time.monotonic() + 20
-    while any(one.startswith(topic) for one in admin.list_topics(timeout=10).topics):
-        assert time.monotonic() < until  # a broker that has not heard of the end yet may answer
+    deadline = time.monotonic() + 20
+    while any(name.startswith(topic) for name in admin.list_topics(timeout=10).topics):
+        assert time.monotonic() < deadline  # Not every broker learns of the deletion at once.
     assert not any(Path(folder).exists() for folder in folders)
     assert remove_leftovers(databases[0], kafka) == []
 

@@ -1,4 +1,4 @@
-"""A Kafka Connect worker on 127.0.0.1, for the lab and for tests. Production has workers of its own."""
+"""Builds the command that starts a Kafka Connect worker on 127.0.0.1. It is for the lab and tests only."""
 
 from __future__ import annotations
 
@@ -9,7 +9,14 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class LocalWorker:
-    """``home`` has Kafka's jars in ``libs`` and Debezium in ``plugins``. Its own topics are named after ``group``."""
+    """The configuration of a local Kafka Connect worker.
+
+    Attributes:
+        home: A directory with Kafka's JAR files in ``libs`` and Debezium in ``plugins``.
+        bootstrap: Kafka's bootstrap servers.
+        group: The worker's group ID, which is also the prefix of its internal topics.
+        port: The port of its REST API.
+    """
 
     home: Path
     bootstrap: str
@@ -18,11 +25,11 @@ class LocalWorker:
 
     @property
     def url(self) -> str:
-        """Of its REST interface."""
+        """The URL of the worker's REST API."""
         return f"http://127.0.0.1:{self.port}"
 
-    def command(self, file: Path, jvm: Sequence[str], more: Mapping[str, object]) -> list[str]:
-        """Write its properties, and ``more`` of them, to ``file``; returns the command line that starts it."""
+    def command(self, file: Path, jvm_options: Sequence[str], overrides: Mapping[str, object]) -> list[str]:
+        """Write the worker's properties, with ``overrides``, to ``file`` and return the command that starts it."""
         properties = {
             "bootstrap.servers": self.bootstrap,
             "group.id": self.group,
@@ -33,14 +40,14 @@ class LocalWorker:
             "value.converter": "org.apache.kafka.connect.json.JsonConverter",
             "offset.storage.partitions": 1,
             "status.storage.partitions": 1,
-            "scheduled.rebalance.max.delay.ms": 0,  # by default a dead worker's task waits five minutes for it
+            "scheduled.rebalance.max.delay.ms": 0,  # By default, Connect waits 5 minutes for a crashed worker.
         }
         for kind in ("config", "offset", "status"):
             properties |= {f"{kind}.storage.topic": f"{self.group}.{kind}", f"{kind}.storage.replication.factor": -1}
-        file.write_text("".join(f"{name}={value}\n" for name, value in {**properties, **more}.items()))
+        file.write_text("".join(f"{name}={value}\n" for name, value in {**properties, **overrides}.items()))
         return [
             "java",
-            *jvm,
+            *jvm_options,
             "-cp",
             f"{self.home}/libs/*",
             "org.apache.kafka.connect.cli.ConnectDistributed",

@@ -1,4 +1,4 @@
-"""The whole matrix on SQLite and the embedded log, judged from the files: what the lab claims is what comes out."""
+"""Runs the whole matrix on SQLite and the embedded broker, and checks that each cell has its predicted outcome."""
 
 import json
 import os
@@ -23,19 +23,19 @@ def run() -> Run:
     return run_lab(LabOptions(rounds=ROUNDS, parallel=3))
 
 
-def cell(run: Run, window: str, strategy: str) -> CellResult:
-    return next(one for one in run.cells if one.key == CellKey(window, strategy))
+def find_cell(run: Run, window: str, strategy: str) -> CellResult:
+    return next(cell for cell in run.cells if cell.key == CellKey(window, strategy))
 
 
-def planned(run: Run) -> list[CellResult]:
-    return [one for one in run.cells if isinstance(one.plan, Planned)]
+def planned_cells(run: Run) -> list[CellResult]:
+    return [cell for cell in run.cells if isinstance(cell.plan, Planned)]
 
 
-def test_every_cell_runs_to_its_end_and_shows_what_is_expected(run: Run) -> None:
+def test_every_cell_finishes_with_its_expected_outcome(run: Run) -> None:
     assert run.complete
-    assert {str(one.key): one.error for one in planned(run) if one.error} == {}
-    assert {str(one.key): one.surprises for one in planned(run) if one.surprises} == {}
-    assert all(len(one.verdicts) == ROUNDS for one in planned(run))
+    assert {str(cell.key): cell.error for cell in planned_cells(run) if cell.error} == {}
+    assert {str(cell.key): cell.surprises for cell in planned_cells(run) if cell.surprises} == {}
+    assert all(len(cell.verdicts) == ROUNDS for cell in planned_cells(run))
 
 
 @pytest.mark.parametrize(
@@ -53,54 +53,58 @@ def test_every_cell_runs_to_its_end_and_shows_what_is_expected(run: Run) -> None
         ("W4", "CA", Outcome.NOT_APPLIED),
     ],
 )
-def test_the_fault_shows_in_every_event(run: Run, window: str, strategy: str, outcome: Outcome) -> None:
-    assert cell(run, window, strategy).count(outcome) == ROUNDS
+def test_fault_affects_every_event(run: Run, window: str, strategy: str, outcome: Outcome) -> None:
+    assert find_cell(run, window, strategy).count(outcome) == ROUNDS
 
 
-def test_the_outbox_loses_nothing_tells_of_nothing_that_was_not_and_applies_once(run: Run) -> None:
-    for one in planned(run):
-        if one.key.strategy == "S5":
-            assert not one.count(Outcome.LOSS), one.key
-            assert not one.count(Outcome.GHOST), one.key
-            for verdict in one.verdicts:
-                assert verdict.applied["C2"] == (1 if verdict.database else 0), (one.key, verdict)
+def test_outbox_has_no_losses_or_ghost_messages_and_each_event_is_applied_once(run: Run) -> None:
+    for cell in planned_cells(run):
+        if cell.key.strategy == "S5":
+            assert not cell.count(Outcome.LOSS), cell.key
+            assert not cell.count(Outcome.GHOST), cell.key
+            for verdict in cell.verdicts:
+                assert verdict.applied["C2"] == (1 if verdict.database else 0), (cell.key, verdict)
 
 
-def test_the_inbox_applies_once_whatever_happens(run: Run) -> None:
+def test_inbox_applies_each_event_once_despite_faults(run: Run) -> None:
     for window in ("W4", "W4r"):
-        assert [dict(one.applied) for one in cell(run, window, "C2").verdicts] == [{"C2": 1}] * ROUNDS
-        assert [one.applied for one in cell(run, window, "C5").verdicts] == [{"C5": 1, "C5.output": 1}] * ROUNDS
+        assert [dict(verdict.applied) for verdict in find_cell(run, window, "C2").verdicts] == [{"C2": 1}] * ROUNDS
+        assert [verdict.applied for verdict in find_cell(run, window, "C5").verdicts] == [
+            {"C5": 1, "C5.output": 1}
+        ] * ROUNDS
 
 
-def test_who_is_killed_was_killed_by_signal_nine(run: Run) -> None:
-    for one in planned(run):
-        if isinstance(one.plan, Planned) and isinstance(one.plan.fault, Kill):
-            assert any(exit_.cause == "signal 9" for exit_ in one.exits), one.key
+def test_kill_faults_use_sigkill(run: Run) -> None:
+    for cell in planned_cells(run):
+        if isinstance(cell.plan, Planned) and isinstance(cell.plan.fault, Kill):
+            assert any(exit_.cause == "signal 9" for exit_ in cell.exits), cell.key
 
 
-def test_the_timeline_has_the_fault_between_its_two_steps(run: Run) -> None:
-    one = cell(run, "W2", "S2")
-    event_id = one.facts[0].event_id
-    words = [moment.description for moment in one.timeline if moment.event_id == event_id and moment.source == "lab"]
-    committed = next(at for at, what in enumerate(words) if what.startswith("COMMIT has returned"))
-    assert words[committed + 1].startswith("SIGKILL")
+def test_timeline_shows_the_fault_right_after_its_point(run: Run) -> None:
+    cell = find_cell(run, "W2", "S2")
+    event_id = cell.facts[0].event_id
+    descriptions = [
+        entry.description for entry in cell.timeline if entry.event_id == event_id and entry.source == "lab"
+    ]
+    committed = next(index for index, text in enumerate(descriptions) if text.startswith("COMMIT has returned"))
+    assert descriptions[committed + 1].startswith("SIGKILL")
 
 
-def test_a_cell_has_its_evidence_and_the_command_that_runs_it_again(run: Run) -> None:
-    one = cell(run, "W2", "S2")
-    assert one.command == f"pillarbox lab run --window W2 --strategy S2 --rounds {ROUNDS} --seed 7"
-    assert one.settings["fault_point"] == "s2.committed"
-    assert one.settings["session.isolation_level"]
-    assert "C0" in one.after["committed"]
+def test_cell_records_its_settings_and_the_command_to_repeat_it(run: Run) -> None:
+    cell = find_cell(run, "W2", "S2")
+    assert cell.command == f"pillarbox lab run --window W2 --strategy S2 --rounds {ROUNDS} --seed 7"
+    assert cell.settings["fault_point"] == "s2.committed"
+    assert cell.settings["session.isolation_level"]
+    assert "C0" in cell.after["committed"]
     assert run.facts.versions["Python"]
 
 
-def test_the_same_seed_strikes_the_same_events_in_the_same_order() -> None:
-    asked = LabOptions(windows=("W1",), strategies=("S1",), rounds=2, seed=21)
-    first, second = run_lab(asked).cells[0], run_lab(asked).cells[0]
-    assert [one.event_id for one in first.facts] == [one.event_id for one in second.facts]
-    assert [one.event_id for one in first.timeline if one.kind == "fault"] == [
-        one.event_id for one in second.timeline if one.kind == "fault"
+def test_same_seed_injects_the_same_faults_in_the_same_order() -> None:
+    options = LabOptions(windows=("W1",), strategies=("S1",), rounds=2, seed=21)
+    first, second = run_lab(options).cells[0], run_lab(options).cells[0]
+    assert [facts.event_id for facts in first.facts] == [facts.event_id for facts in second.facts]
+    assert [entry.event_id for entry in first.timeline if entry.kind == "fault"] == [
+        entry.event_id for entry in second.timeline if entry.kind == "fault"
     ]
 
 
@@ -108,20 +112,20 @@ SCRIPT = """
 import json
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.matrix.run import RunProgress, run_lab
-def show(one):
-    if not isinstance(one, RunProgress) and one.ran:
+def show(update):
+    if not isinstance(update, RunProgress) and update.ran:
         print("cell", flush=True)
 run = run_lab(LabOptions(windows=("W2", "W3r"), strategies=("S2", "S5"), rounds=10, parallel=1), show)
-print(json.dumps([run.complete, [str(one.key) for one in run.cells if one.ran]]), flush=True)
+print(json.dumps([run.complete, [str(cell.key) for cell in run.cells if cell.ran]]), flush=True)
 """
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.matrix("once")
-def test_ctrl_c_keeps_what_was_finished_and_leaves_nothing_behind(
+def test_interrupted_run_keeps_finished_cells_and_cleans_up(
     number: signal.Signals, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    folder = tmp_path_factory.mktemp("t")  # a socket's path has to be short
+    folder = tmp_path_factory.mktemp("t")  # A socket path must be short.
     lab = subprocess.Popen(
         [sys.executable, "-c", SCRIPT],
         stdout=subprocess.PIPE,

@@ -1,4 +1,4 @@
-"""`pillarbox lab mistakes`: each does its harm, and its correction none."""
+"""`pillarbox lab mistakes` shows that each mistake causes harm and that its correction does not."""
 
 import re
 
@@ -18,24 +18,24 @@ from tests.paths import ROOT
         ("huge", "nothing sent until the end"),
     ],
 )
-def test_a_mistake_does_harm_and_its_correction_none(inline: Inline, name: str, harm: str) -> None:
-    done = inline.run("lab", "mistakes", name, "--rounds", "2", "--json")
-    assert done.code == 0, done.err
-    (shown,) = done.json["mistakes"]
-    assert (shown["wrong"]["harm"], shown["right"]["harm"]) == (harm, "")
-    assert shown["right"]["messages"] >= 2
+def test_mistake_causes_harm_and_its_correction_does_not(inline: Inline, name: str, harm: str) -> None:
+    result = inline.run("lab", "mistakes", name, "--rounds", "2", "--json")
+    assert result.code == 0, result.err
+    (mistake,) = result.json["mistakes"]
+    assert (mistake["wrong"]["harm"], mistake["right"]["harm"]) == (harm, "")
+    assert mistake["right"]["messages"] >= 2
 
 
 def test_ddl_commits_the_row_of_a_request_that_fails(inline: Inline, mariadb_url: str) -> None:
-    done = inline.run("lab", "mistakes", "ddl", "--rounds", "2", "--database", mariadb_url)
-    assert done.code == 0, done.err
-    assert re.search(r"harm +1 never notified +none", done.out)
+    result = inline.run("lab", "mistakes", "ddl", "--rounds", "2", "--database", mariadb_url)
+    assert result.code == 0, result.err
+    assert re.search(r"harm +1 never notified +none", result.out)
 
 
-def test_an_unknown_mistake_is_refused_with_the_names_there_are(inline: Inline) -> None:
+def test_error_for_an_unknown_mistake_lists_the_valid_names(inline: Inline) -> None:
     assert "other-database" in inline.run("lab", "mistakes", "dll").err
 
 
-def test_the_page_has_the_command_of_each() -> None:
+def test_documentation_shows_the_command_for_each_mistake() -> None:
     page = (ROOT / "docs" / "what-not-to-do.md").read_text(encoding="utf-8")
-    assert set(re.findall(r"\$ pillarbox lab mistakes (\S+)", page)) == {one.name for one in MISTAKES}
+    assert set(re.findall(r"\$ pillarbox lab mistakes (\S+)", page)) == {mistake.name for mistake in MISTAKES}

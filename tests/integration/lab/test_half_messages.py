@@ -1,40 +1,43 @@
-"""S7 on a real RocketMQ, which is started for these tests alone."""
+"""Runs strategy S7 on a real RocketMQ server, which is started for these tests only."""
 
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-
-import pytest
-
 from pillarbox.errors import LabError
 from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import Outcome
 from pillarbox_lab.ports import port_is_free
-from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
+from pillarbox_lab.sandboxes import check_name_conflicts
+from pillarbox_lab.sandboxes import remove_leftovers
 from pillarbox_lab.sandboxes.claims import claim
-from pillarbox_lab.sandboxes.rocketmq_admin import create_topic, delete_topic, list_topics, parse_endpoints
+from pillarbox_lab.sandboxes.rocketmq_admin import create_topic
+from pillarbox_lab.sandboxes.rocketmq_admin import delete_topic
+from pillarbox_lab.sandboxes.rocketmq_admin import list_topics
+from pillarbox_lab.sandboxes.rocketmq_admin import parse_endpoints
 from services.place import Place
-from services.rocketmq import GRPC, RocketMQ
-from tests.integration.lab.test_real_servers import as_expected
+from services.rocketmq import GRPC
+from services.rocketmq import RocketMQ
+from tests.integration.lab.test_real_servers import assert_expected_outcomes
+import pytest
+import tempfile
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-PORTS = range(GRPC + 1)
+PORT_OFFSETS = range(GRPC + 1)
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[RocketMQ]:
-    first = next(at for at in range(27_000, 27_500, 10) if all(port_is_free(at + one) for one in PORTS))
+    first_port = next(base for base in range(27_000, 27_500, 10) if all(port_is_free(base + n) for n in PORT_OFFSETS))
     with tempfile.TemporaryDirectory(prefix="pillarbox-rocketmq-") as name:
         folder = Path(name)
         folder.chmod(0o755)
-        own = RocketMQ(Place(folder, folder, Place.of_checkout().cache, first))
+        rocketmq = RocketMQ(Place(folder, folder, Place.of_checkout().cache, first_port))
         try:
-            own.start()
-            yield own
+            rocketmq.start()
+            yield rocketmq
         finally:
-            own.end()
+            rocketmq.end()
 
 
 @pytest.fixture
@@ -42,33 +45,33 @@ def url(server: RocketMQ) -> str:
     return server.settings()["PILLARBOX_TEST_ROCKETMQ"]
 
 
-def test_it_listens_on_this_machine_alone(server: RocketMQ) -> None:
+def test_server_listens_only_on_localhost(server: RocketMQ) -> None:
     process = Path(f"/proc/{server.parts()['rocketmq'].pid()}")
-    own = {one.resolve().name for one in (process / "fd").iterdir()}
+    open_files = {descriptor.resolve().name for descriptor in (process / "fd").iterdir()}
     lines = [line.split() for table in process.glob("net/tcp*") for line in table.read_text().splitlines()]
-    listening = {line[1].partition(":")[0] for line in lines if line[3] == "0A" and f"socket:[{line[9]}]" in own}
+    listening = {line[1].partition(":")[0] for line in lines if line[3] == "0A" and f"socket:[{line[9]}]" in open_files}
     assert listening == {"0100007F"}
 
 
-def test_a_half_message_survives_every_fault_but_a_long_absence(postgres_url: str, url: str) -> None:
-    done = run_lab(LabOptions(postgres_url, strategies=("S7",), rounds=3, parallel=3, rocketmq=url))
+def test_half_message_survives_every_fault_except_long_downtime(postgres_url: str, url: str) -> None:
+    run = run_lab(LabOptions(postgres_url, strategies=("S7",), rounds=3, parallel=3, rocketmq=url))
 
-    as_expected(done)
-    cells = {one.key.window: one for one in done.cells if one.ran}
+    assert_expected_outcomes(run)
+    cells = {cell.key.window: cell for cell in run.cells if cell.ran}
     assert cells["W1"].settings["broker.server_version"].startswith("5.5.")
     for window in ("W1", "B1"):
-        assert cells[window].after["half_messages"] >= 3  # the client repeats a slow send
+        assert cells[window].after["half_messages"] >= 3  # The client retries a slow send.
         assert cells[window].after["records"] == 0
     for window in ("W2", "W3", "B2", "B3", "B4"):
         assert cells[window].after["check_backs"] >= 3
-        assert [one.applied["C2"] for one in cells[window].verdicts] == [1, 1, 1], window
+        assert [verdict.applied["C2"] for verdict in cells[window].verdicts] == [1, 1, 1], window
     assert cells["W3"].after["half_messages"] >= 6
     assert cells["B5"].count(Outcome.LOSS) == cells["B5"].after["given_up"] == 3
     assert cells["B5"].after["check_backs"] == 3 * 15
     assert not [name for name in list_topics(parse_endpoints(url).broker) if name.startswith("pillarbox_lab_")]
 
 
-def test_a_left_topic_is_removed_and_a_foreign_one_refused(url: str) -> None:
+def test_leftover_topic_is_removed_and_foreign_topic_is_rejected(url: str) -> None:
     broker = parse_endpoints(url).broker
     with claim("rocketmq", "W2-S7") as left:
         create_topic(broker, left.name)

@@ -90,7 +90,7 @@ def test_process_stops_gracefully_on_request(application: Process) -> None:
     assert application.stop().cause == "status 0"
 
 
-def test_timeout_error_names_the_point_that_was_not_reached(application: Process) -> None:
+def test_error_names_the_point_that_was_not_reached(application: Process) -> None:
     with pytest.raises(LabError, match=r"did not reach no\.such-point"):
         application.wait_for("no.such-point", timeout=0.3)
 

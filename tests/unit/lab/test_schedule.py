@@ -1,4 +1,4 @@
-"""The seed decides what happens in a cell, and nothing else does."""
+"""A cell's schedule depends only on the seed, and the options select the cells."""
 
 from itertools import chain
 
@@ -19,23 +19,23 @@ def test_the_same_seed_gives_the_same_alarms_and_pauses() -> None:
     assert schedule(7, KEY, 20) != schedule(8, KEY, 20)
 
 
-def test_a_cell_that_runs_alone_is_what_it_was_among_others() -> None:
+def test_schedule_is_independent_of_the_round_count_and_of_other_cells() -> None:
     assert schedule(7, KEY, 20)[:5] == schedule(7, KEY, 5)
-    assert not {one.alarm.event_id for one in schedule(7, KEY, 20)} & {
-        one.alarm.event_id for one in schedule(7, CellKey("W3r", "S6"), 20)
+    assert not {scheduled.alarm.event_id for scheduled in schedule(7, KEY, 20)} & {
+        scheduled.alarm.event_id for scheduled in schedule(7, CellKey("W3r", "S6"), 20)
     }
 
 
-@given(seed=st.integers(), rounds=st.integers(1, 60), most=st.integers(1, 20))
-def test_waves_have_every_event_once_and_in_its_order(seed: int, rounds: int, most: int) -> None:
+@given(seed=st.integers(), rounds=st.integers(1, 60), max_size=st.integers(1, 20))
+def test_waves_contain_every_event_once_and_in_order(seed: int, rounds: int, max_size: int) -> None:
     alarms = schedule(seed, KEY, rounds)
-    groups = waves(seed, KEY, alarms, most)
+    groups = waves(seed, KEY, alarms, max_size)
     assert tuple(chain.from_iterable(groups)) == alarms
-    assert all(1 <= len(group) <= most for group in groups)
-    assert groups == waves(seed, KEY, alarms, most)
+    assert all(1 <= len(group) <= max_size for group in groups)
+    assert groups == waves(seed, KEY, alarms, max_size)
 
 
-def test_the_matrix_has_each_cell_that_is_asked_for_and_no_other() -> None:
+def test_matrix_contains_exactly_the_selected_cells() -> None:
     assert list(matrix(LabOptions(windows=("W2",), strategies=("S2", "S3")))) == [
         CellKey("W2", "S2"),
         CellKey("W2", "S3"),
@@ -45,10 +45,10 @@ def test_the_matrix_has_each_cell_that_is_asked_for_and_no_other() -> None:
     assert isinstance(everything[CellKey("W1", "S2")], Impossible)
     plan = everything[CellKey("W3", "S1")]
     assert isinstance(plan, Planned)
-    assert isinstance(plan.fault, Fail)  # no network before the embedded log
+    assert isinstance(plan.fault, Fail)  # The embedded broker has no network on which to drop a response.
 
 
-def test_the_command_runs_the_cell_again_and_tells_no_password() -> None:
+def test_rerun_command_selects_the_cell_and_masks_passwords() -> None:
     options = LabOptions(
         database="mysql://app:s3cret@db/shop", broker="amqp://app:t0psecret@rabbit/%2F", rounds=5, seed=11
     )
@@ -60,13 +60,13 @@ def test_the_command_runs_the_cell_again_and_tells_no_password() -> None:
     assert "t0psecret" not in text
 
 
-@pytest.mark.parametrize("wrong", [{"windows": ("W9",)}, {"strategies": ("S9",)}, {"rounds": 0}, {"parallel": 0}])
-def test_what_cannot_be_run_is_refused_at_once(wrong: dict) -> None:
+@pytest.mark.parametrize("invalid", [{"windows": ("W9",)}, {"strategies": ("S9",)}, {"rounds": 0}, {"parallel": 0}])
+def test_invalid_options_are_rejected(invalid: dict) -> None:
     with pytest.raises(ConfigError):
-        LabOptions(**wrong)
+        LabOptions(**invalid)
 
 
-def test_rocketmq_serves_the_half_message_and_changes_no_other_column() -> None:
-    without, beside = (matrix(LabOptions(broker="kafka://k", rocketmq=url)) for url in (None, "rocketmq://r"))
-    assert {key.strategy for key in beside if beside[key] != without[key]} == {"S7"}
-    assert isinstance(beside[CellKey("B5", "S7")], Planned)
+def test_rocketmq_option_affects_only_the_half_message_strategy() -> None:
+    without, with_rocketmq = (matrix(LabOptions(broker="kafka://k", rocketmq=url)) for url in (None, "rocketmq://r"))
+    assert {key.strategy for key in with_rocketmq if with_rocketmq[key] != without[key]} == {"S7"}
+    assert isinstance(with_rocketmq[CellKey("B5", "S7")], Planned)

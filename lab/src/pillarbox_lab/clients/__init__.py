@@ -1,4 +1,7 @@
-"""Each broker's own client as an application would use it: to send. Errors are the client's own."""
+"""Thin wrappers around each broker's own client, for the strategies that send without an outbox.
+
+The wrappers do not translate errors. Each broker has its own module, which is imported only when it is used.
+"""
 
 from __future__ import annotations
 
@@ -10,33 +13,33 @@ from pillarbox.events.destination import Destination
 
 
 class ClientSender(Protocol):
-    """Sends. Every call has a deadline. Kafka's can also begin, commit and abort a transaction."""
+    """Sends messages, with a timeout on every call. The Kafka and RocketMQ senders also support transactions."""
 
     def send(self, event_id: str, key: str, body: bytes, headers: Mapping[str, str]) -> None:
-        """Send and wait for the broker's acknowledgement."""
+        """Send a message and wait for the broker's acknowledgment."""
         ...
 
     def close(self) -> None: ...
 
 
 def broker_name(url: str | None) -> str:
-    """kafka, rabbitmq, rocketmq or embedded, which None is: modules of this package, imported only where used."""
+    """Return ``kafka``, ``rabbitmq``, ``rocketmq`` or ``embedded`` for a broker URL. None means ``embedded``."""
     scheme = "embedded" if url is None else url.partition(":")[0].lower()
     return {"amqp": "rabbitmq", "amqps": "rabbitmq"}.get(scheme, scheme)
 
 
 def client_module(url: str | None) -> str:
-    """The module for the broker at ``url``."""
+    """Return the name of the module that contains the client for the broker at ``url``."""
     return f"{__package__}.{broker_name(url)}"
 
 
 def open_sender(url: str, destination: Destination, transactional_id: str | None = None) -> ClientSender:
-    """Connected and ready to send."""
+    """Connect to the broker and return a sender that is ready to use."""
     sender: ClientSender = import_module(client_module(url)).open_sender(url, destination, transactional_id)
     return sender
 
 
 def sender_settings(url: str, *, transactional: bool) -> Mapping[str, Any]:
-    """What the client is asked for: acknowledgements, idempotence, retries, transactions."""
-    found: Mapping[str, Any] = import_module(client_module(url)).settings(transactional=transactional)
-    return found
+    """Return the client's acknowledgment, idempotence, retry and transaction settings, for the report."""
+    settings: Mapping[str, Any] = import_module(client_module(url)).settings(transactional=transactional)
+    return settings

@@ -1,4 +1,4 @@
-"""The embedded log as a client: one SQLite transaction each."""
+"""A sender for the embedded broker. It writes each message in its own SQLite transaction."""
 
 from __future__ import annotations
 
@@ -12,31 +12,31 @@ from pillarbox.faultpoints import reach
 
 
 class EmbeddedSender:
-    """Appends to one topic."""
+    """Appends messages to one topic."""
 
     def __init__(self, log: EmbeddedLog, topic: str) -> None:
         self._log = log
         self._topic = topic
 
     def send(self, event_id: str, key: str, body: bytes, headers: Mapping[str, str]) -> None:
-        """Append; on the disk when it returns."""
+        """Append a message and return once it is on disk."""
         self._log.append([NewRecord(self._topic, key, list(headers.items()), body)])
         reach("sender.acknowledged")
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the broker's file."""
         self._log.close()
 
 
 def open_sender(url: str, destination: Destination, transactional_id: str | None) -> EmbeddedSender:
-    """Open the log."""
+    """Open the embedded broker's file."""
     log = EmbeddedLog(parse_embedded_url(url).path)
     log.open()
     return EmbeddedSender(log, destination.name)
 
 
 def settings(*, transactional: bool) -> Mapping[str, Any]:
-    """There is nothing to choose."""
+    """Return the sender's settings, for the report. They are not configurable."""
     return {
         "client": "pillarbox.brokers.embedded",
         "acks": "on the disk (synchronous=FULL)",

@@ -1,4 +1,4 @@
-"""RabbitMQ with pika, set with care: publisher confirms, mandatory, persistent; each message awaited."""
+"""A pika sender with the safest settings: persistent, mandatory messages, and a wait for each publisher confirm."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pillarbox.faultpoints import reach
 
 
 class RabbitSender:
-    """One connection; after an error the next message gets a new one."""
+    """Sends over one connection, and reconnects for the next message after an error."""
 
     def __init__(self, url: RabbitUrl, destination: Destination) -> None:
         self._url = url
@@ -24,9 +24,9 @@ class RabbitSender:
         self._channel: BlockingChannel | None = self._open()
 
     def send(self, event_id: str, key: str, body: bytes, headers: Mapping[str, str]) -> None:
-        """Publish, and wait for the confirm. Raises pika's errors: unroutable, refused, connection lost."""
+        """Publish and wait for the confirm. pika raises if the message is unroutable or rejected, or on disconnect."""
         channel = self._channel or self._open()
-        self._channel = None  # until it is known that it is still good
+        self._channel = None  # Reuse the channel only if publishing succeeds.
         properties = pika.BasicProperties(
             content_type=headers["contentType"],
             delivery_mode=2,
@@ -42,7 +42,7 @@ class RabbitSender:
     def close(self) -> None:
         """Close the connection."""
         if self._channel is not None:
-            with suppress(AMQPError):  # it is gone already
+            with suppress(AMQPError):  # The connection is already closed.
                 self._channel.connection.close()
 
     def _open(self) -> BlockingChannel:
@@ -52,12 +52,12 @@ class RabbitSender:
 
 
 def open_sender(url: str, destination: Destination, transactional_id: str | None) -> RabbitSender:
-    """Connect."""
+    """Connect to RabbitMQ."""
     return RabbitSender(parse_rabbitmq_url(url, connect_timeout=5.0), destination)
 
 
 def settings(*, transactional: bool) -> Mapping[str, Any]:
-    """What the channel is asked for."""
+    """Return the channel's settings, for the report."""
     return {
         "client": f"pika {pika.__version__}",
         "acks": "publisher confirms, each awaited",

@@ -1,24 +1,29 @@
-"""RocketMQ's half messages with its official client (gRPC), and a reader of what was committed."""
+"""A sender of RocketMQ half messages that uses the official gRPC client, and a reader of committed messages."""
 
 from __future__ import annotations
-
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
+from collections.abc import Mapping
+from collections.abc import Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib.metadata import version
 from itertools import islice
-from typing import Any, Final
-
-from rocketmq import ClientConfiguration, Credentials, Message, Producer, TransactionResolution
-
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.errors import LabError
 from pillarbox.events.destination import Destination
 from pillarbox_lab.alarms import SECONDS
-from pillarbox_lab.sandboxes.rocketmq_admin import parse_endpoints, read_messages
+from pillarbox_lab.sandboxes.rocketmq_admin import parse_endpoints
+from pillarbox_lab.sandboxes.rocketmq_admin import read_messages
+from rocketmq import ClientConfiguration
+from rocketmq import Credentials
+from rocketmq import Message
+from rocketmq import Producer
+from rocketmq import TransactionResolution
+from typing import Any
+from typing import Final
+import time
 
-_ANSWERS: Final = {
+_RESOLUTIONS: Final = {
     True: TransactionResolution.COMMIT,
     False: TransactionResolution.ROLLBACK,
     None: TransactionResolution.TRANSACTION_RESOLUTION_UNSPECIFIED,
@@ -26,9 +31,10 @@ _ANSWERS: Final = {
 
 
 class RocketMQSender:
-    """One producer; each thread has one half message at a time.
+    """Wraps one producer. Each thread can have one open half message at a time.
 
-    ``check_back`` gets an event's id and its age in seconds. True commits, False rolls back, None is "ask again".
+    Set ``check_back`` to answer the broker's transaction checks. It receives an event's ID and its age in seconds, and
+    returns True to commit the message, False to roll it back, or None to be asked again later.
     """
 
     def __init__(self, url: str, topic: str) -> None:
@@ -41,7 +47,7 @@ class RocketMQSender:
         self._producer.startup()
 
     def send(self, event_id: str, key: str, body: bytes, headers: Mapping[str, str]) -> None:
-        """Send a half message: when this returns it is stored, and no consumer sees it."""
+        """Send a half message. The broker stores it but hides it from consumers until it is committed."""
         message = Message()
         message.topic, message.keys, message.body = self._topic, key, body
         for name, value in {**headers, "id": event_id}.items():
@@ -50,69 +56,72 @@ class RocketMQSender:
         self._producer.send(message, self._transaction.get())
 
     def commit(self) -> None:
-        """Let consumers see it."""
+        """Commit the half message, which makes it visible to consumers."""
         self._transaction.get().commit()
 
     def abort(self) -> None:
-        """Roll it back."""
+        """Roll back the half message."""
         self._transaction.get().rollback()
 
     def check(self, message: Any) -> Any:
-        """Called by the client, in a thread of its own, for an undecided message of any producer of the topic."""
-        return _ANSWERS[self.check_back(message.properties["id"], time.time() - message.born_timestamp / 1000)]
+        """Resolve a half message of any producer of the topic. The client calls this from its own thread."""
+        return _RESOLUTIONS[self.check_back(message.properties["id"], time.time() - message.born_timestamp / 1000)]
 
     def close(self) -> None:
-        """Tell the broker not to ask this one any more."""
+        """Shut down the producer, so that the broker stops sending it check-backs."""
         self._producer.shutdown()
 
 
 @dataclass(slots=True)
 class TopicReader:
-    """Broker and source for the consumers that read a cell's topic once, at its end. No fault hits them, so their
-    position is kept in memory."""
+    """A minimal broker and source for the consumers that read a cell's topic once, at the end of the cell.
+
+    No fault is injected into these consumers, so the reader keeps its offset in memory.
+    """
 
     url: str
     topic: str = ""
-    _next: int = 0
+    _next_offset: int = 0
 
     def source(self, consumer: str, sources: Sequence[str]) -> TopicReader:
         return TopicReader(self.url, sources[0])
 
     def open(self) -> None:
-        self._next = 0
+        self._next_offset = 0
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
-        found = list(islice(read_messages(parse_endpoints(self.url).broker, self.topic, self._next), limit))
-        self._next += len(found)
-        if not found:
+        messages = list(islice(read_messages(parse_endpoints(self.url).broker, self.topic, self._next_offset), limit))
+        self._next_offset += len(messages)
+        if not messages:
             time.sleep(timeout)
         return [
-            IncomingMessage(self.topic, one.properties, one.body, None, one.offset, redelivered=False) for one in found
+            IncomingMessage(self.topic, message.properties, message.body, None, message.offset, redelivered=False)
+            for message in messages
         ]
 
     def owns(self, incoming: IncomingMessage) -> bool:
         return True
 
     def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
-        """There is no group to tell."""
+        """Do nothing, because there is no consumer group."""
 
     def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
-        raise LabError(f"The lab's consumer has failed on {incoming}: {reason}")
+        raise LabError(f"The lab's consumer failed to handle {incoming}: {reason}")
 
     def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
         self.dead_letter(incoming, reason, attempts)
 
     def close(self) -> None:
-        """No connection is kept."""
+        """Do nothing, because the reader keeps no connection open."""
 
 
 def open_sender(url: str, destination: Destination, transactional_id: str | None) -> RocketMQSender:
-    """Connect, and wait for the topic's route."""
+    """Connect and wait for the topic's route."""
     return RocketMQSender(url, destination.name)
 
 
 def settings(*, transactional: bool) -> Mapping[str, Any]:
-    """What the producer is asked for."""
+    """Return the producer's settings, for the report."""
     return {
         "client": f"rocketmq-python-client {version('rocketmq-python-client')}",
         "retries": "by the client, three attempts",

@@ -1,4 +1,4 @@
-"""Every way of consuming that the lab knows: a small honest program each, and where its faults can be."""
+"""The consumer strategies that the lab compares. Each is a small program with a fault plan for each window."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from typing import Final
 
 from pillarbox_lab.consumers.applying import APPLYING
 from pillarbox_lab.consumers.forwarding import FORWARDING
-from pillarbox_lab.consumers.way import Consuming
+from pillarbox_lab.consumers.way import ConsumerConfig
 
-__all__ = ["WAY", "WAYS", "Consuming"]
+__all__ = ["WAY", "WAYS", "ConsumerConfig"]
 
 WAYS: Final = (*APPLYING, *FORWARDING)
-"""In the order of the matrix's columns."""
+"""All consumer strategies, in the order of the matrix's columns."""
 
-WAY: Final = {one.id: one for one in WAYS}
+WAY: Final = {strategy.id: strategy for strategy in WAYS}

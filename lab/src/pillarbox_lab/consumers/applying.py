@@ -1,7 +1,7 @@
-"""C0 to C2 and CA: consumers whose effect is a row.
+"""Consumer strategies C0, C1, C2 and CA, which insert a row for each event.
 
-C0, C1 and CA are the loop that most services have: fetch, handle, acknowledge, in the one order or the other. C2 is the
-product's consumer, whose mark and effect are one transaction.
+C0, C1 and CA use the loop that most services have: fetch messages, then handle and acknowledge them in either order.
+C2 uses Pillarbox's consumer, which writes the inbox record and the row in one transaction.
 """
 
 from __future__ import annotations
@@ -19,92 +19,94 @@ from pillarbox.brokers.registry import make_source
 from pillarbox.consumer import Received
 from pillarbox.faultpoints import reach
 from pillarbox_lab.alarms import AlarmRaised, lab_notification, plain_engine
-from pillarbox_lab.consumers.way import Consuming, Way
+from pillarbox_lab.consumers.prefix import ConsumerConfig, ConsumerStrategy
 from pillarbox_lab.model import Freeze, Impossible, Kill, Outcome
 from pillarbox_lab.plans import planned
 from pillarbox_lab.processes.child import LabConnection, event_context, set_current_event
 
-Handle = Callable[[Engine, str, str], None]
-"""Applies one event: the consumers' database, the consumer's name, the event's id."""
+Handler = Callable[[Engine, str, str], None]
+"""Applies one event. The arguments are the consumer's engine, the consumer's name and the event ID."""
 
 
 def notify(engine: Engine, consumer: str, event_id: str) -> None:
-    """What is delivered is done."""
+    """Insert a notification without checking for duplicates."""
     with Session(engine) as session, session.begin():
         session.execute(insert(lab_notification).values(consumer=consumer, event_id=event_id))
 
 
 def _notify_once(engine: Engine, consumer: str, event_id: str) -> None:
-    """Unless it was done: between the look and the commit nobody else can see that it is being done."""
-    there = (lab_notification.c.consumer == consumer) & (lab_notification.c.event_id == event_id)
+    """Insert a notification unless it exists. Two concurrent transactions can both pass this check."""
+    matches_event = (lab_notification.c.consumer == consumer) & (lab_notification.c.event_id == event_id)
     with Session(engine) as session, session.begin():
-        if session.scalar(select(exists().where(there))):
+        if session.scalar(select(exists().where(matches_event))):
             return
         reach("c1.looked")
         session.execute(insert(lab_notification).values(consumer=consumer, event_id=event_id))
 
 
-def _consume(what: Consuming, lab: LabConnection, *, way: str, handle: Handle, automatic: bool = False) -> None:
-    """Handle, then acknowledge: whatever dies in between comes again. ``automatic``: acknowledged as it is delivered.
+def _consume(
+    config: ConsumerConfig, lab: LabConnection, *, prefix: str, handle: Handler, auto_ack: bool = False
+) -> None:
+    """Handle messages and then acknowledge them, so that a crash in between causes a redelivery.
 
-    ``way`` begins the names of the points.
+    With ``auto_ack``, messages are acknowledged before they are handled. ``prefix`` starts the fault point names.
     """
-    engine = plain_engine(what.database, connections=what.workers)
+    engine = plain_engine(config.database, connections=config.workers)
     source = None
 
-    def work(delivery: IncomingMessage) -> None:
+    def process_delivery(delivery: IncomingMessage) -> None:
         with event_context(delivery.headers["id"]):
-            if not automatic:
-                reach(f"{way}.received")
-            handle(engine, what.name, delivery.headers["id"])
-            reach(f"{way}.committed")
+            if not auto_ack:
+                reach(f"{prefix}.received")
+            handle(engine, config.name, delivery.headers["id"])
+            reach(f"{prefix}.committed")
 
-    with ThreadPoolExecutor(what.workers) as pool:
+    with ThreadPoolExecutor(config.workers) as pool:
         while lab.keep_running:
             if source is None:
-                source = make_source(what.reads_from, what.name, [what.source], what.options)
+                source = make_source(config.reads_from, config.name, [config.source], config.options)
                 source.open()
-            deliveries = source.poll(0.1, what.limit)
-            # With all that are on their way: a fault is to meet them together. A Kafka broker lets a fetch wait 0.5 s.
-            while deliveries and (more := source.poll(0.6, what.limit - len(deliveries))):
+            deliveries = source.poll(0.1, config.limit)
+            # Collect all pending messages so that one fault affects them all. A Kafka fetch can wait for 0.5 s.
+            while deliveries and (more := source.poll(0.6, config.limit - len(deliveries))):
                 deliveries += more
-            if automatic and deliveries:
+            if auto_ack and deliveries:
                 source.acknowledge(deliveries)
-                source.close()  # which waits until the broker has it
+                source.close()  # Closing waits until the broker has received the acknowledgment.
                 source = None
-                for one in deliveries:
-                    with event_context(one.headers["id"]):
-                        reach(f"{way}.acknowledged")
-            list(pool.map(work, deliveries))
+                for delivery in deliveries:
+                    with event_context(delivery.headers["id"]):
+                        reach(f"{prefix}.acknowledged")
+            list(pool.map(process_delivery, deliveries))
             if deliveries and source is not None:
                 source.acknowledge(deliveries)
-                reach(f"{way}.acknowledged")
+                reach(f"{prefix}.acknowledged")
     if source is not None:
         source.close()
     engine.dispose()
 
 
-def _consume_with_inbox(what: Consuming, lab: LabConnection) -> None:
-    """As a user writes it. Told to end, it finishes what was begun."""
-    consumer = what.with_inbox()
+def _consume_with_inbox(config: ConsumerConfig, lab: LabConnection) -> None:
+    """Run Pillarbox's consumer as an application would. On a stop request, it finishes the events in flight."""
+    consumer = config.with_inbox()
 
     @consumer.on(AlarmRaised)
     def apply(event: Received[AlarmRaised], session: Session) -> None:
         set_current_event(event.id)
-        session.execute(insert(lab_notification).values(consumer=what.name, event_id=event.id))
+        session.execute(insert(lab_notification).values(consumer=config.name, event_id=event.id))
 
     lab.on_stop_request(consumer.stop)
     consumer.run()
 
 
-_MARK: Final = Freeze("consumer.after-handler")
+_FREEZE_BEFORE_COMMIT: Final = Freeze("consumer.after-handler")
 
 APPLYING: Final = (
-    Way(
+    ConsumerStrategy(
         id="C0",
         name="no idempotency",
         summary="INSERT the notification, COMMIT, acknowledge.",
-        run=partial(_consume, way="c0", handle=notify),
+        run=partial(_consume, prefix="c0", handle=notify),
         plans={
             "W4": planned(
                 Kill("c0.committed"),
@@ -118,11 +120,11 @@ APPLYING: Final = (
             ),
         },
     ),
-    Way(
+    ConsumerStrategy(
         id="C1",
         name="SELECT exists() first",
         summary="Look for the notification; if there is none INSERT it, COMMIT, acknowledge.",
-        run=partial(_consume, way="c1", handle=_notify_once),
+        run=partial(_consume, prefix="c1", handle=_notify_once),
         plans={
             "W4": planned(
                 Kill("c1.committed"), why="It is delivered again, and the look finds what was committed before."
@@ -134,7 +136,7 @@ APPLYING: Final = (
             ),
         },
     ),
-    Way(
+    ConsumerStrategy(
         id="C2",
         name="inbox",
         summary="INSERT the mark (consumer, event) and the notification, COMMIT, acknowledge.",
@@ -146,19 +148,20 @@ APPLYING: Final = (
                 why="It is delivered again, and the mark that was committed with the effect refuses it.",
             ),
             "W4r": planned(
-                _MARK,
+                _FREEZE_BEFORE_COMMIT,
                 why="The second one's mark waits for the first one's transaction, and is refused when it commits.",
             ),
             "W4r on sqlite": planned(
-                _MARK, why="SQLite has one writer: the second one waits for the first one's commit, and finds the mark."
+                _FREEZE_BEFORE_COMMIT,
+                why="SQLite has one writer: the second one waits for the first one's commit, and finds the mark.",
             ),
         },
     ),
-    Way(
+    ConsumerStrategy(
         id="CA",
         name="acknowledged before it is handled",
         summary="The client acknowledges what it has delivered; then INSERT the notification, COMMIT.",
-        run=partial(_consume, way="ca", handle=notify, automatic=True),
+        run=partial(_consume, prefix="ca", handle=notify, auto_ack=True),
         plans={
             "W4": planned(
                 Kill("ca.acknowledged"),

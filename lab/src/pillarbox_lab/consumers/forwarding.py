@@ -1,4 +1,7 @@
-"""C3 to C5: consumers that answer each event with one of their own, in a Kafka transaction or by inbox and outbox."""
+"""Consumer strategies C3 to C5, which publish an output event for each input event.
+
+C3 and C4 use a Kafka transaction. C5 uses an inbox and an outbox.
+"""
 
 from __future__ import annotations
 
@@ -15,30 +18,30 @@ from pillarbox.faultpoints import reach
 from pillarbox.outbox import Outbox
 from pillarbox_lab.alarms import SECONDS, AlarmRaised, lab_notification, plain_engine
 from pillarbox_lab.consumers.applying import notify
-from pillarbox_lab.consumers.way import Consuming, Way
+from pillarbox_lab.consumers.way import ConsumerConfig, ConsumerStrategy
 from pillarbox_lab.model import Freeze, Kill, Outcome
 from pillarbox_lab.plans import planned
 from pillarbox_lab.processes.child import LabConnection, event_context, set_current_event
 
 CAUSE: Final = "cause"
-"""The header by which an output names the event that it answers."""
+"""The header of an output event that holds the ID of its input event."""
 
 SMS: Final = "gateway.called"
-"""The lab plays the SMS gateway: it counts this point, which no transaction takes back."""
+"""The point that simulates sending an SMS. The lab counts how often it is reached; a rollback cannot undo it."""
 
 
-def _in_kafka_transaction(what: Consuming, lab: LabConnection, *, side_effects: bool) -> None:
-    """Output and offsets commit together. Nothing else between begin and commit is part of it."""
+def _in_kafka_transaction(config: ConsumerConfig, lab: LabConnection, *, side_effects: bool) -> None:
+    """Commit the output and the offsets in one Kafka transaction. Other side effects are not part of it."""
     from pillarbox.brokers.kafka.reader import text_headers
     from pillarbox_lab.clients.kafka import processor
 
-    engine, output = plain_engine(what.database), Destination(*what.output).name
-    with processor(what.broker, what.name, what.source, what.options["config"]) as (consumer, producer):
+    engine, output = plain_engine(config.database), Destination(*config.output).name
+    with processor(config.broker, config.name, config.source, config.options["config"]) as (consumer, producer):
         while lab.keep_running:
-            if not (messages := consumer.consume(what.limit, 1.0)):
+            if not (messages := consumer.consume(config.limit, 1.0)):
                 continue
-            while len(messages) < what.limit and (more := consumer.consume(what.limit - len(messages), 1.0)):
-                messages += more  # a fault is to meet them together
+            while len(messages) < config.limit and (more := consumer.consume(config.limit - len(messages), 1.0)):
+                messages += more  # Collect all pending messages so that one fault affects them all.
             producer.begin_transaction()
             for message in messages:
                 if message.error():
@@ -47,7 +50,7 @@ def _in_kafka_transaction(what: Consuming, lab: LabConnection, *, side_effects: 
                     producer.produce(output, message.value(), message.key(), headers={CAUSE: event_id})
                     producer.flush(SECONDS)
                     if side_effects:
-                        notify(engine, what.name, event_id)
+                        notify(engine, config.name, event_id)
                         reach(SMS)
                     reach("c3.produced")
             offsets = consumer.position(consumer.assignment())
@@ -56,25 +59,27 @@ def _in_kafka_transaction(what: Consuming, lab: LabConnection, *, side_effects: 
             reach("c3.committed")
 
 
-def _with_inbox_and_outbox(what: Consuming, lab: LabConnection) -> None:
-    """Mark, row and output are one transaction of the database; a relay sends the output."""
-    consumer, outbox = what.with_inbox(), Outbox()
+def _with_inbox_and_outbox(config: ConsumerConfig, lab: LabConnection) -> None:
+    """Write the inbox record, the row and the output event in one database transaction. A relay publishes later."""
+    consumer, outbox = config.with_inbox(), Outbox()
 
     @consumer.on(AlarmRaised)
     def forward(event: Received[AlarmRaised], session: Session) -> None:
         set_current_event(event.id)
-        session.execute(insert(lab_notification).values(consumer=what.name, event_id=event.id))
-        outbox.add(session, Event(event.payload, key=event.key, headers={CAUSE: event.id}), Destination(*what.output))
+        session.execute(insert(lab_notification).values(consumer=config.name, event_id=event.id))
+        outbox.add(session, Event(event.payload, key=event.key, headers={CAUSE: event.id}), Destination(*config.output))
 
     lab.on_stop_request(consumer.stop)
     consumer.run()
 
 
-_OUTSIDE: Final = "Kafka takes back its own output, but neither the row nor the SMS; the next one does them again."
+_NOT_ROLLED_BACK: Final = (
+    "Kafka takes back its own output, but neither the row nor the SMS; the next one does them again."
+)
 _ONE_TRANSACTION: Final = "Mark, row and output commit together, so the second delivery adds none of them."
 
 FORWARDING: Final = (
-    Way(
+    ConsumerStrategy(
         id="C3",
         name="Kafka transaction, to a topic",
         summary="Begin, produce the output, commit it together with the offsets.",
@@ -90,7 +95,7 @@ FORWARDING: Final = (
             ),
         },
     ),
-    Way(
+    ConsumerStrategy(
         id="C4",
         name="Kafka transaction, with row and SMS",
         summary="Begin, produce the output, INSERT and COMMIT the notification, send an SMS, commit with the offsets.",
@@ -98,11 +103,11 @@ FORWARDING: Final = (
         effects=("row", "output", "sms"),
         needs="kafka",
         plans={
-            "W4": planned(Kill("c3.produced"), Outcome.APPLIED_TWICE, why=_OUTSIDE),
-            "W4r": planned(Freeze("c3.produced"), Outcome.APPLIED_TWICE, why=_OUTSIDE),
+            "W4": planned(Kill("c3.produced"), Outcome.APPLIED_TWICE, why=_NOT_ROLLED_BACK),
+            "W4r": planned(Freeze("c3.produced"), Outcome.APPLIED_TWICE, why=_NOT_ROLLED_BACK),
         },
     ),
-    Way(
+    ConsumerStrategy(
         id="C5",
         name="inbox and outbox",
         summary="INSERT the mark, the notification and the output, COMMIT, acknowledge; a relay sends the output.",

@@ -1,4 +1,4 @@
-"""What every way of consuming is given, and the shape of what it is."""
+"""The definition of a consumer strategy, and the configuration that it runs with."""
 
 from __future__ import annotations
 
@@ -13,11 +13,18 @@ from pillarbox_lab.processes.child import LabConnection
 
 
 @dataclass(frozen=True, slots=True)
-class Consuming:
-    """``name`` is the consumer's group, or the queue's; ``database`` and ``broker`` are URLs.
+class ConsumerConfig:
+    """The configuration of one consumer process.
 
-    ``workers`` handle at the same time, of at most ``limit`` messages that are fetched at once. ``options`` are those
-    of the product's source. ``output`` is the destination of the events that it makes itself, if any.
+    Attributes:
+        name: The name of the consumer group or queue.
+        database: The URL of the consumer's database.
+        broker: The URL of the broker.
+        source: The topic or queue to read.
+        workers: The number of messages to handle concurrently.
+        limit: The maximum number of messages to fetch at once.
+        options: The options of Pillarbox's source for this broker.
+        output: The destination of the events that the consumer publishes, if any.
     """
 
     name: str
@@ -30,8 +37,8 @@ class Consuming:
     output: Sequence[Any] = ()
 
     @property
-    def reads_from(self) -> str | Broker:
-        """The URL; for RocketMQ, which the product has no source for, the lab's own reader."""
+    def broker_or_reader(self) -> str | Broker:
+        """The broker URL, or the lab's own reader for RocketMQ, which Pillarbox cannot consume from."""
         if not self.broker.startswith("rocketmq:"):
             return self.broker
         from pillarbox_lab.clients.rocketmq import TopicReader
@@ -39,11 +46,11 @@ class Consuming:
         return TopicReader(self.broker)
 
     def with_inbox(self) -> Consumer:
-        """The product's consumer, without a handler yet."""
+        """Return a Pillarbox consumer that has no handlers yet."""
         return Consumer(
             self.name,
             database=self.database,
-            broker=self.reads_from,
+            broker=self.broker_or_reader,
             sources=[self.source],
             broker_options=self.options,
             settings=ConsumerSettings(workers=self.workers, prefetch=max(self.limit, self.workers)),
@@ -51,9 +58,15 @@ class Consuming:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Way(Column):
-    """``run`` consumes until the lab says that it is enough. ``effects`` are what it is to do once for each event."""
+class ConsumerStrategy(Column):
+    """A consumer strategy.
 
-    run: Callable[[Consuming, LabConnection], None]
+    Attributes:
+        run: Consumes messages until the lab requests a stop.
+        effects: The effects that must happen exactly once for each event.
+        inbox: Whether the strategy deduplicates events with an inbox.
+    """
+
+    run: Callable[[ConsumerConfig, LabConnection], None]
     effects: tuple[Literal["row", "output", "sms"], ...] = ("row",)
     inbox: bool = False

@@ -1,1 +1,1 @@
-"""The matrix: every window under every way of sending and consuming, run with real processes and real faults."""
+"""Runs the failure matrix: each failure window against each strategy, with real processes and injected faults."""

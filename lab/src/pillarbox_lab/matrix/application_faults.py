@@ -1,4 +1,4 @@
-"""Faults of applications: one event after the other, the fault at its point, and a fresh start behind it."""
+"""Injects faults into the application process, one event at a time, and restarts the process when necessary."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from pillarbox_lab.matrix.schedule import ScheduledAlarm
 from pillarbox_lab.model import Actor, CommitFails, EventId, Fail, Freeze, Kill, LoseResponse
 from pillarbox_lab.processes import Process, Reached
 
-ARRIVES: Final = 3.0
-"""Seconds within which the server answers into the cut link: what was sent has then reached it."""
+RESPONSE_TIMEOUT: Final = 3.0
+"""Seconds to wait for the response that will be dropped. It proves that the server received the request."""
 
 READY: Final = "application.ready"
 
 
-def break_applications(cell: RunningCell, strategy: str) -> None:
-    """Hand out all alarms of the cell, each with its fault. At the end the application runs once unharmed."""
+def inject_application_faults(cell: RunningCell, strategy: str) -> None:
+    """Send each of the cell's alarms with the planned fault, then start the application once more without faults."""
     fault = cell.plan.fault
     with ExitStack() as open_links:
         link: Link | None = None
@@ -31,82 +31,84 @@ def break_applications(cell: RunningCell, strategy: str) -> None:
             link, url = open_links.enter_context(cell.link_to(fault.server))
             urls = {"shop_url" if fault.server == "database" else "broker_url": url}
         process: Process | None = None
-        for one in cell.alarms:
+        for scheduled in cell.alarms:
             if process is None:
                 process = cell.application(strategy, pause_at={fault.point}, **urls)
-            if _break(cell, process, one, link):
+            if _send_with_fault(cell, process, scheduled, link):
                 process = None
         if process is not None:
-            dismiss(process)
-        dismiss(cell.application(strategy))  # Kafka's open transaction is aborted by its successor
+            stop_application(process)
+        stop_application(cell.application(strategy))  # A new producer aborts any Kafka transaction that is still open.
 
 
-def serve(cell: RunningCell, strategy: str, alarms: Sequence[ScheduledAlarm]) -> None:
-    """Let an application serve these without any fault."""
+def send_alarms(cell: RunningCell, strategy: str, alarms: Sequence[ScheduledAlarm]) -> None:
+    """Send ``alarms`` through a new application process, without faults."""
     process = cell.application(strategy)
-    for one in alarms:
-        process.resume(process.wait_for(READY), alarm=asdict(one.alarm))
-    dismiss(process)
+    for scheduled in alarms:
+        process.resume(process.wait_for(READY), alarm=asdict(scheduled.alarm))
+    stop_application(process)
     if failed := process.count("application.failed"):
-        raise LabError(f"{cell.key}: {failed} of {len(alarms)} events were not served, though there was no fault.")
+        raise LabError(f"{cell.key}: {failed} of {len(alarms)} requests failed although no fault was injected.")
 
 
-def _break(cell: RunningCell, process: Process, one: ScheduledAlarm, link: Link | None) -> bool:
-    """One event, with the fault at its point. Returns True when the process is no more."""
-    fault, event_id = cell.plan.fault, EventId(one.alarm.event_id)
-    process.resume(process.wait_for(READY), alarm=asdict(one.alarm))
+def _send_with_fault(cell: RunningCell, process: Process, scheduled: ScheduledAlarm, link: Link | None) -> bool:
+    """Send one alarm and inject the fault. Return True if the process has exited."""
+    fault, event_id = cell.plan.fault, EventId(scheduled.alarm.event_id)
+    process.resume(process.wait_for(READY), alarm=asdict(scheduled.alarm))
     reached = process.reach(fault.point, READY)
     if reached is None or reached.point == READY:
         raise LabError(f"{cell.key}: the request ended without reaching {fault.point}.")
-    cell.hit.add(event_id)
-    time.sleep(one.pause)
+    cell.affected_events.add(event_id)
+    time.sleep(scheduled.pause)
     match fault:
         case Kill():
-            cell.timeline.fault(process, "SIGKILL", event_id)
+            cell.timeline.record_process_fault(process, "SIGKILL", event_id)
             process.kill()
             return True
         case Fail():
-            cell.timeline.fault(process, "an exception is raised", event_id)
+            cell.timeline.record_process_fault(process, "an exception is raised", event_id)
             process.fail(reached)
             return False
         case LoseResponse(_, server):
             assert link is not None
-            _lose_the_answer(cell, process, reached, link, server)
+            _drop_response(cell, process, reached, link, server)
         case CommitFails():
             from pillarbox_lab.clients.kafka import fence
 
             fence(cell.broker.url, cell.transactional_id)
-            cell.timeline.note(Actor.BROKER, "another producer takes the transactional id", event_id)
+            cell.timeline.record_fault(Actor.BROKER, "another producer takes the transactional id", event_id)
             process.resume(reached)
         case Freeze():
-            raise LabError("Freeze is a fault of relays and consumers.")
+            raise LabError("The Freeze fault applies only to relays and consumers.")
         case _:
             assert_never(fault)
-    dismiss(process)  # a client that has met a fault is not used again
+    stop_application(process)  # Do not reuse a client after a fault.
     return True
 
 
-def _lose_the_answer(cell: RunningCell, process: Process, reached: Reached, link: Link, server: str) -> None:
-    """The answer is lost, then the link is cut; it is whole again when the program has noticed, either way."""
-    lane, event_id = Actor(server), reached.event_id
-    before = link.lost
+def _drop_response(cell: RunningCell, process: Process, reached: Reached, link: Link, server: str) -> None:
+    """Drop the server's response and cut the link. Restore it once the request has failed or succeeded."""
+    actor, event_id = Actor(server), reached.event_id
+    lost_before = link.lost
     link.drop_responses()
-    cell.timeline.note(lane, f"from here on the answers of the {server} are lost", event_id)
+    cell.timeline.record_fault(actor, f"from here on the answers of the {server} are lost", event_id)
     process.resume(reached)
-    if not cell.comes_true(lambda: link.lost > before or process.has_exited, ARRIVES):
-        raise LabError(f"{cell.key}: the {server} did not answer, so nothing can have been lost.")
-    if cell.broker.name == "rocketmq" and event_id is not None:  # what was lost may be the answer to a check-back
-        cell.until(lambda: cell.database.facts([event_id], ())[0].business is not None, "the commit", pause=0.1)
+    if not cell.wait_until(lambda: link.lost > lost_before or process.has_exited, RESPONSE_TIMEOUT):
+        raise LabError(f"{cell.key}: the {server} sent no response that could be dropped.")
+    if cell.broker.name == "rocketmq" and event_id is not None:  # The dropped response may belong to a check-back.
+        cell.wait_or_fail(
+            lambda: cell.database.facts([event_id], ())[0].business is not None, "the commit", interval=0.1
+        )
     link.refuse()
-    cell.timeline.note(lane, f"the link to the {server} is cut", event_id)
-    noticed = process.reach("application.failed", "s3.failed", "s3.acknowledged", READY)
+    cell.timeline.record_fault(actor, f"the link to the {server} is cut", event_id)
+    next_report = process.reach("application.failed", "s3.failed", "s3.acknowledged", READY)
     link.heal()
-    cell.timeline.note(lane, f"the link to the {server} is whole again", event_id)
-    if noticed is not None and noticed.point == READY:
-        process.resume(noticed, alarm=None)
+    cell.timeline.record_fault(actor, f"the link to the {server} is whole again", event_id)
+    if next_report is not None and next_report.point == READY:
+        process.resume(next_report, alarm=None)
 
 
-def dismiss(process: Process) -> None:
-    """Let it end by itself: there are no more requests."""
+def stop_application(process: Process) -> None:
+    """Tell the application that there are no more requests, and wait for it to exit."""
     while (ready := process.reach(READY)) is not None:
         process.resume(ready, alarm=None)

@@ -1,7 +1,7 @@
-"""S6d: Debezium on workers of the cell's own, which can be killed and frozen.
+"""Injects faults into Debezium (strategy S6d), on Kafka Connect workers that the cell starts for itself.
 
-A worker has no fault points. It is told to store offsets only when its task ends in good order, so the gap between
-the broker's confirmation and the stored offset, a minute by default, stays open until the lab strikes.
+A worker has no fault points. Instead, it is configured to store offsets only when its task stops gracefully. The gap
+between the broker's acknowledgment and the stored offset, normally up to a minute, then stays open until the fault.
 """
 
 from __future__ import annotations
@@ -25,45 +25,48 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import LabError
 from pillarbox_lab.connect_worker import LocalWorker
 from pillarbox_lab.links import Link
-from pillarbox_lab.matrix.application_faults import break_applications, serve
+from pillarbox_lab.matrix.application_faults import inject_application_faults, send_alarms
 from pillarbox_lab.matrix.running_cell import RunningCell
 from pillarbox_lab.matrix.schedule import ScheduledAlarm, schedule
 from pillarbox_lab.model import Actor, EventId, Freeze, Kill, LoseResponse
 from pillarbox_lab.ports import free_port
 
-SESSION: Final = 10
-"""Seconds after which a silent worker loses its task."""
+SESSION_TIMEOUT: Final = 10
+"""Seconds after which Kafka Connect reassigns the task of an unresponsive worker."""
 
-_PATIENCE: Final = 180.0
-_JVM: Final = ("-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
-_WORKER: Final = {"offset.flush.interval.ms": 3_600_000, "session.timeout.ms": SESSION * 1_000}
-_ON_POSTGRES: Final = {  # a frozen worker keeps its slot until the server gives up on it
-    "driver.options": f"-c wal_sender_timeout={2 * SESSION}s",
+_TIMEOUT: Final = 180.0
+_JVM_OPTIONS: Final = ("-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
+_WORKER_CONFIG: Final = {"offset.flush.interval.ms": 3_600_000, "session.timeout.ms": SESSION_TIMEOUT * 1_000}
+_POSTGRES_OVERRIDES: Final = {  # A frozen worker keeps its replication slot until the server times it out.
+    "driver.options": f"-c wal_sender_timeout={2 * SESSION_TIMEOUT}s",
     "status.update.interval.ms": "1000",
 }
 
 
 def check_home(home: Path) -> None:
-    """Raise LabError (PB-100) unless a worker can be started from there."""
+    """Raise ``LabError`` (PB-100) unless a Kafka Connect worker can be started from ``home``."""
     if not (shutil.which("java") and any(home.glob("libs/connect-runtime-*.jar")) and (home / "plugins").is_dir()):
         raise LabError(
             f"Kafka Connect cannot be started from {home}.",
-            fix="It takes java, and a folder with Kafka's jars in libs/ and Debezium's connectors in plugins/.",
+            fix="Install Java, and use a directory with Kafka's JARs in libs/ and Debezium's connectors in plugins/.",
         )
 
 
-def break_connector(cell: RunningCell) -> None:
-    """Events of their own go before and behind the cell's: when the last has arrived, the log is read to its end."""
+def inject_connector_faults(cell: RunningCell) -> None:
+    """Send the cell's alarms through Debezium with the planned fault.
+
+    Three extra events warm up the connector. A final one shows that it has read the transaction log to the end.
+    """
     fault = cell.plan.fault
-    *opening, closing = apart = schedule(cell.seed, cell.key, len(cell.alarms) + 4)[-4:]
-    cell.apart.update(EventId(one.alarm.event_id) for one in apart)
+    *warm_up, final = helpers = schedule(cell.seed, cell.key, len(cell.alarms) + 4)[-4:]
+    cell.helper_events.update(EventId(scheduled.alarm.event_id) for scheduled in helpers)
     with ExitStack() as stack:
-        loses_answers = isinstance(fault, LoseResponse) and fault.server == "broker"
-        link, url = stack.enter_context(cell.link_to("broker")) if loses_answers else (None, cell.broker.url)
+        drops_responses = isinstance(fault, LoseResponse) and fault.server == "broker"
+        link, url = stack.enter_context(cell.link_to("broker")) if drops_responses else (None, cell.broker.url)
         engine = relay_engine(cell.database.shop_url)
         stack.callback(engine.dispose)
         workers = _Workers(cell)
-        workers.register(engine, url, opening)
+        workers.register(engine, url, warm_up)
         match fault:
             case Kill("connector.confirmed"):
                 workers.kill()
@@ -72,35 +75,35 @@ def break_connector(cell: RunningCell) -> None:
             case _ if link is not None:
                 workers.drop_responses(link)
             case _:
-                break_applications(cell, cell.key.strategy)
-        workers.deliver([closing])
-        workers.connector.stop()  # which waits for what is on its way to other partitions
+                inject_application_faults(cell, cell.key.strategy)
+        workers.deliver([final])
+        workers.connector.stop()  # This waits for records that are in flight to other partitions.
         workers.settle(engine)
 
 
 class _Workers:
-    """``process`` and ``connector`` are of the one that was started last."""
+    """The cell's Kafka Connect workers. ``process`` and ``connector`` refer to the newest worker."""
 
     def __init__(self, cell: RunningCell) -> None:
         self._cell = cell
         self._topic = cell.broker.destination.name
         self._start()
 
-    def register(self, engine: Engine, broker_url: str, opening: Sequence[ScheduledAlarm]) -> None:
-        """Afterwards it reads the log, and has stored an offset in it."""
+    def register(self, engine: Engine, broker_url: str, warm_up: Sequence[ScheduledAlarm]) -> None:
+        """Register the connector, and return once it streams the transaction log and has stored an offset."""
         overrides = {
             "producer.override.bootstrap.servers": bootstrap_servers(broker_url),
             "schema.history.internal.kafka.topic": f"{self._topic}.history",
             "topic.heartbeat.prefix": f"{self._topic}.heartbeat",
-            **(_ON_POSTGRES if self._cell.database.name == "postgres" else NO_LOCK),
+            **(_POSTGRES_OVERRIDES if self._cell.database.name == "postgres" else NO_LOCK),
         }
         connect = self.connector.connect
-        choices = ConnectorOptions(plugin=PLUGIN_CLASS in connect.plugins(), overrides=overrides)
-        capture = ConnectorManager(engine, connect, self.connector.name)
-        capture.register(self._cell.broker.url, choices)
-        shown = {"version": connect.plugins()[capture.table.kind.connector_class], **NO_LOSS, **_WORKER}
-        self._cell.connector = {f"connector.{name}": value for name, value in shown.items()}
-        by_snapshot, by_log, after_restart = opening
+        options = ConnectorOptions(plugin=PLUGIN_CLASS in connect.plugins(), overrides=overrides)
+        manager = ConnectorManager(engine, connect, self.connector.name)
+        manager.register(self._cell.broker.url, options)
+        settings = {"version": connect.plugins()[manager.table.kind.connector_class], **NO_LOSS, **_WORKER_CONFIG}
+        self._cell.connector_settings = {f"connector.{name}": value for name, value in settings.items()}
+        by_snapshot, by_log, after_restart = warm_up
         self.deliver([by_snapshot])
         self.deliver([by_log])
         self.connector.stop()
@@ -109,72 +112,77 @@ class _Workers:
 
     def settle(self, engine: Engine) -> None:
         """Write receipts for the events that are in Kafka, as `pillarbox cdc settle` does."""
-        url, tables = self._cell.broker.url, Transactions(engine)
-        open_browser = topic_reader_class(url)
-        assert open_browser is not None
-        with closing(open_browser(url)) as browser:
-            write_receipts(tables, browser, tables.read(read_highest_id))
+        url, transactions = self._cell.broker.url, Transactions(engine)
+        reader_class = topic_reader_class(url)
+        assert reader_class is not None
+        with closing(reader_class(url)) as reader:
+            write_receipts(transactions, reader, transactions.read(read_highest_id))
 
     def deliver(self, alarms: Sequence[ScheduledAlarm]) -> None:
-        """Have them committed, and wait until the broker has them."""
-        serve(self._cell, self._cell.key.strategy, alarms)
-        self._await(alarms)
+        """Commit the alarms and wait until they are in Kafka."""
+        send_alarms(self._cell, self._cell.key.strategy, alarms)
+        self._wait_for_records(alarms)
 
     def kill(self) -> None:
-        """When all is sent and no offset stored."""
-        self.deliver(self._strike(self._cell.alarms))
-        self._cell.timeline.fault(self.process, "SIGKILL")
+        """Kill the worker after it has sent all events but before it stores an offset, then start another."""
+        self.deliver(self._mark_affected(self._cell.alarms))
+        self._cell.timeline.record_process_fault(self.process, "SIGKILL")
         self.process.kill()
         self._start()
 
     def freeze(self) -> None:
-        """With half of the events sent; the others reach its socket while it stands still."""
+        """Freeze the worker after half of the events. The rest queue up in its socket while another takes over."""
         cell, frozen, connect = self._cell, self.process, self.connector.connect
-        half = (len(self._strike(cell.alarms)) + 1) // 2
+        half = (len(self._mark_affected(cell.alarms)) + 1) // 2
         self.deliver(cell.alarms[:half])
         frozen.freeze()
-        cell.timeline.fault(frozen, f"SIGSTOP, for longer than its lease of {SESSION} s")
-        serve(cell, cell.key.strategy, cell.alarms[half:])
+        cell.timeline.record_process_fault(frozen, f"SIGSTOP, for longer than its lease of {SESSION_TIMEOUT} s")
+        send_alarms(cell, cell.key.strategy, cell.alarms[half:])
         self._start()
-        self._await(cell.alarms)
+        self._wait_for_records(cell.alarms)
         frozen.thaw()
-        cell.timeline.fault(frozen, "SIGCONT")
-        self._until(connect.is_ready, "the frozen worker's return")
+        cell.timeline.record_process_fault(frozen, "SIGCONT")
+        self._wait_until(connect.is_ready, "the frozen worker to resume")
 
     def drop_responses(self, link: Link) -> None:
-        """Until the broker has stored some of the events; then the link is cut."""
-        cell, before = self._cell, self._arrived()
+        """Drop the broker's responses until it has stored some of the events, then cut and restore the link."""
+        cell, before = self._cell, self._published_ids()
         link.drop_responses()
-        cell.timeline.note(Actor.BROKER, "from here on the answers of the broker are lost")
-        serve(cell, cell.key.strategy, cell.alarms)
-        self._until(lambda: self._arrived() > before, "a record whose answer is lost")
-        cell.hit.update(self._arrived() - before)
+        cell.timeline.record_fault(Actor.BROKER, "from here on the answers of the broker are lost")
+        send_alarms(cell, cell.key.strategy, cell.alarms)
+        self._wait_until(lambda: self._published_ids() > before, "a record whose acknowledgment is dropped")
+        cell.affected_events.update(self._published_ids() - before)
         link.cut()
         link.heal()
-        cell.timeline.note(Actor.BROKER, "the link to the broker is whole again")
+        cell.timeline.record_fault(Actor.BROKER, "the link to the broker is whole again")
 
     def _start(self) -> None:
         cell = self._cell
         assert cell.debezium is not None
         port = free_port()
         worker = LocalWorker(cell.debezium, bootstrap_servers(cell.broker.url), f"{self._topic}.connect", port)
-        self.process = cell.worker(worker.command(cell.log.with_suffix(f".{port}.properties"), _JVM, _WORKER))
+        self.process = cell.worker(
+            worker.command(cell.log.with_suffix(f".{port}.properties"), _JVM_OPTIONS, _WORKER_CONFIG)
+        )
         self.connector = Connector(ConnectClient(worker.url), self._topic.lower())
-        self._until(self.connector.connect.is_ready, "Kafka Connect")
+        self._wait_until(self.connector.connect.is_ready, "Kafka Connect")
 
-    def _strike(self, alarms: Sequence[ScheduledAlarm]) -> Sequence[ScheduledAlarm]:
-        self._cell.hit.update(EventId(one.alarm.event_id) for one in alarms)
+    def _mark_affected(self, alarms: Sequence[ScheduledAlarm]) -> Sequence[ScheduledAlarm]:
+        self._cell.affected_events.update(EventId(scheduled.alarm.event_id) for scheduled in alarms)
         return alarms
 
-    def _arrived(self) -> set[EventId]:
+    def _published_ids(self) -> set[EventId]:
         return {record.event_id for record in self._cell.broker.records()}
 
-    def _await(self, alarms: Sequence[ScheduledAlarm]) -> None:
-        self._until(lambda: self._arrived() >= {one.alarm.event_id for one in alarms}, "the connector's records")
+    def _wait_for_records(self, alarms: Sequence[ScheduledAlarm]) -> None:
+        self._wait_until(
+            lambda: self._published_ids() >= {scheduled.alarm.event_id for scheduled in alarms},
+            "the connector's records",
+        )
 
-    def _until(self, condition: Callable[[], bool], what: str) -> None:
-        came = self._cell.comes_true(lambda: self.process.has_exited or condition(), _PATIENCE, pause=0.3)
+    def _wait_until(self, condition: Callable[[], bool], description: str) -> None:
+        succeeded = self._cell.wait_until(lambda: self.process.has_exited or condition(), _TIMEOUT, interval=0.3)
         if self.process.has_exited:
-            raise LabError(f"{self._cell.key}: the worker has ended: {self.process.exit_reason}.")
-        if not came:
-            raise LabError(f"{self._cell.key}: {what} did not come within {_PATIENCE:g} s.")
+            raise LabError(f"{self._cell.key}: the Kafka Connect worker exited: {self.process.exit_reason}.")
+        if not succeeded:
+            raise LabError(f"{self._cell.key}: timed out after {_TIMEOUT:g} s waiting for {description}.")

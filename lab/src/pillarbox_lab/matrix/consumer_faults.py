@@ -1,189 +1,200 @@
-"""Faults of consumers: what was sent without any fault is taken by a consumer, and the fault hits that one."""
+"""Injects faults into consumers. The events themselves are sent without faults."""
 
 from __future__ import annotations
-
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import Final
-
 from pillarbox.errors import LabError
 from pillarbox_lab.consumers import WAY
-from pillarbox_lab.matrix.application_faults import serve
-from pillarbox_lab.matrix.relay_faults import rest
-from pillarbox_lab.matrix.running_cell import CONSUMER_LEASE, RunningCell
-from pillarbox_lab.matrix.schedule import ScheduledAlarm, waves
-from pillarbox_lab.model import EventId, Freeze, Kill
-from pillarbox_lab.processes import Process, Reached
+from pillarbox_lab.matrix.application_faults import send_alarms
+from pillarbox_lab.matrix.relay_faults import drain_outbox
+from pillarbox_lab.matrix.running_cell import CONSUMER_LEASE
+from pillarbox_lab.matrix.running_cell import RunningCell
+from pillarbox_lab.matrix.schedule import ScheduledAlarm
+from pillarbox_lab.matrix.schedule import waves
+from pillarbox_lab.model import EventId
+from pillarbox_lab.model import Freeze
+from pillarbox_lab.model import Kill
+from pillarbox_lab.processes import Process
+from pillarbox_lab.processes import Reached
+from typing import Final
+import time
 
-AT_ONCE: Final = 10
-"""Events that a fault hits at most: a killed consumer's share has to become free each time."""
+MAX_WAVE_SIZE: Final = 10
+"""The most events that one fault affects. Events are grouped because each takeover takes time."""
 
-_GATHERS: Final = 1.0
-"""Seconds without a further one after which those that wait at the point are all that will."""
+_GATHER_TIMEOUT: Final = 1.0
+"""Seconds to wait for another worker thread to reach the fault point."""
 
-_TAKES_OVER: Final = 3.0
-"""Seconds within which the second consumer has the first one's messages, where nothing stops it."""
+_TAKEOVER_TIMEOUT: Final = 3.0
+"""Seconds allowed for the second consumer to receive the first consumer's messages, if nothing blocks it."""
 
-_QUIET: Final = 1.0
-"""Seconds without anything happening after which a consumer is taken to have nothing to do."""
+_IDLE_SECONDS: Final = 1.0
+"""Seconds without activity after which a consumer is considered idle."""
 
 
-def break_consumers(cell: RunningCell, way: str) -> None:
-    """Send and consume all alarms, with the cell's fault; what the consumers put into an outbox is sent, too."""
-    if cell.output is None or not WAY[way].inbox:
-        _break_waves(cell, way)
+def inject_consumer_faults(cell: RunningCell, strategy: str) -> None:
+    """Send and consume all alarms with the planned fault, then publish any events in the consumer's outbox."""
+    if cell.output is None or not WAY[strategy].inbox:
+        _run_waves(cell, strategy)
         return
     downstream = replace(cell, database=cell.database.downstream(), broker=cell.output)
-    _break_waves(cell, way)
-    rest(downstream, downstream.relay())
+    _run_waves(cell, strategy)
+    drain_outbox(downstream, downstream.relay())
 
 
-def _break_waves(cell: RunningCell, way: str) -> None:
-    """Wave after wave: events are sent, a consumer meets the fault with them in its hands, another does the rest."""
+def _run_waves(cell: RunningCell, strategy: str) -> None:
+    """For each wave, send the events, inject the fault into a consumer, and let a second consumer finish."""
     fault = cell.plan.fault
-    for group in waves(cell.seed, cell.key, cell.alarms, AT_ONCE):
-        serve(cell, "S2", group)
+    for wave in waves(cell.seed, cell.key, cell.alarms, MAX_WAVE_SIZE):
+        send_alarms(cell, "S2", wave)
         if isinstance(fault, Kill):
-            _kill(cell, way, group, fault.point)
-            _finish(cell, way, cell.consumer(way))
-        elif isinstance(fault, Freeze) and WAY[way].needs == "kafka":
-            _fence(cell, way, group, fault.point)
+            _kill(cell, strategy, wave, fault.point)
+            _finish(cell, strategy, cell.consumer(strategy))
+        elif isinstance(fault, Freeze) and WAY[strategy].needs == "kafka":
+            _fence(cell, strategy, wave, fault.point)
         elif isinstance(fault, Freeze):
-            _race(cell, way, group, fault.point)
+            _race(cell, strategy, wave, fault.point)
         else:
-            raise LabError(f"{cell.key}: {fault} is no fault of consumers.")
+            raise LabError(f"{cell.key}: the fault {fault} does not apply to consumers.")
 
 
-def read_everything(cell: RunningCell, ways: Sequence[str]) -> None:
-    """Let consumers of these ways read all that the destination holds, at the same time."""
+def consume_all(cell: RunningCell, strategies: Sequence[str]) -> None:
+    """Run one consumer per strategy concurrently, until each has read all messages of the destination."""
     records = cell.broker.records()
     ids = {record.event_id for record in records}
-    started = [(way, cell.consumer(way)) for way in ways] if records else []
-    for way, process in started:
-        name, received = cell.name_of(way), "consumer.received" if way == "C2" else f"{way.lower()}.received"
+    started = [(strategy, cell.consumer(strategy)) for strategy in strategies] if records else []
+    for strategy, process in started:
+        name, received = (
+            cell.consumer_name(strategy),
+            "consumer.received" if strategy == "C2" else f"{strategy.lower()}.received",
+        )
 
-        def all_is_read(process: Process = process, name: str = name, received: str = received) -> bool:
-            _check_alive(cell, process)
+        def has_read_all(process: Process = process, name: str = name, received: str = received) -> bool:
+            _check_running(cell, process)
             return process.count(received) >= len(records) and cell.database.count_applied(name, ids) == len(ids)
 
-        cell.until(all_is_read, f"the end of consumer {way}")
+        cell.wait_or_fail(has_read_all, f"consumer {strategy} to finish")
     for _, process in started:
         process.stop()
 
 
-def _finish(cell: RunningCell, way: str, process: Process) -> None:
-    """Until the broker has an acknowledgement of everything; then the consumer ends in good order."""
-    name = cell.name_of(way)
+def _finish(cell: RunningCell, strategy: str, process: Process) -> None:
+    """Wait until all messages are acknowledged, then stop the consumer gracefully."""
+    name = cell.consumer_name(strategy)
 
-    def nothing_left() -> bool:
-        _check_alive(cell, process)
+    def is_drained() -> bool:
+        _check_running(cell, process)
         committed = cell.broker.consumer_position(name)
         if "lag" in committed:
             return bool(committed["lag"] == 0)
-        last = process.reached[-1].at if process.reached else process.started_at
-        return committed["ready"] == 0 and time.time() - last > _QUIET
+        last_activity = process.reached[-1].at if process.reached else process.started_at
+        return committed["ready"] == 0 and time.time() - last_activity > _IDLE_SECONDS
 
     while True:
-        cell.until(nothing_left, f"the end of consumer {way}", pause=0.1)
+        cell.wait_or_fail(is_drained, f"consumer {strategy} to finish", interval=0.1)
         process.stop()
-        # What a queue has handed out shows only when it comes back.
+        # A queue counts unacknowledged messages as ready only after their consumer has disconnected.
         if cell.broker.consumer_position(name).get("ready", 0) == 0:
             return
-        process = cell.consumer(way)
+        process = cell.consumer(strategy)
 
 
-def _check_alive(cell: RunningCell, process: Process) -> None:
+def _check_running(cell: RunningCell, process: Process) -> None:
     if process.has_exited:
-        raise LabError(f"{cell.key}: the consumer has ended: {process.exit_reason}.")
+        raise LabError(f"{cell.key}: the consumer exited: {process.exit_reason}.")
 
 
-def _kill(cell: RunningCell, way: str, group: Sequence[ScheduledAlarm], point: str) -> None:
-    """SIGKILL when the last event of the group reaches the point; those before it are not acknowledged, either."""
-    consumer, reached = _at_the_last(cell, way, group, point)
-    cell.timeline.fault(consumer, "SIGKILL", reached.event_id)
+def _kill(cell: RunningCell, strategy: str, wave: Sequence[ScheduledAlarm], point: str) -> None:
+    """Kill the consumer when the wave's last event reaches the point, before the earlier ones are acknowledged."""
+    consumer, reached = _pause_at_last_event(cell, strategy, wave, point)
+    cell.timeline.record_process_fault(consumer, "SIGKILL", reached.event_id)
     consumer.kill()
 
 
-def _fence(cell: RunningCell, way: str, group: Sequence[ScheduledAlarm], point: str) -> None:
-    """SIGSTOP with the group in an open Kafka transaction; the next member does it all; the first tries to commit."""
-    first, reached = _at_the_last(cell, way, group, point)
+def _fence(cell: RunningCell, strategy: str, wave: Sequence[ScheduledAlarm], point: str) -> None:
+    """Freeze a consumer in an open Kafka transaction, let another process the wave, then let the first commit."""
+    first, reached = _pause_at_last_event(cell, strategy, wave, point)
     first.freeze()
-    cell.timeline.fault(first, "SIGSTOP")
-    _finish(cell, way, cell.consumer(way))
+    cell.timeline.record_process_fault(first, "SIGSTOP")
+    _finish(cell, strategy, cell.consumer(strategy))
     first.thaw()
-    cell.timeline.fault(first, "SIGCONT")
+    cell.timeline.record_process_fault(first, "SIGCONT")
     first.resume(reached)
     first.stop()
 
 
-def _at_the_last(cell: RunningCell, way: str, group: Sequence[ScheduledAlarm], point: str) -> tuple[Process, Reached]:
-    consumer = cell.consumer(way, limit=len(group), pause_at={point})
-    for _ in group[1:]:
+def _pause_at_last_event(
+    cell: RunningCell, strategy: str, wave: Sequence[ScheduledAlarm], point: str
+) -> tuple[Process, Reached]:
+    consumer = cell.consumer(strategy, limit=len(wave), pause_at={point})
+    for _ in wave[1:]:
         consumer.resume(consumer.wait_for(point))
     reached = consumer.wait_for(point)
-    time.sleep(group[-1].pause)
-    cell.hit.update(_unacknowledged(consumer, point))
+    time.sleep(wave[-1].pause)
+    cell.affected_events.update(_unacknowledged(consumer, point))
     return consumer, reached
 
 
 def _unacknowledged(consumer: Process, point: str) -> set[EventId]:
-    """The events that were at the point since the last acknowledgement: a client fetches in pieces as it likes."""
+    """Return the events that reached ``point`` since the last acknowledgment. Clients choose their own batches."""
     acknowledged = ("c0.acknowledged", "c1.acknowledged", "c3.committed", "consumer.after-ack")
-    found: set[EventId] = set()
-    for one in consumer.reached:
-        if one.point in acknowledged:
-            found.clear()
-        elif one.point == point and one.event_id is not None:
-            found.add(one.event_id)
-    return found
+    event_ids: set[EventId] = set()
+    for report in consumer.reached:
+        if report.point in acknowledged:
+            event_ids.clear()
+        elif report.point == point and report.event_id is not None:
+            event_ids.add(report.event_id)
+    return event_ids
 
 
-def _race(cell: RunningCell, way: str, group: Sequence[ScheduledAlarm], point: str) -> None:
-    """SIGSTOP with all of the group at the point; the group's next member gets them, too; then the first goes on."""
-    name, ids = cell.name_of(way), [one.alarm.event_id for one in group]
+def _race(cell: RunningCell, strategy: str, wave: Sequence[ScheduledAlarm], point: str) -> None:
+    """Freeze a consumer with the whole wave at the point, redeliver the wave to another, then resume the first."""
+    name, ids = cell.consumer_name(strategy), [scheduled.alarm.event_id for scheduled in wave]
     with ExitStack() as links:
         link, url = None, None
         if cell.broker.name == "rabbitmq":
             link, url = links.enter_context(cell.link_to("broker"))
-        first = cell.consumer(way, workers=len(group), limit=len(group), pause_at={point}, broker_url=url)
-        held = _gather(first, point, len(group))
-        cell.hit.update(one.event_id for one in held if one.event_id is not None)
-        time.sleep(group[0].pause)
+        first = cell.consumer(strategy, workers=len(wave), limit=len(wave), pause_at={point}, broker_url=url)
+        paused = _gather(first, point, len(wave))
+        cell.affected_events.update(report.event_id for report in paused if report.event_id is not None)
+        time.sleep(wave[0].pause)
         first.freeze()
-        cell.timeline.fault(first, "SIGSTOP")
+        cell.timeline.record_process_fault(first, "SIGSTOP")
         if link is not None:
             link.cut()
-            cell.timeline.fault(first, "its connection is cut")
-        second = cell.consumer(way, workers=len(group), limit=len(group))
-        if WAY[way].inbox:  # its marks wait for the first one's transactions; on SQLite, before it can even look
-            patience = CONSUMER_LEASE + _QUIET if cell.database.name == "sqlite" else _TAKES_OVER
-            cell.comes_true(lambda: second.count("consumer.received") > 0, patience)
-            time.sleep(_QUIET)
+            cell.timeline.record_process_fault(first, "its connection is cut")
+        second = cell.consumer(strategy, workers=len(wave), limit=len(wave))
+        # With an inbox, the second consumer blocks on the first one's transactions. On SQLite, it blocks even before
+        # it receives a message.
+        if WAY[strategy].inbox:
+            timeout = CONSUMER_LEASE + _IDLE_SECONDS if cell.database.name == "sqlite" else _TAKEOVER_TIMEOUT
+            cell.wait_until(lambda: second.count("consumer.received") > 0, timeout)
+            time.sleep(_IDLE_SECONDS)
         else:
-            cell.until(lambda: cell.database.count_applied(name, ids) >= len(held), "the second delivery")
+            cell.wait_or_fail(lambda: cell.database.count_applied(name, ids) >= len(paused), "the second delivery")
         first.thaw()
-        cell.timeline.fault(first, "SIGCONT")
-        for one in held:
-            first.resume(one)
-        _let_finish(first, len(held))
-        _finish(cell, way, second)
+        cell.timeline.record_process_fault(first, "SIGCONT")
+        for report in paused:
+            first.resume(report)
+        _finish_thawed_consumer(first, len(paused))
+        _finish(cell, strategy, second)
 
 
-def _gather(consumer: Process, point: str, most: int) -> list[Reached]:
-    held = [consumer.wait_for(point)]
-    while len(held) < most and (report := consumer.next(_GATHERS)) is not None:
+def _gather(consumer: Process, point: str, limit: int) -> list[Reached]:
+    paused = [consumer.wait_for(point)]
+    while len(paused) < limit and (report := consumer.next(_GATHER_TIMEOUT)) is not None:
         if report.point == point:
-            held.append(report)
-    return held
+            paused.append(report)
+    return paused
 
 
-def _let_finish(consumer: Process, count: int) -> None:
-    """It handles what it held, tries to acknowledge, and is ended; what it thinks of the refusal is in its exit.
+def _finish_thawed_consumer(consumer: Process, count: int) -> None:
+    """Let the consumer finish its events and try to acknowledge them, then stop it.
 
-    While it ends, too, nothing of it is kept waiting at the point: on SQLite that would be the only writer, and the
-    other consumer would wait for it until its patience ends.
+    If the broker rejects the acknowledgment, the error appears in the consumer's exit reason. The consumer is also
+    resumed at every point while it stops. On SQLite, a paused consumer would hold the only write lock, and the other
+    consumer would time out.
     """
     done = ("c0.committed", "c1.committed", "consumer.after-commit")
     consumer.run_until(lambda: sum(consumer.count(point) for point in done) >= count, 10.0)

@@ -1,4 +1,4 @@
-"""A consumer's effects outside its database, as facts beside its rows: records in a second topic, and SMS."""
+"""Collects a consumer's effects outside its database: records in the output topic, and simulated SMS."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ from pillarbox_lab.matrix.running_cell import RunningCell
 from pillarbox_lab.model import Facts, Row
 
 
-def effects_of(way: str) -> tuple[str, ...]:
-    """The names under which a way's effects are counted: each is to happen once.
+def effect_names(strategy: str) -> tuple[str, ...]:
+    """Return the names under which a consumer strategy's effects are counted. Each must happen exactly once.
 
     >>> effects_of("C2"), effects_of("C4")
     (('C2',), ('C4', 'C4.output', 'C4.sms'))
     """
-    return tuple(way if one == "row" else f"{way}.{one}" for one in WAY[way].effects)
+    return tuple(strategy if effect == "row" else f"{strategy}.{effect}" for effect in WAY[strategy].effects)
 
 
-def with_other_effects(cell: RunningCell, facts: tuple[Facts, ...]) -> tuple[Facts, ...]:
-    """The same facts, and what else the cell's consumers did about each event."""
-    effects: dict[str | None, dict[str, tuple[Row, ...]]] = {one.event_id: dict(one.effects) for one in facts}
-    for event_id, row in _other_effects(cell):
+def add_external_effects(cell: RunningCell, facts: tuple[Facts, ...]) -> tuple[Facts, ...]:
+    """Return ``facts`` with each event's output records and SMS added to its effects."""
+    effects: dict[str | None, dict[str, tuple[Row, ...]]] = {event.event_id: dict(event.effects) for event in facts}
+    for event_id, row in _external_effects(cell):
         name = f"{cell.key.strategy}.{row.table}"
         effects[event_id][name] = (*effects[event_id].get(name, ()), row)
-    return tuple(replace(one, effects=effects[one.event_id]) for one in facts)
+    return tuple(replace(event, effects=effects[event.event_id]) for event in facts)
 
 
-def _other_effects(cell: RunningCell) -> Iterator[tuple[str | None, Row]]:
+def _external_effects(cell: RunningCell) -> Iterator[tuple[str | None, Row]]:
     for record in () if cell.output is None else cell.output.records():
         yield record.headers[CAUSE], Row("output", {"place": record.position})
     for process in cell.timeline.processes:
-        for one in process.reached:
-            if one.point == SMS:
-                yield one.event_id, Row("sms", {"from": f"{process.role} {process.pid}"})
+        for report in process.reached:
+            if report.point == SMS:
+                yield report.event_id, Row("sms", {"from": f"{process.role} {process.pid}"})

@@ -1,112 +1,119 @@
-"""Faults around half messages. Such a cell is at rest only when the broker has no more questions."""
+"""Injects faults into RocketMQ half messages (strategy S7), and waits until the broker has resolved all of them."""
 
 from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict
-from typing import Final
-
 from pillarbox.errors import LabError
-from pillarbox_lab.matrix.application_faults import READY, break_applications, dismiss
-from pillarbox_lab.matrix.running_cell import REST, RunningCell
+from pillarbox_lab.matrix.application_faults import READY
+from pillarbox_lab.matrix.application_faults import inject_application_faults
+from pillarbox_lab.matrix.application_faults import stop_application
+from pillarbox_lab.matrix.running_cell import RECOVERY_TIMEOUT
+from pillarbox_lab.matrix.running_cell import RunningCell
 from pillarbox_lab.matrix.schedule import ScheduledAlarm
-from pillarbox_lab.model import Actor, CommitFails, EventId, Freeze, Kill, LoseResponse
+from pillarbox_lab.model import Actor
+from pillarbox_lab.model import CommitFails
+from pillarbox_lab.model import EventId
+from pillarbox_lab.model import Freeze
+from pillarbox_lab.model import Kill
+from pillarbox_lab.model import LoseResponse
 from pillarbox_lab.processes import Process
 from pillarbox_lab.sandboxes.rocketmq import RocketMQSandbox
+from typing import Final
 
-_ASKED: Final = "s7.asked"
+_CHECK_BACK_POINT: Final = "s7.asked"
 
 
-def break_half_messages(cell: RunningCell) -> None:
-    """All alarms with their fault. An unharmed application answers the broker's questions, meanwhile or afterwards.
+def inject_half_message_faults(cell: RunningCell) -> None:
+    """Send all alarms with the planned fault. A healthy application answers check-backs during or after the fault.
 
-    Committed alarms die with one process: a kill for each would be a crash loop, in which nobody answers, as in B5.
+    To test a crash after the database commit, a single process is killed with all alarms in flight. Killing one process
+    per alarm would be a crash loop in which no process answers check-backs, and window B5 already covers that case.
     """
     match cell.plan.fault:
         case Kill("s7.database-committed"):
             _kill(cell)
             if cell.key.window == "B5":
-                _settle(cell)
+                _wait_until_resolved(cell)
         case Freeze():
-            _stand_still(cell)
+            _freeze(cell)
         case CommitFails():
             _refuse_commits(cell)
         case _:
-            _answer_check_backs(cell, meanwhile=_break_one_by_one)
+            _answer_check_backs(cell, meanwhile=_inject_per_alarm)
             return
     _answer_check_backs(cell)
 
 
-def _break_one_by_one(cell: RunningCell) -> None:
+def _inject_per_alarm(cell: RunningCell) -> None:
     if isinstance(cell.plan.fault, LoseResponse) and cell.plan.fault.server == "broker":
-        for one in cell.alarms:
-            _lose_the_answer(cell, one)
+        for scheduled in cell.alarms:
+            _drop_response(cell, scheduled)
     else:
-        break_applications(cell, cell.key.strategy)
+        inject_application_faults(cell, cell.key.strategy)
 
 
 def _kill(cell: RunningCell) -> None:
-    process = _all_at_the_point(cell)
-    cell.timeline.fault(process, "SIGKILL")
+    process = _pause_all_requests(cell)
+    cell.timeline.record_process_fault(process, "SIGKILL")
     process.kill()
 
 
-def _stand_still(cell: RunningCell) -> None:
-    process = _all_at_the_point(cell)
+def _freeze(cell: RunningCell) -> None:
+    process = _pause_all_requests(cell)
     process.freeze()
-    cell.timeline.fault(process, "SIGSTOP")
+    cell.timeline.record_process_fault(process, "SIGSTOP")
     _answer_check_backs(cell)
     process.thaw()
-    cell.timeline.fault(process, "SIGCONT")
+    cell.timeline.record_process_fault(process, "SIGCONT")
     _finish(cell, process)
-    dismiss(process)
+    stop_application(process)
 
 
 def _refuse_commits(cell: RunningCell) -> None:
     with cell.link_to("broker") as (link, url):
-        process = _all_at_the_point(cell, url)
+        process = _pause_all_requests(cell, url)
         link.refuse()
-        cell.timeline.note(Actor.BROKER, "the link to the broker is cut")
+        cell.timeline.record_fault(Actor.BROKER, "the link to the broker is cut")
         _finish(cell, process)
         if process.count("s7.committed"):
-            raise _passed_by(cell)
+            raise _proxy_bypassed_error(cell)
         link.heal()
-        dismiss(process)
+        stop_application(process)
 
 
-def _lose_the_answer(cell: RunningCell, one: ScheduledAlarm) -> None:
-    """The half message is stored, and the connection breaks before its answer: the client tries again by itself."""
-    event_id, point = EventId(one.alarm.event_id), cell.plan.fault.point
+def _drop_response(cell: RunningCell, scheduled: ScheduledAlarm) -> None:
+    """Break the connection after the broker has stored the half message, so that the client retries the send."""
+    event_id, point = EventId(scheduled.alarm.event_id), cell.plan.fault.point
     with cell.link_to("broker") as (link, url):
         process = cell.application(cell.key.strategy, pause_at={point}, broker_url=url)
-        process.resume(process.wait_for(READY), alarm=asdict(one.alarm))
+        process.resume(process.wait_for(READY), alarm=asdict(scheduled.alarm))
         reached = process.wait_for(point)
         link.drop_responses()
-        cell.hit.add(event_id)
-        cell.timeline.note(Actor.BROKER, "from here on the answers of the broker are lost", event_id)
+        cell.affected_events.add(event_id)
+        cell.timeline.record_fault(Actor.BROKER, "from here on the answers of the broker are lost", event_id)
         process.resume(reached)
-        cell.until(
+        cell.wait_or_fail(
             lambda: event_id in {half.properties["id"] for half in _broker(cell).half_messages()}, "the half message"
         )
-        if not cell.comes_true(lambda: link.lost > 0, REST) or process.count("s7.inserted"):
-            raise _passed_by(cell)
+        if not cell.wait_until(lambda: link.lost > 0, RECOVERY_TIMEOUT) or process.count("s7.inserted"):
+            raise _proxy_bypassed_error(cell)
         link.heal()
-        cell.timeline.note(Actor.BROKER, "the link to the broker is whole again", event_id)
-        dismiss(process)
+        cell.timeline.record_fault(Actor.BROKER, "the link to the broker is whole again", event_id)
+        stop_application(process)
 
 
-def _all_at_the_point(cell: RunningCell, broker_url: str | None = None) -> Process:
-    """One application with a request for each alarm, all waiting at the fault's point, as does any check-back."""
+def _pause_all_requests(cell: RunningCell, broker_url: str | None = None) -> Process:
+    """Start an application with one request per alarm, all paused at the fault point. Check-backs pause too."""
     point = cell.plan.fault.point
-    process = cell.application(cell.key.strategy, pause_at={point, _ASKED}, broker_url=broker_url)
-    process.resume(process.wait_for(READY), together=[asdict(one.alarm) for one in cell.alarms])
-    cell.until(lambda: process.count(point) == len(cell.alarms), f"the last request's {point}")
-    cell.hit.update(EventId(one.alarm.event_id) for one in cell.alarms)
+    process = cell.application(cell.key.strategy, pause_at={point, _CHECK_BACK_POINT}, broker_url=broker_url)
+    process.resume(process.wait_for(READY), concurrent_alarms=[asdict(scheduled.alarm) for scheduled in cell.alarms])
+    cell.wait_or_fail(lambda: process.count(point) == len(cell.alarms), f"all requests to reach {point}")
+    cell.affected_events.update(EventId(scheduled.alarm.event_id) for scheduled in cell.alarms)
     return process
 
 
 def _finish(cell: RunningCell, process: Process) -> None:
-    """Let its requests come to their end, either way."""
+    """Run the process until each of its requests has succeeded or failed."""
     process.run_until(lambda: process.count("s7.committed") + process.count("application.failed") == len(cell.alarms))
 
 
@@ -114,15 +121,15 @@ def _answer_check_backs(cell: RunningCell, meanwhile: Callable[[RunningCell], No
     process = cell.application(cell.key.strategy)
     ready = process.wait_for(READY)
     meanwhile(cell)
-    _settle(cell)
+    _wait_until_resolved(cell)
     process.resume(ready)
     process.wait_or_kill()
 
 
-def _settle(cell: RunningCell) -> None:
-    patience = 2 * _broker(cell).check_back_duration() + REST
-    if not cell.comes_true(_broker(cell).is_settled, patience, pause=0.5):
-        raise LabError(f"{cell.key}: half messages are still undecided after {patience:g} s.")
+def _wait_until_resolved(cell: RunningCell) -> None:
+    timeout = 2 * _broker(cell).check_back_duration() + RECOVERY_TIMEOUT
+    if not cell.wait_until(_broker(cell).is_settled, timeout, interval=0.5):
+        raise LabError(f"{cell.key}: some half messages are still unresolved after {timeout:g} s.")
 
 
 def _broker(cell: RunningCell) -> RocketMQSandbox:
@@ -130,6 +137,6 @@ def _broker(cell: RunningCell) -> RocketMQSandbox:
     return cell.broker
 
 
-def _passed_by(cell: RunningCell) -> LabError:
+def _proxy_bypassed_error(cell: RunningCell) -> LabError:
     needs = "RocketMQ's proxy needs proxyMode CLUSTER and useEndpointPortFromRequest"
-    return LabError(f"{cell.key}: the client went past the lab's link; {needs}.")
+    return LabError(f"{cell.key}: the client bypassed the lab's proxy. {needs}.")

@@ -1,113 +1,122 @@
-"""Faults of relays: several events wait in the outbox, a relay has them in its hands, and the fault hits them all."""
+"""Injects faults into relays. Each fault affects a batch of events that the relay has claimed."""
 
 from __future__ import annotations
-
-import time
 from collections.abc import Callable
-from typing import Final, assert_never
-
 from pillarbox.errors import LabError
-from pillarbox_lab.matrix.application_faults import serve
-from pillarbox_lab.matrix.running_cell import REST, RunningCell
-from pillarbox_lab.matrix.schedule import schedule, waves
-from pillarbox_lab.model import Actor, CommitFails, EventId, Fail, Freeze, Kill, LoseResponse
-from pillarbox_lab.processes import Process, Reached
+from pillarbox_lab.matrix.application_faults import send_alarms
+from pillarbox_lab.matrix.running_cell import RECOVERY_TIMEOUT
+from pillarbox_lab.matrix.running_cell import RunningCell
+from pillarbox_lab.matrix.schedule import schedule
+from pillarbox_lab.matrix.schedule import waves
+from pillarbox_lab.model import Actor
+from pillarbox_lab.model import CommitFails
+from pillarbox_lab.model import EventId
+from pillarbox_lab.model import Fail
+from pillarbox_lab.model import Freeze
+from pillarbox_lab.model import Kill
+from pillarbox_lab.model import LoseResponse
+from pillarbox_lab.processes import Process
+from pillarbox_lab.processes import Reached
+from typing import Final
+from typing import assert_never
+import time
 
-AT_ONCE: Final = 10
-"""Events that a fault hits at most: a killed relay's lease has to run out each time."""
+MAX_WAVE_SIZE: Final = 10
+"""The most events that one fault affects. Events are grouped because each takeover waits for a lease to expire."""
 
-_ANSWER_COMES_BACK: Final = 0.2
-"""Seconds from a record that can be read to its confirmation at the relay, at most."""
+_ACK_LATENCY: Final = 0.2
+"""The most seconds between a record becoming readable and the relay receiving its acknowledgment."""
 
 
-def break_relays(cell: RunningCell, strategy: str) -> None:
-    """Wave after wave: the events are written, a relay takes them and meets the fault, another one does the rest."""
+def inject_relay_faults(cell: RunningCell, strategy: str) -> None:
+    """For each wave, add the events, inject the fault into a relay, and then drain the outbox."""
     fault = cell.plan.fault
     if isinstance(fault, LoseResponse):
-        _lose_answers(cell, strategy)
+        _drop_responses(cell, strategy)
         return
-    for group in waves(cell.seed, cell.key, cell.alarms, AT_ONCE):
-        serve(cell, strategy, group)
+    for wave in waves(cell.seed, cell.key, cell.alarms, MAX_WAVE_SIZE):
+        send_alarms(cell, strategy, wave)
         relay = cell.relay(pause_at={fault.point})
         reached = relay.wait_for(fault.point)
-        cell.hit.update(EventId(one.alarm.event_id) for one in group)
-        time.sleep(group[0].pause)
+        cell.affected_events.update(EventId(scheduled.alarm.event_id) for scheduled in wave)
+        time.sleep(wave[0].pause)
         match fault:
             case Kill():
-                cell.timeline.fault(relay, "SIGKILL")
+                cell.timeline.record_process_fault(relay, "SIGKILL")
                 relay.kill()
-                rest(cell, cell.relay())
+                drain_outbox(cell, cell.relay())
             case Fail():
-                cell.timeline.fault(relay, "the answer is thrown away")
+                cell.timeline.record_process_fault(relay, "the answer is thrown away")
                 relay.fail(reached)
-                rest(cell, relay)
+                drain_outbox(cell, relay)
             case Freeze():
                 _freeze(cell, relay, reached)
             case CommitFails():
-                raise LabError("A relay commits no transaction of the broker.")
+                raise LabError("The CommitFails fault does not apply to relays, which use no broker transactions.")
             case _:
                 assert_never(fault)
 
 
 def _freeze(cell: RunningCell, relay: Process, reached: Reached) -> None:
-    """SIGSTOP until the lease is over and another relay has sent everything; then the first one goes on."""
+    """Freeze the relay until its lease expires and a second relay has published everything, then resume it."""
     relay.freeze()
-    cell.timeline.fault(relay, f"SIGSTOP, for longer than its lease of {cell.lease:g} s")
+    cell.timeline.record_process_fault(relay, f"SIGSTOP, for longer than its lease of {cell.lease:g} s")
     second = cell.relay()
-    cell.until(lambda: cell.database.count_pending() == 0, "the second relay's end of the work")
+    cell.wait_or_fail(lambda: cell.database.count_pending() == 0, "the second relay to drain the outbox")
     relay.thaw()
-    cell.timeline.fault(relay, "SIGCONT")
+    cell.timeline.record_process_fault(relay, "SIGCONT")
     relay.resume(reached)
-    # It sends what it had claimed, and finds that it may not settle it.
+    # The first relay publishes the batch that it claimed, and then finds that it may no longer settle it.
     confirmed = relay.count("relay.after-confirm")
-    _let_pass(
+    _run_relay_until(
         cell, relay, lambda: relay.count("relay.after-confirm") > confirmed, cell.broker_deadline + 2 * cell.lease
     )
     second.stop()
-    rest(cell, relay)
+    drain_outbox(cell, relay)
 
 
-def _lose_answers(cell: RunningCell, strategy: str) -> None:
-    """One more event goes through unharmed, so that the relay's connection stands; the cell's own lose their answers.
+def _drop_responses(cell: RunningCell, strategy: str) -> None:
+    """Drop the broker's acknowledgments of the cell's events.
 
-    While the relay waits with that one in its hands, the others are written: its next claim has all of them.
+    A warm-up event is published first, to establish the relay's connection. The cell's events are added while the relay
+    is paused with the warm-up event, so that its next batch contains all of them.
     """
     with cell.link_to("broker") as (link, url):
-        opening = schedule(cell.seed, cell.key, len(cell.alarms) + 1)[-1]
-        cell.apart.add(EventId(opening.alarm.event_id))
-        serve(cell, strategy, (opening,))
+        warm_up = schedule(cell.seed, cell.key, len(cell.alarms) + 1)[-1]
+        cell.helper_events.add(EventId(warm_up.alarm.event_id))
+        send_alarms(cell, strategy, (warm_up,))
         relay = cell.relay(pause_at={"relay.after-claim"}, broker_url=url)
-        unharmed = relay.wait_for("relay.after-claim")
-        serve(cell, strategy, cell.alarms)
-        relay.resume(unharmed)
+        first_claim = relay.wait_for("relay.after-claim")
+        send_alarms(cell, strategy, cell.alarms)
+        relay.resume(first_claim)
         reached = relay.wait_for("relay.after-claim")
-        # A relay that sends in another thread claims on before the first answer is there.
-        cell.until(lambda: bool(cell.broker.records()), "the opening event")
-        time.sleep(_ANSWER_COMES_BACK)
-        before = link.lost
+        # A pipelining relay claims the next batch before the first one is acknowledged.
+        cell.wait_or_fail(lambda: bool(cell.broker.records()), "the warm-up event")
+        time.sleep(_ACK_LATENCY)
+        lost_before = link.lost
         link.drop_responses()
-        cell.timeline.note(Actor.BROKER, "from here on the answers of the broker are lost")
-        cell.hit.update(EventId(one.alarm.event_id) for one in cell.alarms)
+        cell.timeline.record_fault(Actor.BROKER, "from here on the answers of the broker are lost")
+        cell.affected_events.update(EventId(scheduled.alarm.event_id) for scheduled in cell.alarms)
         claims = relay.count("relay.after-claim")
         relay.resume(reached)
-        if not cell.comes_true(lambda: link.lost > before, 3.0):
-            raise LabError(f"{cell.key}: the broker did not answer, so nothing can have been lost.")
-        _let_pass(cell, relay, lambda: relay.count("relay.after-confirm") >= claims)
+        if not cell.wait_until(lambda: link.lost > lost_before, 3.0):
+            raise LabError(f"{cell.key}: the broker sent no response that could be dropped.")
+        _run_relay_until(cell, relay, lambda: relay.count("relay.after-confirm") >= claims)
         link.heal()
-        cell.timeline.note(Actor.BROKER, "the link to the broker is whole again")
-        rest(cell, relay)
+        cell.timeline.record_fault(Actor.BROKER, "the link to the broker is whole again")
+        drain_outbox(cell, relay)
 
 
-def rest(cell: RunningCell, relay: Process) -> None:
-    """Until everything in the outbox is sent; then the relay ends."""
-    _let_pass(cell, relay, lambda: cell.database.count_pending() == 0, REST)
+def drain_outbox(cell: RunningCell, relay: Process) -> None:
+    """Run the relay until the outbox is empty, then stop it."""
+    _run_relay_until(cell, relay, lambda: cell.database.count_pending() == 0, RECOVERY_TIMEOUT)
     if cell.database.count_pending():
-        raise LabError(f"{cell.key}: the outbox did not become empty.")
+        raise LabError(f"{cell.key}: the relay did not drain the outbox.")
     relay.stop()
 
 
-def _let_pass(cell: RunningCell, relay: Process, condition: Callable[[], bool], seconds: float = 30.0) -> None:
-    """Let it go on wherever it waits, until ``condition`` holds."""
+def _run_relay_until(cell: RunningCell, relay: Process, condition: Callable[[], bool], seconds: float = 30.0) -> None:
+    """Resume the relay at every point until ``condition`` is true. Raise ``LabError`` if it exits."""
     relay.run_until(condition, seconds)
     if relay.has_exited:
-        raise LabError(f"{cell.key}: the relay has ended: {relay.exit_reason}.")
+        raise LabError(f"{cell.key}: the relay exited: {relay.exit_reason}.")

@@ -1,4 +1,4 @@
-"""What the processes of a cell do: an application that serves requests, a relay, a consumer."""
+"""The main functions of a cell's child processes: the application, the relay and the consumer."""
 
 from __future__ import annotations
 
@@ -26,21 +26,21 @@ from pillarbox.relay_factory import new_relay_id
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.alarms import Alarm, plain_engine
 from pillarbox_lab.clients import open_sender
-from pillarbox_lab.consumers import WAY, Consuming
+from pillarbox_lab.consumers import WAY, ConsumerConfig
 from pillarbox_lab.processes.child import InjectedError, LabConnection, Role, Task, event_context
 from pillarbox_lab.strategies import RUNNABLE
 from pillarbox_lab.strategies.strategy import Shop
 
 RETRY: Final = RetryPolicy(base=0.2, cap=1.0, max_attempts=50)
-"""So that what a fault has met is sent again while one waits for it; no event is given up."""
+"""Short delays keep cells fast, and the high limit keeps events from becoming dead letters."""
 
 
 def application(task: Task, lab: LabConnection) -> None:
-    """Serve the requests that the lab hands out, one at a time; the last ones may come together."""
+    """Serve the lab's requests one at a time. The last command can contain several requests to run concurrently."""
     strategy, url = RUNNABLE[task["strategy"]], task["shop_url"]
     destination = Destination(*task["destination"])
     if strategy.needs_relay:
-        # SQLite with transactions that are what they say is what the outbox's documentation tells its users to take.
+        # On SQLite, the outbox needs an engine with explicit transactions, as its documentation recommends.
         engine = sqlite_engine(url) if url.startswith("sqlite") else plain_engine(url)
         shop = Shop(engine, destination, outbox=Outbox(bind=engine))
     else:
@@ -50,50 +50,50 @@ def application(task: Task, lab: LabConnection) -> None:
         sender: Any = shop.sender
         sender.check_back = partial(strategy.check_back, shop)
 
-    def serve(given: Mapping[str, Any]) -> None:
-        alarm = Alarm(**given)
+    def handle_request(fields: Mapping[str, Any]) -> None:
+        alarm = Alarm(**fields)
         with event_context(alarm.event_id):
             try:
                 strategy.program(shop, alarm)
-            except Exception as error:  # noqa: BLE001 - a request that fails is answered so, and the next one served
-                logging.warning("the request has failed: %r", error)  # shown if the cell cannot be finished
+            except Exception as error:  # noqa: BLE001 - like a web server, report the failure and keep serving
+                logging.warning("Request failed: %r", error)  # The report shows this log if the cell fails.
                 lab.report("application.failed", error=f"{type(error).__name__}: {error}"[:300])
 
-    while (order := lab.pause("application.ready")).get("alarm") is not None:
-        serve(order["alarm"])
-    if together := order.get("together"):
-        with ThreadPoolExecutor(len(together)) as pool:
-            list(pool.map(serve, together))
+    while (command := lab.pause("application.ready")).get("alarm") is not None:
+        handle_request(command["alarm"])
+    if alarms := command.get("concurrent_alarms"):
+        with ThreadPoolExecutor(len(alarms)) as pool:
+            list(pool.map(handle_request, alarms))
     if shop.sender is not None:
         shop.sender.close()
     shop.engine.dispose()
 
 
 def relay(task: Task, lab: LabConnection) -> None:
-    """The product's relay, until it is told to end; or the ``command`` that takes its place."""
+    """Run Pillarbox's relay until the lab requests a stop, or execute the task's ``command`` instead."""
     if "command" in task:
         os.execvp(task["command"][0], task["command"])
     settings = RelaySettings(**task["settings"], poll_max=0.05, due_interval=0.1, probe_interval=0.2, retry=RETRY)
     publisher = make_publisher(task["broker_url"], deadline=settings.broker_deadline)
     if "relay.stored" in task["pause_at"]:
-        publisher = _LosesAcknowledgements(publisher)
+        publisher = _AckDroppingPublisher(publisher)
     engine, host = relay_engine(task["shop_url"]), socket.gethostname()
-    kind = _CaughtUp if task["pause_at"] else ModeSwitchingStore
-    store = kind(engine, relay_id=new_relay_id(), lease=settings.lease, host=host, version=__version__)
-    working = RelayLoop(store, publisher, settings, transaction_log=store)
-    lab.on_stop_request(working.stop)
-    working.run()
+    store_class = _CatchingUpStore if task["pause_at"] else ModeSwitchingStore
+    store = store_class(engine, relay_id=new_relay_id(), lease=settings.lease, host=host, version=__version__)
+    loop = RelayLoop(store, publisher, settings, transaction_log=store)
+    lab.on_stop_request(loop.stop)
+    loop.run()
 
 
-class _CaughtUp(ModeSwitchingStore):
-    """Reads the log to its end before each batch, so that a fault meets all events that wait, as with polling."""
+class _CatchingUpStore(ModeSwitchingStore):
+    """Reads the transaction log to its end before each batch, so a fault affects all ready events, as with polling."""
 
-    def read(self, *asked: Any, **named: Any) -> ReadResult:
+    def read(self, *args: Any, **kwargs: Any) -> ReadResult:
         self.is_drained()
-        return super().read(*asked, **named)
+        return super().read(*args, **kwargs)
 
 
-class _LosesAcknowledgements:
+class _AckDroppingPublisher:
     """A publisher that discards the broker's acknowledgements when the lab injects a fault at ``relay.stored``.
 
     Used where no proxy can drop them on the network. It has no ``begin`` method, so the relay sends every batch
@@ -114,14 +114,14 @@ class _LosesAcknowledgements:
         outcomes = self._publisher.publish(messages, unordered)
         try:
             reach("relay.stored")
-        except InjectedError as lost:
-            return [Unknown(str(lost), destination_healthy=False) for _ in outcomes]
+        except InjectedError as error:
+            return [Unknown(str(error), destination_healthy=False) for _ in outcomes]
         return outcomes
 
 
 def consumer(task: Task, lab: LabConnection) -> None:
-    """One way of consuming, until it is told to end."""
-    WAY[task["way"]].run(Consuming(**task["consuming"]), lab)
+    """Run a consumer strategy until the lab requests a stop."""
+    WAY[task["strategy"]].run(ConsumerConfig(**task["config"]), lab)
 
 
 ROLES: Final[Mapping[str, Role]] = {"application": application, "relay": relay, "consumer": consumer}

@@ -1,4 +1,4 @@
-"""One cell at work: its servers, its processes, its schedule, and the links that can be broken."""
+"""The state of a cell while it runs, with methods that start its processes and put proxies before its servers."""
 
 from __future__ import annotations
 
@@ -20,34 +20,39 @@ from pillarbox_lab.processes.child import Task
 from pillarbox_lab.sandboxes import BrokerSandbox, DatabaseSandbox
 
 LEASE: Final = 1.6
-"""Seconds until the events of a relay that died go to the next one. By default it is a minute: long to watch."""
+"""The lease of a relay that gets a fault, in seconds. Waiting for the default lease would make cells slow."""
 
 BROKER_DEADLINE: Final = 0.7
-"""Seconds that such a relay waits for the broker's answer; it must be below half the lease."""
+"""Seconds for which that relay waits for the broker's response. This must be less than half the lease."""
 
-ON_KAFKA: Final = 5
-"""Both are so many times as long there: a new producer needs its id and the leaders before its first record."""
+KAFKA_TIMEOUT_FACTOR: Final = 5
+"""Multiplies both values on Kafka, where a new producer must first fetch its ID and the partition leaders."""
 
-CALM: Final = (20.0, 8.0)
-"""Lease and deadline of a relay that is left alone: what it sends late on a busy machine must not be sent twice."""
+HEALTHY_RELAY_TIMEOUTS: Final = (20.0, 8.0)
+"""The lease and broker deadline of a relay without faults. They are long so that a busy host causes no duplicates."""
 
 CONSUMER_LEASE: Final = 1.0
-"""Seconds until a dead consumer's share of the embedded log goes to the next one."""
+"""Seconds until the embedded broker reassigns the partitions of a crashed consumer."""
 
-REST: Final = 40.0
-"""Seconds within which a cell comes to rest after its faults; otherwise it is in trouble."""
+RECOVERY_TIMEOUT: Final = 40.0
+"""Seconds allowed for a cell to recover from its faults before it fails with an error."""
 
 
 class Cancelled(Exception):
-    """The run is being ended; the cell is left as it is."""
+    """The run was interrupted, so the cell is abandoned."""
 
 
 @dataclass(slots=True)
 class RunningCell:
-    """``names`` has the consumers' full names by the ways' ids.
+    """A cell that is running.
 
-    ``hit`` are the events that a fault has met; those ``apart`` only opened a connection, and are not the cell's.
-    ``output`` is where consumers send events of their own. ``connector``: what the report says of Debezium.
+    Attributes:
+        consumer_names: The full name of each consumer, by strategy ID.
+        affected_events: The events that a fault has affected.
+        helper_events: Extra events, such as those that warm up a connection. They are left out of the results.
+        output: The broker sandbox to which consumers publish their own events.
+        debezium: The directory from which Kafka Connect is started.
+        connector_settings: Debezium's settings, for the report.
     """
 
     key: CellKey
@@ -60,25 +65,25 @@ class RunningCell:
     cancelled: threading.Event
     kafka_via: str | None = None
     timeline: Timeline = field(default_factory=Timeline)
-    names: dict[str, str] = field(default_factory=dict)
-    hit: set[EventId] = field(default_factory=set)
-    apart: set[EventId] = field(default_factory=set)
+    consumer_names: dict[str, str] = field(default_factory=dict)
+    affected_events: set[EventId] = field(default_factory=set)
+    helper_events: set[EventId] = field(default_factory=set)
     output: BrokerSandbox | None = None
     debezium: Path | None = None
-    connector: dict[str, object] = field(default_factory=dict)
+    connector_settings: dict[str, object] = field(default_factory=dict)
 
     @property
     def lease(self) -> float:
-        """Seconds, of a relay that a fault will meet."""
-        return LEASE * (ON_KAFKA if self.broker.name == "kafka" else 1)
+        """The lease of a relay that gets a fault, in seconds."""
+        return LEASE * (KAFKA_TIMEOUT_FACTOR if self.broker.name == "kafka" else 1)
 
     @property
     def broker_deadline(self) -> float:
-        """Seconds, of the same."""
-        return BROKER_DEADLINE * (ON_KAFKA if self.broker.name == "kafka" else 1)
+        """The broker deadline of a relay that gets a fault, in seconds."""
+        return BROKER_DEADLINE * (KAFKA_TIMEOUT_FACTOR if self.broker.name == "kafka" else 1)
 
-    def check(self) -> None:
-        """Raise Cancelled when the run is being ended."""
+    def check_cancelled(self) -> None:
+        """Raise ``Cancelled`` if the run was interrupted."""
         if self.cancelled.is_set():
             raise Cancelled
 
@@ -92,7 +97,7 @@ class RunningCell:
         shop_url: str | None = None,
         broker_url: str | None = None,
     ) -> Process:
-        """An application that waits for alarms to be handed to it."""
+        """Start an application process that waits for the lab to send it alarms."""
         task = {
             "strategy": strategy,
             "shop_url": shop_url or self.database.shop_url,
@@ -103,8 +108,8 @@ class RunningCell:
         return self._start("application", task, {"application.ready", *pause_at})
 
     def relay(self, *, pause_at: Collection[str] = (), broker_url: str | None = None) -> Process:
-        """The product's relay. One that a fault will meet waits at a point, and has a short lease."""
-        lease, deadline = (self.lease, self.broker_deadline) if pause_at else CALM
+        """Start a Pillarbox relay. If ``pause_at`` is given, the relay will get a fault and uses a short lease."""
+        lease, deadline = (self.lease, self.broker_deadline) if pause_at else HEALTHY_RELAY_TIMEOUTS
         task = {
             "shop_url": self.database.shop_url,
             "broker_url": broker_url or self.broker.url,
@@ -113,24 +118,24 @@ class RunningCell:
         return self._start("relay", task, pause_at)
 
     def worker(self, command: Sequence[str]) -> Process:
-        """A worker of Kafka Connect, in the relay's lane. It tells of no points, and ends only by a signal."""
+        """Start a Kafka Connect worker in the relay's role. It reports no points, and only a signal stops it."""
         return self._start("relay", {"command": list(command)}, ())
 
     def consumer(
         self,
-        way: str,
+        strategy: str,
         *,
         workers: int = 1,
         limit: int = 50,
         pause_at: Collection[str] = (),
         broker_url: str | None = None,
     ) -> Process:
-        """A consumer of this way; all of one way are one group, and one member of it after the other."""
-        name = self.name_of(way)
+        """Start a consumer. All consumers of one strategy belong to the same consumer group."""
+        name = self.consumer_name(strategy)
         options = dict(self.broker.source_options("lab-1"))
         if "lease" in options:
             options["lease"] = CONSUMER_LEASE
-        consuming = {
+        config = {
             "name": name,
             "database": self.database.consumers_url,
             "broker": broker_url or self.broker.url,
@@ -140,60 +145,60 @@ class RunningCell:
             "options": options,
             "output": [] if self.output is None else list(self.output.destination),
         }
-        return self._start("consumer", {"way": way, "consuming": consuming}, pause_at)
+        return self._start("consumer", {"strategy": strategy, "config": config}, pause_at)
 
     def _start(self, role: str, task: Task, pause_at: Collection[str]) -> Process:
-        self.check()
-        process = self.launcher.start(role, task, pause_at=pause_at, log=self.log, check=self.check)
+        self.check_cancelled()
+        process = self.launcher.start(role, task, pause_at=pause_at, log=self.log, check=self.check_cancelled)
         self.timeline.processes.append(process)
         return process
 
     @property
     def log(self) -> Path:
-        """What its processes print."""
+        """The file that receives the output of the cell's processes."""
         return self.launcher.log_of(str(self.key))
 
-    def name_of(self, way: str) -> str:
-        """The consumer's name on the servers, which is this cell's alone."""
-        return self.names.setdefault(way, f"{self.broker.destination.name}.{way}")
+    def consumer_name(self, strategy: str) -> str:
+        """Return the name of a strategy's consumer on the servers. It is unique to this cell."""
+        return self.consumer_names.setdefault(strategy, f"{self.broker.destination.name}.{strategy}")
 
     @property
     def transactional_id(self) -> str:
-        """The application's, for Kafka: a restarted process has the same."""
+        """The application's Kafka transactional ID, which stays the same across restarts."""
         return f"{self.broker.destination.name}.application"
 
-    def end_all(self) -> None:
-        """SIGKILL to whatever still runs."""
+    def kill_all(self) -> None:
+        """Kill all processes that are still running."""
         for process in self.timeline.processes:
             if process.exit is None:
                 process.kill()
 
     # Waiting and links --------------------------------------------------------------------------------------------
 
-    def comes_true(self, condition: Callable[[], bool], seconds: float, pause: float = 0.03) -> bool:
-        """Wait for ``condition`` at most so long; returns whether it came."""
-        end = time.monotonic() + seconds
+    def wait_until(self, condition: Callable[[], bool], seconds: float, interval: float = 0.03) -> bool:
+        """Poll ``condition`` every ``interval`` seconds. Return False if it is still false after ``seconds``."""
+        deadline = time.monotonic() + seconds
         while not condition():
-            self.check()
-            if time.monotonic() > end:
+            self.check_cancelled()
+            if time.monotonic() > deadline:
                 return False
-            time.sleep(pause)
+            time.sleep(interval)
         return True
 
-    def until(self, condition: Callable[[], bool], what: str, pause: float = 0.03) -> None:
-        """Wait for ``condition``; LabError names ``what`` was waited for."""
-        if not self.comes_true(condition, REST, pause):
-            raise LabError(f"{self.key}: {what} did not come within {REST:g} s.")
+    def wait_or_fail(self, condition: Callable[[], bool], description: str, interval: float = 0.03) -> None:
+        """Poll ``condition``, and raise a ``LabError`` that includes ``description`` if it does not become true."""
+        if not self.wait_until(condition, RECOVERY_TIMEOUT, interval):
+            raise LabError(f"{self.key}: timed out after {RECOVERY_TIMEOUT:g} s waiting for {description}.")
 
     @contextmanager
     def link_to(self, server: Literal["database", "broker"]) -> Iterator[tuple[Link, str]]:
-        """A link that can be broken, and the URL through it. LabError where nothing can stand in between."""
+        """Yield a breakable link to ``server`` and the URL that uses it. Raise ``LabError`` if none is possible."""
         opened = (
             database_link(self.database, self.database.shop_url)
             if server == "database"
             else broker_link(self.broker, self.kafka_via)
         )
-        with opened as found:
-            if isinstance(found, NotVisible):
-                raise LabError(f"{self.key}: no proxy can stand before the {server}: {found.why}.")
-            yield found
+        with opened as link_and_url:
+            if isinstance(link_and_url, NotVisible):
+                raise LabError(f"{self.key}: cannot put a proxy in front of the {server}: {link_and_url.why}.")
+            yield link_and_url

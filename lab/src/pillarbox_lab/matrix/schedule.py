@@ -1,38 +1,45 @@
-"""What a run is asked to do, and what happens in a cell: the same seed gives the same alarms and faults."""
+"""The options of a run, and each cell's schedule of alarms. The same seed always produces the same schedule."""
 
 from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from random import Random
-from typing import Final
-from uuid import UUID
-
 from pillarbox.errors import ConfigError
 from pillarbox_lab.alarms import Alarm
 from pillarbox_lab.consumers import WAYS
-from pillarbox_lab.model import CellKey, Model
+from pillarbox_lab.model import CellKey
+from pillarbox_lab.model import Model
 from pillarbox_lab.sandboxes.rocketmq_admin import parse_endpoints
 from pillarbox_lab.strategies import STRATEGIES
 from pillarbox_lab.strategies.half_message import HALF_MESSAGE
 from pillarbox_lab.windows import WINDOWS
+from random import Random
+from typing import Final
+from uuid import UUID
 
-MOST_ROUNDS: Final = 1_000
+MAX_ROUNDS: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True)
 class LabOptions:
-    """Which cells run, where, how often, and with which chance.
+    """Selects the cells to run and the servers to run them on.
 
-    Without ``database`` and ``broker``: SQLite files and an embedded log. ``windows`` and ``strategies`` are ids
-    (``W2``, ``S3``, a way of consuming like ``C1``); empty means all. ``rounds`` is the number of events of each cell.
-    The same ``seed`` makes the same sequence of faults. ``out`` is the directory into which finished cells are written.
-    ``kafka_via`` (``advertised=real`` of every broker, see :mod:`pillarbox_lab.kafka.proxies`) puts the lab's proxies
-    before Kafka: only so can its answers be lost on the way. ``parallel`` cells run at a time. ``rocketmq`` is the
-    broker of half messages, beside that of all other cells. ``debezium`` is a folder to start Kafka Connect from.
+    Attributes:
+        database: The database URL. Defaults to temporary SQLite files.
+        broker: The broker URL. Defaults to the embedded broker.
+        windows: The IDs of the windows to run, such as ``W2``. Defaults to all.
+        strategies: The IDs of the strategies to run, such as ``S3`` or ``C1``. Defaults to all.
+        rounds: The number of events per cell, from 1 to 1,000.
+        seed: The random seed. The same seed produces the same sequence of faults.
+        out: The directory to which the results of finished cells are written.
+        kafka_via: The ``advertised=real`` address of each Kafka broker (see :mod:`pillarbox_lab.kafka.proxies`). The lab
+            needs these to put proxies in front of Kafka and drop its responses on the network.
+        parallel: The number of cells that run at the same time, from 1 to 8.
+        rocketmq: The URL of the RocketMQ server for half messages. All other cells use ``broker``.
+        debezium: The directory from which Kafka Connect is started.
 
-    Raises ConfigError (PB-001) for what cannot be run.
+    Raises:
+        ConfigError: An ID is unknown, or a value is out of range (PB-001).
 
     >>> LabOptions(windows=("W2",), rounds=3).wants("W2", "S3")
     True
@@ -51,75 +58,75 @@ class LabOptions:
     debezium: Path | None = None
 
     def __post_init__(self) -> None:
-        _refuse_unknown("window", self.windows, [one.id for one in WINDOWS])
-        _refuse_unknown("strategy", self.strategies, [one.id for one in (*STRATEGIES, *WAYS)])
-        if not 1 <= self.rounds <= MOST_ROUNDS:
-            raise ConfigError(f"--rounds takes 1 to {MOST_ROUNDS:,} events per cell, got {self.rounds}.")
+        _check_ids("window", self.windows, [window.id for window in WINDOWS])
+        _check_ids("strategy", self.strategies, [strategy.id for strategy in (*STRATEGIES, *WAYS)])
+        if not 1 <= self.rounds <= MAX_ROUNDS:
+            raise ConfigError(f"--rounds must be between 1 and {MAX_ROUNDS:,}, got {self.rounds}.")
         if not 1 <= self.parallel <= 8:
-            raise ConfigError(f"1 to 8 cells run at a time, not {self.parallel}.")
+            raise ConfigError(f"The number of parallel cells must be between 1 and 8, got {self.parallel}.")
         if self.rocketmq is not None:
             parse_endpoints(self.rocketmq)
 
     def broker_for(self, strategy: str) -> str | None:
-        """The URL of the broker on which this column runs."""
+        """Return the URL of the broker that ``strategy`` runs on."""
         return self.rocketmq if self.rocketmq and strategy == HALF_MESSAGE.id else self.broker
 
     def wants(self, window: str, strategy: str) -> bool:
-        """Whether this cell is asked for."""
+        """Return whether the options select this cell."""
         return (not self.windows or window in self.windows) and (not self.strategies or strategy in self.strategies)
 
 
-def _refuse_unknown(what: str, given: tuple[str, ...], known: list[str]) -> None:
-    for one in given:
-        if one not in known:
+def _check_ids(kind: str, ids: tuple[str, ...], known: list[str]) -> None:
+    for id_ in ids:
+        if id_ not in known:
             raise ConfigError(
-                f"There is no {what} {one!r}; the lab has {', '.join(known)}.",
-                fix="`pillarbox lab list` explains them.",
+                f"Unknown {kind} {id_!r}. Choose from {', '.join(known)}.",
+                fix="Run `pillarbox lab list` for a description of each.",
             )
 
 
 DEVICES: Final = 5
-LONGEST_PAUSE: Final = 0.02
-"""Seconds that a process waits at its point before the fault comes, at most."""
+MAX_PAUSE: Final = 0.02
+"""The most seconds that a process stays paused at the fault point before the fault is injected."""
 
 
 class ScheduledAlarm(Model, frozen=True):
-    """One alarm of a cell, and how long its process waits at the point before the fault comes."""
+    """An alarm, and the seconds that its process stays paused at the fault point before the fault is injected."""
 
     alarm: Alarm
     pause: float
 
 
 def schedule(seed: int, key: CellKey, rounds: int) -> tuple[ScheduledAlarm, ...]:
-    """The alarms of one cell in their order. Cells do not influence one another.
+    """Return a cell's alarms in order. The result does not depend on which other cells run.
 
     >>> key = CellKey("W1", "S1")
     >>> schedule(7, key, 3) == schedule(7, key, 3) != schedule(8, key, 3)
     True
     """
-    chance = Random(f"{seed} {key}")
+    rng = Random(f"{seed} {key}")
     return tuple(
         ScheduledAlarm(
             Alarm(
-                event_id=str(UUID(int=chance.getrandbits(128), version=4)),
-                device=f"sensor-{chance.randint(1, DEVICES)}",
-                celsius=chance.randint(60, 120),
+                event_id=str(UUID(int=rng.getrandbits(128), version=4)),
+                device=f"sensor-{rng.randint(1, DEVICES)}",
+                celsius=rng.randint(60, 120),
             ),
-            round(chance.uniform(0, LONGEST_PAUSE), 4),
+            round(rng.uniform(0, MAX_PAUSE), 4),
         )
         for _ in range(rounds)
     )
 
 
 def waves(
-    seed: int, key: CellKey, alarms: Sequence[ScheduledAlarm], most: int
+    seed: int, key: CellKey, alarms: Sequence[ScheduledAlarm], max_size: int
 ) -> tuple[tuple[ScheduledAlarm, ...], ...]:
-    """The same alarms in groups that a fault hits together, of at most ``most`` and of sizes that the seed decides."""
-    chance = Random(f"{seed} {key} waves")
-    found: list[tuple[ScheduledAlarm, ...]] = []
-    at = 0
-    while at < len(alarms):
-        size = chance.randint(max(1, most // 2), most)
-        found.append(tuple(alarms[at : at + size]))
-        at += size
-    return tuple(found)
+    """Split the alarms into waves of random size, up to ``max_size``. One fault affects a whole wave."""
+    rng = Random(f"{seed} {key} waves")
+    groups: list[tuple[ScheduledAlarm, ...]] = []
+    start = 0
+    while start < len(alarms):
+        size = rng.randint(max(1, max_size // 2), max_size)
+        groups.append(tuple(alarms[start : start + size]))
+        start += size
+    return tuple(groups)

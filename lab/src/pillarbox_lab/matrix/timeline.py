@@ -1,4 +1,4 @@
-"""What happened in a cell: the points that its processes reached, what the lab did to them, and how they ended."""
+"""Builds a cell's timeline from the points reached, the injected faults, process exits and server timestamps."""
 
 from __future__ import annotations
 
@@ -13,62 +13,65 @@ from pillarbox_lab.processes import Process
 
 @dataclass(slots=True)
 class Timeline:
-    """Of one cell: its ``processes``, and what the lab did."""
+    """Records a cell's processes and the faults that the lab injected."""
 
     processes: list[Process] = field(default_factory=list)
-    moments: list[TimelineEntry] = field(default_factory=list)
+    faults: list[TimelineEntry] = field(default_factory=list)
 
-    def fault(self, process: Process, what: str, event_id: EventId | None = None) -> None:
-        """The lab has done this to the process."""
-        self.note(Actor(process.role), f"{what} ({process.role} {process.pid})", event_id)
+    def record_process_fault(self, process: Process, text: str, event_id: EventId | None = None) -> None:
+        """Record a fault that was injected into ``process``."""
+        self.record_fault(Actor(process.role), f"{text} ({process.role} {process.pid})", event_id)
 
-    def note(self, lane: Actor, what: str, event_id: EventId | None = None) -> None:
-        """A fault of the lab's making."""
-        self.moments.append(TimelineEntry(time.time(), lane, what, event_id, kind="fault"))
+    def record_fault(self, actor: Actor, text: str, event_id: EventId | None = None) -> None:
+        """Record a fault that affects ``actor``."""
+        self.faults.append(TimelineEntry(time.time(), actor, text, event_id, kind="fault"))
 
     @property
     def exits(self) -> tuple[Exit, ...]:
-        """How the processes ended, in the order in which they did."""
-        found = [process.exit for process in self.processes if process.exit is not None]
-        return tuple(sorted(found, key=lambda one: one.at))
+        """The exits of the processes, in chronological order."""
+        exits = [process.exit for process in self.processes if process.exit is not None]
+        return tuple(sorted(exits, key=lambda process_exit: process_exit.at))
 
-    def whole(self, seen: Iterable[TimelineEntry]) -> tuple[TimelineEntry, ...]:
-        """All of it in the order of time, with what was ``seen`` in the servers."""
-        reached = (moment for process in self.processes for moment in _points(process))
-        return tuple(sorted([*self.moments, *seen, *reached], key=lambda one: one.at))
+    def entries(self, from_servers: Iterable[TimelineEntry]) -> tuple[TimelineEntry, ...]:
+        """Return all entries, including ``from_servers``, in chronological order."""
+        reached = (entry for process in self.processes for entry in _process_entries(process))
+        return tuple(sorted([*self.faults, *from_servers, *reached], key=lambda entry: entry.at))
 
 
-def _points(process: Process) -> Iterator[TimelineEntry]:
+def _process_entries(process: Process) -> Iterator[TimelineEntry]:
     for reached in process.reached:
-        meaning = POINT_DESCRIPTIONS.get(reached.point)
-        if meaning is not None:
-            yield TimelineEntry(reached.at, meaning.actor, meaning.text, reached.event_id)
+        description = POINT_DESCRIPTIONS.get(reached.point)
+        if description is not None:
+            yield TimelineEntry(reached.at, description.actor, description.text, reached.event_id)
     if process.exit is not None:
-        how = f"{process.role} {process.pid} ends: {process.exit.cause}"
-        yield TimelineEntry(process.exit.at, Actor(process.role), how, kind="end")
+        text = f"{process.role} {process.pid} ends: {process.exit.cause}"
+        yield TimelineEntry(process.exit.at, Actor(process.role), text, kind="end")
 
 
-def seen_in_servers(
+def server_entries(
     facts: tuple[Facts, ...], database_offset: float, broker_offset: float | NotVisible
 ) -> Iterator[TimelineEntry]:
-    """What the servers' own timestamps tell, on the lab's clock. Without a known offset the broker's tell nothing."""
-    for one in facts:
-        yield from _row(one, one.business, Actor.DATABASE, "alarm row", database_offset)
-        outbox = one.outbox if isinstance(one.outbox, Row) else None
-        yield from _row(one, outbox, Actor.DATABASE, "outbox row", database_offset)
-        for row in one.history:
-            yield from _row(one, row, Actor.RELAY, row.table, database_offset)
-        for consumer, rows in (*one.inbox_records.items(), *one.effects.items()):
+    """Yield entries for the timestamps of rows and records, converted to the lab's clock.
+
+    Broker records are skipped if the broker's clock offset is unknown.
+    """
+    for event in facts:
+        yield from _row_entries(event, event.business, Actor.DATABASE, "alarm row", database_offset)
+        outbox = event.outbox if isinstance(event.outbox, Row) else None
+        yield from _row_entries(event, outbox, Actor.DATABASE, "outbox row", database_offset)
+        for row in event.history:
+            yield from _row_entries(event, row, Actor.RELAY, row.table, database_offset)
+        for consumer, rows in (*event.inbox_records.items(), *event.effects.items()):
             for row in rows:
-                yield from _row(one, row, Actor.CONSUMER, f"{row.table} of {consumer}", database_offset)
-        if isinstance(one.records, NotVisible) or isinstance(broker_offset, NotVisible):
+                yield from _row_entries(event, row, Actor.CONSUMER, f"{row.table} of {consumer}", database_offset)
+        if isinstance(event.records, NotVisible) or isinstance(broker_offset, NotVisible):
             continue
-        for record in one.records:
+        for record in event.records:
             if record.at is not None:
                 at = record.at - broker_offset
-                yield TimelineEntry(at, Actor.BROKER, f"record {record.position}", one.event_id, source="broker")
+                yield TimelineEntry(at, Actor.BROKER, f"record {record.position}", event.event_id, source="broker")
 
 
-def _row(one: Facts, row: Row | None, lane: Actor, what: str, offset: float) -> Iterator[TimelineEntry]:
+def _row_entries(event: Facts, row: Row | None, actor: Actor, text: str, offset: float) -> Iterator[TimelineEntry]:
     if row is not None and row.at is not None:
-        yield TimelineEntry(row.at - offset, lane, what, one.event_id, source="database")
+        yield TimelineEntry(row.at - offset, actor, text, event.event_id, source="database")

@@ -1,4 +1,4 @@
-"""What not to do beside an outbox: each mistake is run as it is made and as it should be, with the same fault."""
+"""Demonstrates common outbox mistakes by running a wrong and a correct program against the same fault."""
 
 from __future__ import annotations
 
@@ -8,66 +8,74 @@ from typing import Final
 
 from pillarbox.errors import ConfigError
 from pillarbox_lab.mistakes import programs
-from pillarbox_lab.mistakes.setup import Counted, Setup
+from pillarbox_lab.mistakes.setup import Harness, Measurements
 from pillarbox_lab.sandboxes import broker_sandbox, database_sandbox
 
 
 @dataclass(frozen=True, slots=True)
 class Mistake:
-    """``program`` makes the mistake when it is given True. ``only_on``: the databases where it harms, if not all."""
+    """A common mistake and its correction.
+
+    Attributes:
+        name: The name used on the command line.
+        wrong: A short description of the mistake.
+        right: A short description of the correction.
+        program: Runs the wrong variant if its second argument is True, and the correct variant otherwise.
+        only_on: The databases on which the mistake causes harm. Empty means all.
+    """
 
     name: str
     wrong: str
     right: str
-    program: Callable[[Setup, bool], Counted]
+    program: Callable[[Harness, bool], Measurements]
     only_on: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Shown:
-    """What both programs left behind on ``database``."""
+    """The measurements of the wrong and the correct program on ``database``."""
 
     mistake: Mistake
     database: str
-    wrong: Counted
-    right: Counted
+    wrong: Measurements
+    right: Measurements
 
     @property
     def applies(self) -> bool:
-        """Whether it is a mistake on this database."""
+        """Whether the mistake causes harm on this database."""
         return not self.mistake.only_on or self.database in self.mistake.only_on
 
     @property
     def as_expected(self) -> bool:
-        """The wrong program did harm where it should, and the right one none."""
+        """Whether the wrong program caused harm exactly where expected, and the correct program caused none."""
         return bool(self.wrong.harm) == self.applies and not self.right.harm
 
 
 MISTAKES: Final = (
     Mistake("ddl", "DDL in the transaction", "DDL before it", programs.ddl, only_on=("mysql", "mariadb")),
-    Mistake("other-database", "outbox in another database", "beside the row", programs.other_database),
-    Mistake("new-ids", "a new id for each attempt", "one id for the event", programs.new_ids),
-    Mistake("swallow", "errors taken for duplicates", "errors raised", programs.swallow),
+    Mistake("other-database", "outbox in another database", "in the same database", programs.other_database),
+    Mistake("new-ids", "a new ID for each attempt", "one ID per event", programs.new_ids),
+    Mistake("swallow", "errors treated as duplicates", "errors raised", programs.swallow),
     Mistake("huge", "one huge transaction", "500 events at a time", programs.huge),
 )
 
 
 def chosen(names: Sequence[str]) -> list[Mistake]:
-    """Those of these names, or all. Raises ConfigError (PB-001) for a name that none has."""
-    known = {one.name: one for one in MISTAKES}
+    """Return the named mistakes, or all if ``names`` is empty. Raise ``ConfigError`` (PB-001) for an unknown name."""
+    known = {mistake.name: mistake for mistake in MISTAKES}
     if unknown := [name for name in names if name not in known]:
-        raise ConfigError(f"There is no mistake {unknown[0]!r}.", fix=f"Name one of: {', '.join(known)}.")
+        raise ConfigError(f"Unknown mistake {unknown[0]!r}.", fix=f"Choose from: {', '.join(known)}.")
     return [known[name] for name in dict.fromkeys(names or known)]
 
 
 def show(mistake: Mistake, url: str | None, rounds: int) -> Shown:
-    """Run both programs, each in databases of its own on the server at ``url`` (None: SQLite) and an embedded log."""
-    counted = {}
+    """Run both variants, each with its own databases and embedded broker. If ``url`` is None, use SQLite."""
+    measurements = {}
     for wrong in (True, False):
         with (
             database_sandbox(url, mistake.name) as database,
             broker_sandbox(None, mistake.name) as broker,
-            Setup(database, broker, rounds) as setup,
+            Harness(database, broker, rounds) as harness,
         ):
-            counted[wrong] = mistake.program(setup, wrong)
-    return Shown(mistake, database.name, counted[True], counted[False])
+            measurements[wrong] = mistake.program(harness, wrong)
+    return Shown(mistake, database.name, measurements[True], measurements[False])

@@ -92,7 +92,7 @@ class Process:
     def wait_for(self, point: str, timeout: float = TIMEOUT) -> Reached:
         """Like :meth:`reach` with a single point, but also raise ``LabError`` if the process has exited."""
         if (report := self.reach(point, timeout=timeout)) is None:
-            raise LabError(f"The {self.role} process exited before it reached {point}: {self.exit_reason}.")
+            raise LabError(f"The {self.role} process did not reach {point} before it exited: {self.exit_reason}.")
         return report
 
     def run_until(self, condition: Callable[[], bool], seconds: float = TIMEOUT) -> None:

@@ -1,4 +1,4 @@
-"""Every way of sending that the lab knows: a small honest program each, and where its faults can be."""
+"""The sending strategies that the lab compares. Each is a small program with a fault plan for each window."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from pillarbox_lab.strategies.outbox import BY_DEBEZIUM, BY_LOG, BY_POLLING
 from pillarbox_lab.strategies.strategy import Strategy
 
 STRATEGIES: Final = (*DIRECT, BY_POLLING, BY_LOG, BY_DEBEZIUM, HALF_MESSAGE)
-"""In the order of the matrix's columns."""
+"""All sending strategies, in the order of the matrix's columns."""
 
-RUNNABLE: Final[dict[str, Strategy]] = {one.id: one for one in STRATEGIES}
-"""By id."""
+RUNNABLE: Final[dict[str, Strategy]] = {strategy.id: strategy for strategy in STRATEGIES}

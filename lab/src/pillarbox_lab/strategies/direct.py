@@ -1,4 +1,4 @@
-"""S1 to S4: the application sends by itself, inside the transaction or behind it. Two commits are two."""
+"""Strategies S1 to S4, in which the application sends directly to the broker, during or after its transaction."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from pillarbox_lab.model import CommitFails, Fail, Impossible, Kill, LoseRespons
 from pillarbox_lab.plans import planned
 from pillarbox_lab.strategies.strategy import NO_RELAY, ONE_COMMIT, Shop, Strategy
 
-_PAUSE: Final = 0.05  # seconds between the attempts of who tries again
+_RETRY_DELAY: Final = 0.05  # seconds
 
-_NO_RELAY: Final[dict[str, Plan]] = {
+_WITHOUT_RELAY: Final[dict[str, Plan]] = {
     "W3r": NO_RELAY,
     "B3": Impossible("Nobody holds a lease while sending."),
     "B4": ONE_COMMIT,
 }
-_SENDS_LATER: Final[dict[str, Plan]] = _NO_RELAY | {
+_SENDS_AFTER_COMMIT: Final[dict[str, Plan]] = _WITHOUT_RELAY | {
     "W1": Impossible("Nothing is sent before COMMIT has returned, so nothing can be confirmed before it."),
 }
 
 
-def _inside(shop: Shop, alarm: Alarm) -> None:
-    """What looks safe, because it stands between the lines of one transaction. Only the database can take it back."""
+def _send_in_transaction(shop: Shop, alarm: Alarm) -> None:
+    """Send inside the transaction. This looks atomic, but a rollback does not undo the send."""
     with Session(shop.engine) as session, session.begin():
         session.execute(insert(lab_alarm).values(alarm.row))
         reach("s1.inserted")
@@ -36,8 +36,8 @@ def _inside(shop: Shop, alarm: Alarm) -> None:
     reach("s1.committed")
 
 
-def _after(shop: Shop, alarm: Alarm) -> None:
-    """First the one, then the other. Dead in between, nothing remembers what was to be sent."""
+def _send_after_commit(shop: Shop, alarm: Alarm) -> None:
+    """Commit, then send. If the process crashes in between, there is no record that a message is due."""
     with Session(shop.engine) as session, session.begin():
         session.execute(insert(lab_alarm).values(alarm.row))
         reach("s2.inserted")
@@ -46,29 +46,29 @@ def _after(shop: Shop, alarm: Alarm) -> None:
     reach("s2.acknowledged")
 
 
-def _hook(shop: Shop, alarm: Alarm) -> None:
-    """The session calls the hook once the commit stands. It tries for ever, which is as long as the process lives."""
+def _send_from_hook(shop: Shop, alarm: Alarm) -> None:
+    """Send from an ``after_commit`` hook, which retries until it succeeds or the process exits."""
 
-    def tell(_session: Session) -> None:
+    def send_with_retries(_session: Session) -> None:
         reach("s3.committed")
         while True:
             try:
                 shop.send(alarm)
-            except Exception:  # noqa: BLE001 - that is the strategy: whatever it is, try again
+            except Exception:  # noqa: BLE001 - this strategy retries after any error
                 reach("s3.failed")
-                time.sleep(_PAUSE)
+                time.sleep(_RETRY_DELAY)
             else:
                 reach("s3.acknowledged")
                 return
 
     with Session(shop.engine) as session, session.begin():
         session.execute(insert(lab_alarm).values(alarm.row))
-        event.listen(session, "after_commit", tell, once=True)
+        event.listen(session, "after_commit", send_with_retries, once=True)
         reach("s3.inserted")
 
 
-def _kafka_transaction(shop: Shop, alarm: Alarm) -> None:
-    """As transaction managers do it that are told of each other: begin both, commit the one, then the other."""
+def _send_in_kafka_transaction(shop: Shop, alarm: Alarm) -> None:
+    """Begin both transactions and commit one after the other, as a chained transaction manager does."""
     kafka: Any = shop.sender
     kafka.begin()
     try:
@@ -89,8 +89,8 @@ DIRECT: Final = (
         id="S1",
         name="send inside the transaction",
         summary="INSERT, send and wait for the broker's confirmation, COMMIT.",
-        program=_inside,
-        plans=_NO_RELAY
+        program=_send_in_transaction,
+        plans=_WITHOUT_RELAY
         | {
             "W1": planned(
                 Fail("s1.acknowledged"),
@@ -118,8 +118,8 @@ DIRECT: Final = (
         id="S2",
         name="send after the commit",
         summary="INSERT, COMMIT, then send and wait for the broker's confirmation.",
-        program=_after,
-        plans=_SENDS_LATER
+        program=_send_after_commit,
+        plans=_SENDS_AFTER_COMMIT
         | {
             "W2": planned(
                 Kill("s2.committed"),
@@ -142,8 +142,8 @@ DIRECT: Final = (
         id="S3",
         name="hook after the commit, tries for ever",
         summary="INSERT, COMMIT; a hook of the session sends, and repeats until the broker has confirmed.",
-        program=_hook,
-        plans=_SENDS_LATER
+        program=_send_from_hook,
+        plans=_SENDS_AFTER_COMMIT
         | {
             "W2": planned(
                 Kill("s3.committed"), Outcome.LOSS, why="Retries are in the memory of a process, and it is dead."
@@ -167,10 +167,10 @@ DIRECT: Final = (
         id="S4",
         name="Kafka transaction, database first",
         summary="Begin both, INSERT and send, COMMIT the database, then commit Kafka's transaction.",
-        program=_kafka_transaction,
+        program=_send_in_kafka_transaction,
         transactional=True,
         needs="kafka",
-        plans=_NO_RELAY
+        plans=_WITHOUT_RELAY
         | {
             "W1": planned(
                 Fail("s4.sent"),

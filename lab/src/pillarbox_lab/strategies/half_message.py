@@ -1,4 +1,8 @@
-"""S7: RocketMQ's half message. The broker remembers what is to be told, and asks the application when in doubt."""
+"""Strategy S7: RocketMQ's transactional messages.
+
+The broker stores a *half message*, which consumers cannot see until the application commits it. If no decision
+arrives, the broker asks the application whether the database transaction committed. That request is a *check-back*.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +19,16 @@ from pillarbox_lab.plans import planned
 from pillarbox_lab.processes.child import event_context
 from pillarbox_lab.strategies.strategy import NO_RELAY, Shop, Strategy
 
-LONGEST_REQUEST: Final = 10.0
-"""Seconds. No row can also mean "not yet", so a check-back needs such a bet; a slower commit may lose its message."""
+MAX_REQUEST_SECONDS: Final = 10.0
+"""The assumed maximum duration of a request, in seconds.
+
+A check-back cannot tell a rolled-back row from one that is not committed yet, so it rolls back after this time. A
+request that takes longer can lose its message.
+"""
 
 
-def _half_message(shop: Shop, alarm: Alarm) -> None:
-    """Send half, commit the database, commit the message."""
+def _send_half_message(shop: Shop, alarm: Alarm) -> None:
+    """Send a half message, commit the database transaction, and then commit the message."""
     rocketmq: Any = shop.sender
     reach("s7.begun")
     shop.send(alarm)
@@ -31,36 +39,36 @@ def _half_message(shop: Shop, alarm: Alarm) -> None:
         except Exception:
             rocketmq.abort()
             raise
-        session.commit()  # not in the `try`: a commit that raises may stand, and the check-back will find out
+        session.commit()  # Outside the `try`: a commit that raises may have succeeded. The check-back decides.
     reach("s7.database-committed")
     rocketmq.commit()
     reach("s7.committed")
 
 
 def _check_back(shop: Shop, event_id: str, age: float) -> bool | None:
-    """Has it happened? Only the database knows: the process that sent the half may be dead."""
+    """Look up the alarm in the database, because the process that sent the half message may have crashed."""
     with event_context(event_id):
         reach("s7.asked")
     with shop.engine.connect() as connection:
         if connection.scalar(select(exists().where(lab_alarm.c.event_id == event_id))):
             return True
-    return False if age > LONGEST_REQUEST else None
+    return False if age > MAX_REQUEST_SECONDS else None
 
 
-_asked: Final = partial(planned, possible=frozenset({Outcome.DUPLICATE}))
-"""An answer that takes longer than the broker's interval is asked for again, and each "commit" delivers."""
+_planned_with_check_back: Final = partial(planned, possible=frozenset({Outcome.DUPLICATE}))
+"""Plans a cell that allows duplicates: the broker repeats a slow check-back, and each "commit" answer delivers."""
 
 HALF_MESSAGE: Final = Strategy(
     id="S7",
     name="RocketMQ half message",
     summary="Send a half message, INSERT, COMMIT, commit the message; the broker's check-back asks the database.",
-    program=_half_message,
+    program=_send_half_message,
     check_back=_check_back,
     transactional=True,
     needs="rocketmq",
     plans={
         "W1": planned(Fail("s7.inserted"), why="The half message is rolled back with the row; no consumer saw it."),
-        "W2": _asked(
+        "W2": _planned_with_check_back(
             Kill("s7.database-committed"),
             why="The broker asks the next process, which finds the row and commits the message.",
         ),
@@ -71,7 +79,7 @@ HALF_MESSAGE: Final = Strategy(
         ),
         "W3r": NO_RELAY,
         "B1": planned(Kill("s7.inserted"), why="No check-back finds a row, so the half message is never committed."),
-        "B2": _asked(
+        "B2": _planned_with_check_back(
             LoseResponse("s7.inserted", "database"),
             why="The program cannot know and leaves the half message undecided; the check-back finds the row.",
         ),
@@ -80,7 +88,7 @@ HALF_MESSAGE: Final = Strategy(
             Outcome.DUPLICATE,
             why="While the application stands still, another is asked and commits; then the first commits, too.",
         ),
-        "B4": _asked(
+        "B4": _planned_with_check_back(
             CommitFails("s7.database-committed"),
             why="The half message is stored already; the check-back makes up for the commit.",
         ),

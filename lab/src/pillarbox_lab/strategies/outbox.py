@@ -1,4 +1,4 @@
-"""S5 and S6: the outbox. What is to be told is a row beside the alarm; a relay sends it, however long it takes."""
+"""Strategies S5, S6 and S6d: the application stores the event in an outbox, and a relay or connector publishes it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pillarbox_lab.strategies.strategy import ONE_COMMIT, Shop, Strategy
 
 
 def _with_outbox(shop: Shop, alarm: Alarm) -> None:
-    """One transaction, one database. The application has no client of the broker."""
+    """Write the alarm and the event in one transaction. The application does not connect to the broker."""
     assert shop.outbox is not None
     with Session(shop.engine) as session, session.begin():
         session.execute(insert(lab_alarm).values(alarm.row))
@@ -25,7 +25,7 @@ def _with_outbox(shop: Shop, alarm: Alarm) -> None:
 
 
 _SENT_AGAIN: Final = "The relay cannot know and sends again: twice on the wire, once in the inbox."
-_ANSWERS_LOST: Final = LoseResponse("relay.after-claim", "broker")
+_RESPONSES_LOST: Final = LoseResponse("relay.after-claim", "broker")
 
 BY_POLLING: Final = Strategy(
     id="S5",
@@ -42,10 +42,10 @@ BY_POLLING: Final = Strategy(
             Kill("s5.committed"),
             why="What is to be told was committed with the alarm; the relay needs nothing of the dead process.",
         ),
-        "W3": planned(_ANSWERS_LOST, Outcome.DUPLICATE, why=_SENT_AGAIN),
-        # Without positions the order of a key is kept by sending its next one behind a confirmation.
+        "W3": planned(_RESPONSES_LOST, Outcome.DUPLICATE, why=_SENT_AGAIN),
+        # RabbitMQ has no offsets, so the relay keeps a key's order by waiting for each confirm before the next send.
         "W3 on rabbitmq": planned(
-            _ANSWERS_LOST, Outcome.DUPLICATE, why=f"{_SENT_AGAIN} Of each key only the first was on its way."
+            _RESPONSES_LOST, Outcome.DUPLICATE, why=f"{_SENT_AGAIN} Of each key only the first was on its way."
         ),
         "W3r": planned(
             Kill("relay.after-confirm"),
@@ -69,7 +69,7 @@ BY_POLLING: Final = Strategy(
 
 _ONLY_COMMITTED: Final = "The log has only what was committed."
 _ALL_COMMITTED: Final = "What is committed is in the log, whoever is dead."
-_FROM_THE_LOG: Final[dict[str, Plan]] = {
+_CDC_PLANS: Final[dict[str, Plan]] = {
     "W1": planned(Fail("s5.added"), why=_ONLY_COMMITTED),
     "W2": planned(Kill("s5.committed"), why=_ALL_COMMITTED),
     "B1": planned(Kill("s5.added"), why=_ONLY_COMMITTED),
@@ -84,7 +84,7 @@ BY_LOG: Final = Strategy(
     program=_with_outbox,
     needs_relay=True,
     needs_log=True,
-    plans={**BY_POLLING.plans, **_FROM_THE_LOG},
+    plans={**BY_POLLING.plans, **_CDC_PLANS},
 )
 
 BY_DEBEZIUM: Final = Strategy(
@@ -95,7 +95,7 @@ BY_DEBEZIUM: Final = Strategy(
     needs_relay=True,
     needs_log=True,
     plans={
-        **_FROM_THE_LOG,
+        **_CDC_PLANS,
         "W3": planned(
             LoseResponse("connector.sending", "broker"),
             why="Its producer is idempotent and never gives up: the broker knows the repetition and drops it.",

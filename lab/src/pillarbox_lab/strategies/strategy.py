@@ -1,4 +1,4 @@
-"""What every way of sending is given, and the shape of what it is."""
+"""The definition of a sending strategy, and the example application that it runs in."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ONE_COMMIT: Final = Impossible("The broker has no transaction of its own here th
 
 @dataclass(frozen=True, slots=True)
 class Shop:
-    """The application's database, where its messages go, and its client of the broker or its outbox."""
+    """The example application: its database, its destination, and either a broker client or an outbox."""
 
     engine: Engine
     destination: Destination
@@ -32,7 +32,7 @@ class Shop:
     outbox: Outbox | None = None
 
     def send(self, alarm: Alarm) -> None:
-        """By the broker's own client, as an outbox would send it; returns when the broker has confirmed."""
+        """Send the message that an outbox would send, but with the broker's client, and wait for the response."""
         assert self.sender is not None
         event: Any = alarm.event
         message = to_message(event, self.destination, event_id=event.id, occurred_at=datetime.now(UTC))
@@ -41,10 +41,15 @@ class Shop:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Strategy(Column):
-    """``program`` serves one request: keep the alarm and see to it that others are told. Its errors end the request.
+    """A sending strategy.
 
-    ``transactional``: its client begins and commits transactions of the broker. ``check_back`` answers the broker
-    whether an event, so many seconds old, has happened; None: ask again.
+    Attributes:
+        program: Serves one request by storing the alarm and arranging for its event to be published. An exception
+            fails the request.
+        needs_relay: Whether a relay or connector publishes the events.
+        transactional: Whether the broker client uses transactions.
+        check_back: Receives an event's ID and age in seconds, and returns whether its transaction committed, or None
+            if the broker should ask again.
     """
 
     program: Callable[[Shop, Alarm], None]
