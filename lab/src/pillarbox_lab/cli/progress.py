@@ -38,7 +38,7 @@ def progress(cells: int) -> Iterator[Show]:
                 if isinstance(one.plan, Planned):
                     console.print(line(one))
                 return
-            working = ", ".join(str(key) for key in one.working)
+            working = ", ".join(str(key) for key in one.running)
             bar.update(task, completed=one.done, total=one.total, description=working or "reading what is left")
 
         yield show

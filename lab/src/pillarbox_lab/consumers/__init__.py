@@ -6,11 +6,11 @@ from typing import Final
 
 from pillarbox_lab.consumers.applying import APPLYING
 from pillarbox_lab.consumers.forwarding import FORWARDING
-from pillarbox_lab.consumers.way import ConsumerConfig
+from pillarbox_lab.consumers.strategy import ConsumerConfig
 
-__all__ = ["WAY", "WAYS", "ConsumerConfig"]
+__all__ = ["CONSUMER_STRATEGY_BY_ID", "WAYS", "ConsumerConfig"]
 
 WAYS: Final = (*APPLYING, *FORWARDING)
 """All consumer strategies, in the order of the matrix's columns."""
 
-WAY: Final = {strategy.id: strategy for strategy in WAYS}
+CONSUMER_STRATEGY_BY_ID: Final = {strategy.id: strategy for strategy in WAYS}

@@ -18,7 +18,7 @@ from pillarbox.faultpoints import reach
 from pillarbox.outbox import Outbox
 from pillarbox_lab.alarms import SECONDS, AlarmRaised, lab_notification, plain_engine
 from pillarbox_lab.consumers.applying import notify
-from pillarbox_lab.consumers.way import ConsumerConfig, ConsumerStrategy
+from pillarbox_lab.consumers.strategy import ConsumerConfig, ConsumerStrategy
 from pillarbox_lab.model import Freeze, Kill, Outcome
 from pillarbox_lab.plans import planned
 from pillarbox_lab.processes.child import LabConnection, event_context, set_current_event

@@ -9,7 +9,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.errors import LogMisconfiguredError
 from pillarbox.errors import PillarboxError
 from pillarbox_lab.clients import sender_settings
-from pillarbox_lab.consumers import WAY
+from pillarbox_lab.consumers import CONSUMER_STRATEGY_BY_ID
 from pillarbox_lab.matrix.application_faults import inject_application_faults
 from pillarbox_lab.matrix.connector_faults import inject_connector_faults
 from pillarbox_lab.matrix.consumer_faults import consume_all
@@ -81,7 +81,7 @@ def run_cell(
         Cancelled: The run was interrupted.
     """
     started_at = time.monotonic()
-    forwards = key.strategy in WAY and "output" in WAY[key.strategy].effects
+    forwards = key.strategy in CONSUMER_STRATEGY_BY_ID and "output" in CONSUMER_STRATEGY_BY_ID[key.strategy].effects
     failure: PillarboxError | Cancelled | None = None
     try:
         with (
@@ -241,7 +241,7 @@ def _describe_settings(cell: RunningCell, server_info: ServerInfo, *, consuming:
         settings["consumer.auto_commit"] = False
         on_delivery = cell.key.strategy == "CA"
         settings["consumer.acknowledgement"] = "on delivery" if on_delivery else "after the database's commit"
-        if WAY[cell.key.strategy].needs == "kafka":
+        if CONSUMER_STRATEGY_BY_ID[cell.key.strategy].needs == "kafka":
             settings["consumer.acknowledgement"] = "in Kafka's transaction"
     return settings
 

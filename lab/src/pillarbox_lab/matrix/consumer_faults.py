@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pillarbox.errors import LabError
-from pillarbox_lab.consumers import WAY
+from pillarbox_lab.consumers import CONSUMER_STRATEGY_BY_ID
 from pillarbox_lab.matrix.application_faults import send_alarms
 from pillarbox_lab.matrix.relay_faults import drain_outbox
 from pillarbox_lab.matrix.running_cell import CONSUMER_LEASE
@@ -35,7 +35,7 @@ _IDLE_SECONDS: Final = 1.0
 
 def inject_consumer_faults(cell: RunningCell, strategy: str) -> None:
     """Send and consume all alarms with the planned fault, then publish any events in the consumer's outbox."""
-    if cell.output is None or not WAY[strategy].inbox:
+    if cell.output is None or not CONSUMER_STRATEGY_BY_ID[strategy].inbox:
         _run_waves(cell, strategy)
         return
     downstream = replace(cell, database=cell.database.downstream(), broker=cell.output)
@@ -51,7 +51,7 @@ def _run_waves(cell: RunningCell, strategy: str) -> None:
         if isinstance(fault, Kill):
             _kill(cell, strategy, wave, fault.point)
             _finish(cell, strategy, cell.consumer(strategy))
-        elif isinstance(fault, Freeze) and WAY[strategy].needs == "kafka":
+        elif isinstance(fault, Freeze) and CONSUMER_STRATEGY_BY_ID[strategy].needs == "kafka":
             _fence(cell, strategy, wave, fault.point)
         elif isinstance(fault, Freeze):
             _race(cell, strategy, wave, fault.point)
@@ -167,7 +167,7 @@ def _race(cell: RunningCell, strategy: str, wave: Sequence[ScheduledAlarm], poin
         second = cell.consumer(strategy, workers=len(wave), limit=len(wave))
         # With an inbox, the second consumer blocks on the first one's transactions. On SQLite, it blocks even before
         # it receives a message.
-        if WAY[strategy].inbox:
+        if CONSUMER_STRATEGY_BY_ID[strategy].inbox:
             timeout = CONSUMER_LEASE + _IDLE_SECONDS if cell.database.name == "sqlite" else _TAKEOVER_TIMEOUT
             cell.wait_until(lambda: second.count("consumer.received") > 0, timeout)
             time.sleep(_IDLE_SECONDS)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from pillarbox_lab.consumers import WAY
+from pillarbox_lab.consumers import CONSUMER_STRATEGY_BY_ID
 from pillarbox_lab.consumers.forwarding import CAUSE, SMS
 from pillarbox_lab.matrix.running_cell import RunningCell
 from pillarbox_lab.model import Facts, Row
@@ -18,7 +18,9 @@ def effect_names(strategy: str) -> tuple[str, ...]:
     >>> effects_of("C2"), effects_of("C4")
     (('C2',), ('C4', 'C4.output', 'C4.sms'))
     """
-    return tuple(strategy if effect == "row" else f"{strategy}.{effect}" for effect in WAY[strategy].effects)
+    return tuple(
+        strategy if effect == "row" else f"{strategy}.{effect}" for effect in CONSUMER_STRATEGY_BY_ID[strategy].effects
+    )
 
 
 def add_external_effects(cell: RunningCell, facts: tuple[Facts, ...]) -> tuple[Facts, ...]:

@@ -26,7 +26,7 @@ from pillarbox.relay_factory import new_relay_id
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.alarms import Alarm, plain_engine
 from pillarbox_lab.clients import open_sender
-from pillarbox_lab.consumers import WAY, ConsumerConfig
+from pillarbox_lab.consumers import CONSUMER_STRATEGY_BY_ID, ConsumerConfig
 from pillarbox_lab.processes.child import InjectedError, LabConnection, Role, Task, event_context
 from pillarbox_lab.strategies import RUNNABLE
 from pillarbox_lab.strategies.strategy import Shop
@@ -121,7 +121,7 @@ class _AckDroppingPublisher:
 
 def consumer(task: Task, lab: LabConnection) -> None:
     """Run a consumer strategy until the lab requests a stop."""
-    WAY[task["strategy"]].run(ConsumerConfig(**task["config"]), lab)
+    CONSUMER_STRATEGY_BY_ID[task["strategy"]].run(ConsumerConfig(**task["config"]), lab)
 
 
 ROLES: Final[Mapping[str, Role]] = {"application": application, "relay": relay, "consumer": consumer}

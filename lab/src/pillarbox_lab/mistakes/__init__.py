@@ -8,7 +8,7 @@ from typing import Final
 
 from pillarbox.errors import ConfigError
 from pillarbox_lab.mistakes import programs
-from pillarbox_lab.mistakes.setup import Harness, Measurements
+from pillarbox_lab.mistakes.harness import Harness, Measurements
 from pillarbox_lab.sandboxes import broker_sandbox, database_sandbox
 
 

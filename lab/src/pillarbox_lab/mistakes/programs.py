@@ -17,7 +17,7 @@ from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
 from pillarbox_lab.alarms import Alarm, AlarmRaised, lab_alarm, lab_notification
 from pillarbox_lab.clients import open_sender
-from pillarbox_lab.mistakes.setup import Harness, Measurements
+from pillarbox_lab.mistakes.harness import Harness, Measurements
 from pillarbox_lab.model import EventId, Row
 from pillarbox_lab.processes.child import InjectedError
 from pillarbox_lab.strategies.strategy import Shop
