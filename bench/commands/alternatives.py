@@ -25,7 +25,7 @@ from pillarbox_lab.alarms import Alarm, lab_alarm, plain_engine
 from pillarbox_lab.clients import open_sender
 from pillarbox_lab.clients.kafka import processor
 from pillarbox_lab.sandboxes import DatabaseSandbox, broker_sandbox, database_sandbox
-from pillarbox_lab.strategies import RUNNABLE
+from pillarbox_lab.strategies import STRATEGY_BY_ID
 from pillarbox_lab.strategies.strategy import Shop
 from tests.servers import PREFIX, read_settings
 
@@ -84,7 +84,7 @@ def _in_the_database(stack: ExitStack, shop: Engine, database: DatabaseSandbox) 
             elsewhere.add(session, alarm.event, to="alarms")
 
     yield "the row alone", row_alone
-    yield "outbox", partial(RUNNABLE["S5"].program, Shop(shop, Topic("alarms"), outbox=Outbox(bind=shop)))
+    yield "outbox", partial(STRATEGY_BY_ID["S5"].program, Shop(shop, Topic("alarms"), outbox=Outbox(bind=shop)))
     yield "two-phase commit", two_phases
 
 
@@ -92,7 +92,10 @@ def _from_the_log(stack: ExitStack, server: str) -> Programs:
     url = stack.enter_context(database_sandbox(server, "bench")).shop_url
     use_log(relay_engine(url))
     shop = _engine(stack, url)
-    yield "outbox, read from the log", partial(RUNNABLE["S5"].program, Shop(shop, Topic("alarms"), outbox=Outbox(shop)))
+    yield (
+        "outbox, read from the log",
+        partial(STRATEGY_BY_ID["S5"].program, Shop(shop, Topic("alarms"), outbox=Outbox(shop))),
+    )
 
 
 def _in_the_broker(stack: ExitStack, engine: Engine, kafka: str, rocketmq: str) -> Programs:
@@ -100,10 +103,10 @@ def _in_the_broker(stack: ExitStack, engine: Engine, kafka: str, rocketmq: str) 
         to = stack.enter_context(broker_sandbox(url, "bench")).destination
         return Shop(engine, to, stack.enter_context(closing(open_sender(url, to, to.name))))
 
-    yield "Kafka transaction", partial(RUNNABLE["S4"].program, shop_on(kafka))
+    yield "Kafka transaction", partial(STRATEGY_BY_ID["S4"].program, shop_on(kafka))
     shop = shop_on(rocketmq)
-    yield "half message", partial(RUNNABLE["S7"].program, shop)
-    yield "a check-back's query", lambda alarm: RUNNABLE["S7"].check_back(shop, alarm.event_id, 0.0)
+    yield "half message", partial(STRATEGY_BY_ID["S7"].program, shop)
+    yield "a check-back's query", lambda alarm: STRATEGY_BY_ID["S7"].check_back(shop, alarm.event_id, 0.0)
 
 
 def _forwarding(stack: ExitStack, engine: Engine, kafka: str) -> Programs:

@@ -1,25 +1,22 @@
 """Runs strategy S7 on a real RocketMQ server, which is started for these tests only."""
 
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+
+import pytest
+
 from pillarbox.errors import LabError
 from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import Outcome
 from pillarbox_lab.ports import port_is_free
-from pillarbox_lab.sandboxes import check_name_conflicts
-from pillarbox_lab.sandboxes import remove_leftovers
+from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 from pillarbox_lab.sandboxes.claims import claim
-from pillarbox_lab.sandboxes.rocketmq_admin import create_topic
-from pillarbox_lab.sandboxes.rocketmq_admin import delete_topic
-from pillarbox_lab.sandboxes.rocketmq_admin import list_topics
-from pillarbox_lab.sandboxes.rocketmq_admin import parse_endpoints
+from pillarbox_lab.sandboxes.rocketmq_admin import create_topic, delete_topic, list_topics, parse_endpoints
 from services.place import Place
-from services.rocketmq import GRPC
-from services.rocketmq import RocketMQ
+from services.rocketmq import GRPC, RocketMQ
 from tests.integration.lab.test_real_servers import assert_expected_outcomes
-import pytest
-import tempfile
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

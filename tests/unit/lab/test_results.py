@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from pillarbox.errors import ConfigError
 from pillarbox_lab import model, results
-from pillarbox_lab.matrix.run import command_of
+from pillarbox_lab.matrix.run import rerun_command
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import CellKey, CellResult, NotVisible, Run
 from pillarbox_lab.results import to_json
@@ -174,7 +174,7 @@ def test_a_file_in_the_place_of_the_folder_is_refused_before_anything_runs(tmp_p
 
 def test_a_password_with_a_space_is_masked_in_the_command() -> None:
     options = LabOptions("mysql+pymysql://app:very secret@db/", "amqp://app:also secret@mq/")
-    command = command_of(options)
+    command = rerun_command(options)
     assert "secret" not in command
     assert "mysql+pymysql://app:***@db/" in command
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pillarbox.errors import ConfigError
-from pillarbox_lab.matrix.run import command_of, matrix
+from pillarbox_lab.matrix.run import matrix, rerun_command
 from pillarbox_lab.matrix.schedule import LabOptions, schedule, waves
 from pillarbox_lab.model import CellKey, Fail, Impossible, Planned
 
@@ -52,7 +52,7 @@ def test_rerun_command_selects_the_cell_and_masks_passwords() -> None:
     options = LabOptions(
         database="mysql://app:s3cret@db/shop", broker="amqp://app:t0psecret@rabbit/%2F", rounds=5, seed=11
     )
-    text = command_of(options, CellKey("W2", "S3"))
+    text = rerun_command(options, CellKey("W2", "S3"))
     assert text.startswith("pillarbox lab run --window W2 --strategy S3 ")
     assert text.endswith(" --rounds 5 --seed 11")
     assert "db/shop" in text

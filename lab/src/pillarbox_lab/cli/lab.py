@@ -134,7 +134,7 @@ def report(
 def _reach(options: LabOptions) -> None:
     """One attempt each. The lab itself has patience with a server that comes back; a mistyped port deserves none."""
     from pillarbox_lab.cli.check_servers import check_broker, checked_database
-    from pillarbox_lab.matrix.connector_faults import check_home
+    from pillarbox_lab.matrix.connector_faults import check_connect_home
     from pillarbox_lab.matrix.run import check_rocketmq
 
     if options.database is not None:
@@ -144,7 +144,7 @@ def _reach(options: LabOptions) -> None:
     if options.rocketmq is not None:
         check_rocketmq(options.rocketmq)
     if options.debezium is not None:
-        check_home(options.debezium)
+        check_connect_home(options.debezium)
 
 
 def _each(ids: list[str] | None) -> tuple[str, ...]:
@@ -201,11 +201,11 @@ def _cells(options: LabOptions) -> int:
 
 def _begun(options: LabOptions) -> Run:
     """What is known before the first cell: with it, a run that is killed can be read all the same."""
-    from pillarbox_lab.matrix.run import command_of
+    from pillarbox_lab.matrix.run import rerun_command
     from pillarbox_lab.model import Run, RunFacts
     from pillarbox_lab.versions import versions
 
-    facts = RunFacts(time.time(), options.seed, options.rounds, versions(), {}, command=command_of(options))
+    facts = RunFacts(time.time(), options.seed, options.rounds, versions(), {}, command=rerun_command(options))
     return Run(facts, (), complete=False)
 
 

@@ -1,27 +1,22 @@
 """A sender of RocketMQ half messages that uses the official gRPC client, and a reader of committed messages."""
 
 from __future__ import annotations
-from collections.abc import Callable
-from collections.abc import Mapping
-from collections.abc import Sequence
+
+import time
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib.metadata import version
 from itertools import islice
+from typing import Any, Final
+
+from rocketmq import ClientConfiguration, Credentials, Message, Producer, TransactionResolution
+
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.errors import LabError
 from pillarbox.events.destination import Destination
 from pillarbox_lab.alarms import SECONDS
-from pillarbox_lab.sandboxes.rocketmq_admin import parse_endpoints
-from pillarbox_lab.sandboxes.rocketmq_admin import read_messages
-from rocketmq import ClientConfiguration
-from rocketmq import Credentials
-from rocketmq import Message
-from rocketmq import Producer
-from rocketmq import TransactionResolution
-from typing import Any
-from typing import Final
-import time
+from pillarbox_lab.sandboxes.rocketmq_admin import parse_endpoints, read_messages
 
 _RESOLUTIONS: Final = {
     True: TransactionResolution.COMMIT,

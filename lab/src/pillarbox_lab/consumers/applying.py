@@ -19,7 +19,7 @@ from pillarbox.brokers.registry import make_source
 from pillarbox.consumer import Received
 from pillarbox.faultpoints import reach
 from pillarbox_lab.alarms import AlarmRaised, lab_notification, plain_engine
-from pillarbox_lab.consumers.prefix import ConsumerConfig, ConsumerStrategy
+from pillarbox_lab.consumers.strategy import ConsumerConfig, ConsumerStrategy
 from pillarbox_lab.model import Freeze, Impossible, Kill, Outcome
 from pillarbox_lab.plans import planned
 from pillarbox_lab.processes.child import LabConnection, event_context, set_current_event

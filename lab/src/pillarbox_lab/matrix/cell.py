@@ -1,54 +1,49 @@
 """Runs one cell of the matrix: creates its sandboxes, injects the faults, and evaluates what the servers contain."""
 
 from __future__ import annotations
+
+import threading
+import time
 from collections.abc import Mapping
 from contextlib import nullcontext
+from typing import Any, Final
+
 from msgspec.structs import replace
+
 from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
-from pillarbox.errors import LogMisconfiguredError
-from pillarbox.errors import PillarboxError
+from pillarbox.errors import LogMisconfiguredError, PillarboxError
 from pillarbox_lab.clients import sender_settings
 from pillarbox_lab.consumers import CONSUMER_STRATEGY_BY_ID
 from pillarbox_lab.matrix.application_faults import inject_application_faults
 from pillarbox_lab.matrix.connector_faults import inject_connector_faults
-from pillarbox_lab.matrix.consumer_faults import consume_all
-from pillarbox_lab.matrix.consumer_faults import inject_consumer_faults
-from pillarbox_lab.matrix.effects import add_external_effects
-from pillarbox_lab.matrix.effects import effect_names
+from pillarbox_lab.matrix.consumer_faults import consume_all, inject_consumer_faults
+from pillarbox_lab.matrix.effects import add_external_effects, effect_names
 from pillarbox_lab.matrix.half_message_faults import inject_half_message_faults
-from pillarbox_lab.matrix.relay_faults import drain_outbox
-from pillarbox_lab.matrix.relay_faults import inject_relay_faults
-from pillarbox_lab.matrix.running_cell import Cancelled
-from pillarbox_lab.matrix.running_cell import RunningCell
-from pillarbox_lab.matrix.schedule import LabOptions
-from pillarbox_lab.matrix.schedule import schedule
+from pillarbox_lab.matrix.relay_faults import drain_outbox, inject_relay_faults
+from pillarbox_lab.matrix.running_cell import Cancelled, RunningCell
+from pillarbox_lab.matrix.schedule import LabOptions, schedule
 from pillarbox_lab.matrix.timeline import server_entries
-from pillarbox_lab.model import CellKey
-from pillarbox_lab.model import CellResult
-from pillarbox_lab.model import EventId
-from pillarbox_lab.model import Facts
-from pillarbox_lab.model import LoseResponse
-from pillarbox_lab.model import Model
-from pillarbox_lab.model import NotRun
-from pillarbox_lab.model import NotVisible
-from pillarbox_lab.model import Planned
-from pillarbox_lab.model import Row
-from pillarbox_lab.model import Verdict
+from pillarbox_lab.model import (
+    CellKey,
+    CellResult,
+    EventId,
+    Facts,
+    LoseResponse,
+    Model,
+    NotRun,
+    NotVisible,
+    Planned,
+    Row,
+    Verdict,
+)
 from pillarbox_lab.plans import discard_response
 from pillarbox_lab.processes import Launcher
-from pillarbox_lab.sandboxes import BrokerSandbox
-from pillarbox_lab.sandboxes import broker_sandbox
-from pillarbox_lab.sandboxes import database_sandbox
-from pillarbox_lab.strategies import RUNNABLE
-from pillarbox_lab.strategies.outbox import OUTBOX_CDC
-from pillarbox_lab.strategies.outbox import OUTBOX_DEBEZIUM
+from pillarbox_lab.sandboxes import BrokerSandbox, broker_sandbox, database_sandbox
+from pillarbox_lab.strategies import STRATEGY_BY_ID
+from pillarbox_lab.strategies.outbox import OUTBOX_CDC, OUTBOX_DEBEZIUM
 from pillarbox_lab.verdict import judge
 from pillarbox_lab.windows import window
-from typing import Any
-from typing import Final
-import threading
-import time
 
 READERS: Final = ("C0", "C2")
 """The consumers that read all messages at the end of a sending cell. C0 reveals duplicates; C2 deduplicates them."""
@@ -167,11 +162,11 @@ def _send_and_consume(cell: RunningCell, *, consuming: bool) -> None:
         inject_connector_faults(cell)
     elif cell.plan.fault.point.startswith("relay."):
         inject_relay_faults(cell, strategy)
-    elif RUNNABLE[strategy].needs_relay:
+    elif STRATEGY_BY_ID[strategy].needs_relay:
         relay = cell.relay()
         inject_application_faults(cell, strategy)
         drain_outbox(cell, relay)
-    elif RUNNABLE[strategy].check_back is not None:
+    elif STRATEGY_BY_ID[strategy].check_back is not None:
         inject_half_message_faults(cell)
     else:
         inject_application_faults(cell, strategy)
@@ -223,7 +218,7 @@ def _describe_settings(cell: RunningCell, server_info: ServerInfo, *, consuming:
         settings["fault_note"] = (
             "no proxy can stand before this broker: its answer is thrown away in the process instead"
         )
-    transactional = not consuming and RUNNABLE[cell.key.strategy].transactional
+    transactional = not consuming and STRATEGY_BY_ID[cell.key.strategy].transactional
     # The strategies run their transactions in a Session, with the same engine settings that the sandbox reports.
     settings["session.kind"] = "sqlalchemy.orm.Session"
     settings |= {

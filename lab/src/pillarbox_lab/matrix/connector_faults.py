@@ -43,7 +43,7 @@ _POSTGRES_OVERRIDES: Final = {  # A frozen worker keeps its replication slot unt
 }
 
 
-def check_home(home: Path) -> None:
+def check_connect_home(home: Path) -> None:
     """Raise ``LabError`` (PB-100) unless a Kafka Connect worker can be started from ``home``."""
     if not (shutil.which("java") and any(home.glob("libs/connect-runtime-*.jar")) and (home / "plugins").is_dir()):
         raise LabError(

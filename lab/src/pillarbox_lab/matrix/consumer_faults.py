@@ -1,24 +1,21 @@
 """Injects faults into consumers. The events themselves are sent without faults."""
 
 from __future__ import annotations
+
+import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
+from typing import Final
+
 from pillarbox.errors import LabError
 from pillarbox_lab.consumers import CONSUMER_STRATEGY_BY_ID
 from pillarbox_lab.matrix.application_faults import send_alarms
 from pillarbox_lab.matrix.relay_faults import drain_outbox
-from pillarbox_lab.matrix.running_cell import CONSUMER_LEASE
-from pillarbox_lab.matrix.running_cell import RunningCell
-from pillarbox_lab.matrix.schedule import ScheduledAlarm
-from pillarbox_lab.matrix.schedule import waves
-from pillarbox_lab.model import EventId
-from pillarbox_lab.model import Freeze
-from pillarbox_lab.model import Kill
-from pillarbox_lab.processes import Process
-from pillarbox_lab.processes import Reached
-from typing import Final
-import time
+from pillarbox_lab.matrix.running_cell import CONSUMER_LEASE, RunningCell
+from pillarbox_lab.matrix.schedule import ScheduledAlarm, waves
+from pillarbox_lab.model import EventId, Freeze, Kill
+from pillarbox_lab.processes import Process, Reached
 
 MAX_WAVE_SIZE: Final = 10
 """The most events that one fault affects. Events are grouped because each takeover takes time."""

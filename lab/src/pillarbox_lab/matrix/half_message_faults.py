@@ -1,24 +1,18 @@
 """Injects faults into RocketMQ half messages (strategy S7), and waits until the broker has resolved all of them."""
 
 from __future__ import annotations
+
 from collections.abc import Callable
 from dataclasses import asdict
+from typing import Final
+
 from pillarbox.errors import LabError
-from pillarbox_lab.matrix.application_faults import READY
-from pillarbox_lab.matrix.application_faults import inject_application_faults
-from pillarbox_lab.matrix.application_faults import stop_application
-from pillarbox_lab.matrix.running_cell import RECOVERY_TIMEOUT
-from pillarbox_lab.matrix.running_cell import RunningCell
+from pillarbox_lab.matrix.application_faults import READY, inject_application_faults, stop_application
+from pillarbox_lab.matrix.running_cell import RECOVERY_TIMEOUT, RunningCell
 from pillarbox_lab.matrix.schedule import ScheduledAlarm
-from pillarbox_lab.model import Actor
-from pillarbox_lab.model import CommitFails
-from pillarbox_lab.model import EventId
-from pillarbox_lab.model import Freeze
-from pillarbox_lab.model import Kill
-from pillarbox_lab.model import LoseResponse
+from pillarbox_lab.model import Actor, CommitFails, EventId, Freeze, Kill, LoseResponse
 from pillarbox_lab.processes import Process
 from pillarbox_lab.sandboxes.rocketmq import RocketMQSandbox
-from typing import Final
 
 _CHECK_BACK_POINT: Final = "s7.asked"
 

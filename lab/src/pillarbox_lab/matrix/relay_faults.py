@@ -1,25 +1,17 @@
 """Injects faults into relays. Each fault affects a batch of events that the relay has claimed."""
 
 from __future__ import annotations
+
+import time
 from collections.abc import Callable
+from typing import Final, assert_never
+
 from pillarbox.errors import LabError
 from pillarbox_lab.matrix.application_faults import send_alarms
-from pillarbox_lab.matrix.running_cell import RECOVERY_TIMEOUT
-from pillarbox_lab.matrix.running_cell import RunningCell
-from pillarbox_lab.matrix.schedule import schedule
-from pillarbox_lab.matrix.schedule import waves
-from pillarbox_lab.model import Actor
-from pillarbox_lab.model import CommitFails
-from pillarbox_lab.model import EventId
-from pillarbox_lab.model import Fail
-from pillarbox_lab.model import Freeze
-from pillarbox_lab.model import Kill
-from pillarbox_lab.model import LoseResponse
-from pillarbox_lab.processes import Process
-from pillarbox_lab.processes import Reached
-from typing import Final
-from typing import assert_never
-import time
+from pillarbox_lab.matrix.running_cell import RECOVERY_TIMEOUT, RunningCell
+from pillarbox_lab.matrix.schedule import schedule, waves
+from pillarbox_lab.model import Actor, CommitFails, EventId, Fail, Freeze, Kill, LoseResponse
+from pillarbox_lab.processes import Process, Reached
 
 MAX_WAVE_SIZE: Final = 10
 """The most events that one fault affects. Events are grouped because each takeover waits for a lease to expire."""

@@ -28,7 +28,7 @@ from pillarbox_lab.alarms import Alarm, plain_engine
 from pillarbox_lab.clients import open_sender
 from pillarbox_lab.consumers import CONSUMER_STRATEGY_BY_ID, ConsumerConfig
 from pillarbox_lab.processes.child import InjectedError, LabConnection, Role, Task, event_context
-from pillarbox_lab.strategies import RUNNABLE
+from pillarbox_lab.strategies import STRATEGY_BY_ID
 from pillarbox_lab.strategies.strategy import Shop
 
 RETRY: Final = RetryPolicy(base=0.2, cap=1.0, max_attempts=50)
@@ -37,7 +37,7 @@ RETRY: Final = RetryPolicy(base=0.2, cap=1.0, max_attempts=50)
 
 def application(task: Task, lab: LabConnection) -> None:
     """Serve the lab's requests one at a time. The last command can contain several requests to run concurrently."""
-    strategy, url = RUNNABLE[task["strategy"]], task["shop_url"]
+    strategy, url = STRATEGY_BY_ID[task["strategy"]], task["shop_url"]
     destination = Destination(*task["destination"])
     if strategy.needs_relay:
         # On SQLite, the outbox needs an engine with explicit transactions, as its documentation recommends.

@@ -1,46 +1,32 @@
 """Plans the selected cells of the matrix, runs them in parallel, and collects their results."""
 
 from __future__ import annotations
-from collections.abc import Callable
-from collections.abc import Iterator
-from concurrent.futures import FIRST_COMPLETED
-from concurrent.futures import Future
-from concurrent.futures import ThreadPoolExecutor
-from concurrent.futures import wait
-from contextlib import contextmanager
-from importlib.util import find_spec
-from pillarbox.errors import MissingDependencyError
-from pillarbox.masking import mask_whole_url
-from pillarbox.relay_factory import dialect_name
-from pillarbox_lab.clients import broker_name
-from pillarbox_lab.clients import client_module
-from pillarbox_lab.consumers import WAYS
-from pillarbox_lab.matrix.cell import ServerInfo
-from pillarbox_lab.matrix.cell import run_cell
-from pillarbox_lab.matrix.running_cell import Cancelled
-from pillarbox_lab.matrix.schedule import LabOptions
-from pillarbox_lab.model import CellKey
-from pillarbox_lab.model import CellResult
-from pillarbox_lab.model import LoseResponse
-from pillarbox_lab.model import Model
-from pillarbox_lab.model import NotRun
-from pillarbox_lab.model import Plan
-from pillarbox_lab.model import Planned
-from pillarbox_lab.model import Run
-from pillarbox_lab.model import RunFacts
-from pillarbox_lab.processes import Launcher
-from pillarbox_lab.processes import modules_for
-from pillarbox_lab.sandboxes import check_name_conflicts
-from pillarbox_lab.sandboxes import remove_leftovers
-from pillarbox_lab.strategies import STRATEGIES
-from pillarbox_lab.strategies.outbox import OUTBOX_DEBEZIUM
-from pillarbox_lab.versions import versions
-from pillarbox_lab.windows import WINDOWS
-from typing import Final
+
 import shlex
 import signal
 import threading
 import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
+from importlib.util import find_spec
+from typing import Final
+
+from pillarbox.errors import MissingDependencyError
+from pillarbox.masking import mask_whole_url
+from pillarbox.relay_factory import dialect_name
+from pillarbox_lab.clients import broker_name, client_module
+from pillarbox_lab.consumers import WAYS
+from pillarbox_lab.matrix.cell import ServerInfo, run_cell
+from pillarbox_lab.matrix.running_cell import Cancelled
+from pillarbox_lab.matrix.schedule import LabOptions
+from pillarbox_lab.model import CellKey, CellResult, LoseResponse, Model, NotRun, Plan, Planned, Run, RunFacts
+from pillarbox_lab.processes import Launcher, modules_for
+from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
+from pillarbox_lab.strategies import STRATEGIES
+from pillarbox_lab.strategies.outbox import OUTBOX_DEBEZIUM
+from pillarbox_lab.versions import versions
+from pillarbox_lab.windows import WINDOWS
 
 _SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP")
 

@@ -1,21 +1,22 @@
 """The options of a run, and each cell's schedule of alarms. The same seed always produces the same schedule."""
 
 from __future__ import annotations
+
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from random import Random
+from typing import Final
+from uuid import UUID
+
 from pillarbox.errors import ConfigError
 from pillarbox_lab.alarms import Alarm
 from pillarbox_lab.consumers import WAYS
-from pillarbox_lab.model import CellKey
-from pillarbox_lab.model import Model
+from pillarbox_lab.model import CellKey, Model
 from pillarbox_lab.sandboxes.rocketmq_admin import parse_endpoints
 from pillarbox_lab.strategies import STRATEGIES
 from pillarbox_lab.strategies.half_message import HALF_MESSAGE
 from pillarbox_lab.windows import WINDOWS
-from random import Random
-from typing import Final
-from uuid import UUID
 
 MAX_ROUNDS: Final = 1_000
 

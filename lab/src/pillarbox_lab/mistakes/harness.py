@@ -1,36 +1,26 @@
 """The harness that runs a mistake's program with two databases and a broker, and measures the result."""
 
 from __future__ import annotations
-from collections.abc import Callable
-from collections.abc import Mapping
-from contextlib import ExitStack
-from contextlib import suppress
-from pillarbox.consumer import Consumer
-from pillarbox.consumer import FailurePolicy
-from pillarbox.consumer import Received
+
+import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from typing import Final
+from uuid import uuid4
+
+from sqlalchemy import Engine, Table, func, insert, select
+from sqlalchemy.orm import Session
+
+from pillarbox.consumer import Consumer, FailurePolicy, Received
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.errors import LabError
 from pillarbox.relay import RelaySettings
 from pillarbox.relay_factory import relay_for
 from pillarbox.retry import RetryPolicy
-from pillarbox_lab.alarms import Alarm
-from pillarbox_lab.alarms import AlarmRaised
-from pillarbox_lab.alarms import lab_alarm
-from pillarbox_lab.alarms import lab_notification
-from pillarbox_lab.alarms import plain_engine
+from pillarbox_lab.alarms import Alarm, AlarmRaised, lab_alarm, lab_notification, plain_engine
 from pillarbox_lab.model import Model
 from pillarbox_lab.processes.child import InjectedError
-from pillarbox_lab.sandboxes import BrokerSandbox
-from pillarbox_lab.sandboxes import DatabaseSandbox
-from sqlalchemy import Engine
-from sqlalchemy import Table
-from sqlalchemy import func
-from sqlalchemy import insert
-from sqlalchemy import select
-from sqlalchemy.orm import Session
-from typing import Final
-from uuid import uuid4
-import time
+from pillarbox_lab.sandboxes import BrokerSandbox, DatabaseSandbox
 
 _TIMEOUT: Final = 300.0  # Seconds allowed for publishing or consuming all events.
 _CONSUMER_NAME: Final = "notifications"

@@ -27,7 +27,7 @@ def _with_outbox(shop: Shop, alarm: Alarm) -> None:
 _SENT_AGAIN: Final = "The relay cannot know and sends again: twice on the wire, once in the inbox."
 _RESPONSES_LOST: Final = LoseResponse("relay.after-claim", "broker")
 
-BY_POLLING: Final = Strategy(
+OUTBOX_POLLING: Final = Strategy(
     id="S5",
     name="outbox by polling",
     summary="INSERT alarm and event, COMMIT; a relay sends, and keeps the order of each key.",
@@ -77,17 +77,17 @@ _CDC_PLANS: Final[dict[str, Plan]] = {
     "B4": ONE_COMMIT,
 }
 
-BY_LOG: Final = Strategy(
+OUTBOX_CDC: Final = Strategy(
     id="S6",
     name="outbox from the log",
     summary="INSERT alarm and event, COMMIT; a relay reads the database's log and sends.",
     program=_with_outbox,
     needs_relay=True,
     needs_log=True,
-    plans={**BY_POLLING.plans, **_CDC_PLANS},
+    plans={**OUTBOX_POLLING.plans, **_CDC_PLANS},
 )
 
-BY_DEBEZIUM: Final = Strategy(
+OUTBOX_DEBEZIUM: Final = Strategy(
     id="S6d",
     name="outbox by Debezium",
     summary="INSERT alarm and event, COMMIT; a connector on Kafka Connect reads the log and sends.",
