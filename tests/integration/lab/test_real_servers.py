@@ -2,7 +2,7 @@
 
 import pytest
 
-from pillarbox_lab.matrix.run_cells import run_lab
+from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import CellKey, CellResult, Outcome, Planned, Run
 from tests.kafka_broker import kafka_broker

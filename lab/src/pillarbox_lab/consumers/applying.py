@@ -64,7 +64,7 @@ def _consume(
     with ThreadPoolExecutor(config.workers) as pool:
         while lab.keep_running:
             if source is None:
-                source = make_source(config.reads_from, config.name, [config.source], config.options)
+                source = make_source(config.broker_or_reader, config.name, [config.source], config.options)
                 source.open()
             deliveries = source.poll(0.1, config.limit)
             # Collect all pending messages so that one fault affects them all. A Kafka fetch can wait for 0.5 s.
