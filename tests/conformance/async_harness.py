@@ -1,4 +1,4 @@
-"""The conformance classes against async handlers: the same tests, each handler behind an ``async def``."""
+"""Runs the consumer conformance suites with async handlers, by wrapping each synchronous handler in a coroutine."""
 
 import inspect
 from collections.abc import Callable
@@ -16,8 +16,8 @@ from pillarbox_lab.conformance.consumer_harness import QUICK_RETRY, ConsumerHarn
 H = TypeVar("H", bound=Callable[..., object])
 
 
-class AsyncFaced(Consumer):
-    """Takes the suite's synchronous handlers, and gives the consumer async ones that run them by ``run_sync``."""
+class AsyncWrappingConsumer(Consumer):
+    """A consumer that wraps each synchronous handler in an async handler, which calls it through `run_sync`."""
 
     def on(self, event_type: type | str) -> Callable[[H], H]:
         return self._wrapping(super().on(event_type))
@@ -27,32 +27,32 @@ class AsyncFaced(Consumer):
 
     def _wrapping(self, register: Callable[[Any], Any]) -> Callable[[H], H]:
         def wrap(function: H) -> H:
-            register(async_face_of(function))
+            register(make_async_handler(function))
             return function
 
         return wrap
 
 
-def async_face_of(function: Callable[..., object]) -> Callable[..., object]:
+def make_async_handler(function: Callable[..., object]) -> Callable[..., object]:
     hints = get_type_hints(function)
     names = list(inspect.signature(function).parameters)
-    (what,) = [name for name in names if hints[name] not in (Session, Connection)]
+    (event_parameter,) = [name for name in names if hints[name] not in (Session, Connection)]
 
     async def wrapped(event: Any, session: AsyncSession) -> None:
         def run(sync: Session) -> None:
-            given = {Session: lambda: sync, Connection: sync.connection}
-            function(**{name: event if name == what else given[hints[name]]() for name in names})
+            arguments_by_type = {Session: lambda: sync, Connection: sync.connection}
+            function(**{name: event if name == event_parameter else arguments_by_type[hints[name]]() for name in names})
 
         await session.run_sync(run)
 
-    wrapped.__annotations__ = {"event": hints[what], "session": AsyncSession}
+    wrapped.__annotations__ = {"event": hints[event_parameter], "session": AsyncSession}
     wrapped.__qualname__ = function.__qualname__
     return wrapped
 
 
 @dataclass(slots=True)
 class AsyncConsumerHarness(ConsumerHarness):
-    """Reads through the synchronous engine; the consumers have the asynchronous one."""
+    """A harness whose consumers use an async engine. The assertions still read through the synchronous engine."""
 
     engine: AsyncEngine
 
@@ -63,4 +63,4 @@ class AsyncConsumerHarness(ConsumerHarness):
             "sources": [self.source],
             "retry": QUICK_RETRY,
         }
-        return AsyncFaced(name or f"c-{uuid4().hex[:12]}", **group_consumer_arguments(arguments | changes))
+        return AsyncWrappingConsumer(name or f"c-{uuid4().hex[:12]}", **group_consumer_arguments(arguments | changes))

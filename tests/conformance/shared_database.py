@@ -1,4 +1,4 @@
-"""A database with the inbox table for all tests of a class: making one takes longer than a test does."""
+"""A database with the inbox table that several tests share, because creating one takes longer than running a test."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

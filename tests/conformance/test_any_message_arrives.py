@@ -1,4 +1,4 @@
-"""Whatever an outbox accepts arrives through every broker as it was: bytes, names, headers and times."""
+"""Every message that an outbox accepts passes through every broker with its payload, headers and time unchanged."""
 
 import json
 from collections.abc import Callable
@@ -24,8 +24,8 @@ headers = st.dictionaries(header_names, text | st.just(""), min_size=1, max_size
 payloads = st.binary(max_size=300) | st.sampled_from([b"\0" * 1_000, b"x" * 300_000, b'{"n":12345678901234567890123}'])
 
 
-def compact(given_headers: dict[str, str]) -> str:
-    return json.dumps(given_headers, ensure_ascii=False, separators=(",", ":"))
+def compact(values: dict[str, str]) -> str:
+    return json.dumps(values, ensure_ascii=False, separators=(",", ":"))
 
 
 @st.composite
@@ -60,41 +60,41 @@ def rabbitmq(rabbitmq_url: str) -> RabbitMQ:
     return RabbitMQ(rabbitmq_url)
 
 
-def test_through_the_embedded_log(embedded: Embedded) -> None:
-    check(embedded)
+def test_messages_round_trip_through_the_embedded_log(embedded: Embedded) -> None:
+    assert_random_messages_round_trip(embedded)
 
 
-def test_through_kafka(kafka: Kafka) -> None:
-    check(kafka)
+def test_messages_round_trip_through_kafka(kafka: Kafka) -> None:
+    assert_random_messages_round_trip(kafka)
 
 
-def test_through_rabbitmq(rabbitmq: RabbitMQ) -> None:
-    check(rabbitmq)
+def test_messages_round_trip_through_rabbitmq(rabbitmq: RabbitMQ) -> None:
+    assert_random_messages_round_trip(rabbitmq)
 
 
 class TestNats(NatsBroker):
-    def test_through_nats(self, under_test: PublisherUnderTest) -> None:
-        check(under_test)
+    def test_messages_round_trip_through_nats(self, under_test: PublisherUnderTest) -> None:
+        assert_random_messages_round_trip(under_test)
 
 
-def check(under_test: PublisherUnderTest) -> None:
-    """All examples go to one destination, which is read once at the end."""
-    there = under_test.new_destination()
+def assert_random_messages_round_trip(under_test: PublisherUnderTest) -> None:
+    """Publish all generated examples to one destination, then read them back and compare them."""
+    destination = under_test.new_destination()
     sent: dict[str, Message] = {}
 
     @settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
     @given(st.lists(changes(), min_size=1, max_size=10))
     def publish(batch: list[dict[str, object]]) -> None:
-        fresh = [one for one in batch if one["event_id"] not in sent]
-        made = {str(one["event_id"]): message(there, **one) for one in fresh}
-        outcomes = publisher.publish(list(made.values()))
+        fresh = [fields for fields in batch if fields["event_id"] not in sent]
+        new_messages = {str(fields["event_id"]): message(destination, **fields) for fields in fresh}
+        outcomes = publisher.publish(list(new_messages.values()))
         assert all(isinstance(outcome, Confirmed) for outcome in outcomes), outcomes
-        sent.update(made)
+        sent.update(new_messages)
 
     with PublisherHarness(under_test).publisher() as publisher:
         publish()
-    arrived = under_test.arrived(there, len(sent))
+    arrived = under_test.arrived(destination, len(sent))
     assert len(arrived) == len(sent)
-    for one in arrived:
-        read = from_wire(one.headers, one.body, source=there.name, key=one.key)
-        assert read == sent[read.event_id]._replace(routing_key=None)
+    for record in arrived:
+        decoded = from_wire(record.headers, record.body, source=destination.name, key=record.key)
+        assert decoded == sent[decoded.event_id]._replace(routing_key=None)

@@ -1,4 +1,4 @@
-"""The consumer's contract with async handlers on an AsyncEngine: the same classes, every async driver."""
+"""Runs the consumer conformance suites with async handlers on every async driver, and tests async-only behavior."""
 
 import asyncio
 import logging
@@ -30,8 +30,8 @@ DRIVERS = {
     "sqlite+aiosqlite": "sqlite+aiosqlite",
 }
 
-SECOND = {"postgres+psycopg", "mysql+asyncmy"}  # of their server
-CHOSEN = [pytest.param(name, marks=pytest.mark.long if name in SECOND else ()) for name in DRIVERS]
+ALTERNATIVE_DRIVERS = {"postgres+psycopg", "mysql+asyncmy"}  # each server's second driver runs only in the long tests
+DRIVER_PARAMS = [pytest.param(name, marks=pytest.mark.long if name in ALTERNATIVE_DRIVERS else ()) for name in DRIVERS]
 
 
 @pytest.mark.services
@@ -63,7 +63,8 @@ class TestDeliveriesKafka(KafkaBroker, OnAsyncpg, DeliveryConformance): ...
 
 
 class TestDeliveriesRabbitMQ(RabbitBroker, OnAsyncpg, DeliveryConformance):
-    test_each_consumer_name_applies_every_event = None  # type: ignore[assignment]  # a queue is shared
+    # Consumers of one queue compete for its messages.
+    test_each_consumer_name_applies_every_event = None  # type: ignore[assignment]
 
 
 @pytest.mark.long
@@ -77,7 +78,7 @@ class TestPolicies(InMemoryBroker, OnAsyncpg, PolicyConformance): ...
 
 
 class TestTransactions(InMemoryBroker, TransactionConformance, BatchTransactionConformance):
-    @pytest.fixture(scope="class", params=CHOSEN)
+    @pytest.fixture(scope="class", params=DRIVER_PARAMS)
     @classmethod
     def driver(cls, request: pytest.FixtureRequest) -> str:
         return str(request.param)
@@ -95,27 +96,25 @@ class TestTransactions(InMemoryBroker, TransactionConformance, BatchTransactionC
         return AsyncConsumerHarness(under_test, database, async_engine(database, DRIVERS[driver]))
 
 
-class TestInOneLoop(InMemoryBroker, OnAsyncpg):
-    """What only async handlers do."""
+class TestEventLoop(InMemoryBroker, OnAsyncpg):
+    """Behavior that is specific to async handlers."""
 
     @staticmethod
     def consumer(harness: AsyncConsumerHarness, **changes: object) -> Consumer:
         arguments = {"database": harness.engine, "broker": harness.under_test.broker, "sources": [harness.source]}
         return Consumer("one-loop", **group_consumer_arguments(arguments | changes))
 
-    def test_handlers_of_different_keys_wait_at_the_same_time_in_one_thread(
-        self, harness: AsyncConsumerHarness
-    ) -> None:
-        consumer, inside, threads = self.consumer(harness, workers=3), [0], set[int]()
-        meet = asyncio.Event()
+    def test_handlers_of_different_keys_run_concurrently_in_one_thread(self, harness: AsyncConsumerHarness) -> None:
+        consumer, active, threads = self.consumer(harness, workers=3), [0], set[int]()
+        all_entered = asyncio.Event()
 
         @consumer.on("thing.happened")
         async def handle(event: Received[Thing], session: AsyncSession) -> None:
             threads.add(threading.get_ident())
-            inside[0] += 1
-            if inside[0] == 3:
-                meet.set()
-            await asyncio.wait_for(meet.wait(), WAIT)
+            active[0] += 1
+            if active[0] == 3:
+                all_entered.set()
+            await asyncio.wait_for(all_entered.wait(), WAIT)
             await session.execute(insert(effect).values(event_id=event.id, note=""))
 
         harness.send(*[harness.message(n, key=f"k{n}") for n in range(3)])
@@ -123,7 +122,7 @@ class TestInOneLoop(InMemoryBroker, OnAsyncpg):
             running.wait_until(lambda: consumer.stats.acknowledged == 3, WAIT)
         assert (len(harness.effects()), len(threads)) == (3, 1)
 
-    def test_events_of_one_key_keep_their_order_while_others_go_on(self, harness: AsyncConsumerHarness) -> None:
+    def test_events_of_each_key_stay_in_order_with_concurrent_handlers(self, harness: AsyncConsumerHarness) -> None:
         consumer, seen, failed = self.consumer(harness, workers=8), list[tuple[str | None, int]](), list[int]()
 
         @consumer.on("thing.happened")
@@ -141,28 +140,29 @@ class TestInOneLoop(InMemoryBroker, OnAsyncpg):
         for k in range(4):
             assert [n for key, n in seen if key == f"k{k}"] == list(range(k, 60, 4))
 
-    def test_a_handler_that_hangs_is_cancelled_reported_where_it_waits_and_tried_again(
+    def test_hanging_handler_is_canceled_logged_with_its_stack_and_retried(
         self, harness: AsyncConsumerHarness, caplog: pytest.LogCaptureFixture
     ) -> None:
-        consumer, tries = self.consumer(harness, handler_timeout=0.3), list[int]()
+        consumer, attempts = self.consumer(harness, handler_timeout=0.3), list[int]()
 
-        async def wait_for_nothing() -> None:
+        async def wait_forever() -> None:
             await asyncio.Event().wait()
 
         @consumer.on("thing.happened")
         async def handle(event: Received[Thing], session: AsyncSession) -> None:
-            tries.append(1)
+            attempts.append(1)
             await session.execute(insert(effect).values(event_id=event.id, note=""))
-            if len(tries) == 1:
-                await wait_for_nothing()
+            if len(attempts) == 1:
+                await wait_forever()
 
         harness.send(harness.message())
         with caplog.at_level(logging.ERROR, "pillarbox.consumer"), consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-        assert (len(tries), len(harness.effects()), consumer.stats.timeouts) == (2, 1, 1)
-        assert "in wait_for_nothing" in next(r.getMessage() for r in caplog.records if "timed out" in r.getMessage())
+        assert (len(attempts), len(harness.effects()), consumer.stats.timeouts) == (2, 1, 1)
+        report = next(record.getMessage() for record in caplog.records if "timed out" in record.getMessage())
+        assert "in wait_forever" in report
 
-    def test_a_stop_waits_for_handlers_and_cancels_them_at_the_deadline(self, harness: AsyncConsumerHarness) -> None:
+    def test_stop_cancels_handlers_at_the_shutdown_timeout(self, harness: AsyncConsumerHarness) -> None:
         consumer, entered = self.consumer(harness, workers=2, shutdown_timeout=0.3), threading.Event()
 
         @consumer.on("thing.happened")
@@ -179,16 +179,14 @@ class TestInOneLoop(InMemoryBroker, OnAsyncpg):
         running._thread.join(WAIT)
         assert (harness.effects(), consumer.stats.acknowledged) == ([], 0)
 
-    def test_sync_handlers_and_sync_sessions_are_refused_where_they_are_written(
-        self, harness: AsyncConsumerHarness
-    ) -> None:
+    def test_synchronous_handler_is_rejected_at_registration(self, harness: AsyncConsumerHarness) -> None:
         consumer = self.consumer(harness)
         with pytest.raises(InvalidHandlerError, match="not async"):
 
             @consumer.on("thing.happened")
             def handle(event: Received[Thing], session: AsyncSession) -> None: ...
 
-    def test_a_url_of_an_async_driver_makes_an_async_consumer_and_names_a_missing_inbox(
+    def test_async_driver_url_creates_an_async_consumer_that_reports_a_missing_inbox(
         self, harness: AsyncConsumerHarness, postgres_url: str
     ) -> None:
         url = postgres_url.replace("postgresql+psycopg", "postgresql+asyncpg")

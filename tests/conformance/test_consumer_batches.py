@@ -1,4 +1,4 @@
-"""The consumer's contract with many events in one transaction: every broker, every database."""
+"""Runs the batch conformance suites against every broker and every database."""
 
 from collections.abc import Iterator
 
@@ -11,8 +11,11 @@ from tests.conformance.test_consumer_nats import NatsBroker
 from tests.conformance.test_consumer_parallel import EmbeddedBroker, InMemoryBroker, KafkaBroker, RabbitBroker
 from tests.servers import DATABASES
 
-QUICK = {"postgres", "mysql"}
-CHOSEN = ["sqlite", *(pytest.param(one, marks=() if one in QUICK else pytest.mark.long) for one in DATABASES)]
+DEFAULT_SERVERS = {"postgres", "mysql"}
+DATABASE_PARAMS = [
+    "sqlite",
+    *(pytest.param(name, marks=() if name in DEFAULT_SERVERS else pytest.mark.long) for name in DATABASES),
+]
 
 
 pytestmark = pytest.mark.services
@@ -40,7 +43,7 @@ class TestBatchesNats(NatsBroker, BatchConformance): ...
 
 
 class TestBatchesOnDatabases(InMemoryBroker, BatchTransactionConformance):
-    @pytest.fixture(scope="class", params=CHOSEN)
+    @pytest.fixture(scope="class", params=DATABASE_PARAMS)
     @classmethod
     def database(cls, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
         with shared_database(request, request.param, tmp_path_factory) as engine:

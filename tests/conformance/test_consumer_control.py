@@ -1,4 +1,4 @@
-"""The consumer's contract about hanging handlers, pauses and stops: every broker."""
+"""Runs the conformance suite for handler timeouts, pausing and stopping against every broker."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""The consumer's contract with the embedded log and SQLite."""
+"""Runs the consumer conformance suite against the embedded log and SQLite."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -58,7 +58,7 @@ class TestEmbedded(ConsumerConformance):
         engine.dispose()
 
     def test_missing_source_is_reported_at_startup(self, harness: ConsumerHarness, under_test: Embedded) -> None:
-        """The embedded log creates it instead."""
+        """The embedded log differs from other brokers: it creates a missing topic instead of reporting it."""
         consumer = harness.recording_consumer(sources=["not-there-yet"])
         with consumer.start() as running:
             harness.send(harness.message(destination="not-there-yet"))

@@ -1,4 +1,4 @@
-"""The consumer's contract: deliveries with the broker in memory, transactions on every database."""
+"""Runs the delivery suite against the in-memory broker, and the transaction suite against every database."""
 
 from collections.abc import Iterator, Sequence
 from uuid import uuid4

@@ -1,4 +1,4 @@
-"""The consumer's contract with a real Kafka cluster and MySQL."""
+"""Runs the consumer delivery suite against a real Kafka cluster and MySQL."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -42,38 +42,38 @@ class Kafka:
         assert producer.flush(20) == 0
 
     def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
-        client = self._client("nobody")
+        client = self._client("dead-letter-reader")
         client.assign([TopicPartition(name, 0, 0)])
-        found: list[DeadLetterCopy] = []
-        until = time.monotonic() + 20
-        while time.monotonic() < until:
+        letters: list[DeadLetterCopy] = []
+        deadline = time.monotonic() + 20
+        while time.monotonic() < deadline:
             for message in client.consume(100, timeout=0.2):
                 if message.error() is None:
                     headers = {key: value.decode() for key, value in message.headers() or ()}
                     key = message.key()
-                    found.append(DeadLetterCopy(key and key.decode(), headers, message.value()))
-            if len(found) >= max(at_least, client.get_watermark_offsets(TopicPartition(name, 0), timeout=10)[1]):
+                    letters.append(DeadLetterCopy(key and key.decode(), headers, message.value()))
+            if len(letters) >= max(at_least, client.get_watermark_offsets(TopicPartition(name, 0), timeout=10)[1]):
                 break
         client.close()
-        return found
+        return letters
 
     def unacknowledged(self, source: str, consumer: str) -> int:
         client = self._client(consumer)
-        left = 0
+        lag = 0
         for committed in client.committed([TopicPartition(source, number) for number in range(3)], timeout=10):
             end = client.get_watermark_offsets(committed, timeout=10)[1]
-            left += end - max(0, committed.offset)
+            lag += end - max(0, committed.offset)
         client.close()
-        return left
+        return lag
 
     def clean_up(self) -> None:
-        own = [
+        topics = [
             name
             for name in self.admin.list_topics(timeout=10).topics
             if name.endswith((".dead", ".retry")) and any(name.startswith(f"{source}.") for source in self.sources)
         ]
-        if own:
-            for deleted in self.admin.delete_topics(own, operation_timeout=20).values():
+        if topics:
+            for deleted in self.admin.delete_topics(topics, operation_timeout=20).values():
                 deleted.result(30)
 
     def _client(self, group: str) -> Client:
@@ -94,4 +94,4 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 
 
 class TestKafka(DeliveryConformance):
-    """Every test on a topic of its own."""
+    """Each test gets a new topic."""

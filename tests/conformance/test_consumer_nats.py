@@ -1,4 +1,4 @@
-"""The consumer's contract with a real NATS server and PostgreSQL."""
+"""Runs the consumer delivery suite against a real NATS server and PostgreSQL."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -27,7 +27,7 @@ class Nats:
         return self.streams.make()
 
     def send(self, messages: Sequence[Message]) -> None:
-        # The suite sends an event twice, which the server would drop.
+        # Some tests publish the same event twice, and the server's deduplication would drop the second copy.
         publisher = open_publisher(f"{self.broker}?deduplicate=no")
         assert all(isinstance(outcome, Confirmed) for outcome in publisher.publish(messages))
         publisher.close()
@@ -37,20 +37,20 @@ class Nats:
 
     def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
         source, consumer = name.removesuffix(".dead").rsplit(".", 1)
-        until = time.monotonic() + 10
+        deadline = time.monotonic() + 10
         while True:
-            found = self.streams.messages(DEAD_STREAM, dead_letter_subject(source, consumer))
-            if len(found) >= at_least or time.monotonic() > until:
-                return [DeadLetterCopy(one.key, _with_key(one), one.body) for one in found]
+            letters = self.streams.messages(DEAD_STREAM, dead_letter_subject(source, consumer))
+            if len(letters) >= at_least or time.monotonic() > deadline:
+                return [DeadLetterCopy(message.key, _headers_with_key(message), message.body) for message in letters]
 
     def unacknowledged(self, source: str, consumer: str) -> int:
         info = self.streams.api(f"CONSUMER.INFO.{source}.{durable_name(consumer, source)}")
         return int(info["num_pending"] + info["num_ack_pending"])
 
 
-def _with_key(one: Arrived) -> dict[str, str]:
-    """NATS has no place for a key but the headers."""
-    return one.headers if one.key is None else {**one.headers, KEY: one.key}
+def _headers_with_key(message: Arrived) -> dict[str, str]:
+    """Return the headers including the key, which NATS carries as a header."""
+    return message.headers if message.key is None else {**message.headers, KEY: message.key}
 
 
 class NatsBroker:
@@ -68,4 +68,4 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 
 
 class TestNats(NatsBroker, DeliveryConformance):
-    """Every test on a stream of its own."""
+    """Each test gets a new stream."""

@@ -1,4 +1,4 @@
-"""The consumer's contract about retries that wait at the broker: every broker."""
+"""Runs the non-blocking retry conformance suite against every broker."""
 
 from collections.abc import Iterator
 

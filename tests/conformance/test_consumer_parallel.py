@@ -1,4 +1,4 @@
-"""The consumer's contract with several handlers at once: every broker, and a database with writers side by side."""
+"""Runs the conformance suite for concurrent handlers against every broker, on PostgreSQL and MySQL."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The consumer's contract about classes of errors and unwanted messages: every broker."""
+"""Runs the failure policy conformance suite against every broker."""
 
 from collections.abc import Iterator
 

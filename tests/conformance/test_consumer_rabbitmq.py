@@ -1,4 +1,4 @@
-"""The consumer's contract with a real RabbitMQ and PostgreSQL."""
+"""Runs the consumer delivery suite against a real RabbitMQ server and PostgreSQL."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -40,18 +40,18 @@ class Rabbit:
         self.channel.basic_publish("", source, body)
 
     def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
-        found: list[DeadLetterCopy] = []
-        until = time.monotonic() + 10
-        while time.monotonic() < until:
+        letters: list[DeadLetterCopy] = []
+        deadline = time.monotonic() + 10
+        while time.monotonic() < deadline:
             method, properties, body = self.channel.basic_get(name, auto_ack=True)
             if method is not None:
-                found.append(DeadLetterCopy(properties.headers.get("key"), properties.headers, body))
-            elif len(found) >= at_least:
+                letters.append(DeadLetterCopy(properties.headers.get("key"), properties.headers, body))
+            elif len(letters) >= at_least:
                 break
-        return found
+        return letters
 
     def unacknowledged(self, source: str, consumer: str) -> int:
-        # Of a consumer that is gone, everything that it did not acknowledge is ready again.
+        # When a consumer disconnects, RabbitMQ requeues its unacknowledged messages.
         return int(self.channel.queue_declare(source, passive=True).method.message_count)
 
 
@@ -70,7 +70,7 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 
 class TestRabbitMQ(DeliveryConformance):
     def test_each_consumer_name_applies_every_event(self, harness: ConsumerHarness, under_test: Rabbit) -> None:
-        """On RabbitMQ each consumer has a queue of its own, bound to the same exchange."""
+        """On RabbitMQ, each consumer needs its own queue, bound to the same exchange."""
         first, second = harness.recording_consumer(), harness.recording_consumer(sources=[f"{harness.source}-2"])
         under_test.channel.queue_declare(f"{harness.source}-2", durable=True)
         under_test.channel.queue_bind(f"{harness.source}-2", harness.source)
@@ -82,7 +82,7 @@ class TestRabbitMQ(DeliveryConformance):
 
 
 class TestRabbitMQ4(TestRabbitMQ):
-    """What was fetched and comes back is where it differs."""
+    """RabbitMQ 4 differs from RabbitMQ 3 in how it requeues prefetched messages."""
 
     @pytest.fixture
     def under_test(self, rabbitmq4_url: str) -> Iterator[Rabbit]:

@@ -1,4 +1,4 @@
-"""The publisher's contract, with the embedded log and in memory."""
+"""Runs the publisher conformance suite against the embedded log and the in-memory publisher."""
 
 from pathlib import Path
 
@@ -28,15 +28,15 @@ class Embedded:
         return Topic(unique("topic"))
 
     def missing_destination(self) -> None:
-        return None  # topics are created when they are first published to
+        return None  # publishing creates the topic
 
     def create(self, destination: Destination) -> None:
-        raise AssertionError("there is no missing topic")
+        raise AssertionError("The embedded log has no missing topics")
 
     def arrived(self, destination: Destination, at_least: int) -> list[Arrived]:
         return [
-            Arrived(one.headers, one.body, one.key, one.partition, one.offset)
-            for one in self.log.records(destination.name)
+            Arrived(record.headers, record.body, record.key, record.partition, record.offset)
+            for record in self.log.records(destination.name)
         ]
 
 
@@ -45,9 +45,9 @@ class InMemory:
 
     def __init__(self) -> None:
         self.missing: set[str] = set()
-        self.shared = MemoryPublisher(self.answer)
+        self.shared = MemoryPublisher(self.choose_outcome)
 
-    def answer(self, message: Message) -> Outcome | None:
+    def choose_outcome(self, message: Message) -> Outcome | None:
         if message.destination in self.missing:
             return Rejected(f"no topic {message.destination!r}", permanent=False, destination_wide=True)
         if len(message.payload) >= self.too_large:
@@ -69,8 +69,11 @@ class InMemory:
         self.missing.remove(destination.name)
 
     def arrived(self, destination: Destination, at_least: int) -> list[Arrived]:
-        here = [one for one in self.shared.arrived if one.destination == destination.name]
-        return [Arrived(dict(to_headers(one)), one.payload, one.key, 0, offset) for offset, one in enumerate(here)]
+        published = [message for message in self.shared.arrived if message.destination == destination.name]
+        return [
+            Arrived(dict(to_headers(message)), message.payload, message.key, 0, offset)
+            for offset, message in enumerate(published)
+        ]
 
 
 class TestEmbedded(PublisherConformance):

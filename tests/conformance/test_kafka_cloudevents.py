@@ -1,4 +1,4 @@
-"""Kafka's publisher with the headers of CloudEvents in binary mode: the same contract for what a consumer reads."""
+"""The Kafka publisher's CloudEvents binary mode, and a consumer that reads it."""
 
 import json
 from collections.abc import Callable
@@ -30,12 +30,12 @@ def kafka(kafka_url: str, kafka_admin: AdminClient, make_topic: Callable[..., st
     return Kafka(f"{kafka_url}?cloudevents.source=/shop", kafka_admin, make_topic)
 
 
-def test_the_record_is_a_CloudEvent_whose_data_is_the_payload(kafka: Kafka) -> None:
-    there = kafka.new_destination()
-    sent = message(there, headers=json.dumps({"traceparent": TRACE, "tenant": "a"}), payload=b"\x00\xff{}")
+def test_record_is_a_cloudevent_whose_data_is_the_payload(kafka: Kafka) -> None:
+    destination = kafka.new_destination()
+    sent = message(destination, headers=json.dumps({"traceparent": TRACE, "tenant": "a"}), payload=b"\x00\xff{}")
     with closing(kafka.publisher()) as publisher:
         assert isinstance(publisher.publish([sent])[0], Confirmed)
-    (arrived,) = kafka.arrived(there, 1)
+    (arrived,) = kafka.arrived(destination, 1)
     assert (arrived.body, arrived.key) == (sent.payload, sent.key)
     assert arrived.headers == {
         "ce_specversion": "1.0",
@@ -52,19 +52,19 @@ def test_the_record_is_a_CloudEvent_whose_data_is_the_payload(kafka: Kafka) -> N
         "content-type": "application/json",
         "tenant": "a",
     }
-    read = from_wire(arrived.headers, arrived.body, source=there.name, key=arrived.key)
-    assert read._replace(headers=None, routing_key=sent.routing_key) == sent._replace(headers=None)
+    decoded = from_wire(arrived.headers, arrived.body, source=destination.name, key=arrived.key)
+    assert decoded._replace(headers=None, routing_key=sent.routing_key) == sent._replace(headers=None)
 
 
-def test_without_the_option_the_headers_are_those_of_the_outbox_event_router(
+def test_default_headers_match_the_debezium_outbox_event_router(
     kafka_url: str, kafka_admin: AdminClient, make_topic: Callable[..., str]
 ) -> None:
     plain = Kafka(kafka_url, kafka_admin, make_topic)
-    there = plain.new_destination()
-    sent = message(there, headers=json.dumps({"traceparent": TRACE, "tracestate": "vendor=1"}))
+    destination = plain.new_destination()
+    sent = message(destination, headers=json.dumps({"traceparent": TRACE, "tracestate": "vendor=1"}))
     with closing(plain.publisher()) as publisher:
         publisher.publish([sent])
-    (arrived,) = plain.arrived(there, 1)
+    (arrived,) = plain.arrived(destination, 1)
     assert arrived.headers == {
         "id": sent.event_id,
         "eventType": "thing.happened",
@@ -78,18 +78,18 @@ def test_without_the_option_the_headers_are_those_of_the_outbox_event_router(
     }
 
 
-def test_a_consumer_with_the_same_URL_applies_it_once(kafka: Kafka, sqlite_url: str) -> None:
-    there = kafka.new_destination()
+def test_consumer_with_the_same_url_applies_the_event_once(kafka: Kafka, sqlite_url: str) -> None:
+    destination = kafka.new_destination()
     engine = create_engine(sqlite_url)
     install(engine)
-    consumer = Consumer(unique("c"), database=engine, broker=kafka.url, sources=[there.name])
+    consumer = Consumer(unique("c"), database=engine, broker=kafka.url, sources=[destination.name])
     seen: list[tuple[int, str, str]] = []
 
     @consumer.on(Happened)
-    def note(event: Received[Happened]) -> None:
+    def handle(event: Received[Happened]) -> None:
         seen.append((event.payload.n, event.headers["ce_source"], event.id))
 
-    sent = message(there)
+    sent = message(destination)
     with closing(kafka.publisher()) as publisher, consumer.start() as running:
         publisher.publish([sent, sent])
         running.wait_until(lambda: consumer.stats.duplicates == 1, timeout=30)

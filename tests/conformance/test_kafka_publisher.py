@@ -1,4 +1,4 @@
-"""The publisher's contract on Kafka: three brokers, three replicas, two in sync at least."""
+"""Runs the publisher conformance suite against Kafka with three brokers, three replicas and two in-sync replicas."""
 
 import time
 from collections.abc import Callable
@@ -23,7 +23,7 @@ class Kafka:
         self.url = url
         self.admin = admin
         self.make_topic = make_topic
-        self.made: list[str] = []
+        self.created_topics: list[str] = []
 
     def publisher(self) -> Publisher:
         return make_publisher(self.url, deadline=15)
@@ -35,7 +35,7 @@ class Kafka:
         return Topic(unique("missing"))
 
     def create(self, destination: Destination) -> None:
-        self.made.append(destination.name)
+        self.created_topics.append(destination.name)
         self.admin.create_topics([NewTopic(destination.name, 1, 3)], operation_timeout=20)[destination.name].result(30)
 
     def arrived(self, destination: Destination, at_least: int) -> list[Arrived]:
@@ -44,16 +44,18 @@ class Kafka:
         partitions = consumer.list_topics(topic, timeout=10).topics[topic].partitions
         ends = [consumer.get_watermark_offsets(TopicPartition(topic, n), timeout=10)[1] for n in partitions]
         consumer.assign([TopicPartition(topic, number, 0) for number in partitions])
-        found: list[Arrived] = []
+        arrived: list[Arrived] = []
         deadline = time.monotonic() + 10
-        while len(found) < sum(ends) and time.monotonic() < deadline:
-            for one in consumer.consume(min(500, sum(ends) - len(found)), timeout=0.2):
-                assert one.error() is None
-                headers = {name: value.decode() for name, value in one.headers()}
-                key = one.key()
-                found.append(Arrived(headers, one.value(), key and key.decode(), one.partition(), one.offset()))
+        while len(arrived) < sum(ends) and time.monotonic() < deadline:
+            for record in consumer.consume(min(500, sum(ends) - len(arrived)), timeout=0.2):
+                assert record.error() is None
+                headers = {name: value.decode() for name, value in record.headers()}
+                key = record.key()
+                arrived.append(
+                    Arrived(headers, record.value(), key and key.decode(), record.partition(), record.offset())
+                )
         consumer.close()
-        return found
+        return arrived
 
 
 class TestKafka(PublisherConformance):
@@ -61,15 +63,15 @@ class TestKafka(PublisherConformance):
     def under_test(self, kafka_url: str, kafka_admin: AdminClient, make_topic: Callable[..., str]) -> Kafka:
         return Kafka(kafka_url, kafka_admin, make_topic)
 
-    def test_C060_small_messages_that_are_too_large_only_together_are_all_confirmed(
+    def test_small_messages_are_confirmed_even_if_their_record_batch_is_too_large(
         self, kafka_url: str, make_topic: Callable[..., str]
     ) -> None:
-        """C060: the broker refuses a whole record batch; each message is judged by its own size."""
-        there = Topic(make_topic(1, max_message_bytes="5000"))
-        sent = messages(there, 100, keys=100)
+        """Kafka rejects a whole record batch, but the publisher must reject only the oversized message."""
+        destination = Topic(make_topic(1, max_message_bytes="5000"))
+        sent = messages(destination, 100, keys=100)
         sent[50] = sent[50]._replace(payload=b"x" * 6_000)
         with closing(make_publisher(kafka_url, deadline=15)) as publisher:
             outcomes = publisher.publish(sent)
         assert isinstance(outcomes[50], Rejected)
         assert outcomes[50].permanent
-        assert all(isinstance(outcome, Confirmed) for at, outcome in enumerate(outcomes) if at != 50)
+        assert all(isinstance(outcome, Confirmed) for index, outcome in enumerate(outcomes) if index != 50)

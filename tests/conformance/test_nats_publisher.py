@@ -1,4 +1,4 @@
-"""The publisher's contract on NATS JetStream."""
+"""Runs the publisher conformance suite against NATS JetStream."""
 
 import sys
 import time
@@ -19,7 +19,7 @@ from tests.servers import unique
 
 
 class Nats:
-    too_large = 1024 * 1024 + 1  # max_payload of the server as it comes
+    too_large = 1024 * 1024 + 1  # just above the server's default max_payload
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -53,13 +53,13 @@ class NatsBroker:
 
 
 class TestNats(NatsBroker, PublisherConformance):
-    def test_a_batch_that_is_confirmed_is_not_kept_until_its_deadline(self, under_test: Nats) -> None:
-        to, now = under_test.new_destination().name, datetime.now(UTC)
-        messages = [Message(f"e{n}", "t", 1, None, None, "k", now, None, "c", b"1", to, None) for n in range(3)]
+    def test_publisher_releases_a_batch_as_soon_as_it_is_confirmed(self, under_test: Nats) -> None:
+        subject, now = under_test.new_destination().name, datetime.now(UTC)
+        messages = [Message(f"e{n}", "t", 1, None, None, "k", now, None, "c", b"1", subject, None) for n in range(3)]
         before = sys.getrefcount(messages[0])
 
         with closing(under_test.publisher()) as publisher:
-            assert all(isinstance(publisher.publish([one])[0], Confirmed) for one in messages)
+            assert all(isinstance(publisher.publish([message])[0], Confirmed) for message in messages)
             after = sys.getrefcount(messages[0])
 
         assert after == before

@@ -1,6 +1,6 @@
-"""The store's contract with a table prefix, on a server of each family; the outbox beside it feels nothing.
+"""Runs the store conformance suite with a table prefix, next to an unprefixed outbox that must stay unused.
 
-Every statement on MySQL is asked for by ``-m long``; its names are translated by the same code.
+The MySQL variant runs only with `-m long`, because the same code applies the prefix on every database.
 """
 
 from collections.abc import Iterator
@@ -25,26 +25,26 @@ FAMILIES = (
 
 
 @contextmanager
-def neighbour(request: pytest.FixtureRequest, factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A database with an outbox without prefix; when all is done, nobody has used that."""
+def database_with_unused_outbox(request: pytest.FixtureRequest, factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Yield the URL of a database with an unprefixed outbox, and assert afterwards that the outbox is unused."""
     if request.param == "sqlite":
-        with _untouched(f"sqlite:///{factory.mktemp('prefixed') / 'outbox.db'}") as url:
+        with _unused_outbox(f"sqlite:///{factory.mktemp('prefixed') / 'outbox.db'}") as url:
             yield url
     else:
-        with fresh_database(_need(request, request.param).url) as url, _untouched(url):
+        with fresh_database(_need(request, request.param).url) as url, _unused_outbox(url):
             yield url
 
 
 @contextmanager
-def _untouched(url: str) -> Iterator[str]:
+def _unused_outbox(url: str) -> Iterator[str]:
     engine = relay_engine(url)
     install(engine, ["outbox"])
     yield url
-    assert _traces(engine) == {}
+    assert _count_used_rows(engine) == {}
     engine.dispose()
 
 
-def _traces(engine: Engine) -> dict[str, int]:
+def _count_used_rows(engine: Engine) -> dict[str, int]:
     with engine.connect() as connection:
         counts = {table: connection.exec_driver_sql(f"SELECT COUNT(*) FROM {table}").scalar_one() for table in TABLES}
         owned = "SELECT COUNT(*) FROM outbox_partition WHERE token <> 0 OR low_watermark <> 0"
@@ -56,7 +56,7 @@ class TestPrefixedStore(StoreConformance):
     @pytest.fixture(scope="class", params=FAMILIES)
     @classmethod
     def shared(cls, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlOutbox]:
-        with neighbour(request, tmp_path_factory) as url:
+        with database_with_unused_outbox(request, tmp_path_factory) as url:
             outbox = SqlOutbox(url, table_prefix=PREFIX)
             yield outbox
             outbox.close()

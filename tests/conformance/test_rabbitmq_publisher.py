@@ -1,4 +1,4 @@
-"""The publisher's contract on RabbitMQ, with quorum queues."""
+"""Runs the publisher conformance suite against RabbitMQ with quorum queues."""
 
 import time
 
@@ -32,23 +32,23 @@ class RabbitMQ:
         return Exchange(unique("missing"), "things")
 
     def create(self, destination: Destination) -> None:
-        """An exchange and a queue of the same name."""
+        """Declare an exchange and a bound queue with the same name."""
         self.channel.exchange_declare(destination.name, "direct", durable=True)
         self.channel.queue_declare(destination.name, durable=True, arguments={"x-queue-type": "quorum"})
         self.channel.queue_bind(destination.name, destination.name, destination.routing_key)
 
     def arrived(self, destination: Destination, at_least: int) -> list[Arrived]:
         channel = self.connection.channel()
-        found: list[Arrived] = []
+        arrived: list[Arrived] = []
         deadline = time.monotonic() + 10
         for method, properties, body in channel.consume(destination.name, auto_ack=True, inactivity_timeout=0.1):
             if method is not None:
                 headers = dict(properties.headers)
-                found.append(Arrived(headers, body, headers.pop("key", None)))
-            elif len(found) >= at_least or time.monotonic() > deadline:
+                arrived.append(Arrived(headers, body, headers.pop("key", None)))
+            elif len(arrived) >= at_least or time.monotonic() > deadline:
                 break
         channel.close()
-        return found
+        return arrived
 
 
 class TestRabbitMQ(PublisherConformance):
@@ -58,7 +58,7 @@ class TestRabbitMQ(PublisherConformance):
 
 
 class TestRabbitMQ4(PublisherConformance):
-    # Bulk takes time, and is the client's affair and not the broker's.
+    # These slow tests exercise the client rather than the broker, so running them on RabbitMQ 3 is enough.
     test_messages_arrive_once_and_in_order_for_each_key = None  # type: ignore[assignment]
     test_very_large_batch_keeps_its_order = None  # type: ignore[assignment]
     test_threads_may_share_a_publisher = None  # type: ignore[assignment]

@@ -1,4 +1,4 @@
-"""The contract of a source alone, without consumer and database: memory, the embedded log, Kafka, RabbitMQ and NATS."""
+"""Runs the `Source` conformance suites against every broker, without a `Consumer` or a database."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The store's contract, in memory and on every database."""
+"""Runs the store conformance suite against the in-memory store and every database."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -21,7 +21,7 @@ from tests.sql_outbox import SqlOutbox
 
 
 class InMemory:
-    """The executable specification. Implements StoreUnderTest."""
+    """Implements `StoreUnderTest` for the in-memory store, which is the reference implementation."""
 
     capabilities = StoreCapabilities(can_fail_receipts=False)
 
@@ -46,7 +46,7 @@ class InMemory:
         return self.outbox.states()
 
     def receipts(self) -> dict[tuple[int, int], StoredReceipt]:
-        return {place: StoredReceipt(*found) for place, found in self.outbox.receipts().items()}
+        return {key: StoredReceipt(*receipt) for key, receipt in self.outbox.receipts().items()}
 
     def parked(self) -> dict[tuple[int, int], tuple[str, int, str]]:
         return self.outbox.parked()
@@ -78,12 +78,12 @@ class InMemory:
 
     @contextmanager
     def broken_receipts(self) -> Iterator[None]:
-        raise DatabaseUnavailableError("not in memory")
+        raise DatabaseUnavailableError("not supported by the in-memory store")
         yield
 
     @contextmanager
     def claiming(self, relay_id: str, numbers: Sequence[int]) -> Iterator[list[int]]:
-        raise DatabaseUnavailableError("not in memory")
+        raise DatabaseUnavailableError("not supported by the in-memory store")
         yield
 
 
@@ -109,7 +109,7 @@ class TestSqliteStore(StoreConformance):
 
 @pytest.mark.services
 class TestServerStore(StoreConformance):
-    """One database for each server, emptied before each test."""
+    """The tests share one database per server, which is emptied before each test."""
 
     @pytest.fixture(scope="class", params=DATABASES)
     @classmethod

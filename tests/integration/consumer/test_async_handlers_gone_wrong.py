@@ -1,4 +1,4 @@
-"""Async handlers that do what they should not: leave the loop, block it, cancel themselves, go on after their end."""
+"""Async handlers that exit, block the event loop, cancel a task or leave a task running."""
 
 import asyncio
 import sys
@@ -31,22 +31,22 @@ def harness(database: Engine) -> AsyncConsumerHarness:
     return AsyncConsumerHarness(InMemory(), database, consumer_async_engine(url, connections=2))
 
 
-def a_consumer(harness: AsyncConsumerHarness, drain: float = 10.0) -> Consumer:
+def make_consumer(harness: AsyncConsumerHarness, shutdown_timeout: float = 10.0) -> Consumer:
     broker = harness.under_test.broker
     return Consumer(
         "gone-wrong",
         database=harness.engine,
         broker=broker,
         sources=[harness.source],
-        settings=ConsumerSettings(shutdown_timeout=drain),
+        settings=ConsumerSettings(shutdown_timeout=shutdown_timeout),
         failures=FailurePolicy(retry=QUICK_RETRY),
     )
 
 
-def test_a_handler_that_exits_ends_the_consumer_instead_of_its_loop_alone_and_the_log_says_so(
+def test_system_exit_in_a_handler_stops_the_consumer_and_is_logged(
     harness: AsyncConsumerHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    consumer = a_consumer(harness)
+    consumer = make_consumer(harness)
 
     @consumer.on("thing.happened")
     async def handle(event: Received[Thing]) -> None:
@@ -60,30 +60,30 @@ def test_a_handler_that_exits_ends_the_consumer_instead_of_its_loop_alone_and_th
     assert "consumer gone-wrong has ended" in caplog.text
 
 
-def test_a_forgotten_task_that_exits_leaves_the_loop_to_the_others(
+def test_system_exit_in_a_background_task_does_not_stop_the_event_loop(
     harness: AsyncConsumerHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    consumer, forgotten = a_consumer(harness), list[asyncio.Future[None]]()
+    consumer, background_tasks = make_consumer(harness), list[asyncio.Future[None]]()
 
-    async def leave() -> None:
+    async def exit_process() -> None:
         sys.exit(3)
 
     @consumer.on("thing.happened")
     async def handle(event: Received[Thing], session: AsyncSession) -> None:
-        forgotten.append(asyncio.ensure_future(leave()))
+        background_tasks.append(asyncio.ensure_future(exit_process()))
         await session.execute(insert(effect).values(event_id=event.id, note=""))
 
     harness.send(harness.message(1), harness.message(2))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
     assert "SystemExit(3)" in caplog.text
-    assert all(isinstance(one.exception(), SystemExit) for one in forgotten)
+    assert all(isinstance(task.exception(), SystemExit) for task in background_tasks)
 
 
-def test_a_handler_whose_own_task_was_cancelled_has_failed_and_its_consumer_goes_on(
+def test_cancellation_inside_a_handler_fails_the_event_but_not_the_consumer(
     harness: AsyncConsumerHarness,
 ) -> None:
-    consumer = a_consumer(harness)
+    consumer = make_consumer(harness)
 
     @consumer.on("thing.happened")
     async def handle(event: Received[Thing], session: AsyncSession) -> None:
@@ -99,15 +99,15 @@ def test_a_handler_whose_own_task_was_cancelled_has_failed_and_its_consumer_goes
     assert (consumer.stats.dead, consumer.stats.applied) == (1, 1)
 
 
-def test_a_handler_that_blocks_the_loop_does_not_keep_the_consumer_long_after_its_drain(
+def test_handler_that_blocks_the_event_loop_does_not_prevent_shutdown(
     harness: AsyncConsumerHarness,
 ) -> None:
-    consumer, entered, let_go = a_consumer(harness, drain=0.2), threading.Event(), threading.Event()
+    consumer, entered, release = make_consumer(harness, shutdown_timeout=0.2), threading.Event(), threading.Event()
 
     @consumer.on("thing.happened")
     async def handle(event: Received[Thing]) -> None:
         entered.set()
-        let_go.wait(FOREVER)
+        release.wait(FOREVER)
 
     harness.send(harness.message())
     running = consumer.start()
@@ -115,12 +115,12 @@ def test_a_handler_that_blocks_the_loop_does_not_keep_the_consumer_long_after_it
     consumer.stop()
     running._thread.join(30)
     stopped_while_blocked = not running._thread.is_alive()
-    let_go.set()
+    release.set()
     assert stopped_while_blocked
 
 
-def test_a_forgotten_task_cannot_write_into_the_next_events_transaction(harness: AsyncConsumerHarness) -> None:
-    consumer, errors = a_consumer(harness), list[BaseException | None]()
+def test_background_task_cannot_write_into_the_transaction_of_the_next_event(harness: AsyncConsumerHarness) -> None:
+    consumer, errors = make_consumer(harness), list[BaseException | None]()
     first_ended, tried = asyncio.Event(), asyncio.Event()
 
     async def write_late(session: AsyncSession) -> None:
@@ -132,13 +132,13 @@ def test_a_forgotten_task_cannot_write_into_the_next_events_transaction(harness:
             errors.append(error)
         tried.set()
 
-    forgotten = list[asyncio.Future[None]]()
+    background_tasks = list[asyncio.Future[None]]()
 
     @consumer.on("thing.happened")
     async def handle(event: Received[Thing], session: AsyncSession) -> None:
         await session.execute(insert(effect).values(event_id=event.id, note=""))
         if event.payload.n == 1:
-            forgotten.append(asyncio.ensure_future(write_late(session)))
+            background_tasks.append(asyncio.ensure_future(write_late(session)))
         else:
             first_ended.set()
             await asyncio.wait_for(tried.wait(), WAIT)

@@ -1,4 +1,7 @@
-"""The consumer's database breaks: nothing is charged to the event, nothing applied twice, and it goes on by itself."""
+"""Consumers during database failures.
+
+An outage does not count as an attempt, no event is applied twice, and the consumer recovers without a restart.
+"""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -24,12 +27,12 @@ from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, c
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 
-QUICK = RetryPolicy(base=0.01, cap=0.02, max_attempts=3)
+QUICK_RETRY = RetryPolicy(base=0.01, cap=0.02, max_attempts=3)
 
 
 @dataclass
-class BehindProxy:
-    """The consumer reaches its database through a proxy, the test reaches it directly."""
+class ProxiedDatabase:
+    """A consumer's engine that connects through a fault proxy, and a harness that connects directly."""
 
     harness: ConsumerHarness
     proxy: FaultProxy
@@ -48,18 +51,18 @@ def database_name(request: pytest.FixtureRequest) -> str:
 def direct(
     request: pytest.FixtureRequest, database_name: str, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Engine]:
-    """A database with the inbox for all these tests; each has consumers of its own names."""
+    """Yield an engine without a proxy. The tests share its database and use distinct consumer names."""
     with shared_database(request, database_name, tmp_path_factory) as engine:
         yield engine
 
 
 @pytest.fixture
-def behind(direct: Engine) -> Iterator[BehindProxy]:
+def proxied(direct: Engine) -> Iterator[ProxiedDatabase]:
     with FaultProxy(direct.url.host or "", direct.url.port or 0) as proxy:
         engine = create_engine(
             direct.url.set(host="127.0.0.1", port=proxy.port), connect_args={"connect_timeout": 1}, pool_size=1
         )
-        yield BehindProxy(ConsumerHarness(InMemory(), direct), proxy, engine)
+        yield ProxiedDatabase(ConsumerHarness(InMemory(), direct), proxy, engine)
         engine.dispose()
 
 
@@ -69,102 +72,106 @@ def write_and_swallow(session: Session, event_id: str, note: str) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _no_long_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_outage_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pillarbox.brokers.retries.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31))
 
 
-def test_an_outage_between_events_is_waited_out_and_charged_to_nobody(behind: BehindProxy) -> None:
-    consumer = behind.consumer(retry=RetryPolicy(max_attempts=1))
-    behind.harness.send(behind.harness.message(1))
+def test_outage_between_events_does_not_count_as_an_attempt(proxied: ProxiedDatabase) -> None:
+    consumer = proxied.consumer(retry=RetryPolicy(max_attempts=1))
+    proxied.harness.send(proxied.harness.message(1))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied == 1)
-        behind.proxy.refuse()
-        behind.harness.send(behind.harness.message(2), behind.harness.message(3))
+        proxied.proxy.refuse()
+        proxied.harness.send(proxied.harness.message(2), proxied.harness.message(3))
         running.wait_until(lambda: consumer.stats.database_unavailable > 3)
-        behind.proxy.heal()
+        proxied.proxy.heal()
         running.wait_until(lambda: consumer.stats.acknowledged == 3)
-    assert behind.harness.notes() == ["1", "2", "3"]
+    assert proxied.harness.notes() == ["1", "2", "3"]
     assert (consumer.stats.retried, consumer.stats.dead) == (0, 0)
 
 
-def test_a_connection_that_breaks_while_a_handler_works_is_not_the_handlers_fault(behind: BehindProxy) -> None:
-    consumer = behind.harness.consumer(database=behind.engine, retry=RetryPolicy(max_attempts=1))
-    tries = list[int]()
+def test_connection_lost_during_a_handler_does_not_count_as_an_attempt(proxied: ProxiedDatabase) -> None:
+    consumer = proxied.harness.consumer(database=proxied.engine, retry=RetryPolicy(max_attempts=1))
+    attempts = list[int]()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
-        tries.append(1)
-        if len(tries) == 1:
-            behind.proxy.cut()
+        attempts.append(1)
+        if len(attempts) == 1:
+            proxied.proxy.cut()
         write_effect(session, event.id)
 
-    behind.harness.send(behind.harness.message())
+    proxied.harness.send(proxied.harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    assert (len(tries), len(behind.harness.effects()), consumer.stats.dead) == (2, 1, 0)
+    assert (len(attempts), len(proxied.harness.effects()), consumer.stats.dead) == (2, 1, 0)
     assert consumer.stats.database_unavailable >= 1
 
 
 @pytest.mark.parametrize(("mysql", "postgres"), [(1290, "25006"), (1114, "53100")], ids=["read-only", "full"])
-def test_a_server_that_stops_taking_writes_while_a_handler_works_is_not_the_handlers_fault(
-    behind: BehindProxy, mysql: int, postgres: str
+def test_server_that_rejects_writes_during_a_handler_does_not_count_as_an_attempt(
+    proxied: ProxiedDatabase, mysql: int, postgres: str
 ) -> None:
-    """The mark was written just before."""
-    consumer = behind.harness.consumer(database=behind.engine, retry=RetryPolicy(max_attempts=1))
-    refusals = {
+    """The server accepts the inbox record and rejects the handler's next statement."""
+    consumer = proxied.harness.consumer(database=proxied.engine, retry=RetryPolicy(max_attempts=1))
+    failing_statements = {
         "mysql": f"SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = {mysql}",
         "postgresql": f"DO $$ BEGIN RAISE 'refused' USING ERRCODE = '{postgres}'; END $$",
     }
-    tries = list[int]()
+    attempts = list[int]()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
-        tries.append(1)
-        if len(tries) == 1:
-            session.connection().exec_driver_sql(refusals[behind.engine.dialect.name])
+        attempts.append(1)
+        if len(attempts) == 1:
+            session.connection().exec_driver_sql(failing_statements[proxied.engine.dialect.name])
         write_effect(session, event.id)
 
-    behind.harness.send(behind.harness.message())
+    proxied.harness.send(proxied.harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    assert (len(tries), len(behind.harness.effects()), consumer.stats.dead) == (2, 1, 0)
+    assert (len(attempts), len(proxied.harness.effects()), consumer.stats.dead) == (2, 1, 0)
 
 
 @pytest.mark.parametrize("write", [write_effect, write_and_swallow])
-def test_an_event_whose_handler_loses_the_database_each_time_is_set_aside(
-    behind: BehindProxy, write: Callable[[Session, str, str], None]
+def test_event_is_dead_lettered_if_its_handler_always_loses_the_connection(
+    proxied: ProxiedDatabase, write: Callable[[Session, str, str], None]
 ) -> None:
-    """A statement larger than the server's packet ends the connection; the events behind it must not wait for ever."""
-    consumer = behind.harness.consumer(database=behind.engine)
+    """For example, a statement above the server's packet limit closes the connection every time.
+
+    Such an event must not block later events forever.
+    """
+    consumer = proxied.harness.consumer(database=proxied.engine)
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         if event.payload.n == 1:
-            behind.proxy.cut()
+            proxied.proxy.cut()
         write(session, event.id, str(event.payload.n))
 
-    behind.harness.send(behind.harness.message(1), behind.harness.message(2))
+    proxied.harness.send(proxied.harness.message(1), proxied.harness.message(2))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 2)
-    assert behind.harness.notes() == ["2"]
+    assert proxied.harness.notes() == ["2"]
     assert (consumer.stats.dead, consumer.stats.retried) == (1, 0)
-    assert consumer.stats.database_unavailable >= 9  # more where the server keeps the mark for a moment after the cut
+    # The count is higher if the server keeps the inbox record locked for a moment after the connection is cut.
+    assert consumer.stats.database_unavailable >= 9
 
 
 @pytest.mark.parametrize("write", [write_effect, write_and_swallow])
-def test_a_postgresql_connection_that_is_stuck_in_a_statement_is_not_the_handlers_fault(
+def test_postgresql_connection_stuck_in_a_statement_does_not_count_as_an_attempt(
     postgres_url: str, write: Callable[[Session, str, str], None]
 ) -> None:
     """If a connection breaks while psycopg sends a statement, libpq can go on reporting it as busy, not as closed."""
     engine = consumer_engine(postgres_url)
     install(engine, ["inbox"])
     harness = ConsumerHarness(InMemory(), engine)
-    consumer, tries = harness.consumer(retry=RetryPolicy(max_attempts=1)), list[int]()
+    consumer, attempts = harness.consumer(retry=RetryPolicy(max_attempts=1)), list[int]()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
-        tries.append(1)
-        if len(tries) == 1:
+        attempts.append(1)
+        if len(attempts) == 1:
             session.connection().connection.driver_connection.pgconn.send_query(b"SELECT 1")
         write(session, event.id, "written")
 
@@ -176,15 +183,20 @@ def test_a_postgresql_connection_that_is_stuck_in_a_statement_is_not_the_handler
 
 
 @pytest.mark.parametrize("statement", ["ROLLBACK", "SELECT nothing FROM no_such_table"])
-def test_a_transaction_that_the_server_undid_is_never_taken_for_applied(behind: BehindProxy, statement: str) -> None:
-    """MySQL undoes it at a deadlock and goes on in a new one, PostgreSQL at any error; past SQLAlchemy, too."""
-    consumer, tries = behind.harness.consumer(), list[int]()
+def test_transaction_rolled_back_by_the_server_is_never_counted_as_applied(
+    proxied: ProxiedDatabase, statement: str
+) -> None:
+    """The rollback must be detected even if the handler bypasses SQLAlchemy.
+
+    MySQL rolls back on a deadlock and continues in a new transaction. PostgreSQL aborts on any error.
+    """
+    consumer, attempts = proxied.harness.consumer(), list[int]()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         write_effect(session, event.id, "first")
-        tries.append(1)
-        if len(tries) == 1:
+        attempts.append(1)
+        if len(attempts) == 1:
             with suppress(Exception):
                 session.connection().connection.cursor().execute(statement)
             if statement == "ROLLBACK":
@@ -192,80 +204,80 @@ def test_a_transaction_that_the_server_undid_is_never_taken_for_applied(behind: 
                     session.execute(text("SELECT nothing FROM no_such_table"))
         write_effect(session, event.id, "second")
 
-    behind.harness.send(behind.harness.message())
+    proxied.harness.send(proxied.harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    assert behind.harness.notes() == ["first", "second"]
-    assert behind.harness.inbox_count(consumer) == consumer.stats.applied == 1
+    assert proxied.harness.notes() == ["first", "second"]
+    assert proxied.harness.inbox_count(consumer) == consumer.stats.applied == 1
 
 
-def test_a_commit_whose_answer_was_lost_is_found_done_by_its_mark(behind: BehindProxy) -> None:
-    consumer = behind.consumer(retry=RetryPolicy(max_attempts=1))
-    behind.harness.send(behind.harness.message())
+def test_commit_with_a_lost_reply_is_detected_through_the_inbox_record(proxied: ProxiedDatabase) -> None:
+    consumer = proxied.consumer(retry=RetryPolicy(max_attempts=1))
+    proxied.harness.send(proxied.harness.message())
 
-    def lose_it() -> bool:
-        behind.proxy.drop_responses()
-        threading.Timer(0.3, behind.proxy.heal).start()
+    def drop_commit_reply() -> bool:
+        proxied.proxy.drop_responses()
+        threading.Timer(0.3, proxied.proxy.heal).start()
         return False
 
-    with crash_at("consumer.after-handler", when=lose_it), consumer.start() as running:
+    with crash_at("consumer.after-handler", when=drop_commit_reply), consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
     assert (consumer.stats.applied, consumer.stats.duplicates, consumer.stats.database_unavailable) == (0, 1, 1)
-    assert len(behind.harness.effects()) == 1
+    assert len(proxied.harness.effects()) == 1
 
 
-def test_a_stop_during_an_outage_is_prompt_and_acknowledges_nothing(behind: BehindProxy) -> None:
-    consumer = behind.consumer()
+def test_a_stop_during_an_outage_is_prompt_and_acknowledges_nothing(proxied: ProxiedDatabase) -> None:
+    consumer = proxied.consumer()
     with consumer.start() as running:
-        behind.proxy.refuse()
-        behind.harness.send(behind.harness.message())
+        proxied.proxy.refuse()
+        proxied.harness.send(proxied.harness.message())
         running.wait_until(lambda: consumer.stats.database_unavailable > 0)
     assert consumer.stats.acknowledged == 0
-    assert behind.harness.under_test.unacknowledged(behind.harness.source, consumer.name) == 1
+    assert proxied.harness.under_test.unacknowledged(proxied.harness.source, consumer.name) == 1
 
 
-def test_two_copies_of_one_event_never_run_their_handlers_at_the_same_time(behind: BehindProxy) -> None:
-    """C030: the mark is taken before the handler, so the second copy waits for the first, and then skips."""
-    first, second = (behind.harness.consumer("same") for _ in range(2))
-    mails, entered, both_in = list[str](), threading.Event(), threading.Barrier(2)
+def test_two_copies_of_one_event_never_run_their_handlers_at_the_same_time(proxied: ProxiedDatabase) -> None:
+    """The inbox record is inserted before the handler runs, so the duplicate waits for it and is then skipped."""
+    first, second = (proxied.harness.consumer("same") for _ in range(2))
+    mails, entered, both_entered = list[str](), threading.Event(), threading.Barrier(2)
 
     def mail(event: Received[Thing], session: Session) -> None:
         entered.set()
         mails.append(event.id)
         with pytest.raises(threading.BrokenBarrierError):
-            both_in.wait(0.5)  # the other copy does not come in while this one is here
+            both_entered.wait(0.5)  # times out, because the duplicate's handler does not start
         write_effect(session, event.id)
 
     for consumer in (first, second):
         consumer.on("thing.happened")(mail)
-    message = behind.harness.message()
+    message = proxied.harness.message()
     with first.start() as running, second.start():
-        behind.harness.send(message, message)
+        proxied.harness.send(message, message)
         running.wait_until(lambda: first.stats.acknowledged + second.stats.acknowledged == 2)
-    assert mails == behind.harness.effects() == [message.event_id]
+    assert mails == proxied.harness.effects() == [message.event_id]
     assert first.stats.duplicates + second.stats.duplicates == 1
 
 
-def test_a_duplicate_leaves_the_connection_usable(behind: BehindProxy) -> None:
-    """C031: on PostgreSQL a violated key would abort the transaction, and whatever follows in it."""
-    consumer = behind.consumer(retry=RetryPolicy(max_attempts=1))
-    message = behind.harness.message(1)
-    behind.harness.send(message, message, behind.harness.message(2))
+def test_a_duplicate_leaves_the_connection_usable(proxied: ProxiedDatabase) -> None:
+    """On PostgreSQL, a unique violation would abort the transaction and fail its later statements."""
+    consumer = proxied.consumer(retry=RetryPolicy(max_attempts=1))
+    message = proxied.harness.message(1)
+    proxied.harness.send(message, message, proxied.harness.message(2))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 3)
-    assert behind.harness.notes() == ["1", "2"]
+    assert proxied.harness.notes() == ["1", "2"]
     assert (consumer.stats.database_unavailable, consumer.stats.dead) == (0, 0)
 
 
 @pytest.mark.matrix("each_case_and_database")
-def test_a_deadlock_is_tried_again(behind: BehindProxy) -> None:
-    """The victim of a deadlock is rolled back by the server; the next attempt goes through."""
-    harness = behind.harness
-    one, other = harness.message(1), harness.message(2)
+def test_deadlock_is_retried(proxied: ProxiedDatabase) -> None:
+    """The server rolls back the deadlock victim, and its next attempt succeeds."""
+    harness = proxied.harness
+    message, other = harness.message(1), harness.message(2)
     with harness.database.begin() as connection:
-        write_effect_row(connection, "row-a")
-        write_effect_row(connection, "row-b")
-    consumers, meet = [harness.consumer("a"), harness.consumer("b")], threading.Barrier(2)
+        insert_effect_row(connection, "row-a")
+        insert_effect_row(connection, "row-b")
+    consumers, barrier = [harness.consumer("a"), harness.consumer("b")], threading.Barrier(2)
     first_try = {"a": True, "b": True}
 
     def update_both(name: str, order: tuple[str, str]) -> Any:
@@ -275,7 +287,7 @@ def test_a_deadlock_is_tried_again(behind: BehindProxy) -> None:
             )
             if first_try[name]:
                 first_try[name] = False
-                meet.wait(10)
+                barrier.wait(10)
             session.connection().exec_driver_sql(
                 f"UPDATE conformance_effect SET note = '{name}' WHERE event_id = '{order[1]}'"
             )
@@ -285,20 +297,20 @@ def test_a_deadlock_is_tried_again(behind: BehindProxy) -> None:
     consumers[0].on("thing.happened")(update_both("a", ("row-a", "row-b")))
     consumers[1].on("thing.happened")(update_both("b", ("row-b", "row-a")))
     with consumers[0].start() as running, consumers[1].start():
-        harness.send(one, other._replace(event_id=one.event_id))
-        running.wait_until(lambda: sum(c.stats.applied for c in consumers) >= 2, 20)
-    assert sum(c.stats.retried for c in consumers) >= 1
-    assert sum(c.stats.dead for c in consumers) == 0
+        harness.send(message, other._replace(event_id=message.event_id))
+        running.wait_until(lambda: sum(consumer.stats.applied for consumer in consumers) >= 2, 20)
+    assert sum(consumer.stats.retried for consumer in consumers) >= 1
+    assert sum(consumer.stats.dead for consumer in consumers) == 0
 
 
-def write_effect_row(connection: Any, name: str) -> None:
+def insert_effect_row(connection: Any, name: str) -> None:
     connection.exec_driver_sql(f"INSERT INTO conformance_effect (event_id, note) VALUES ('{name}', '')")
 
 
-# At the start ---------------------------------------------------------------------------------------------------------
+# Startup and transaction control
 
 
-def consumer_at(database: Engine | str) -> Consumer:
+def make_consumer(database: Engine | str) -> Consumer:
     broker = MemoryBroker()
     broker.declare("things")
     consumer = Consumer("x", database=database, broker=broker, sources=["things"])
@@ -306,31 +318,31 @@ def consumer_at(database: Engine | str) -> Consumer:
     return consumer
 
 
-def test_a_database_without_the_inbox_is_named_with_its_fix(database_url: str) -> None:
+def test_missing_inbox_table_is_reported_with_the_command_that_creates_it(database_url: str) -> None:
     with pytest.raises(TablesMissingError, match=r"PB-006.*init --part inbox"):
-        consumer_at(database_url).start()
+        make_consumer(database_url).start()
 
 
-def test_a_database_that_is_away_at_the_start_is_a_clear_error(direct: Engine) -> None:
+def test_unavailable_database_is_reported_at_startup(direct: Engine) -> None:
     with pytest.raises(DatabaseUnavailableError, match="PB-004"):
-        consumer_at(direct.url.set(port=1).render_as_string(hide_password=False)).start()
+        make_consumer(direct.url.set(port=1).render_as_string(hide_password=False)).start()
 
 
-def test_a_wrong_password_is_a_clear_error(mysql_url: str) -> None:
+def test_wrong_password_is_reported_without_revealing_it(mysql_url: str) -> None:
     with pytest.raises(AccessDeniedError, match="PB-008") as caught:
-        consumer_at(make_url(mysql_url).set(password="s3cr3t-wrong").render_as_string(hide_password=False)).start()
+        make_consumer(make_url(mysql_url).set(password="s3cr3t-wrong").render_as_string(hide_password=False)).start()
     assert "s3cr3t" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
     "statement", ["COMMIT", "CREATE TABLE conformance_effect (id INTEGER)", "the driver's rollback"]
 )
-def test_a_handler_that_would_end_the_transaction_takes_no_neighbour_of_its_batch_along(
+def test_handler_that_ends_the_transaction_does_not_affect_the_rest_of_its_batch(
     direct: Engine, statement: str
 ) -> None:
     """DDL commits implicitly on MySQL, even when it fails."""
     harness = ConsumerHarness(InMemory(), direct)
-    consumer = harness.consumer(batch=3, retry=QUICK)
+    consumer = harness.consumer(batch=3, retry=QUICK_RETRY)
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -350,8 +362,8 @@ def test_a_handler_that_would_end_the_transaction_takes_no_neighbour_of_its_batc
     )
 
 
-def test_a_commit_that_could_not_be_refused_is_noticed(direct: Engine) -> None:
-    """The event is set aside at once, and its mark does not stay behind."""
+def test_commit_that_cannot_be_intercepted_is_detected(direct: Engine) -> None:
+    """The event is dead-lettered without retries, and its inbox record is removed."""
     harness = ConsumerHarness(InMemory(), direct)
     consumer = harness.consumer()
 
@@ -370,7 +382,7 @@ def test_a_commit_that_could_not_be_refused_is_noticed(direct: Engine) -> None:
     assert (dead.headers["deadLetterAttempts"], harness.notes(), harness.inbox_count(consumer)) == ("1", ["before"], 0)
 
 
-def test_an_engine_in_autocommit_is_used_in_transactions_or_refused(direct: Engine, sqlite_url: str) -> None:
+def test_autocommit_engine_is_used_transactionally_or_rejected(direct: Engine, sqlite_url: str) -> None:
     engine = create_engine(direct.url, isolation_level="AUTOCOMMIT")
     harness = ConsumerHarness(InMemory(), engine)
     consumer = harness.consumer()
@@ -378,7 +390,7 @@ def test_an_engine_in_autocommit_is_used_in_transactions_or_refused(direct: Engi
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         write_effect(session, event.id)
-        raise ValueError("nothing of this may stay")
+        raise ValueError("the effect must be rolled back")
 
     harness.send(harness.message())
     with consumer.start() as running:
@@ -388,7 +400,7 @@ def test_an_engine_in_autocommit_is_used_in_transactions_or_refused(direct: Engi
     sqlite = create_engine(sqlite_url, isolation_level="AUTOCOMMIT")
     install(consumer_engine(sqlite_url), ["inbox"])
     with pytest.raises(InvalidConsumerError, match="AUTOCOMMIT"):
-        consumer_at(sqlite).run()
+        make_consumer(sqlite).run()
     sqlite.dispose()
 
 
@@ -396,17 +408,17 @@ def _ignore(event: Received[Thing]) -> None: ...
 
 
 @pytest.mark.parametrize("batch", [1, 8])
-def test_a_copy_of_an_event_in_a_frozen_process_holds_up_no_other_event(
-    behind: BehindProxy, direct: Engine, batch: int, caplog: pytest.LogCaptureFixture
+def test_event_locked_by_a_frozen_process_blocks_no_other_event(
+    proxied: ProxiedDatabase, direct: Engine, batch: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Its transaction keeps the mark; the one worker of the healthy consumer does not wait for it."""
+    """The frozen transaction locks an inbox record. The healthy consumer's only worker must not wait for it."""
     if batch > 1 and direct.dialect.name == "mysql":
-        pytest.skip("a batch waits there for as long as innodb_lock_wait_timeout says")
-    consumer = behind.harness.recording_consumer(workers=1, batch=batch)
-    messages = [behind.harness.message(n, key=str(n)) for n in range(1, 9)]
+        pytest.skip("on MySQL, a batch waits until innodb_lock_wait_timeout expires")
+    consumer = proxied.harness.recording_consumer(workers=1, batch=batch)
+    messages = [proxied.harness.message(n, key=str(n)) for n in range(1, 9)]
     with direct.connect() as frozen:
         insert_record(frozen, consumer.name, messages[2].event_id)
-        behind.harness.send(*messages)
+        proxied.harness.send(*messages)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.applied == 7)
             running.wait_until(lambda: "is delayed because its inbox record is locked by" in caplog.text)
@@ -416,7 +428,7 @@ def test_a_copy_of_an_event_in_a_frozen_process_holds_up_no_other_event(
 
 
 def test_the_server_ends_the_transaction_of_a_frozen_consumer(direct: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And a consumer that had nothing to do for as long goes on without an error."""
+    """The same timeout must not cause an error on a connection that was idle outside a transaction."""
     monkeypatch.setattr(inbox_connection, "IDLE_TIMEOUT_SECONDS", 2.0)
     harness = ConsumerHarness(InMemory(), direct)
     consumer, message = harness.recording_consumer(), harness.message()

@@ -1,4 +1,4 @@
-"""Effects in the handlers of a real consumer: what each of their errors means for the event by default."""
+"""External effects in a running consumer: what happens to the event by default after each kind of effect error."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ HEADERS = {"id": "e-1", "eventType": "order.placed", "occurredAt": "2026-01-01T0
 
 
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
-def test_an_effect_in_doubt_is_a_dead_letter_and_its_replay_goes_on_with_the_verdict(database_url: str) -> None:
+def test_effect_in_doubt_is_dead_lettered_and_its_replay_uses_the_recorded_resolution(database_url: str) -> None:
     engine, broker, called = consumer_engine(database_url), MemoryBroker(), list[str]()
     install(engine, ["inbox"])
     with engine.begin() as connection:
@@ -45,10 +45,10 @@ def test_an_effect_in_doubt_is_a_dead_letter_and_its_replay_goes_on_with_the_ver
         running.wait_until(lambda: consumer.stats.dead == 1, WAIT)
         (letter,) = broker.records("orders.billing.dead")
         assert "PB-044" in letter.headers["deadLetterReason"]
-        assert letter.headers["deadLetterAttempts"] == "2", "the unanswered call, and the one not made"
+        assert letter.headers["deadLetterAttempts"] == "2", "one call that timed out, and one attempt that made no call"
         key = idempotency_key("billing", "e-1", "charge")
         with engine.begin() as connection:
-            resolve(connection, key, Decision("done", "anna", "found it at the provider's", '{"id": 7}'))
+            resolve(connection, key, Decision("done", "anna", "the provider has the charge", '{"id": 7}'))
         broker.publish("orders", letter.body, HEADERS)
         running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
     assert called == [key]
@@ -58,7 +58,7 @@ def test_an_effect_in_doubt_is_a_dead_letter_and_its_replay_goes_on_with_the_ver
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
-def test_what_was_refused_for_good_is_a_dead_letter_at_once(database_url: str) -> None:
+def test_refused_effect_is_dead_lettered_without_retries(database_url: str) -> None:
     engine, broker = consumer_engine(database_url), MemoryBroker()
     install(engine, ["inbox"])
     effects = Effects("billing", engine)
@@ -81,16 +81,16 @@ def test_what_was_refused_for_good_is_a_dead_letter_at_once(database_url: str) -
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
-def test_a_lookup_that_finds_nothing_is_waited_for_and_not_given_up(database_url: str) -> None:
-    """One attempt is allowed after the first: it comes when "nothing there" counts, and calls."""
+def test_retry_waits_until_an_empty_lookup_is_conclusive(database_url: str) -> None:
+    """The last attempt is delayed until an empty lookup means "not done". It then calls the provider again."""
     engine, broker, called = consumer_engine(database_url), MemoryBroker(), list[float]()
     install(engine, ["inbox"])
     effects = Effects("billing", engine)
-    thrice = RetryPolicy(base=0.01, cap=0.01, max_attempts=3)
+    retry = RetryPolicy(base=0.01, cap=0.01, max_attempts=3)
     consumer = Consumer(
-        "billing", database=engine, broker=broker, sources=["orders"], failures=FailurePolicy(retry=thrice)
+        "billing", database=engine, broker=broker, sources=["orders"], failures=FailurePolicy(retry=retry)
     )
-    asked: list[float] = []
+    lookups: list[float] = []
 
     def charge(_: str) -> object:
         called.append(time.monotonic())
@@ -99,7 +99,7 @@ def test_a_lookup_that_finds_nothing_is_waited_for_and_not_given_up(database_url
         return {"id": 7}
 
     def find(_: str) -> object:
-        asked.append(time.monotonic())
+        lookups.append(time.monotonic())
         return None
 
     @consumer.on("order.placed")
@@ -109,11 +109,11 @@ def test_a_lookup_that_finds_nothing_is_waited_for_and_not_given_up(database_url
     broker.publish("orders", b"{}", HEADERS)
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
-    assert len(asked) == 2, "right after the first call, and when its answer counts"
+    assert len(lookups) == 2, "one lookup right after the first call, and one after the wait"
     assert called[1] - called[0] >= 1.5
     assert consumer.stats.dead == 0
     engine.dispose()
 
 
-def test_what_will_be_known_is_in_doubt_too_for_those_who_catch_it() -> None:
+def test_pending_error_is_a_subclass_of_in_doubt_error() -> None:
     assert issubclass(EffectPendingError, EffectInDoubtError)

@@ -1,4 +1,4 @@
-"""Members of one group on the embedded log."""
+"""Consumer groups with several members on the embedded log."""
 
 import threading
 import time
@@ -59,8 +59,8 @@ def test_a_handler_may_take_longer_than_the_lease(harness: ConsumerHarness) -> N
     assert (second.stats.received, first.stats.revoked) == (0, 0)
 
 
-def test_a_file_that_cannot_be_used_is_named_at_the_start(tmp_path: Path) -> None:
-    (tmp_path / "text").write_text("this is no log, and long enough to be looked at as a file header " * 20)
+def test_unusable_log_file_is_reported_at_startup(tmp_path: Path) -> None:
+    (tmp_path / "text").write_text("this is not a log, but it is long enough to be read as a header " * 20)
     for url in (f"embedded://{tmp_path / 'text'}", f"embedded://{tmp_path}", "embedded:///no/such/folder/x.log"):
         source = EmbeddedSource(url, "c", ["orders"])
         with pytest.raises((InvalidUrlError, AccessDeniedError, BrokerUnavailableError), match=r"PB-00\d"):

@@ -44,7 +44,7 @@ def cloudevent(source: bytes, event_id: bytes) -> Headers:
     return {b"ce_specversion": b"1.0", b"ce_type": b"thing.happened", b"ce_time": TIME, **identity}
 
 
-def sized(kind: bytes, content: bytes) -> bytes:
+def length_prefixed(kind: bytes, content: bytes) -> bytes:
     return kind + struct.pack(">I", len(content)) + content
 
 
@@ -57,7 +57,7 @@ class RawProperties(pika.BasicProperties):  # type: ignore[misc]
 
     def __init__(self, fields: Headers, flags: int = 0) -> None:
         super().__init__()
-        self.wire = struct.pack(">H", self.FLAG_HEADERS | flags) + sized(b"", amqp_table(fields))
+        self.wire = struct.pack(">H", self.FLAG_HEADERS | flags) + length_prefixed(b"", amqp_table(fields))
 
     def encode(self) -> list[bytes]:
         return [self.wire]
@@ -66,11 +66,11 @@ class RawProperties(pika.BasicProperties):  # type: ignore[misc]
 class RawRabbit(Rabbit):
     def send_with_headers(self, source: str, messages: list[tuple[Headers, bytes]]) -> None:
         for headers, body in messages:
-            fields = {name: sized(b"S", value) for name, value in headers.items()}
+            fields = {name: length_prefixed(b"S", value) for name, value in headers.items()}
             self.channel.basic_publish("", source, body, RawProperties(fields))
 
     def has_header(self, dead: DeadLetterMessage, name: bytes, value: bytes) -> bool:
-        return amqp_table({name: sized(b"S", value)}) in b"".join(dead.handle[1].encode())
+        return amqp_table({name: length_prefixed(b"S", value)}) in b"".join(dead.handle[1].encode())
 
 
 class RawKafka(Kafka):
@@ -121,7 +121,7 @@ def broker(request: pytest.FixtureRequest) -> Iterator[Any]:
 
 @pytest.fixture(scope="module")
 def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
-    """MySQL, because its comparison of text is the least exact."""
+    """Use MySQL, because its text comparison is the least exact."""
     with shared_database(request, "mysql", tmp_path_factory) as engine:
         yield engine
 
@@ -155,7 +155,7 @@ def random_headers(rng: random.Random, broker: Any) -> Headers:
 
 @pytest.mark.parametrize(("seed", "count"), [(1, 40), pytest.param(2, 600, marks=pytest.mark.long)])
 def test_random_headers_reach_the_dead_letters_unchanged(broker: Any, database: Engine, seed: int, count: int) -> None:
-    """The second message forges the note that marks the first dead letter as replayed."""
+    """The second message forges the header that marks the first dead letter as replayed."""
     rng = random.Random(seed)
     sent = {f"e-{n}": event(b"e-%d" % n) | random_headers(rng, broker) for n in range(count)}
     sent["e-1"][b"deadLetterReplayed"] = b"0/0"
@@ -167,10 +167,12 @@ def test_random_headers_reach_the_dead_letters_unchanged(broker: Any, database: 
     with consumer.start() as running:
         running.wait_until(lambda: (consumer.stats.applied, consumer.stats.dead) == (1, count), 4 * WAIT)
     with open_dead_letters(broker.broker, consumer.name, harness.source) as queue:
-        dead = {message.event_id: message for message in queue.messages()}
-    assert dead.keys() == sent.keys()
+        dead_letters = {message.event_id: message for message in queue.messages()}
+    assert dead_letters.keys() == sent.keys()
     for event_id, headers in sent.items():
-        assert [name for name, value in headers.items() if not broker.has_header(dead[event_id], name, value)] == []
+        assert [
+            name for name, value in headers.items() if not broker.has_header(dead_letters[event_id], name, value)
+        ] == []
 
 
 @pytest.mark.parametrize("broker", ["nats"], indirect=True)
@@ -220,27 +222,29 @@ def random_amqp_value(rng: random.Random, depth: int = 0) -> bytes:
     if kind in b"fd":
         return kind + struct.pack(f">{kind.decode()}", rng.uniform(-1, 1) * 10 ** rng.randrange(35))
     if kind in b"Sx":
-        return sized(kind, rng.randbytes(rng.randrange(8)))
+        return length_prefixed(kind, rng.randbytes(rng.randrange(8)))
     items = [random_amqp_value(rng, depth + 1) for _ in range(rng.randrange(4))]
-    return sized(kind, b"".join(items) if kind == b"A" else amqp_table({rng.randbytes(3): item for item in items}))
+    return length_prefixed(
+        kind, b"".join(items) if kind == b"A" else amqp_table({rng.randbytes(3): item for item in items})
+    )
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "rabbitmq4"], indirect=True)
 def test_amqp_values_of_every_type_survive_retry_dead_letter_and_replay(broker: RawRabbit) -> None:
     harness, rng, nested = SourceHarness(broker), random.Random(1), b"V"
     for _ in range(1_200):
-        nested = sized(b"A", nested)
+        nested = length_prefixed(b"A", nested)
     # RabbitMQ drops a message on its way into a queue that x-death already names.
-    death = {
-        b"queue": sized(b"S", f"{harness.source}.{harness.consumer}.retry".encode()),
-        b"reason": sized(b"S", b"expired"),
+    x_death = {
+        b"queue": length_prefixed(b"S", f"{harness.source}.{harness.consumer}.retry".encode()),
+        b"reason": length_prefixed(b"S", b"expired"),
     }
-    death |= {b"count": b"l" + struct.pack(">q", 1)}
+    x_death |= {b"count": b"l" + struct.pack(">q", 1)}
     tables = [
         {b"sent": b"T" + struct.pack(">Q", 1_772_000_000_000)},
         {b"sent": nested},
         {b"large": b"d" + struct.pack(">d", 1e30), b"fraction": b"d" + struct.pack(">d", 3.75)},
-        {b"x-death": sized(b"A", sized(b"F", amqp_table(death)))},
+        {b"x-death": length_prefixed(b"A", length_prefixed(b"F", amqp_table(x_death)))},
         {b"h%d" % n: random_amqp_value(rng) for n in range(300)},
     ]
     for number, table in enumerate(tables):

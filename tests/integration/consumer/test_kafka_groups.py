@@ -1,4 +1,4 @@
-"""Kafka groups: members come, go and are slow, and every event is applied once, in the order of its key."""
+"""Kafka consumer groups with joining, leaving and slow members: each event is applied once and in key order."""
 
 import time
 from collections import defaultdict
@@ -38,7 +38,7 @@ def harness(
     engine.dispose()
 
 
-def things_in_order(consumer: Consumer, seen: dict[str | None, list[int]], pause: float = 0.0) -> None:
+def add_recording_handler(consumer: Consumer, seen: dict[str | None, list[int]], pause: float = 0.0) -> None:
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         time.sleep(pause)
@@ -46,7 +46,7 @@ def things_in_order(consumer: Consumer, seen: dict[str | None, list[int]], pause
         seen[event.key].append(event.payload.n)
 
 
-def test_a_second_member_takes_over_partitions_and_nothing_is_lost_doubled_or_reordered(
+def test_rebalance_to_a_second_member_loses_duplicates_and_reorders_nothing(
     harness: ConsumerHarness,
 ) -> None:
     seen: dict[str | None, list[int]] = defaultdict(list)
@@ -55,7 +55,7 @@ def test_a_second_member_takes_over_partitions_and_nothing_is_lost_doubled_or_re
         harness.consumer("shared", broker_options=QUICK_GROUP),
     )
     for consumer in (first, second):
-        things_in_order(consumer, seen, pause=0.002)
+        add_recording_handler(consumer, seen, pause=0.002)
     numbers = count()
 
     def send(number: int) -> None:
@@ -70,28 +70,29 @@ def test_a_second_member_takes_over_partitions_and_nothing_is_lost_doubled_or_re
             running.wait_until(lambda: len(harness.effects()) == sent, 40)
     harness.assert_all_acknowledged(first)
     assert sorted(map(int, harness.notes())) == list(range(sent))
-    for ran in seen.values():
-        firsts = list(dict.fromkeys(ran))
-        assert firsts == sorted(firsts)
+    for numbers_of_key in seen.values():
+        first_attempts = list(dict.fromkeys(numbers_of_key))
+        assert first_attempts == sorted(first_attempts)
 
 
-def test_waiting_for_a_retry_keeps_the_partitions_and_a_handler_that_is_too_slow_loses_them(
+def test_retry_wait_keeps_the_partitions_but_a_slow_handler_loses_them(
     harness: ConsumerHarness,
 ) -> None:
-    """Both beyond max.poll.interval.ms: a waiting member polls paused partitions, a working one cannot.
+    """Both consumers exceed max.poll.interval.ms.
 
-    What the slow one did stands, and is recognised when it comes again.
+    A member that waits for a retry keeps polling its paused partitions, but a member that runs a handler cannot. The
+    slow handler's transaction still commits, so the redelivered event is detected as a duplicate.
     """
     waiting = harness.consumer(broker_options=QUICK_GROUP, retry=RetryPolicy(base=7.5, cap=7.5, jitter=False))
     slow = harness.consumer(broker_options=QUICK_GROUP)
-    tries, runs = list[float](), list[int]()
+    attempt_times, runs = list[float](), list[int]()
 
     @waiting.on("thing.happened")
     def fails_once(event: Received[Thing], session: Session) -> None:
-        tries.append(time.monotonic())
+        attempt_times.append(time.monotonic())
         write_effect(session, event.id, "waiting")
-        if len(tries) == 1:
-            raise ConnectionError("away for a while")
+        if len(attempt_times) == 1:
+            raise ConnectionError("temporarily unavailable")
 
     @slow.on("thing.happened")
     def sleeps_once(event: Received[Thing], session: Session) -> None:
@@ -103,7 +104,7 @@ def test_waiting_for_a_retry_keeps_the_partitions_and_a_handler_that_is_too_slow
     harness.send(harness.message(1), harness.message(2))
     with waiting.start() as running, slow.start():
         running.wait_until(lambda: waiting.stats.acknowledged == 2 and slow.stats.duplicates >= 1, 40)
-    assert tries[1] - tries[0] >= 7.5
+    assert attempt_times[1] - attempt_times[0] >= 7.5
     assert (waiting.stats.revoked, waiting.stats.received, waiting.stats.duplicates) == (0, 2, 0)
     assert runs == [1, 2]
     assert sorted(harness.notes()) == ["slow", "slow", "waiting", "waiting"]
@@ -111,7 +112,7 @@ def test_waiting_for_a_retry_keeps_the_partitions_and_a_handler_that_is_too_slow
     harness.assert_all_acknowledged(slow)
 
 
-def test_foreign_bytes_in_keys_and_headers_reach_the_dead_letter_topic_as_they_were(
+def test_binary_keys_and_headers_reach_the_dead_letter_topic_unchanged(
     harness: ConsumerHarness, kafka_url: str
 ) -> None:
     producer = Producer({"bootstrap.servers": bootstrap_of(kafka_url)})
@@ -129,7 +130,7 @@ def test_foreign_bytes_in_keys_and_headers_reach_the_dead_letter_topic_as_they_w
     client.close()
 
 
-def test_a_cluster_that_is_away_at_the_start_is_a_clear_error(sqlite_url: str) -> None:
+def test_unavailable_cluster_is_reported_at_startup(sqlite_url: str) -> None:
     engine = consumer_engine(sqlite_url)
     install(engine, ["inbox"])
     consumer = Consumer(
@@ -141,7 +142,7 @@ def test_a_cluster_that_is_away_at_the_start_is_a_clear_error(sqlite_url: str) -
     engine.dispose()
 
 
-def test_settings_that_would_break_the_promise_are_refused() -> None:
+def test_unsafe_and_unknown_client_settings_are_rejected() -> None:
     for name in ("group.id", "enable.auto.commit"):
         with pytest.raises(InvalidUrlError, match=name):
             KafkaSource(f"kafka://nowhere?{name}=x", "c", ["orders"])
@@ -151,7 +152,7 @@ def test_settings_that_would_break_the_promise_are_refused() -> None:
     source.close()
 
 
-def test_a_dead_letter_topic_with_too_long_a_name_is_refused(harness: ConsumerHarness, kafka_url: str) -> None:
+def test_overlong_dead_letter_topic_name_is_rejected(harness: ConsumerHarness, kafka_url: str) -> None:
     source = KafkaSource(kafka_url, "c" * 240, [harness.source])
     with pytest.raises(InvalidConsumerError, match="Shorten"):
         source.open()

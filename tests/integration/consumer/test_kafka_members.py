@@ -1,4 +1,4 @@
-"""Members of a Kafka group come, go, die and are cut off while messages are in their hands."""
+"""Kafka group members that join, leave, crash or lose their connection while they have unacknowledged messages."""
 
 import logging
 import subprocess
@@ -20,12 +20,12 @@ from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
 from tests.kafka_broker import KafkaBroker
 
-QUICK = {"session.timeout.ms": 6000, "heartbeat.interval.ms": 300}
+QUICK_SESSION = {"session.timeout.ms": 6000, "heartbeat.interval.ms": 300}
 PARTITIONS = 6
 
 
 class Group:
-    """A topic with six partitions on a broker of the tests' own, and members of one consumer."""
+    """A consumer group and its six-partition topic, on a dedicated broker."""
 
     def __init__(self, broker: KafkaBroker) -> None:
         self.broker = broker
@@ -41,7 +41,7 @@ class Group:
 
     @contextmanager
     def member(self, **options: Any) -> Iterator[KafkaSource]:
-        source = KafkaSource(self.broker.url, self.name, [self.topic], **({"config": QUICK} | options))
+        source = KafkaSource(self.broker.url, self.name, [self.topic], **({"config": QUICK_SESSION} | options))
         source.open()
         try:
             yield source
@@ -50,9 +50,9 @@ class Group:
 
     def committed(self) -> dict[int, int]:
         client = Client({"bootstrap.servers": self.broker.direct, "group.id": self.name})
-        places = client.committed([TopicPartition(self.topic, n) for n in range(PARTITIONS)], timeout=10)
+        offsets = client.committed([TopicPartition(self.topic, n) for n in range(PARTITIONS)], timeout=10)
         client.close()
-        return {place.partition: max(0, place.offset) for place in places}
+        return {entry.partition: max(0, entry.offset) for entry in offsets}
 
 
 @pytest.fixture
@@ -63,55 +63,55 @@ def group(lone_kafka: KafkaBroker) -> Group:
 def fetch(
     members: list[KafkaSource], until: Callable[[list[list[IncomingMessage]]], bool]
 ) -> list[list[IncomingMessage]]:
-    """Poll all of them in turn until what each has got is enough."""
-    got: list[list[IncomingMessage]] = [[] for _ in members]
+    """Poll the members in turn until `until` accepts the messages received by each, and return those messages."""
+    received: list[list[IncomingMessage]] = [[] for _ in members]
     deadline = time.monotonic() + 40
-    while not until(got):
-        assert time.monotonic() < deadline, [len(one) for one in got]
-        for member, mine in zip(members, got, strict=True):
-            mine += member.poll(0.05, 100)
-    return got
+    while not until(received):
+        assert time.monotonic() < deadline, [len(messages) for messages in received]
+        for member, messages in zip(members, received, strict=True):
+            messages += member.poll(0.05, 100)
+    return received
 
 
-def places(messages: list[IncomingMessage]) -> set[tuple[int, int]]:
-    found = set()
+def positions(messages: list[IncomingMessage]) -> set[tuple[int, int]]:
+    result = set()
     for message in messages:
         partition, offset = message.position.original.split("/")  # type: ignore[attr-defined]
-        found.add((int(partition), int(offset)))
-    return found
+        result.add((int(partition), int(offset)))
+    return result
 
 
-def test_what_was_handled_after_its_partition_was_revoked_is_not_committed_and_comes_again_there(group: Group) -> None:
-    """Cooperative: the partitions that stay are never taken away, and what is in hand of them stays valid."""
+def test_message_handled_after_its_partition_was_revoked_is_redelivered_to_the_new_owner(group: Group) -> None:
+    """In a cooperative rebalance, the remaining partitions are never revoked, and their messages stay valid."""
     group.send(4)
     with group.member() as old:
-        (in_hand,) = fetch([old], lambda got: len(got[0]) == 24)
+        (unacknowledged,) = fetch([old], lambda received: len(received[0]) == 24)
         with group.member() as new:
-            moved = fetch([old, new], lambda got: bool(got[1]))[1]
-            kept = [one for one in in_hand if old.owns(one)]
-            gone = [one for one in in_hand if not old.owns(one)]
+            moved = fetch([old, new], lambda received: bool(received[1]))[1]
+            kept = [message for message in unacknowledged if old.owns(message)]
+            revoked = [message for message in unacknowledged if not old.owns(message)]
             assert 0 < len(kept) < 24
-            old.acknowledge(in_hand)  # all of them were handled, some too late
-            moved += fetch([old, new], lambda got: places(moved + got[1]) >= places(gone))[1]
-            assert places(moved) == places(gone)
-            assert not places(moved) & places(kept)
+            old.acknowledge(unacknowledged)  # includes messages of the revoked partitions
+            moved += fetch([old, new], lambda received: positions(moved + received[1]) >= positions(revoked))[1]
+            assert positions(moved) == positions(revoked)
+            assert not positions(moved) & positions(kept)
             new.acknowledge(moved)
     assert group.committed() == dict.fromkeys(range(PARTITIONS), 4)
 
 
 @pytest.mark.long
-def test_members_that_come_and_go_lose_nothing_and_what_is_finished_is_not_given_twice(group: Group) -> None:
-    """Three members, one after the other, each finishing at once what it gets."""
+def test_joining_and_leaving_members_lose_nothing_and_cause_few_duplicates(group: Group) -> None:
+    """Three members join one after another. Each acknowledges its messages immediately."""
     seen: list[tuple[int, int]] = []
 
     def work(members: list[KafkaSource], rounds: int) -> None:
         for _ in range(rounds):
             group.send(1)
             for member in members:
-                for one in member.poll(0.1, 50):
-                    if member.owns(one):
-                        seen.extend(places([one]))
-                        member.acknowledge([one])
+                for message in member.poll(0.1, 50):
+                    if member.owns(message):
+                        seen.extend(positions([message]))
+                        member.acknowledge([message])
 
     with group.member() as first:
         work([first], 10)
@@ -123,25 +123,25 @@ def test_members_that_come_and_go_lose_nothing_and_what_is_finished_is_not_given
         deadline = time.monotonic() + 30
         while len(set(seen)) < 50 * PARTITIONS and time.monotonic() < deadline:
             work([first], 0)
-            for one in first.poll(0.1, 50):
-                seen.extend(places([one]))
-                first.acknowledge([one])
+            for message in first.poll(0.1, 50):
+                seen.extend(positions([message]))
+                first.acknowledge([message])
     assert len(set(seen)) == 50 * PARTITIONS
     assert group.committed() == dict.fromkeys(range(PARTITIONS), 50)
-    # What a member finished and could not commit before it lost the partition may come twice, and no more.
+    # Only offsets that a member could not commit before it lost the partition may be delivered twice.
     assert len(seen) - len(set(seen)) <= 2 * PARTITIONS
 
 
-_MEMBER = """
+_MEMBER_SCRIPT = """
 import sys, time
 from pillarbox.brokers.kafka.source import KafkaSource
 source = KafkaSource(sys.argv[1], sys.argv[2], [sys.argv[3]],
                               config={"session.timeout.ms": 6000, "heartbeat.interval.ms": 300})
 source.open()
-got = []
-while len(got) < 12:
-    got += source.poll(0.1, 100)
-source.acknowledge(got[:3])
+received = []
+while len(received) < 12:
+    received += source.poll(0.1, 100)
+source.acknowledge(received[:3])
 source.poll(1.0, 0)
 print("working", flush=True)
 while True:
@@ -149,9 +149,9 @@ while True:
 """
 
 
-def test_what_a_killed_member_had_in_hand_comes_to_another_one(group: Group) -> None:
+def test_unacknowledged_messages_of_a_killed_member_are_redelivered_to_another(group: Group) -> None:
     group.send(2)
-    command = [sys.executable, "-c", _MEMBER, group.broker.url, group.name, group.topic]
+    command = [sys.executable, "-c", _MEMBER_SCRIPT, group.broker.url, group.name, group.topic]
     process = subprocess.Popen(command, stdout=subprocess.PIPE)
     try:
         assert process.stdout is not None
@@ -160,34 +160,40 @@ def test_what_a_killed_member_had_in_hand_comes_to_another_one(group: Group) -> 
         process.kill()
         process.wait(10)
     assert sum(group.committed().values()) == 3
-    with group.member() as heir:
-        (got,) = fetch([heir], lambda got: len(got[0]) == 9)
-        assert len(places(got)) == 9
+    with group.member() as successor:
+        (received,) = fetch([successor], lambda received: len(received[0]) == 9)
+        assert len(positions(received)) == 9
 
 
 def test_a_static_member_that_restarts_moves_no_partition(group: Group, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "pillarbox.brokers.kafka")
     group.send(2)
     with group.member(instance_id="a") as first, group.member(instance_id="b") as second:
-        got = fetch([first, second], lambda got: all(got) and len(places(got[0]) | places(got[1])) == 12)
+        received = fetch(
+            [first, second],
+            lambda received: all(received) and len(positions(received[0]) | positions(received[1])) == 12,
+        )
         fetch(
             [first, second],
             lambda _: len(first._partitions.assignment) + len(second._partitions.assignment) == PARTITIONS + 1,
         )
         first.poll(0.5, 0)
-        mine = set(first._partitions.assignment)
-        first.acknowledge([one for one in got[0] if first.owns(one)])
+        assignment = set(first._partitions.assignment)
+        first.acknowledge([message for message in received[0] if first.owns(message)])
         first.close()
         caplog.clear()
         with group.member(instance_id="a") as restarted:
             group.send(1)
-            fetch([restarted, second], lambda got: set(restarted._partitions.assignment) == mine and all(got))
-            happened = [record.getMessage() for record in caplog.records]
-        assert [text for text in happened if "revoked partitions" in text] == []
-        assert len([text for text in happened if "assigned partitions" in text]) == 1  # the one that restarted
+            fetch(
+                [restarted, second],
+                lambda received: set(restarted._partitions.assignment) == assignment and all(received),
+            )
+            log_lines = [record.getMessage() for record in caplog.records]
+        assert [text for text in log_lines if "revoked partitions" in text] == []
+        assert len([text for text in log_lines if "assigned partitions" in text]) == 1  # only the restarted member
 
 
-_DIES_WHEN_IT_GIVES_PARTITIONS_AWAY = """
+_CRASH_ON_REVOKE_SCRIPT = """
 import os, sys
 from pillarbox.brokers.kafka.source import KafkaSource
 source = KafkaSource(sys.argv[1], sys.argv[2], [sys.argv[3]], instance_id="a")
@@ -202,9 +208,12 @@ while True:
 
 
 def test_a_static_member_killed_in_a_rebalance_leaves_no_partition_without_owner(group: Group) -> None:
-    """Who comes back with its id is given what the group had last decided for it, without a rebalance: with a
-    cooperative strategy that may be the half of one, and the other half never came."""
-    command = [sys.executable, "-c", _DIES_WHEN_IT_GIVES_PARTITIONS_AWAY, group.broker.url, group.name, group.topic]
+    """A restarted static member gets its last assignment back without a rebalance.
+
+    A cooperative rebalance has two rounds. If the member crashed between them, the partitions that it gave up would
+    never be assigned to another member.
+    """
+    command = [sys.executable, "-c", _CRASH_ON_REVOKE_SCRIPT, group.broker.url, group.name, group.topic]
     process = subprocess.Popen(command, stdout=subprocess.PIPE)
     try:
         assert process.stdout is not None
@@ -213,31 +222,34 @@ def test_a_static_member_killed_in_a_rebalance_leaves_no_partition_without_owner
             fetch([second], lambda _: process.poll() is not None)
             with group.member(instance_id="a") as restarted:
                 group.send(1)
-                fetch([restarted, second], lambda got: len(places(got[0]) | places(got[1])) == PARTITIONS)
+                fetch(
+                    [restarted, second],
+                    lambda received: len(positions(received[0]) | positions(received[1])) == PARTITIONS,
+                )
     finally:
         process.kill()
         process.wait(10)
 
 
-def test_of_two_processes_with_one_instance_id_the_older_one_ends_with_the_reason(group: Group) -> None:
+def test_older_member_fails_when_another_uses_its_instance_id(group: Group) -> None:
     with group.member(instance_id="a") as older:
         group.send(1)
-        fetch([older], lambda got: len(got[0]) == 6)
+        fetch([older], lambda received: len(received[0]) == 6)
         with group.member(instance_id="a") as newer, pytest.raises(BrokerUnavailableError, match="instance"):
             fetch([newer, older], lambda _: False)
 
 
-def test_a_broker_that_was_away_is_waited_for_and_what_is_in_hand_is_committed_afterwards(group: Group) -> None:
+def test_offsets_are_committed_after_a_broker_outage(group: Group) -> None:
     with group.member(deadline=2.0) as member:
         group.send(2)
-        (got,) = fetch([member], lambda got: len(got[0]) == 12)
+        (received,) = fetch([member], lambda received: len(received[0]) == 12)
         group.broker.proxy.refuse()
         started = time.monotonic()
-        member.acknowledge(got)
-        while time.monotonic() - started < 7:  # longer than the session: the group forgets the member
+        member.acknowledge(received)
+        while time.monotonic() - started < 7:  # longer than the session timeout, so the group removes the member
             assert member.poll(0.2, 10) == []
         with pytest.raises(BrokerUnavailableError):
-            member.dead_letter(got[0], "no way", 1)
+            member.dead_letter(received[0], "no way", 1)
         group.broker.proxy.heal()
         group.send(1)
         deadline = time.monotonic() + 40
@@ -246,38 +258,38 @@ def test_a_broker_that_was_away_is_waited_for_and_what_is_in_hand_is_committed_a
             member.acknowledge(member.poll(0.5, 100))
 
 
-def test_a_frozen_broker_holds_up_neither_an_acknowledgement_nor_the_end(group: Group) -> None:
+def test_frozen_broker_blocks_neither_acknowledge_nor_close(group: Group) -> None:
     with group.member() as member:
         group.send(1)
-        (got,) = fetch([member], lambda got: len(got[0]) == 6)
+        (received,) = fetch([member], lambda received: len(received[0]) == 6)
         group.broker.proxy.freeze()
-        member.acknowledge(got)  # both calls must return while the broker is frozen
+        member.acknowledge(received)  # both calls must return while the broker is frozen
         member.close()
         group.broker.proxy.thaw()
 
 
-@pytest.mark.parametrize("again", [5, 60], ids=["shorter", "longer"])
-def test_a_topic_deleted_and_made_again_is_read_from_its_beginning_whatever_is_in_hand(
-    group: Group, again: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("new_count", [5, 60], ids=["shorter", "longer"])
+def test_recreated_topic_is_read_from_the_beginning_despite_unacknowledged_messages(
+    group: Group, new_count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One event of the old topic is still being worked on. Its offset must not be committed to the new one."""
+    """One message of the old topic is still unacknowledged. Its offset must not be committed to the new topic."""
     monkeypatch.setattr(topic_ids, "TOPIC_ID_CHECK_SECONDS", 0.5)
     group.send(30)
     with group.member() as member:
-        (old,) = fetch([member], lambda got: len(got[0]) == 30 * PARTITIONS)
+        (old,) = fetch([member], lambda received: len(received[0]) == 30 * PARTITIONS)
         member.acknowledge(old[1:])
-        fetch([member], lambda got: sum(group.committed().values()) == 30 * (PARTITIONS - 1))
+        fetch([member], lambda received: sum(group.committed().values()) == 30 * (PARTITIONS - 1))
         group.broker.delete(group.topic)
         group.broker.topic(group.topic, PARTITIONS)
         group.producer = Producer({"bootstrap.servers": group.broker.direct, "log_level": 0})
-        group.send(again)
-        (new,) = fetch([member], lambda got: len(places(got[0])) == again * PARTITIONS)
+        group.send(new_count)
+        (new,) = fetch([member], lambda received: len(positions(received[0])) == new_count * PARTITIONS)
         member.acknowledge(new)
         member.acknowledge(old[:1])
-    assert group.committed() == dict.fromkeys(range(PARTITIONS), again)
+    assert group.committed() == dict.fromkeys(range(PARTITIONS), new_count)
 
 
-def test_fetching_ahead_is_bounded_by_messages_and_bytes(group: Group) -> None:
+def test_prefetching_is_limited_by_count_and_by_size(group: Group) -> None:
     for option in ({"prefetch": 0}, {"prefetch_bytes": 0}):
         with pytest.raises(InvalidConsumerError, match="prefetch"):
             KafkaSource(group.broker.url, "c", ["t"], **option)  # type: ignore[arg-type]
@@ -291,14 +303,14 @@ def test_fetching_ahead_is_bounded_by_messages_and_bytes(group: Group) -> None:
         for _ in range(5):
             member.poll(0.1, 0)
         assert 15 * 1024 * 1024 <= member._buffered.size <= 18 * 1024 * 1024
-        (got,) = fetch([member], lambda got: len(got[0]) == 40)
-        assert [one.position.position.offset for one in got] == list(range(40))  # type: ignore[attr-defined]
+        (received,) = fetch([member], lambda received: len(received[0]) == 40)
+        assert [message.position.position.offset for message in received] == list(range(40))  # type: ignore[attr-defined]
 
 
 def test_a_member_that_stops_during_a_rebalance_commits_its_offsets(group: Group) -> None:
     group.send(1)
     with group.member() as stopping:
-        (messages,) = fetch([stopping], lambda got: len(got[0]) == PARTITIONS)
+        (messages,) = fetch([stopping], lambda received: len(received[0]) == PARTITIONS)
         with group.member() as joining:
             # The second round of the cooperative rebalance cannot finish until the new member polls.
             fetch([stopping], lambda _: not all(map(stopping.owns, messages)))
@@ -310,4 +322,4 @@ def test_a_member_that_stops_during_a_rebalance_commits_its_offsets(group: Group
             closing.join(0.3)  # its last commit now waits behind that request
             fetch([joining], lambda _: not closing.is_alive())
     assert kept
-    assert {partition for partition, offset in group.committed().items() if offset} == {p for p, _ in places(kept)}
+    assert {partition for partition, offset in group.committed().items() if offset} == {p for p, _ in positions(kept)}

@@ -1,4 +1,4 @@
-"""Rebalances under a consumer with workers: partitions move while handlers work, and keys keep their order."""
+"""Kafka rebalances while several workers are running handlers."""
 
 import threading
 import time
@@ -36,35 +36,33 @@ def harness(
 
 
 @pytest.mark.parametrize("batch", [1, 5])
-def test_members_that_come_and_go_keep_the_order_of_keys_and_apply_each_event_once(
-    harness: ConsumerHarness, batch: int
-) -> None:
+def test_rebalances_keep_key_order_and_apply_each_event_once(harness: ConsumerHarness, batch: int) -> None:
     failed = set[int]()
 
-    def member() -> Consumer:
+    def make_member() -> Consumer:
         quick = RetryPolicy(base=0.05, cap=0.2, max_attempts=5)
         consumer = harness.consumer("moving", workers=3, batch=batch, retry=quick)
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
-            time.sleep(0.005)  # what a handler does
+            time.sleep(0.005)  # simulates work
             write_effect(session, event.id, f"{event.key} {event.payload.n}")
             if event.payload.n % 37 == 5 and event.payload.n not in failed:
                 failed.add(event.payload.n)
-                raise ConnectionError("once, and its key waits, perhaps for another member")
+                raise ConnectionError("fails once; the partition may move while the key waits for the retry")
 
         return consumer
 
-    first, second = member(), member()
+    first, second = make_member(), make_member()
     sent = [harness.message(n, key=f"k{n % KEYS}") for n in range(EVENTS)]
     harness.send(*sent[: EVENTS // 2])
-    with first.start() as one:
-        one.wait_until(lambda: first.stats.applied > 30, WAIT)
-        with second.start() as two:
+    with first.start() as first_running:
+        first_running.wait_until(lambda: first.stats.applied > 30, WAIT)
+        with second.start() as second_running:
             harness.send(*sent[EVENTS // 2 :])
-            two.wait_until(lambda: second.stats.applied > 30 or len(harness.effects()) == EVENTS, WAIT)
-            one.stop()
-            two.wait_until(lambda: len(harness.effects()) == EVENTS, WAIT)
+            second_running.wait_until(lambda: second.stats.applied > 30 or len(harness.effects()) == EVENTS, WAIT)
+            first_running.stop()
+            second_running.wait_until(lambda: len(harness.effects()) == EVENTS, WAIT)
     harness.assert_all_acknowledged(second)
     by_key = defaultdict[str, list[int]](list)
     for note in harness.notes():
@@ -74,28 +72,29 @@ def test_members_that_come_and_go_keep_the_order_of_keys_and_apply_each_event_on
     assert first.stats.dead == second.stats.dead == 0
 
 
-def test_a_handler_that_works_while_its_partition_moves_may_finish_and_is_not_acknowledged_as_owned(
+def test_handler_may_finish_after_its_partition_is_revoked_without_a_duplicate_effect(
     harness: ConsumerHarness,
 ) -> None:
-    """Its commit stands; the new owner is delivered the event again, and finds the mark."""
-    first, entered, go_on = harness.consumer("moving-2", workers=2), threading.Event(), threading.Event()
+    """The handler's transaction commits. The new owner receives the event again and finds the inbox record."""
+    first, entered, proceed = harness.consumer("moving-2", workers=2), threading.Event(), threading.Event()
     handled = list[str]()
 
     @first.on("thing.happened")
     def slow(event: Received[Thing], session: Session) -> None:
         write_effect(session, event.id, "first")
         entered.set()
-        assert go_on.wait(WAIT)
+        assert proceed.wait(WAIT)
         handled.append(event.id)
 
     second = harness.recording_consumer("moving-2", workers=2)
     harness.send(*[harness.message(n, key=f"k{n}") for n in range(30)])
     with first.start():
         assert entered.wait(WAIT)
-        with second.start() as two:
-            two.wait_until(lambda: second.stats.received > 0, WAIT)  # some partitions have moved
-            go_on.set()
-            two.wait_until(lambda: len(harness.effects()) == 30, WAIT)
+        with second.start() as second_running:
+            second_running.wait_until(lambda: second.stats.received > 0, WAIT)  # some partitions have moved
+            proceed.set()
+            second_running.wait_until(lambda: len(harness.effects()) == 30, WAIT)
     assert len(set(harness.effects())) == 30
     assert harness.inbox_count(first) == 30
-    assert sorted(event_id for event_id in harness.effects() if event_id in handled)  # those that finished stand
+    # the first member's effects were committed
+    assert sorted(event_id for event_id in harness.effects() if event_id in handled)

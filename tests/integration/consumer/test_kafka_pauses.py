@@ -1,4 +1,4 @@
-"""A member that fetches nothing for a while must fetch again, whatever the group did meanwhile."""
+"""A Kafka member must resume paused partitions, even after rebalances."""
 
 import threading
 
@@ -12,35 +12,35 @@ from tests.services_fixtures import MakeTopic
 from tests.waiting import wait_until
 
 
-def test_a_partition_that_left_while_it_was_paused_and_came_back_is_read_again(
+def test_paused_partition_is_read_again_after_it_is_revoked_and_reassigned(
     kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic
 ) -> None:
-    """The client keeps a pause beyond the assignment in which it was asked for."""
+    """The Kafka client keeps a partition paused across assignments."""
     under_test = Kafka(kafka_url, kafka_admin, make_topic)
     harness = SourceHarness(under_test)
 
-    def member() -> KafkaSource:
+    def open_member() -> KafkaSource:
         source = KafkaSource(kafka_url, harness.consumer, [harness.source])
         source._buffered = DelayedMessages(max_messages=1)
         source.open()
         return source
 
-    first = member()
+    first = open_member()
     harness.send(*[harness.message(n, key=f"k{n}") for n in range(30)])
     wait_until(lambda: (first.poll(0.1, 0), first._buffered.full and first._paused)[1])
-    everything = set(first._partitions.assignment)
-    second = member()
+    all_partitions = set(first._partitions.assignment)
+    second = open_member()
     wait_until(lambda: (first.poll(0.05, 0), second.poll(0.05, 0), second._partitions.assignment)[2])
-    found = set[str | None]()
+    received_keys = set[str | None]()
 
-    def first_reads() -> None:
-        found.update(one.key for one in first.poll(0.05, 100))
+    def poll_first() -> None:
+        received_keys.update(message.key for message in first.poll(0.05, 100))
 
-    wait_until(lambda: (first_reads(), not first._paused)[1])
+    wait_until(lambda: (poll_first(), not first._paused)[1])
     leaving = threading.Thread(target=second.close)
     leaving.start()
-    wait_until(lambda: (first_reads(), set(first._partitions.assignment) == everything)[1])
+    wait_until(lambda: (poll_first(), set(first._partitions.assignment) == all_partitions)[1])
     leaving.join(10)
-    wait_until(lambda: (first_reads(), len(found) == 30)[1])
+    wait_until(lambda: (poll_first(), len(received_keys) == 30)[1])
     first.close()
     under_test.clean_up()

@@ -1,4 +1,4 @@
-"""Real consumer processes, one of them killed while it works."""
+"""Two consumer processes, of which one is killed while it handles events."""
 
 import os
 import signal
@@ -51,7 +51,7 @@ def consumer_process(folder: Path) -> Iterator[subprocess.Popen[bytes]]:
 def test_a_consumer_killed_with_a_large_prefetch_loses_nothing(
     rabbitmq_url: str, postgres_url: str, tmp_path: Path
 ) -> None:
-    """C002: what a killed process had fetched comes again to the other one; acknowledged was only what is committed."""
+    """The other process receives the prefetched messages, because only committed events were acknowledged."""
     engine, rabbit = consumer_engine(postgres_url), Rabbit(rabbitmq_url)
     install(engine, ["inbox"])
     harness = ConsumerHarness(rabbit, engine)

@@ -1,4 +1,4 @@
-"""A record of 10 MiB goes the whole way of a message: delivered, put back, given up, replayed."""
+"""A 10 MiB message survives delivery, a retry, dead-lettering and a replay."""
 
 from collections.abc import Iterator
 from hashlib import sha256
@@ -34,23 +34,23 @@ def source_harness(request: pytest.FixtureRequest) -> Iterator[SourceHarness]:
     kafka.clean_up()
 
 
-def test_ten_mebibytes_are_delivered_put_back_given_up_and_replayed_byte_for_byte(
+def test_large_message_is_delivered_retried_dead_lettered_and_replayed_unchanged(
     source_harness: SourceHarness,
 ) -> None:
     (event_id,) = source_harness.send(source_harness.message(payload=LARGE, content_type="application/octet-stream"))
     small = source_harness.send(*[source_harness.message(n) for n in range(3)])
     with source_harness.member() as member:
-        got = {one.headers["id"]: one for one in fetch(member, 4)}
-        assert set(got) == {event_id, *small}
-        member.retry_later(got[event_id], 0.2, "once more", 1)
-        member.acknowledge(list(got.values()))
-        (again,) = fetch(member, 1)
-        assert (sha256(again.body).digest(), again.attempts) == (sha256(LARGE).digest(), 1)
-        member.dead_letter(again, "too much", 2)
-        member.acknowledge([again])
+        received = {message.headers["id"]: message for message in fetch(member, 4)}
+        assert set(received) == {event_id, *small}
+        member.retry_later(received[event_id], 0.2, "once more", 1)
+        member.acknowledge(list(received.values()))
+        (retried,) = fetch(member, 1)
+        assert (sha256(retried.body).digest(), retried.attempts) == (sha256(LARGE).digest(), 1)
+        member.dead_letter(retried, "too much", 2)
+        member.acknowledge([retried])
         (dead,) = list_dead_letters(source_harness)
         assert dead.size == len(LARGE)
         assert replay_dead_letters(source_harness, DeadLetterFilter()).replayed == 1
-        (last,) = fetch(member, 1)
-        assert sha256(last.body).digest() == sha256(LARGE).digest()
-        member.acknowledge([last])
+        (replayed,) = fetch(member, 1)
+        assert sha256(replayed.body).digest() == sha256(LARGE).digest()
+        member.acknowledge([replayed])

@@ -1,4 +1,4 @@
-"""Consumers of NATS in trouble: servers that die, handlers that take long, sources that are patterns."""
+"""NATS consumers with server failures, slow handlers and wildcard subjects."""
 
 import signal
 import subprocess
@@ -33,7 +33,7 @@ WAIT = 20
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[OwnNats]:
-    """Of this module: some of its tests kill or freeze it, and start it again."""
+    """Start a dedicated server, because some tests kill, freeze or restart it."""
     with own_nats() as server:
         yield server
 
@@ -58,10 +58,10 @@ def harness(nats: Nats, engine: Engine) -> ConsumerHarness:
     return ConsumerHarness(nats, engine)
 
 
-# The server -----------------------------------------------------------------------------------------------------------
+# Server failures
 
 
-def test_a_server_that_is_killed_costs_a_pause_and_nothing_else(harness: ConsumerHarness, server: OwnNats) -> None:
+def test_consumer_resumes_after_the_server_is_killed_and_restarted(harness: ConsumerHarness, server: OwnNats) -> None:
     consumer = harness.recording_consumer(broker_options={"ack_wait": 2.0})
     harness.send(*[harness.message(n) for n in range(20)])
     with consumer.start() as running:
@@ -74,7 +74,7 @@ def test_a_server_that_is_killed_costs_a_pause_and_nothing_else(harness: Consume
 
 
 @pytest.mark.long
-def test_a_server_that_freezes_is_waited_for(harness: ConsumerHarness, server: OwnNats) -> None:
+def test_consumer_resumes_after_the_server_freezes(harness: ConsumerHarness, server: OwnNats) -> None:
     consumer = harness.recording_consumer(broker_options={"ack_wait": 1.0, "deadline": 1.0})
     harness.send(harness.message(1))
     with consumer.start() as running:
@@ -92,7 +92,7 @@ def test_a_server_that_freezes_is_waited_for(harness: ConsumerHarness, server: O
 
 
 @pytest.mark.long
-def test_a_consumer_that_is_stopped_while_the_server_is_frozen_ends(harness: ConsumerHarness, server: OwnNats) -> None:
+def test_consumer_can_be_stopped_while_the_server_is_frozen(harness: ConsumerHarness, server: OwnNats) -> None:
     consumer = harness.recording_consumer(broker_options={"deadline": 1.0})
     with consumer.start() as running:
         running.wait_until(lambda: running.alive, WAIT)
@@ -104,7 +104,7 @@ def test_a_consumer_that_is_stopped_while_the_server_is_frozen_ends(harness: Con
             server.send(signal.SIGCONT)
 
 
-def test_a_consumer_deleted_at_the_server_is_made_again(harness: ConsumerHarness, nats: Nats) -> None:
+def test_deleted_durable_consumer_is_recreated(harness: ConsumerHarness, nats: Nats) -> None:
     consumer = harness.recording_consumer()
     harness.send(harness.message(1))
     with consumer.start() as running:
@@ -112,14 +112,14 @@ def test_a_consumer_deleted_at_the_server_is_made_again(harness: ConsumerHarness
         nats.streams.api(f"CONSUMER.DELETE.{harness.source}.{durable_name(consumer.name, harness.source)}")
         harness.send(harness.message(2))
         running.wait_until(lambda: consumer.stats.applied == 2, WAIT)
-    assert harness.notes() == ["1", "2"]  # the first came again, and its mark was found
+    assert harness.notes() == ["1", "2"]  # the first event was redelivered and skipped as a duplicate
 
 
-@pytest.mark.parametrize("prefetch", [3, 500], ids=["full-and-not-told", "told"])
-def test_what_was_in_hand_of_a_deleted_stream_acknowledges_nothing_of_the_new_one(
+@pytest.mark.parametrize("prefetch", [3, 500], ids=["buffer-full-and-not-notified", "notified"])
+def test_acknowledgments_for_a_deleted_stream_do_not_affect_its_replacement(
     nats: Nats, prefetch: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An acknowledgement names a sequence, and those begin again."""
+    """An acknowledgment refers to a sequence number, and the new stream reuses the same numbers."""
     monkeypatch.setattr("pillarbox.brokers.nats.source.DURABLE_CHECK_SECONDS", 0.0)
     harness = SourceHarness(nats)
     harness.send(*[harness.message(n) for n in range(3)])
@@ -130,16 +130,16 @@ def test_what_was_in_hand_of_a_deleted_stream_acknowledges_nothing_of_the_new_on
         new = harness.send(*[harness.message(n) for n in range(3)])
         with harness.member() if prefetch == 3 else nullcontext(member) as reader:
             assert ids(fetch(reader, 3)) == new
-            assert all(member.owns(one) for one in old)  # nobody else will get them
+            assert all(member.owns(message) for message in old)  # no other member will receive them
             member.acknowledge(old)
     with harness.member() as successor:
         assert sorted(ids(fetch(successor, 3, within=5))) == sorted(new)
 
 
-# Time -----------------------------------------------------------------------------------------------------------------
+# Timeouts
 
 
-def test_a_handler_may_take_longer_than_the_server_waits(harness: ConsumerHarness) -> None:
+def test_handler_may_take_longer_than_the_ack_wait(harness: ConsumerHarness) -> None:
     consumer, calls = harness.consumer(broker_options={"ack_wait": 0.6}, prefetch=5), list[int]()
 
     @consumer.on("thing.happened")
@@ -156,7 +156,7 @@ def test_a_handler_may_take_longer_than_the_server_waits(harness: ConsumerHarnes
 
 
 @pytest.mark.long
-def test_what_a_killed_process_held_comes_to_another_after_the_ack_wait(nats: Nats) -> None:
+def test_messages_of_a_killed_process_are_redelivered_after_the_ack_wait(nats: Nats) -> None:
     source_harness = SourceHarness(nats)
     sent = source_harness.send(*[source_harness.message(n) for n in range(3)])
     script = f"""
@@ -164,24 +164,24 @@ def test_what_a_killed_process_held_comes_to_another_after_the_ack_wait(nats: Na
         from pillarbox.brokers.registry import make_source
         member = make_source({nats.broker!r}, {source_harness.consumer!r}, [{source_harness.source!r}], {{"ack_wait": 1.0}})
         member.open()
-        found = []
-        while len(found) < 3:
-            found += member.poll(0.1, 10)
-        member.acknowledge(found[:1])
+        received = []
+        while len(received) < 3:
+            received += member.poll(0.1, 10)
+        member.acknowledge(received[:1])
         os.kill(os.getpid(), signal.SIGKILL)
     """
     assert subprocess.run([sys.executable, "-c", textwrap.dedent(script)], timeout=30, check=False).returncode == -9
     with source_harness.member() as member:
-        again = fetch(member, 2)
-        assert ids(again) == sent[1:]
-        assert all(one.redelivered for one in again)
-        member.acknowledge(again)
+        redelivered = fetch(member, 2)
+        assert ids(redelivered) == sent[1:]
+        assert all(message.redelivered for message in redelivered)
+        member.acknowledge(redelivered)
         assert receives_nothing(member, 1.2)
 
 
 @pytest.mark.long
-def test_many_retries_that_wait_do_not_hold_up_others(nats: Nats) -> None:
-    """The server counts what waits as delivered and not acknowledged, which is bounded by default."""
+def test_many_pending_retries_do_not_block_other_messages(nats: Nats) -> None:
+    """The server counts pending retries as unacknowledged messages, and limits their number by default."""
     source_harness = SourceHarness(nats)
     source_harness.send(*[source_harness.message(n) for n in range(300)])
     with source_harness.member(prefetch=50) as member:
@@ -189,14 +189,14 @@ def test_many_retries_that_wait_do_not_hold_up_others(nats: Nats) -> None:
             for incoming in fetch(member, 50):
                 member.retry_later(incoming, 60.0, "later", 1)
                 member.acknowledge([incoming])
-        (more,) = source_harness.send(source_harness.message(9))
-        assert ids(fetch(member, 1)) == [more]
+        (new_id,) = source_harness.send(source_harness.message(9))
+        assert ids(fetch(member, 1)) == [new_id]
 
 
-# Sources --------------------------------------------------------------------------------------------------------------
+# Sources
 
 
-def test_patterns_and_several_sources_of_one_stream_come_by_one_consumer(nats: Nats, engine: Engine) -> None:
+def test_one_consumer_reads_wildcards_and_several_subjects_of_a_stream(nats: Nats, engine: Engine) -> None:
     name = nats.streams.make("{}.>")
     pattern, plain = f"{name}.orders.*", f"{name}.payments"
     seen = list[str]()
@@ -230,35 +230,35 @@ def test_patterns_and_several_sources_of_one_stream_come_by_one_consumer(nats: N
         assert list(queue.messages()) == []
 
 
-def test_a_process_that_does_not_know_a_source_yet_gets_nothing_of_it(nats: Nats) -> None:
-    """As while a new version is rolled out: what the old one has no handler for, it would skip."""
+def test_member_receives_nothing_from_a_source_that_only_another_member_reads(nats: Nats) -> None:
+    """During a rolling deployment, the old version must not receive and skip events that only the new one handles."""
     name = nats.streams.make("{}.>")
-    old, new = _member(nats.broker, f"{name}.a"), make_source(nats.broker, "stock", [f"{name}.a", f"{name}.b"], {})
+    old, new = _make_member(nats.broker, f"{name}.a"), make_source(nats.broker, "stock", [f"{name}.a", f"{name}.b"], {})
     old.open()
     new.open()
     nats.send([make_message(f"{name}.b", n) for n in range(20)])
-    got = fetch(new, 20)
-    new.retry_later(got[0], 0.0, "again", 1)
-    new.acknowledge(got)
+    received = fetch(new, 20)
+    new.retry_later(received[0], 0.0, "again", 1)
+    new.acknowledge(received)
     assert receives_nothing(old, 0.3)
     assert fetch(new, 1)[0].source == f"{name}.b"
     old.close()
     new.close()
 
 
-def test_a_source_in_two_streams_and_a_stream_that_is_missing_are_named(nats: Nats) -> None:
-    one, _ = nats.streams.make("twin.{}"), nats.streams.make("twin.{}")
+def test_source_in_two_streams_and_missing_stream_are_reported(nats: Nats) -> None:
+    stream, _ = nats.streams.make("twin.{}"), nats.streams.make("twin.{}")
     with pytest.raises(InvalidConsumerError, match="spread over the streams"):
-        _member(nats.broker, "twin.*").open()
+        _make_member(nats.broker, "twin.*").open()
     with pytest.raises(SourceMissingError, match=r"PB-042.*'nowhere'"):
-        _member(f"{nats.broker}?stream=nowhere", "twin.*").open()
-    chosen_one = _member(f"{nats.broker}?stream={one}", f"twin.{one}")
-    chosen_one.open()
-    chosen_one.close()
+        _make_member(f"{nats.broker}?stream=nowhere", "twin.*").open()
+    member = _make_member(f"{nats.broker}?stream={stream}", f"twin.{stream}")
+    member.open()
+    member.close()
 
 
 @pytest.mark.parametrize(
-    ("config", "why"),
+    ("config", "expected_error"),
     [
         ({"deliver_subject": "somewhere", "ack_policy": "explicit"}, "push consumer"),
         ({"ack_policy": "none"}, "ack policy"),
@@ -266,23 +266,23 @@ def test_a_source_in_two_streams_and_a_stream_that_is_missing_are_named(nats: Na
         ({"ack_policy": "explicit"}, "it reads all subjects"),
     ],
 )
-def test_a_consumer_made_by_somebody_else_that_would_lose_events_is_refused(
-    nats: Nats, config: dict[str, object], why: str
+def test_existing_durable_consumer_that_could_lose_events_is_rejected(
+    nats: Nats, config: dict[str, object], expected_error: str
 ) -> None:
     name = nats.streams.make()
     durable = durable_name("stock", name)
     body = {"stream_name": name, "config": {"durable_name": durable, "name": durable, **config}}
     assert "error" not in nats.streams.api(f"CONSUMER.CREATE.{name}.{durable}", body)
-    with pytest.raises(InvalidConsumerError, match=why):
-        _member(nats.broker, name).open()
+    with pytest.raises(InvalidConsumerError, match=expected_error):
+        _make_member(nats.broker, name).open()
 
 
-def test_nobody_there_is_said_at_the_start() -> None:
+def test_unreachable_server_is_reported_at_startup() -> None:
     with pytest.raises(BrokerUnavailableError, match="PB-005"):
-        _member("nats://127.0.0.1:1", "orders").open()
+        _make_member("nats://127.0.0.1:1", "orders").open()
 
 
-def test_a_dead_letter_near_the_limit_keeps_the_original_headers(nats: Nats) -> None:
+def test_dead_letter_near_the_size_limit_keeps_the_original_headers(nats: Nats) -> None:
     source_harness = SourceHarness(nats)
     headers = '{"small":"s","large":"%s"}' % ("y" * 2_000)
     source_harness.send(source_harness.message(payload=b"x" * (1024 * 1024 - 2_400), headers=headers))
@@ -296,7 +296,7 @@ def test_a_dead_letter_near_the_limit_keeps_the_original_headers(nats: Nats) -> 
     assert (dead.headers["small"], dead.size) == ("s", 1024 * 1024 - 2_400)
 
 
-def test_a_dead_letter_without_room_for_its_reason_stays_an_event(nats: Nats) -> None:
+def test_dead_letter_with_no_room_for_its_reason_can_still_be_replayed(nats: Nats) -> None:
     harness = SourceHarness(nats)
     sent = harness.send(harness.message(payload=b"x" * (1024 * 1024 - 350)))
     with harness.member() as member:
@@ -308,14 +308,14 @@ def test_a_dead_letter_without_room_for_its_reason_stays_an_event(nats: Nats) ->
         assert ids(fetch(member, 1)) == sent
 
 
-def test_two_consumers_that_fail_at_one_event_have_a_retry_and_a_dead_letter_each(nats: Nats) -> None:
-    """Their copies share a stream, which drops what it takes for a repetition."""
+def test_two_consumers_failing_on_one_event_each_get_a_retry_and_a_dead_letter(nats: Nats) -> None:
+    """Both copies go to the same stream, whose deduplication must not drop the second one."""
     harness = SourceHarness(nats)
     sent = harness.send(harness.message())
     for consumer in ("stock", "billing"):
         with harness.member(consumer) as member:
             (incoming,) = fetch(member, 1)
-            for _ in range(2):  # as after a crash before the acknowledgement
+            for _ in range(2):  # repeated, as after a crash before the acknowledgment
                 member.dead_letter(incoming, "ValueError: no", 1)
             member.retry_later(incoming, 0.0, "again", 1)
             assert ids(fetch(member, 1, within=5)) == sent
@@ -323,5 +323,5 @@ def test_two_consumers_that_fail_at_one_event_have_a_retry_and_a_dead_letter_eac
             assert len(list(queue.messages())) == 1
 
 
-def _member(broker: str, source: str) -> Source:
+def _make_member(broker: str, source: str) -> Source:
     return make_source(broker, "stock", [source], {})

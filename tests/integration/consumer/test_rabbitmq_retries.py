@@ -1,4 +1,4 @@
-"""RabbitMQ breaks while messages are put back or wait: none is lost, and nobody waits for ever."""
+"""RabbitMQ failures during non-blocking retries: no message is lost, and no call blocks forever."""
 
 import time
 from collections.abc import Iterator
@@ -19,8 +19,8 @@ from tests.conformance.test_consumer_rabbitmq import Rabbit
 
 
 @dataclass
-class Behind:
-    """The consumer's broker behind a proxy, and the same one for the test."""
+class ProxiedSource:
+    """A URL that reaches RabbitMQ through a fault proxy, and a harness that connects directly."""
 
     harness: SourceHarness
     proxy: FaultProxy
@@ -38,81 +38,82 @@ class Behind:
 
 
 @pytest.fixture
-def behind(rabbitmq_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Behind]:
+def proxied(rabbitmq_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[ProxiedSource]:
     quick = RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31)
     monkeypatch.setattr("pillarbox.brokers.retries.OUTAGE_RETRY", quick)
     url = make_url(rabbitmq_url)
     rabbit = Rabbit(rabbitmq_url)
     with FaultProxy(url.host or "", url.port or 0) as proxy:
-        through = url.set(host="127.0.0.1", port=proxy.port).render_as_string(hide_password=False)
-        yield Behind(SourceHarness(rabbit), proxy, through, rabbit)
+        proxied_url = url.set(host="127.0.0.1", port=proxy.port).render_as_string(hide_password=False)
+        yield ProxiedSource(SourceHarness(rabbit), proxy, proxied_url, rabbit)
     rabbit.connection.close()
 
 
-def test_a_message_is_not_put_back_while_the_broker_is_away_and_comes_again_afterwards(behind: Behind) -> None:
-    member = behind.member(deadline=2.0)
-    (event_id,) = behind.harness.send(behind.harness.message())
+def test_retry_fails_during_an_outage_and_the_message_is_redelivered_afterwards(proxied: ProxiedSource) -> None:
+    member = proxied.member(deadline=2.0)
+    (event_id,) = proxied.harness.send(proxied.harness.message())
     (incoming,) = fetch(member, 1)
-    behind.proxy.refuse()
+    proxied.proxy.refuse()
     with pytest.raises(BrokerUnavailableError):
         member.retry_later(incoming, 0.1, "later", 1)
-    behind.proxy.heal()
-    (again,) = fetch(member, 1)
-    assert (ids([again]), again.redelivered, member.owns(incoming)) == ([event_id], True, False)
-    member.retry_later(again, 0.1, "later", 1)
-    member.acknowledge([again])
+    proxied.proxy.heal()
+    (redelivered,) = fetch(member, 1)
+    assert (ids([redelivered]), redelivered.redelivered, member.owns(incoming)) == ([event_id], True, False)
+    member.retry_later(redelivered, 0.1, "later", 1)
+    member.acknowledge([redelivered])
     (third,) = fetch(member, 1)
     assert third.attempts == 1
     member.close()
 
 
-def test_a_lost_answer_puts_a_message_back_twice_rather_than_not_at_all(behind: Behind) -> None:
-    member = behind.member(deadline=2.0)
-    (event_id,) = behind.harness.send(behind.harness.message())
+def test_lost_confirmation_duplicates_a_retry_instead_of_losing_it(proxied: ProxiedSource) -> None:
+    member = proxied.member(deadline=2.0)
+    (event_id,) = proxied.harness.send(proxied.harness.message())
     (incoming,) = fetch(member, 1)
     member.retry_later(incoming, 0.0, "opens the connection", 1)
-    behind.proxy.drop_responses()
+    proxied.proxy.drop_responses()
     with pytest.raises(BrokerUnavailableError):
-        member.retry_later(incoming, 0.0, "nobody hears of it", 2)
-    behind.proxy.heal()
+        member.retry_later(incoming, 0.0, "the confirmation is lost", 2)
+    proxied.proxy.heal()
     held: dict[int, IncomingMessage] = {}
     deadline = time.monotonic() + 20
     while set(held) != {0, 1, 2}:  # the original and both copies
         assert time.monotonic() < deadline, held
-        held = {number: one for number, one in held.items() if member.owns(one)}
-        held |= {one.attempts: one for one in member.poll(0.1, 10)}
+        held = {number: message for number, message in held.items() if member.owns(message)}
+        held |= {message.attempts: message for message in member.poll(0.1, 10)}
     assert set(ids(list(held.values()))) == {event_id}
     member.acknowledge(list(held.values()))
     member.close()
 
 
-def test_what_waits_is_in_the_brokers_hands_while_the_consumer_is_gone(behind: Behind) -> None:
-    member = behind.member()
-    (event_id,) = behind.harness.send(behind.harness.message())
+def test_pending_retry_stays_in_the_broker_while_the_consumer_is_stopped(proxied: ProxiedSource) -> None:
+    member = proxied.member()
+    (event_id,) = proxied.harness.send(proxied.harness.message())
     (incoming,) = fetch(member, 1)
     member.retry_later(incoming, 0.4, "later", 3)
     member.acknowledge([incoming])
     member.close()
-    channel, deadline = behind.rabbit.channel, time.monotonic() + 20
-    while channel.queue_declare(behind.retry_queue, passive=True).method.message_count == 0:
+    channel, deadline = proxied.rabbit.channel, time.monotonic() + 20
+    while channel.queue_declare(proxied.retry_queue, passive=True).method.message_count == 0:
         assert time.monotonic() < deadline
         time.sleep(0.05)
-    member = behind.member()
-    (again,) = fetch(member, 1)
-    assert (ids([again]), again.attempts) == ([event_id], 3)
+    member = proxied.member()
+    (redelivered,) = fetch(member, 1)
+    assert (ids([redelivered]), redelivered.attempts) == ([event_id], 3)
     member.close()
 
 
-def test_a_retry_queue_that_was_deleted_is_made_again(behind: Behind) -> None:
-    member = behind.member()
-    behind.rabbit.channel.queue_delete(behind.retry_queue)
-    (event_id,) = behind.harness.send(behind.harness.message())
+def test_deleted_retry_queue_is_recreated(proxied: ProxiedSource) -> None:
+    member = proxied.member()
+    proxied.rabbit.channel.queue_delete(proxied.retry_queue)
+    (event_id,) = proxied.harness.send(proxied.harness.message())
     (incoming,) = fetch(member, 1)
     deadline = time.monotonic() + 20
-    while not is_there(behind, behind.retry_queue):  # the broker cancels the subscription, and another one is made
+    # RabbitMQ cancels the subscription, and the source recreates the queue and subscribes again.
+    while not queue_exists(proxied, proxied.retry_queue):
         assert time.monotonic() < deadline
         member.poll(0.1, 0)
-    if not member.owns(incoming):  # it came before the cancel
+    if not member.owns(incoming):  # it was delivered before the cancellation
         (incoming,) = fetch(member, 1)
     member.retry_later(incoming, 0.1, "later", 1)
     member.acknowledge([incoming])
@@ -120,8 +121,8 @@ def test_a_retry_queue_that_was_deleted_is_made_again(behind: Behind) -> None:
     member.close()
 
 
-def is_there(behind: Behind, queue: str) -> bool:
-    channel = behind.rabbit.connection.channel()
+def queue_exists(proxied: ProxiedSource, queue: str) -> bool:
+    channel = proxied.rabbit.connection.channel()
     try:
         channel.queue_declare(queue, passive=True)
     except pika.exceptions.ChannelClosedByBroker:
@@ -130,12 +131,12 @@ def is_there(behind: Behind, queue: str) -> bool:
     return True
 
 
-def test_a_deleted_waiting_queue_is_made_again_at_the_second_try(behind: Behind) -> None:
-    member = behind.member()
-    behind.harness.send(behind.harness.message())
+def test_deleted_delay_queue_is_recreated_on_the_second_attempt(proxied: ProxiedSource) -> None:
+    member = proxied.member()
+    proxied.harness.send(proxied.harness.message())
     (incoming,) = fetch(member, 1)
     member.retry_later(incoming, 60.0, "much later", 1)
-    behind.rabbit.channel.queue_delete(f"{behind.retry_queue}.60000")
+    proxied.rabbit.channel.queue_delete(f"{proxied.retry_queue}.60000")
     with pytest.raises(BrokerUnavailableError, match="was it deleted"):
         member.retry_later(incoming, 60.0, "much later", 1)
     member.retry_later(incoming, 60.0, "much later", 1)
@@ -144,24 +145,24 @@ def test_a_deleted_waiting_queue_is_made_again_at_the_second_try(behind: Behind)
     member.close()
 
 
-def test_the_queues_are_of_the_kind_that_was_asked_for_and_somebody_elses_are_used_as_they_are(behind: Behind) -> None:
-    channel = behind.rabbit.channel
-    channel.queue_declare(behind.retry_queue, durable=True, arguments={"x-max-priority": 3})
-    member = behind.member(
+def test_new_queues_get_the_configured_arguments_and_existing_queues_are_used_unchanged(proxied: ProxiedSource) -> None:
+    channel = proxied.rabbit.channel
+    channel.queue_declare(proxied.retry_queue, durable=True, arguments={"x-max-priority": 3})
+    member = proxied.member(
         dead_queue_arguments={"x-queue-type": "quorum"}, delay_queue_arguments={"x-queue-type": "classic"}
     )
-    behind.harness.send(behind.harness.message())
+    proxied.harness.send(proxied.harness.message())
     (incoming,) = fetch(member, 1)
     member.retry_later(incoming, 0.2, "later", 1)
     member.acknowledge([incoming])
     member.acknowledge(fetch(member, 1))
     with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="inequivalent"):
-        channel.queue_declare(f"{behind.harness.source}.{behind.harness.consumer}.dead", durable=True)
+        channel.queue_declare(f"{proxied.harness.source}.{proxied.harness.consumer}.dead", durable=True)
     member.close()
 
 
-def test_arguments_that_the_broker_does_not_know_are_named_at_once(behind: Behind) -> None:
+def test_invalid_queue_arguments_are_reported_at_startup(proxied: ProxiedSource) -> None:
     with pytest.raises(InvalidConsumerError, match="x-queue-type"):
-        behind.member(dead_queue_arguments={"x-queue-type": "no-such-type"})
+        proxied.member(dead_queue_arguments={"x-queue-type": "no-such-type"})
     with pytest.raises(InvalidConsumerError, match="prefetch"):
-        behind.member(prefetch=0)
+        proxied.member(prefetch=0)

@@ -1,4 +1,4 @@
-"""RabbitMQ says nothing any more while messages are to be set aside or put back: nobody waits longer than necessary."""
+"""RabbitMQ stops responding while the consumer is dead-lettering or retrying messages."""
 
 import time
 
@@ -6,23 +6,23 @@ import pytest
 
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.conformance.source_harness import fetch
-from tests.integration.consumer.test_rabbitmq_retries import Behind, behind
-from tests.integration.consumer.test_rabbitmq_trouble import BehindProxy, engine
-from tests.integration.consumer.test_rabbitmq_trouble import behind as behind_consumer
+from tests.integration.consumer.test_rabbitmq_retries import ProxiedSource, proxied
+from tests.integration.consumer.test_rabbitmq_trouble import ProxiedBroker, engine
+from tests.integration.consumer.test_rabbitmq_trouble import proxied as proxied_consumer
 
-__all__ = ["behind", "behind_consumer", "engine"]
+__all__ = ["engine", "proxied", "proxied_consumer"]
 
 
-def test_a_stop_does_not_wait_for_every_message_that_a_silent_broker_cannot_take(behind_consumer: BehindProxy) -> None:
-    harness, proxy = behind_consumer.harness, behind_consumer.proxy
+def test_stop_does_not_wait_for_each_dead_letter_to_time_out(proxied_consumer: ProxiedBroker) -> None:
+    harness, proxy = proxied_consumer.harness, proxied_consumer.proxy
     consumer = harness.recording_consumer(
-        broker=behind_consumer.url, batch=10, broker_options={"deadline": 1.0}, shutdown_timeout=1.0
+        broker=proxied_consumer.url, batch=10, broker_options={"deadline": 1.0}, shutdown_timeout=1.0
     )
     consumer.pause()
     running = consumer.start()
     for _ in range(6):
         harness.under_test.send_raw(harness.source, b"no event")
-    time.sleep(0.5)  # they are with the client, but not handed out
+    time.sleep(0.5)  # lets the client prefetch the messages while the consumer is paused
     proxy.freeze()
     consumer.resume()
     running.wait_until(lambda: consumer.stats.received == 6)
@@ -34,17 +34,17 @@ def test_a_stop_does_not_wait_for_every_message_that_a_silent_broker_cannot_take
     assert consumer.stats.broker_errors < 6
 
 
-def test_an_attempt_that_its_caller_gave_up_ends_with_it(behind: Behind) -> None:
-    """Else its confirm could be taken for that of the next copy, which nobody has confirmed."""
-    member = behind.member(deadline=0.5)
-    behind.harness.send(behind.harness.message())
+def test_timed_out_retry_is_not_published_later(proxied: ProxiedSource) -> None:
+    """Otherwise its confirmation could be mistaken for that of the next, unconfirmed message."""
+    member = proxied.member(deadline=0.5)
+    proxied.harness.send(proxied.harness.message())
     (incoming,) = fetch(member, 1)
-    behind.proxy.freeze()
+    proxied.proxy.freeze()
     with pytest.raises(BrokerUnavailableError):
-        member.retry_later(incoming, 0.0, "nobody waits for it", 1)
-    behind.proxy.heal()
-    until = time.monotonic() + 4
-    while time.monotonic() < until:
-        waiting = behind.rabbit.channel.queue_declare(behind.retry_queue, passive=True).method.message_count
-        assert (waiting, [one for one in member.poll(0.1, 10) if one.attempts]) == (0, [])
+        member.retry_later(incoming, 0.0, "this call times out", 1)
+    proxied.proxy.heal()
+    deadline = time.monotonic() + 4
+    while time.monotonic() < deadline:
+        waiting = proxied.rabbit.channel.queue_declare(proxied.retry_queue, passive=True).method.message_count
+        assert (waiting, [message for message in member.poll(0.1, 10) if message.attempts]) == (0, [])
     member.close()

@@ -1,4 +1,4 @@
-"""A RabbitMQ consumer is stopped, as each deployment does, and another one goes on."""
+"""One RabbitMQ consumer stops and another takes over, as in a deployment."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KEYS, EVENTS = 5, 200
 def test_the_successor_of_a_stopped_consumer_keeps_the_order_of_each_key(
     each_rabbitmq_url: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    """With a single active consumer: what the first one had fetched comes back before the second one is served."""
+    """With a single active consumer, the first one's prefetched messages are requeued before the second starts."""
     with closing(pika.BlockingConnection(pika.URLParameters(each_rabbitmq_url))) as connection:
         arguments = {"x-queue-type": "quorum", "x-single-active-consumer": True}
         if "rabbitmq4_url" in request.fixturenames:
@@ -33,29 +33,30 @@ def test_the_successor_of_a_stopped_consumer_keeps_the_order_of_each_key(
     install(engine, ["inbox"])
     harness = ConsumerHarness(Rabbit(each_rabbitmq_url), engine)
     applied: list[tuple[int, str]] = []
-    sent, some = threading.Event(), threading.Event()
+    sent, some_applied = threading.Event(), threading.Event()
 
-    def consumer(name: str) -> Consumer:
-        made = harness.consumer("stock", sources=["things"])
+    def make_consumer(name: str) -> Consumer:
+        consumer = harness.consumer("stock", sources=["things"])
 
-        @made.on("thing.happened")
+        @consumer.on("thing.happened")
         def handle(event: Received[Thing]) -> None:
             sent.wait(30)
             applied.append((event.payload.n, name))
             if len(applied) == KEYS:
-                some.set()
+                some_applied.set()
             time.sleep(0.001)
 
-        return made
+        return consumer
 
-    first, second = consumer("first"), consumer("second")
+    first, second = make_consumer("first"), make_consumer("second")
     with first.start() as stopping, second.start() as successor:
-        # Not before: each notes its start, and on SQLite the second would wait for the first to finish.
+        # Publish only now. Each consumer records its start in the database, and on SQLite the second consumer would
+        # have to wait for the first one's handler.
         harness.send(
             *[harness.message(n, key=str(n % KEYS), destination="", routing_key="things") for n in range(EVENTS)]
         )
         sent.set()
-        assert some.wait(10)
+        assert some_applied.wait(10)
         stopping.stop()
         successor.wait_until(lambda: len(applied) >= EVENTS, 20)
     engine.dispose()

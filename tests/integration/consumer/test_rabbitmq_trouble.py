@@ -1,4 +1,4 @@
-"""RabbitMQ breaks under the consumer: connections, channels, queues. Nothing is lost, nothing applied twice."""
+"""RabbitMQ connections, channels and queues fail under a running consumer. No event is lost or applied twice."""
 
 import threading
 import time
@@ -23,8 +23,8 @@ from tests.conformance.test_consumer_rabbitmq import Rabbit
 
 
 @dataclass
-class BehindProxy:
-    """The consumer reaches RabbitMQ through a proxy, the test reaches it directly."""
+class ProxiedBroker:
+    """A URL that reaches RabbitMQ through a fault proxy, and a harness that connects directly."""
 
     harness: ConsumerHarness
     proxy: FaultProxy
@@ -44,160 +44,161 @@ def engine(tmp_path: Path) -> Iterator[Engine]:
 
 
 @pytest.fixture
-def behind(rabbitmq_url: str, engine: Engine) -> Iterator[BehindProxy]:
+def proxied(rabbitmq_url: str, engine: Engine) -> Iterator[ProxiedBroker]:
     url = make_url(rabbitmq_url)
     rabbit = Rabbit(rabbitmq_url)
     with FaultProxy(url.host or "", url.port or 0) as proxy:
-        through = url.set(host="127.0.0.1", port=proxy.port).render_as_string(hide_password=False)
-        yield BehindProxy(ConsumerHarness(rabbit, engine), proxy, through, rabbit)
+        proxied_url = url.set(host="127.0.0.1", port=proxy.port).render_as_string(hide_password=False)
+        yield ProxiedBroker(ConsumerHarness(rabbit, engine), proxy, proxied_url, rabbit)
     rabbit.connection.close()
 
 
 @pytest.fixture(autouse=True)
-def _no_long_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_outage_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     quick = RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31)
     monkeypatch.setattr("pillarbox.brokers.retries.OUTAGE_RETRY", quick)
-    monkeypatch.setattr("pillarbox.brokers.retries.OUTAGE_RETRY", quick)
 
 
-def test_a_lost_connection_is_opened_again_and_old_deliveries_are_never_acknowledged_on_it(behind: BehindProxy) -> None:
-    consumer, entered, go_on = behind.harness.consumer(broker=behind.url), threading.Event(), threading.Event()
+def test_consumer_reconnects_and_never_acknowledges_deliveries_of_the_old_connection(proxied: ProxiedBroker) -> None:
+    consumer, entered, proceed = proxied.harness.consumer(broker=proxied.url), threading.Event(), threading.Event()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         write_effect(session, event.id, str(event.payload.n))
         if event.payload.n == 1 and not entered.is_set():
             entered.set()
-            assert go_on.wait(10)
+            assert proceed.wait(10)
 
-    behind.harness.send(*[behind.harness.message(n) for n in range(5)])
+    proxied.harness.send(*[proxied.harness.message(n) for n in range(5)])
     with consumer.start() as running:
         assert entered.wait(10)
-        behind.proxy.cut()  # what was fetched, and what is being handled, goes back to the queue
+        proxied.proxy.cut()  # RabbitMQ requeues the prefetched messages and the one being handled
         time.sleep(0.1)
-        go_on.set()
-        running.wait_until(lambda: len(behind.harness.notes()) == 5, 20)
-    behind.harness.assert_all_acknowledged(consumer)
-    assert behind.harness.notes() == ["0", "1", "2", "3", "4"]
+        proceed.set()
+        running.wait_until(lambda: len(proxied.harness.notes()) == 5, 20)
+    proxied.harness.assert_all_acknowledged(consumer)
+    assert proxied.harness.notes() == ["0", "1", "2", "3", "4"]
     assert consumer.stats.duplicates >= 1
 
 
-def test_heartbeats_go_on_while_a_handler_takes_longer_than_they_allow(behind: BehindProxy) -> None:
-    consumer = behind.harness.consumer(broker=f"{behind.url}?heartbeat=1")
+def test_heartbeats_continue_during_a_slow_handler(proxied: ProxiedBroker) -> None:
+    consumer = proxied.harness.consumer(broker=f"{proxied.url}?heartbeat=1")
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         time.sleep(3.5)  # the broker drops a silent client after 2 s
         write_effect(session, event.id)
 
-    behind.harness.send(behind.harness.message())
+    proxied.harness.send(proxied.harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
-    behind.harness.assert_all_acknowledged(consumer)
+    proxied.harness.assert_all_acknowledged(consumer)
     assert (consumer.stats.duplicates, consumer.stats.applied) == (0, 1)
 
 
-def test_an_outage_of_the_broker_is_waited_out(behind: BehindProxy) -> None:
-    consumer = behind.consumer()
+def test_consumer_resumes_after_a_broker_outage(proxied: ProxiedBroker) -> None:
+    consumer = proxied.consumer()
     with consumer.start() as running:
-        behind.proxy.refuse()
-        behind.harness.send(behind.harness.message(1))
+        proxied.proxy.refuse()
+        proxied.harness.send(proxied.harness.message(1))
         time.sleep(0.3)
-        behind.proxy.heal()
+        proxied.proxy.heal()
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
-    assert behind.harness.notes() == ["1"]
+    assert proxied.harness.notes() == ["1"]
 
 
-def test_a_queue_that_is_deleted_and_made_again_is_read_again(behind: BehindProxy) -> None:
-    consumer, source = behind.consumer(), behind.harness.source
+def test_recreated_queue_is_consumed_again(proxied: ProxiedBroker) -> None:
+    consumer, source = proxied.consumer(), proxied.harness.source
     with consumer.start() as running:
-        behind.rabbit.channel.queue_delete(source)
+        proxied.rabbit.channel.queue_delete(source)
         time.sleep(0.2)
-        behind.rabbit.channel.queue_declare(source, durable=True)
-        behind.rabbit.channel.queue_bind(source, source)
-        behind.harness.send(behind.harness.message(1))
+        proxied.rabbit.channel.queue_declare(source, durable=True)
+        proxied.rabbit.channel.queue_bind(source, source)
+        proxied.harness.send(proxied.harness.message(1))
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
 
 
-def test_a_dead_letter_is_not_acknowledged_before_its_queue_has_it(behind: BehindProxy) -> None:
-    """The queue refuses (length limit 1, reject-publish) until somebody makes room."""
-    consumer = behind.consumer()
-    dead = f"{behind.harness.source}.{consumer.name}.dead"
+def test_message_is_not_acknowledged_until_its_dead_letter_is_confirmed(proxied: ProxiedBroker) -> None:
+    """The dead letter queue is full (x-max-length 1) and rejects messages until the test purges it."""
+    consumer = proxied.consumer()
+    dead_queue = f"{proxied.harness.source}.{consumer.name}.dead"
     limits = {"x-max-length": 1, "x-overflow": "reject-publish"}
-    behind.rabbit.channel.queue_declare(dead, durable=True, arguments=limits)
-    behind.rabbit.channel.basic_publish("", dead, b"in the way")
+    proxied.rabbit.channel.queue_declare(dead_queue, durable=True, arguments=limits)
+    proxied.rabbit.channel.basic_publish("", dead_queue, b"in the way")
     time.sleep(0.1)
-    behind.harness.send(behind.harness.message(payload=b"{"))
+    proxied.harness.send(proxied.harness.message(payload=b"{"))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.broker_errors >= 2, 20)
         assert (consumer.stats.dead, consumer.stats.acknowledged) == (0, 0)
-        behind.rabbit.channel.queue_purge(dead)
+        proxied.rabbit.channel.queue_purge(dead_queue)
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
-    (letter,) = behind.rabbit.dead_letters(dead, 1)
+    (letter,) = proxied.rabbit.dead_letters(dead_queue, 1)
     assert letter.body == b"{"
 
 
-def test_a_dead_letter_queue_that_was_deleted_is_made_again(behind: BehindProxy) -> None:
-    consumer = behind.consumer()
-    dead = f"{behind.harness.source}.{consumer.name}.dead"
+def test_deleted_dead_letter_queue_is_recreated(proxied: ProxiedBroker) -> None:
+    consumer = proxied.consumer()
+    dead_queue = f"{proxied.harness.source}.{consumer.name}.dead"
     with consumer.start() as running:
-        behind.harness.send(behind.harness.message(payload=b"{"))
+        proxied.harness.send(proxied.harness.message(payload=b"{"))
         running.wait_until(lambda: consumer.stats.dead == 1, 20)
-        behind.rabbit.channel.queue_delete(dead)
-        behind.harness.send(behind.harness.message(payload=b"["))
+        proxied.rabbit.channel.queue_delete(dead_queue)
+        proxied.harness.send(proxied.harness.message(payload=b"["))
         running.wait_until(lambda: consumer.stats.dead == 2, 20)
-    (letter,) = behind.rabbit.dead_letters(dead, 1)
+    (letter,) = proxied.rabbit.dead_letters(dead_queue, 1)
     assert letter.body == b"["
 
 
-def test_dead_letters_keep_their_properties_and_the_queue_has_the_arguments_that_were_asked_for(
-    behind: BehindProxy,
+def test_dead_letter_keeps_its_properties_and_its_queue_gets_the_configured_arguments(
+    proxied: ProxiedBroker,
 ) -> None:
     quorum = {"dead_queue_arguments": {"x-queue-type": "quorum"}}
-    consumer = behind.harness.recording_consumer(broker=behind.url, broker_options=quorum)
+    consumer = proxied.harness.recording_consumer(broker=proxied.url, broker_options=quorum)
     properties = pika.BasicProperties(
         content_type="text/x-strange",
         message_id="m-1",
         expiration="60000",
         headers={"n": 5, "raw": b"\xff", "none": None},
     )
-    behind.rabbit.channel.basic_publish("", behind.harness.source, b"foreign", properties)
+    proxied.rabbit.channel.basic_publish("", proxied.harness.source, b"foreign", properties)
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 1, 20)
-    dead = f"{behind.harness.source}.{consumer.name}.dead"
-    behind.rabbit.channel.queue_declare(dead, durable=True, arguments={"x-queue-type": "quorum"})
-    _, kept, body = behind.rabbit.channel.basic_get(dead, auto_ack=True)
+    dead_queue = f"{proxied.harness.source}.{consumer.name}.dead"
+    proxied.rabbit.channel.queue_declare(dead_queue, durable=True, arguments={"x-queue-type": "quorum"})
+    _, kept, body = proxied.rabbit.channel.basic_get(dead_queue, auto_ack=True)
     assert (body, kept.content_type, kept.message_id, kept.expiration) == (b"foreign", "text/x-strange", "m-1", None)
     assert (kept.delivery_mode, kept.headers["n"]) == (2, 5)
     assert "PB-016" in kept.headers["deadLetterReason"]
 
 
-# At the start ---------------------------------------------------------------------------------------------------------
+# Startup and shutdown
 
 
-def test_a_broker_that_is_away_at_the_start_is_a_clear_error(behind: BehindProxy) -> None:
-    behind.proxy.refuse()
+def test_unavailable_broker_is_reported_at_startup(proxied: ProxiedBroker) -> None:
+    proxied.proxy.refuse()
     with pytest.raises(BrokerUnavailableError, match="PB-005"):
-        behind.consumer().start()
+        proxied.consumer().start()
 
 
 @pytest.mark.parametrize("change", [{"password": "wrong-s3cr3t"}, {"database": "no-such-vhost"}])
-def test_refused_access_is_a_clear_error(behind: BehindProxy, change: dict[str, str]) -> None:
-    url = make_url(behind.url).set(**change).render_as_string(hide_password=False)
+def test_denied_access_is_reported_without_revealing_the_password(
+    proxied: ProxiedBroker, change: dict[str, str]
+) -> None:
+    url = make_url(proxied.url).set(**change).render_as_string(hide_password=False)
     with pytest.raises(AccessDeniedError, match="PB-008") as caught:
-        behind.harness.recording_consumer(broker=url).start()
+        proxied.harness.recording_consumer(broker=url).start()
     assert "s3cr3t" not in str(caught.value)
 
 
-def test_a_frozen_broker_does_not_hold_up_the_end(behind: BehindProxy) -> None:
-    consumer = behind.consumer()
+def test_frozen_broker_does_not_block_shutdown(proxied: ProxiedBroker) -> None:
+    consumer = proxied.consumer()
     with consumer.start() as running:
-        behind.proxy.freeze()
+        proxied.proxy.freeze()
         consumer.stop()
     assert not running._thread.is_alive()
-    behind.proxy.thaw()
+    proxied.proxy.thaw()
 
 
-def test_a_dead_letter_queue_with_too_long_a_name_is_refused_before_anything_is_read() -> None:
+def test_overlong_dead_letter_queue_name_is_rejected_before_connecting() -> None:
     with pytest.raises(InvalidConsumerError, match="Shorten"):
         RabbitSource("amqp://nowhere", "c" * 100, ["q" * 200])

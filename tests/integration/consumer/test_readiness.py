@@ -1,4 +1,4 @@
-"""A consumer to which nothing comes still knows that a server is away, and one that is stuck how far it is behind."""
+"""Health checks: an idle consumer detects an unavailable server, and a stuck consumer reports its lag."""
 
 import threading
 from collections.abc import Iterator
@@ -27,7 +27,7 @@ def proxied(url: str) -> Iterator[tuple[FaultProxy, str]]:
         yield proxy, proxy.through(url)
 
 
-def is_unready_while_cut_off(proxy: FaultProxy, database: str, broker: str, source: str) -> None:
+def assert_not_ready_during_outage(proxy: FaultProxy, database: str, broker: str, source: str) -> None:
     Shop.made(database, broker)
     consumer = Consumer("stock", database=database, broker=broker, sources=[source])
 
@@ -48,36 +48,38 @@ def is_unready_while_cut_off(proxy: FaultProxy, database: str, broker: str, sour
         running.wait_until(lambda: http.get("/ready").status_code == 200, 50)
 
 
-def test_without_its_database(postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_not_ready_while_the_database_is_unavailable(
+    postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(monitoring, "PROBE_INTERVAL_SECONDS", 0.1)
     with proxied(postgres_url) as (proxy, url):
-        is_unready_while_cut_off(proxy, url, f"embedded:///{tmp_path / 'log.db'}", "orders")
+        assert_not_ready_during_outage(proxy, url, f"embedded:///{tmp_path / 'log.db'}", "orders")
 
 
 @pytest.mark.long
-def test_without_rabbitmq(sqlite_url: str, rabbitmq_url: str) -> None:
+def test_not_ready_while_rabbitmq_is_unavailable(sqlite_url: str, rabbitmq_url: str) -> None:
     with pika.BlockingConnection(pika.URLParameters(rabbitmq_url)) as connection:
         connection.channel().queue_declare("orders", durable=True)
     with proxied(rabbitmq_url) as (proxy, url):
-        is_unready_while_cut_off(proxy, sqlite_url, url, "orders")
+        assert_not_ready_during_outage(proxy, sqlite_url, url, "orders")
 
 
 @pytest.mark.long
-def test_without_nats(sqlite_url: str, nats_url: str) -> None:
+def test_not_ready_while_nats_is_unavailable(sqlite_url: str, nats_url: str) -> None:
     with closing(Streams(nats_url)) as streams, proxied(nats_url) as (proxy, url):
         streams.make(subject := unique("t"))
-        is_unready_while_cut_off(proxy, sqlite_url, url, subject)
+        assert_not_ready_during_outage(proxy, sqlite_url, url, subject)
 
 
 @pytest.mark.long
-def test_without_kafka(sqlite_url: str, lone_kafka: KafkaBroker) -> None:
-    is_unready_while_cut_off(lone_kafka.proxy, sqlite_url, lone_kafka.url, lone_kafka.topic(unique("t")))
+def test_not_ready_while_kafka_is_unavailable(sqlite_url: str, lone_kafka: KafkaBroker) -> None:
+    assert_not_ready_during_outage(lone_kafka.proxy, sqlite_url, lone_kafka.url, lone_kafka.topic(unique("t")))
 
 
-def test_a_handler_that_hangs_shows_as_lag_and_then_as_death(
+def test_hanging_handler_shows_as_lag_and_then_fails_the_liveness_check(
     sqlite_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shop, go_on = Shop.made(sqlite_url, f"embedded:///{tmp_path / 'log.db'}"), threading.Event()
+    shop, proceed = Shop.made(sqlite_url, f"embedded:///{tmp_path / 'log.db'}"), threading.Event()
     shop.place(1)
     shop.execute("UPDATE outbox_event SET occurred_at = '2020-01-01 00:00:00.000000'")
     relay_for(shop.database, shop.broker).run(until_empty=True)
@@ -85,13 +87,13 @@ def test_a_handler_that_hangs_shows_as_lag_and_then_as_death(
 
     @consumer.on("order.created")
     def reserve(event: Received) -> None:
-        go_on.wait(60)
+        proceed.wait(60)
 
     with consumer.start() as running:
         running.wait_until(lambda: consumer.health().details["lag_seconds"] > 86_400, 30)
         assert consumer.health().live
         monkeypatch.setattr(monitoring, "NOT_LIVE_AFTER_SECONDS", 0.2)
         running.wait_until(lambda: not consumer.health().live, 30)
-        go_on.set()
+        proceed.set()
         running.wait_until(lambda: consumer.health().live and not consumer.health().details["lag_seconds"], 30)
     assert consumer.health().problems == ("the consumer is not running",)

@@ -1,4 +1,4 @@
-"""The session that a handler gets: of the application's own class, and for functions that commit by themselves."""
+"""The session that a handler receives: custom session classes, and application code that calls `commit()`."""
 
 from __future__ import annotations
 
@@ -16,43 +16,43 @@ from tests.conformance.test_consumer_in_memory import InMemory
 
 
 @pytest.fixture(scope="module", params=["sqlite", "postgres", "mysql"])
-def direct(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
     with shared_database(request, request.param, tmp_path_factory) as engine:
         yield engine
 
 
-class OwnSession(Session):
-    def note(self, event_id: str) -> None:
+class CustomSession(Session):
+    def record_effect(self, event_id: str) -> None:
         write_effect(self, event_id)
 
 
-class OwnAsyncSession(AsyncSession):
-    sync_session_class = OwnSession
+class CustomAsyncSession(AsyncSession):
+    sync_session_class = CustomSession
 
 
-def application_function(session: Session, event_id: str, then: Exception | None = None) -> None:
-    """One that was written for requests: it commits, and goes on."""
+def application_function(session: Session, event_id: str, error: Exception | None = None) -> None:
+    """Commit and roll back several times, like code that was written for a web request."""
     write_effect(session, event_id, "first")
     session.commit()
     write_effect(session, event_id, "undone")
     session.rollback()
     write_effect(session, event_id, "second")
     session.commit()
-    if then is not None:
-        raise then
+    if error is not None:
+        raise error
 
 
-def test_a_handler_gets_a_session_of_the_class_that_it_names(direct: Engine) -> None:
-    harness = ConsumerHarness(InMemory(), direct)
+def test_handler_receives_the_session_class_of_its_annotation(database: Engine) -> None:
+    harness = ConsumerHarness(InMemory(), database)
     consumer = harness.consumer()
 
     @consumer.on("thing.happened")
-    def handle(event: Received[Thing], session: OwnSession) -> None:
-        session.note(event.id)
+    def handle(event: Received[Thing], session: CustomSession) -> None:
+        session.record_effect(event.id)
 
     @consumer.on("thing.happened")
-    def beside(event: Received[Thing], session: Session) -> None:
-        assert isinstance(session, OwnSession)
+    def second_handler(event: Received[Thing], session: Session) -> None:
+        assert isinstance(session, CustomSession)
 
     harness.send(harness.message())
     with consumer.start() as running:
@@ -60,14 +60,14 @@ def test_a_handler_gets_a_session_of_the_class_that_it_names(direct: Engine) -> 
     assert (consumer.stats.applied, len(harness.effects()), harness.inbox_count(consumer)) == (1, 1, 1)
 
 
-@pytest.mark.parametrize("direct", ["postgres"], indirect=True)
-def test_an_async_handler_does_too(direct: Engine) -> None:
-    harness = ConsumerHarness(InMemory(), direct)
-    consumer = harness.consumer(database=create_async_engine(direct.url))
+@pytest.mark.parametrize("database", ["postgres"], indirect=True)
+def test_async_handler_receives_the_session_class_of_its_annotation(database: Engine) -> None:
+    harness = ConsumerHarness(InMemory(), database)
+    consumer = harness.consumer(database=create_async_engine(database.url))
 
     @consumer.on("thing.happened")
-    async def handle(event: Received[Thing], session: OwnAsyncSession) -> None:
-        await session.run_sync(lambda sync: sync.note(event.id))  # type: ignore[attr-defined]
+    async def handle(event: Received[Thing], session: CustomAsyncSession) -> None:
+        await session.run_sync(lambda sync: sync.record_effect(event.id))  # type: ignore[attr-defined]
 
     harness.send(harness.message())
     with consumer.start() as running:
@@ -76,16 +76,16 @@ def test_an_async_handler_does_too(direct: Engine) -> None:
 
 
 @pytest.mark.parametrize("fails", [False, True], ids=["succeeds", "fails"])
-def test_a_function_that_commits_by_itself_works_in_a_savepoint_and_leaves_the_last_word_to_the_consumer(
-    direct: Engine, fails: bool
+def test_commits_inside_a_savepoint_session_take_effect_only_if_the_handler_succeeds(
+    database: Engine, fails: bool
 ) -> None:
-    harness = ConsumerHarness(InMemory(), direct)
+    harness = ConsumerHarness(InMemory(), database)
     consumer = harness.consumer()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
-        with Session(session.connection(), join_transaction_mode="create_savepoint") as own:
-            application_function(own, event.id, ValueError("after its commits") if fails else None)
+        with Session(session.connection(), join_transaction_mode="create_savepoint") as nested:
+            application_function(nested, event.id, ValueError("after its commits") if fails else None)
 
     harness.send(harness.message())
     with consumer.start() as running:

@@ -9,7 +9,7 @@ from pillarbox import Consumer, ConsumerSettings, install
 from pillarbox.errors import InvalidConsumerError
 
 
-def test_a_consumer_is_refused_while_another_needs_the_rest_of_the_pool(postgres_url: str, tmp_path: Path) -> None:
+def test_consumer_is_rejected_while_another_uses_the_rest_of_the_pool(postgres_url: str, tmp_path: Path) -> None:
     engine = create_engine(postgres_url, pool_size=3, max_overflow=0)
     install(engine)
     stock, mail = (

@@ -25,7 +25,7 @@ SCRIPT = """
     before = signal.getsignal(signal.SIGTERM)
     consumer = Consumer(
         "stock", database={database!r}, broker={broker!r}, sources=[{source!r}],
-        settings=ConsumerSettings(shutdown_timeout={drain}),
+        settings=ConsumerSettings(shutdown_timeout={shutdown_timeout}),
     )
 
     @consumer.on("thing.happened")
@@ -50,13 +50,13 @@ def harness(tmp_path: Path) -> ConsumerHarness:
     return ConsumerHarness(Embedded(tmp_path / "events.log"), engine)
 
 
-def start(harness: ConsumerHarness, folder: Path, *, seconds: float, drain: float) -> subprocess.Popen[str]:
+def start(harness: ConsumerHarness, folder: Path, *, seconds: float, shutdown_timeout: float) -> subprocess.Popen[str]:
     script = SCRIPT.format(
         database=f"sqlite:///{folder / 'inbox.db'}",
         broker=harness.under_test.broker,
         source=harness.source,
         seconds=seconds,
-        drain=drain,
+        shutdown_timeout=shutdown_timeout,
     )
     (folder / "stock.py").write_text(textwrap.dedent(script))
     harness.send(*[harness.message(n) for n in range(3)])
@@ -68,21 +68,21 @@ def start(harness: ConsumerHarness, folder: Path, *, seconds: float, drain: floa
     return process
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_lets_the_handler_finish_and_acknowledges_it(
-    harness: ConsumerHarness, tmp_path: Path, number: signal.Signals
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
+def test_signal_lets_the_handler_finish_and_acknowledges_its_event(
+    harness: ConsumerHarness, tmp_path: Path, signum: signal.Signals
 ) -> None:
-    process = start(harness, tmp_path, seconds=0.5, drain=10)
-    process.send_signal(number)
+    process = start(harness, tmp_path, seconds=0.5, shutdown_timeout=10)
+    process.send_signal(signum)
     out, err = process.communicate(timeout=10)
     assert (process.returncode, out) == (0, "ended 1\n"), err
     assert len(harness.effects()) == 1
 
 
-def test_a_handler_that_outlasts_the_drain_time_is_interrupted_in_its_system_call_and_rolled_back(
+def test_handler_exceeding_the_shutdown_timeout_is_interrupted_in_a_system_call_and_rolled_back(
     harness: ConsumerHarness, tmp_path: Path
 ) -> None:
-    process = start(harness, tmp_path, seconds=FOREVER, drain=0.5)
+    process = start(harness, tmp_path, seconds=FOREVER, shutdown_timeout=0.5)
     process.terminate()
     out, err = process.communicate(timeout=30)
     assert (out, process.returncode != 0) == ("", True)
@@ -92,10 +92,10 @@ def test_a_handler_that_outlasts_the_drain_time_is_interrupted_in_its_system_cal
         assert connection.scalar(text("SELECT count(*) FROM inbox_event")) == 0
 
 
-def test_a_second_signal_does_not_wait_for_the_deadline(harness: ConsumerHarness, tmp_path: Path) -> None:
-    process = start(harness, tmp_path, seconds=30, drain=30)
+def test_second_signal_interrupts_the_handler_immediately(harness: ConsumerHarness, tmp_path: Path) -> None:
+    process = start(harness, tmp_path, seconds=30, shutdown_timeout=30)
     process.send_signal(signal.SIGINT)
-    time.sleep(0.2)  # two at once would be one
+    time.sleep(0.2)  # signals sent together would be merged into one
     process.send_signal(signal.SIGINT)
     _, err = process.communicate(timeout=10)
     assert "ShutdownInterrupted" in err

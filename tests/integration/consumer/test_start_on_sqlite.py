@@ -1,4 +1,4 @@
-"""A consumer's start on a busy SQLite database."""
+"""Starting a consumer while its SQLite database is locked."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_a_consumer_starts_while_another_process_has_the_only_write_lock(tmp_pat
 
     writer = sqlite_engine(url)
     with writer.connect() as connection:
-        connection.exec_driver_sql("SELECT 1")  # BEGIN IMMEDIATE stands before it
+        connection.exec_driver_sql("SELECT 1")  # triggers BEGIN IMMEDIATE, which takes the write lock
         with consumer.start(10):
             pass
     writer.dispose()

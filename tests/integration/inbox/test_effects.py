@@ -1,4 +1,4 @@
-"""Effects outside: called once, answered alike at every delivery, undone in order, left to people when in doubt."""
+"""External effects: stored results, effects in doubt, compensation of earlier steps, and manual resolution."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ from pillarbox.ops.effects import Decision, details, in_doubt, resolve
 from tests.integration.shop import Order, events, new_name, orders, through
 from tests.payment_server import Bank, payment_server
 
-EVERYWHERE = through(
+on_all_databases = through(
     "sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql", "mariadb102-pymysql"
 )
-TWO = through("postgres-psycopg", "mysql-pymysql")
+on_postgres_and_mysql = through("postgres-psycopg", "mysql-pymysql")
 
 
-class Died(BaseException):
-    """The process is gone at a fault point, as far as the code can tell."""
+class SimulatedCrash(BaseException):
+    """Simulates a killed process at a fault point."""
 
 
 @pytest.fixture(scope="module")
 def bank() -> Iterator[Bank]:
-    with payment_server(idempotent=True) as found:
-        yield found
+    with payment_server(idempotent=True) as server:
+        yield server
 
 
 @pytest.fixture
@@ -47,17 +47,17 @@ def effects(engine: Engine) -> Effects:
 
 
 @pytest.fixture
-def dying() -> Iterator[Callable[..., None]]:
-    """``dying(point, passage=1)``: at that passage of the point, the process is gone."""
+def crash_at() -> Iterator[Callable[..., None]]:
+    """Yield `crash_at(point, occurrence=1)`, which raises `SimulatedCrash` the nth time the point is reached."""
 
-    def attach(point: str, passage: int = 1) -> None:
-        left = [passage]
+    def attach(point: str, occurrence: int = 1) -> None:
+        remaining = [occurrence]
 
         def hook(reached: str) -> None:
             if reached == point:
-                left[0] -= 1
-                if not left[0]:
-                    raise Died
+                remaining[0] -= 1
+                if not remaining[0]:
+                    raise SimulatedCrash
 
         faultpoints.attach(hook)
 
@@ -66,7 +66,7 @@ def dying() -> Iterator[Callable[..., None]]:
 
 
 class Provider:
-    """Counts what is done with which key."""
+    """A fake provider that records each idempotency key and returns or raises the given outcomes in turn."""
 
     def __init__(self, *outcomes: Any) -> None:
         self.keys: list[str] = []
@@ -80,8 +80,8 @@ class Provider:
         return outcome
 
 
-@EVERYWHERE
-def test_what_was_answered_is_answered_again_without_a_call(effects: Effects) -> None:
+@on_all_databases
+def test_stored_result_is_returned_without_calling_the_provider_again(effects: Effects) -> None:
     event, provider = new_name(), Provider({"id": 7, "lines": ["ä", None]})
     first = effects.call(event, "charge", provider)
     assert effects.call(event, "charge", provider) == first == {"id": 7, "lines": ["ä", None]}
@@ -92,8 +92,8 @@ def test_what_was_answered_is_answered_again_without_a_call(effects: Effects) ->
     ) == ("another consumer")
 
 
-@EVERYWHERE
-def test_an_error_that_tells_nothing_leaves_the_effect_in_doubt_for_the_user_to_choose(effects: Effects) -> None:
+@on_all_databases
+def test_ambiguous_error_leaves_the_effect_in_doubt(effects: Effects) -> None:
     event = new_name()
     provider = Provider(TimeoutError("no answer"), {"id": 8})
     with pytest.raises(TimeoutError):
@@ -107,20 +107,20 @@ def test_an_error_that_tells_nothing_leaves_the_effect_in_doubt_for_the_user_to_
     assert provider.keys == [idempotency_key("billing", event, "charge")] * 2
 
 
-@EVERYWHERE
-def test_a_lookup_finds_what_was_done_or_lets_it_be_done(effects: Effects) -> None:
-    for found in ({"id": 9}, None):
+@on_all_databases
+def test_lookup_returns_the_existing_result_or_allows_another_call(effects: Effects) -> None:
+    for existing in ({"id": 9}, None):
         event, provider = new_name(), Provider(TimeoutError("no answer"), {"id": 10})
         with pytest.raises(TimeoutError):
             effects.call(event, "charge", provider)
-        lookup = Lookup(lambda key, found=found: found, wait=0.0)  # type: ignore[misc]
-        assert effects.call(event, "charge", provider, in_doubt=lookup) == (found or {"id": 10})
-        assert len(provider.keys) == (1 if found else 2)
-        assert effects.call(event, "charge", provider) == (found or {"id": 10})
+        lookup = Lookup(lambda key, existing=existing: existing, wait=0.0)  # type: ignore[misc]
+        assert effects.call(event, "charge", provider, in_doubt=lookup) == (existing or {"id": 10})
+        assert len(provider.keys) == (1 if existing else 2)
+        assert effects.call(event, "charge", provider) == (existing or {"id": 10})
 
 
-@EVERYWHERE
-def test_what_was_not_done_is_called_again_and_refused_after_so_many_tries(effects: Effects) -> None:
+@on_all_databases
+def test_effect_that_was_not_done_is_retried_and_refused_after_max_attempts(effects: Effects) -> None:
     event = new_name()
     provider = Provider(ConnectionRefusedError("down"), EffectNotDoneError("busy"), EffectNotDoneError("busy"))
     with pytest.raises(ConnectionRefusedError):
@@ -133,8 +133,8 @@ def test_what_was_not_done_is_called_again_and_refused_after_so_many_tries(effec
     assert len(provider.keys) == 3
 
 
-@EVERYWHERE
-def test_a_final_no_is_remembered(effects: Effects) -> None:
+@on_all_databases
+def test_refusal_is_stored(effects: Effects) -> None:
     event, provider = new_name(), Provider(EffectRefusedError("card declined"))
     for _ in range(2):
         with pytest.raises(EffectRefusedError, match="card declined"):
@@ -142,7 +142,7 @@ def test_a_final_no_is_remembered(effects: Effects) -> None:
     assert len(provider.keys) == 1
 
 
-def test_an_answer_that_cannot_be_kept_is_in_doubt_and_not_lost_in_silence(engine: Engine) -> None:
+def test_result_that_cannot_be_serialized_leaves_the_effect_in_doubt(engine: Engine) -> None:
     effects, event = Effects("billing", engine), new_name()
     with pytest.raises(SerializationError):
         effects.call(event, "charge", Provider(object()))
@@ -151,55 +151,55 @@ def test_an_answer_that_cannot_be_kept_is_in_doubt_and_not_lost_in_silence(engin
 
 
 @pytest.mark.parametrize("step", ["", ":undo charge", "x" * 91, "a\0"])
-def test_a_step_needs_a_name_of_its_own(step: str) -> None:
+def test_invalid_step_name_and_negative_lookup_wait_are_rejected(step: str) -> None:
     with pytest.raises(InvalidEventError):
         Effects("billing", "sqlite:///nowhere.db").call("e", step, print)
     with pytest.raises(ConfigError):
         Lookup(lambda key: None, wait=-1)
 
 
-# Steps ------------------------------------------------------------------------------------------------------------
+# Steps and compensation
 
 
 def ship(key: str) -> Any:
     raise EffectRefusedError("no such address")
 
 
-@TWO
-@pytest.mark.parametrize("dies", [None, "effect.before-start", "effect.started", "effect.called", "effect.done"])
+@on_postgres_and_mysql
+@pytest.mark.parametrize("crash_point", [None, "effect.before-start", "effect.started", "effect.called", "effect.done"])
 @pytest.mark.parametrize("during", ["ship", "undo"])
-def test_when_a_later_step_is_refused_the_earlier_ones_are_undone_once_wherever_the_process_dies(
-    engine: Engine, bank: Bank, dying: Callable[..., None], dies: str | None, during: str
+def test_earlier_steps_are_undone_once_after_a_refusal_despite_a_crash_at_any_point(
+    engine: Engine, bank: Bank, crash_at: Callable[..., None], crash_point: str | None, during: str
 ) -> None:
     effects, event = Effects("billing", engine), new_name()
-    if dies is not None:  # the charge passes each point once; a refused step does not come to the last two
-        passed = 2 if during == "ship" or dies in ("effect.called", "effect.done") else 3
-        dying(dies, passed)
+    if crash_point is not None:  # The charge reaches each fault point once. A refused step does not reach the last two.
+        occurrence = 2 if during == "ship" or crash_point in ("effect.called", "effect.done") else 3
+        crash_at(crash_point, occurrence)
 
     def handle() -> None:
         with effects.steps(event) as steps:
             charge = steps.call(
                 "charge",
-                lambda key: bank.charge(f"{event} {engine.name}{dies}{during}", key),
+                lambda key: bank.charge(f"{event} {engine.name}{crash_point}{during}", key),
                 undo=lambda key, answer: bank.refund(answer["id"], key),
                 in_doubt=SAME_KEY,
             )
             assert charge["amount"] == 17
             steps.call("ship", ship, in_doubt=SAME_KEY)
 
-    if dies is not None:
-        with pytest.raises(Died):
+    if crash_point is not None:
+        with pytest.raises(SimulatedCrash):
             handle()
         faultpoints.attach(None)
     for _ in range(2):
         with pytest.raises(EffectRefusedError, match="no such address"):
             handle()
-    (charge,) = bank.charges(f"{event} {engine.name}{dies}{during}")
+    (charge,) = bank.charges(f"{event} {engine.name}{crash_point}{during}")
     assert len(bank.refunds(charge["id"])) == 1
 
 
-@EVERYWHERE
-def test_steps_are_undone_backwards_and_only_those_that_were_done(effects: Effects) -> None:
+@on_all_databases
+def test_completed_steps_are_undone_in_reverse_order(effects: Effects) -> None:
     event, undone = new_name(), list[tuple[str, Any]]()
 
     def handle() -> None:
@@ -207,7 +207,7 @@ def test_steps_are_undone_backwards_and_only_those_that_were_done(effects: Effec
             for name in ("reserve", "charge", "notify"):
                 steps.call(name, lambda key, n=name: n, undo=lambda key, answer: undone.append((answer, key)))  # type: ignore[misc]
             steps.call("print", lambda key: "cannot be undone")
-            raise EffectRefusedError("sold out")  # a reason of the handler's own
+            raise EffectRefusedError("sold out")  # raised by the handler, not by a step
 
     with pytest.raises(EffectRefusedError, match="sold out"):
         handle()
@@ -215,11 +215,11 @@ def test_steps_are_undone_backwards_and_only_those_that_were_done(effects: Effec
     assert len({key for _, key in undone}) == 3
 
 
-@EVERYWHERE
-def test_what_was_given_up_is_not_begun_again_when_the_reason_is_gone(
-    effects: Effects, dying: Callable[..., None]
+@on_all_databases
+def test_refused_sequence_is_not_restarted_when_the_cause_is_gone(
+    effects: Effects, crash_at: Callable[..., None]
 ) -> None:
-    """The stock came back between two deliveries; the charge is refunded by then."""
+    """The item is back in stock at the second delivery, but the charge has already been refunded."""
     event, undone, sold_out = new_name(), list[Any](), [True]
 
     def handle() -> None:
@@ -227,10 +227,10 @@ def test_what_was_given_up_is_not_begun_again_when_the_reason_is_gone(
             steps.call("charge", lambda key: "charged", undo=lambda key, answer: undone.append(answer))
             if sold_out[0]:
                 raise EffectRefusedError("sold out")
-            steps.call("ship", lambda key: pytest.fail("it is refunded"))
+            steps.call("ship", lambda key: pytest.fail("a refunded order must not be shipped"))
 
-    dying("effect.done", 2)
-    with pytest.raises(Died):
+    crash_at("effect.done", 2)
+    with pytest.raises(SimulatedCrash):
         handle()
     faultpoints.attach(None)
     sold_out[0] = False
@@ -239,8 +239,8 @@ def test_what_was_given_up_is_not_begun_again_when_the_reason_is_gone(
     assert undone == ["charged"]
 
 
-@EVERYWHERE
-def test_an_undo_that_fails_keeps_the_event_and_one_that_is_refused_is_for_a_person(effects: Effects) -> None:
+@on_all_databases
+def test_failed_undo_is_retried_and_refused_undo_needs_manual_resolution(effects: Effects) -> None:
     event, outcomes = new_name(), [EffectNotDoneError("busy"), EffectRefusedError("too late to refund")]
 
     def undo(key: str, answer: Any) -> None:
@@ -260,8 +260,8 @@ def test_an_undo_that_fails_keeps_the_event_and_one_that_is_refused_is_for_a_per
             handle()
 
 
-@EVERYWHERE
-def test_an_error_or_a_doubt_undoes_nothing_and_an_empty_handed_end_neither(effects: Effects) -> None:
+@on_all_databases
+def test_nothing_is_undone_after_an_error_a_doubt_or_a_normal_exit(effects: Effects) -> None:
     event, undone = new_name(), list[Any]()
     provider = Provider(TimeoutError(), "shipped")
 
@@ -278,12 +278,12 @@ def test_an_error_or_a_doubt_undoes_nothing_and_an_empty_handed_end_neither(effe
     assert undone == []
 
 
-# Another outbox, people, upkeep ---------------------------------------------------------------------------------------
+# Chained outboxes, manual resolution and pruning
 
 
-@TWO
-def test_an_event_out_of_a_handler_commits_with_its_mark_however_often_it_is_delivered(engine: Engine) -> None:
-    """C032: a chain through another outbox is one line in the handler."""
+@on_postgres_and_mysql
+def test_event_added_by_a_handler_commits_once_with_the_inbox_record(engine: Engine) -> None:
+    """A handler can add a follow-up event to an outbox in its own transaction."""
     inbox, outbox, name = Inbox("billing", engine), Outbox(bind=engine), new_name()
 
     def handle(*, fails: bool) -> None:
@@ -303,18 +303,20 @@ def test_an_event_out_of_a_handler_commits_with_its_mark_however_often_it_is_del
     assert (events(engine, name), orders(engine, name)) == (1, 1)
 
 
-@EVERYWHERE
-def test_a_person_sees_what_is_in_doubt_and_every_verdict_is_kept(engine: Engine) -> None:
-    """C088: the list names no answer and no text of an error, which may tell of people."""
+@on_all_databases
+def test_effects_in_doubt_are_listed_and_every_resolution_is_recorded(engine: Engine) -> None:
+    """The list omits results and error messages, because they may contain personal data."""
     effects, event = Effects("billing", engine), new_name()
     effect_id = idempotency_key("billing", event, "charge")
     with pytest.raises(TimeoutError):
         effects.call(event, "charge", Provider(TimeoutError("charging anna@example.org")))
     with engine.connect() as connection:
-        (listed,) = [one for one in in_doubt(connection, consumer="billing", limit=10_000) if one.event_id == event]
+        (listed,) = [
+            effect for effect in in_doubt(connection, consumer="billing", limit=10_000) if effect.event_id == event
+        ]
         assert (listed.id, listed.step, listed.state, listed.attempts) == (effect_id, "charge", "unknown", 1)
         assert "anna" not in str(listed)
-        assert not [one for one in in_doubt(connection, older_than=3_600) if one.event_id == event]
+        assert not [effect for effect in in_doubt(connection, older_than=3_600) if effect.event_id == event]
         assert not in_doubt(connection, consumer="nobody")
         assert "anna" in str(details(connection, effect_id).error)
     with engine.begin() as connection:
@@ -325,20 +327,23 @@ def test_a_person_sees_what_is_in_doubt_and_every_verdict_is_kept(engine: Engine
         resolve(connection, effect_id, Decision("done", "bert", "found it", '{"id": 11}'))
         with pytest.raises(EffectNotFoundError, match="not in doubt but done"):
             resolve(connection, effect_id, Decision("refused", "carl", "no"))
-        found = details(connection, effect_id)
-    assert [(one.resolved_by, one.previous_state, one.verdict) for one in found.resolutions] == [
+        effect_details = details(connection, effect_id)
+    assert [
+        (resolution.resolved_by, resolution.previous_state, resolution.verdict)
+        for resolution in effect_details.resolutions
+    ] == [
         ("anna", "unknown", "not_done"),
         ("bert", "unknown", "done"),
     ]
     assert effects.call(event, "charge", Provider()) == {"id": 11}
 
 
-@EVERYWHERE
-def test_what_is_at_work_is_not_resolved_by_mistake(engine: Engine, dying: Callable[..., None]) -> None:
+@on_all_databases
+def test_resolving_a_started_effect_requires_force(engine: Engine, crash_at: Callable[..., None]) -> None:
     effects, event = Effects("billing", engine), new_name()
     effect_id = idempotency_key("billing", event, "charge")
-    dying("effect.started")
-    with pytest.raises(Died):
+    crash_at("effect.started")
+    with pytest.raises(SimulatedCrash):
         effects.call(event, "charge", Provider())
     with engine.begin() as connection:
         with pytest.raises(EffectNotFoundError, match="--force"):
@@ -355,25 +360,25 @@ def test_what_is_at_work_is_not_resolved_by_mistake(engine: Engine, dying: Calla
         Decision("done", "anna", "because", "no json")
 
 
-@EVERYWHERE
-def test_old_effects_go_when_they_are_done_and_stay_while_they_are_in_doubt(engine: Engine) -> None:
+@on_all_databases
+def test_expired_effects_are_deleted_unless_they_are_in_doubt(engine: Engine) -> None:
     effects, done, doubtful = Effects("billing", engine), new_name(), new_name()
     effects.call(done, "charge", Provider("ok"))
     with pytest.raises(TimeoutError):
         effects.call(doubtful, "charge", Provider(TimeoutError()))
     with engine.begin() as connection:
         assert delete_expired_effects(connection, keep=3_600, limit=10_000) == 0
-        ids = [idempotency_key("billing", one, "charge") for one in (done, doubtful)]
-        for one in ids:
+        ids = [idempotency_key("billing", event_id, "charge") for event_id in (done, doubtful)]
+        for effect_id in ids:
             sql = text("UPDATE inbox_effect SET started_at = '2020-01-01 00:00:00' WHERE effect_id = :id")
-            connection.execute(sql, {"id": one})
+            connection.execute(sql, {"id": effect_id})
         assert delete_expired_effects(connection, keep=3_600, limit=10_000) == 1
         assert details(connection, ids[1]).effect.state == "unknown"
         with pytest.raises(EffectNotFoundError):
             details(connection, ids[0])
 
 
-def test_on_sqlite_the_handlers_own_file_is_refused_with_the_way_out(shops: Any) -> None:
+def test_sqlite_database_locked_by_the_handler_is_rejected_with_advice(shops: Any) -> None:
     engine = sqlite_engine(shops.url("sqlite"), busy_timeout=0.05)
     with Session(engine) as session, session.begin():
         assert Inbox("billing").once(session, new_name())

@@ -1,4 +1,4 @@
-"""Once per consumer and event: the mark commits with the handler's writes, and only its own key means "already"."""
+"""The inbox applies an event once per consumer: its record commits together with the handler's writes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 SERVERS = [name for name in SYNC if not name.startswith("sqlite")]
 
 
-def test_an_event_is_new_once_for_each_consumer_and_its_mark_rolls_back_with_the_handler(engine: Engine) -> None:
+def test_event_is_new_once_per_consumer_and_its_record_rolls_back_with_the_transaction(engine: Engine) -> None:
     stock, mail, name = Inbox("stock"), Inbox("mail", engine), new_name()
     with Session(engine) as session:
         assert stock.once(session, name)
@@ -37,8 +37,8 @@ def test_an_event_is_new_once_for_each_consumer_and_its_mark_rolls_back_with_the
     assert orders(engine, name) == 1
 
 
-def test_after_already_the_transaction_can_go_on(engine: Engine) -> None:
-    """C031: a conflict must not spoil the transaction, on PostgreSQL in particular."""
+def test_transaction_can_continue_after_a_duplicate(engine: Engine) -> None:
+    """The conflict must not abort the transaction, which PostgreSQL does by default."""
     inbox, name = Inbox("stock"), new_name()
     with Session(engine) as session, session.begin():
         assert inbox.once(session, name)
@@ -51,13 +51,13 @@ def test_after_already_the_transaction_can_go_on(engine: Engine) -> None:
 def test_names_compare_as_bytes_and_ids_may_be_uuids(engine: Engine) -> None:
     name = new_name()
     with engine.begin() as connection:
-        assert [Inbox(one).once(connection, name) for one in ("a", "A", "á")] == [True] * 3
+        assert [Inbox(consumer).once(connection, name) for consumer in ("a", "A", "á")] == [True] * 3
         assert Inbox("a").once(connection, name.upper())
         assert Inbox("a").once(connection, UUID(int=int.from_bytes(name.encode(), "big")))
 
 
 @pytest.mark.parametrize("bad", ["", "x" * 101, "a\0", "a ", None, 5])
-def test_a_consumer_or_event_id_that_cannot_be_stored_is_refused(bad: Any) -> None:
+def test_consumer_name_or_event_id_that_cannot_be_stored_is_rejected(bad: Any) -> None:
     engine = create_engine("sqlite://")
     with engine.connect() as connection, pytest.raises(InvalidEventError):
         Inbox(bad).once(connection, "e")
@@ -65,7 +65,7 @@ def test_a_consumer_or_event_id_that_cannot_be_stored_is_refused(bad: Any) -> No
         Inbox("stock").once(connection, bad)
 
 
-def test_autocommit_and_other_engines_are_refused(engine: Engine) -> None:
+def test_autocommit_and_other_engines_are_rejected(engine: Engine) -> None:
     with (
         engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection,
         pytest.raises(NoTransactionError),
@@ -75,7 +75,7 @@ def test_autocommit_and_other_engines_are_refused(engine: Engine) -> None:
         Inbox("stock", engine).once(connection, new_name())
 
 
-def test_a_savepoint_that_sqlite_would_commit_alone_is_refused(shops: Any) -> None:
+def test_savepoint_that_sqlite_would_commit_independently_is_rejected(shops: Any) -> None:
     plain = create_engine(shops.url("sqlite"))
     with Session(plain) as session, session.begin_nested(), pytest.raises(UnsafeSavepointError, match="PB-024"):
         Inbox("stock").once(session, new_name())
@@ -83,7 +83,7 @@ def test_a_savepoint_that_sqlite_would_commit_alone_is_refused(shops: Any) -> No
 
 
 @pytest.mark.matrix("each_case_and_database")
-def test_only_the_conflict_of_exactly_that_key_means_already(database_url: str) -> None:
+def test_conflict_on_another_unique_index_is_not_a_duplicate(database_url: str) -> None:
     with installed(database_url) as engine:
         with engine.begin() as connection:
             connection.execute(text("CREATE UNIQUE INDEX of_another ON inbox_event (event_id)"))
@@ -95,7 +95,7 @@ def test_only_the_conflict_of_exactly_that_key_means_already(database_url: str) 
 
 @through(*SERVERS)
 @pytest.mark.parametrize("commits", [True, False])
-def test_a_second_consumer_waits_for_the_first_ones_outcome(engine: Engine, commits: bool) -> None:
+def test_second_transaction_waits_for_the_outcome_of_the_first(engine: Engine, commits: bool) -> None:
     inbox, name, started = Inbox("stock"), new_name(), threading.Event()
 
     def second() -> bool:
@@ -105,47 +105,48 @@ def test_a_second_consumer_waits_for_the_first_ones_outcome(engine: Engine, comm
 
     with ThreadPoolExecutor(1) as pool, Session(engine) as first:
         assert inbox.once(first, name)
-        answer = pool.submit(second)
+        future = pool.submit(second)
         started.wait(10)
         with pytest.raises(TimeoutError):
-            answer.result(0.15)
+            future.result(0.15)
         first.commit() if commits else first.rollback()
-        assert answer.result(20) is not commits
+        assert future.result(20) is not commits
 
 
 @through(*SERVERS)
 @pytest.mark.matrix("each_case_and_database")
-def test_neighbouring_marks_of_concurrent_consumers_do_not_deadlock(engine: Engine) -> None:
-    """C042: no gap locks by reading first; each event is applied once, no transaction is chosen as a victim."""
-    check_concurrent_marks(engine, "READ COMMITTED")
+def test_concurrent_inserts_of_adjacent_records_do_not_deadlock(engine: Engine) -> None:
+    """The inbox inserts without reading first, so it takes no gap locks that could cause a deadlock."""
+    assert_concurrent_inserts_apply_once(engine, "READ COMMITTED")
 
 
-@through(*(name for name in SERVERS if not name.startswith("postgres")))  # which refuses to serialise them: 40001
+# PostgreSQL raises a serialization failure (40001) at this level.
+@through(*(name for name in SERVERS if not name.startswith("postgres")))
 @pytest.mark.matrix("each_case_and_database")
-def test_neighbouring_marks_do_not_deadlock_under_repeatable_read_either(engine: Engine) -> None:
-    """C042: MySQL's default isolation."""
-    check_concurrent_marks(engine, "REPEATABLE READ")
+def test_concurrent_inserts_do_not_deadlock_under_repeatable_read(engine: Engine) -> None:
+    """REPEATABLE READ is the default isolation level of MySQL."""
+    assert_concurrent_inserts_apply_once(engine, "REPEATABLE READ")
 
 
-def check_concurrent_marks(engine: Engine, isolation: str) -> None:
+def assert_concurrent_inserts_apply_once(engine: Engine, isolation: str) -> None:
     inbox, name = Inbox("stock"), new_name()
-    own = engine.execution_options(isolation_level=isolation)
+    isolated_engine = engine.execution_options(isolation_level=isolation)
     ids = [f"{name}-{number:03}" for number in range(60)]
 
     def consume(offset: int) -> int:
         applied = 0
-        for place in range(len(ids)):
-            event_id = ids[(place * 7 + offset) % len(ids)]  # all the same events, each thread in its own order
-            with Session(own) as session, session.begin():
+        for index in range(len(ids)):
+            event_id = ids[(index * 7 + offset) % len(ids)]  # each thread handles the same events in a different order
+            with Session(isolated_engine) as session, session.begin():
                 if inbox.once(session, event_id):
                     applied += 1
                     session.add(Order(name=name))
         return applied
 
-    assert sum(in_threads(4, consume)) == len(ids)
+    assert sum(run_in_threads(4, consume)) == len(ids)
     assert orders(engine, name) == len(ids)
 
 
-def in_threads(count: int, work: Callable[[int], int]) -> list[int]:
+def run_in_threads(count: int, work: Callable[[int], int]) -> list[int]:
     with ThreadPoolExecutor(count) as pool:
         return list(pool.map(work, range(count)))

@@ -1,4 +1,4 @@
-"""Marks in batches, and marks under every isolation: a new id is told once, whoever else is at work."""
+"""Inbox records in batches, by business key and under each isolation level: an ID is reported as new only once."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ISOLATIONS = ["READ COMMITTED", "REPEATABLE READ"]
 
 
 @pytest.mark.matrix("each_case_and_database")
-def test_a_batch_tells_which_of_its_ids_are_new(engine: Engine) -> None:
+def test_batch_insert_returns_the_new_ids(engine: Engine) -> None:
     name = new_name()
     ids = [f"{name}-{number:04}" for number in range(ROWS_PER_STATEMENT + 50)]  # more than one statement
     old = {*ids[3:30:3], ids[-1]}
@@ -41,7 +41,7 @@ def test_a_batch_tells_which_of_its_ids_are_new(engine: Engine) -> None:
         assert insert_records(connection, "stock", ids) == set()
 
 
-def test_marks_of_a_batch_roll_back_with_it_and_the_transaction_goes_on_after_duplicates(engine: Engine) -> None:
+def test_batch_records_roll_back_with_the_transaction_which_can_continue_after_duplicates(engine: Engine) -> None:
     name = new_name()
     ids = [f"{name}-{number}" for number in range(10)]
     with engine.begin() as connection:
@@ -56,7 +56,7 @@ def test_marks_of_a_batch_roll_back_with_it_and_the_transaction_goes_on_after_du
     assert orders(engine, name) == 1
 
 
-def test_a_batch_with_an_id_that_cannot_be_held_marks_nothing(engine: Engine) -> None:
+def test_batch_with_an_invalid_id_inserts_nothing(engine: Engine) -> None:
     name = new_name()
     with engine.begin() as connection:
         with pytest.raises(InvalidEventError):
@@ -65,7 +65,7 @@ def test_a_batch_with_an_id_that_cannot_be_held_marks_nothing(engine: Engine) ->
 
 
 @pytest.mark.matrix("each_case_and_database")
-def test_only_the_conflict_of_exactly_that_key_makes_an_id_of_a_batch_old(database_url: str) -> None:
+def test_conflict_on_another_unique_index_is_not_a_duplicate_in_a_batch(database_url: str) -> None:
     with installed(database_url) as engine:
         with engine.begin() as connection:
             connection.execute(text("CREATE UNIQUE INDEX of_another ON inbox_event (event_id)"))
@@ -78,58 +78,58 @@ def test_only_the_conflict_of_exactly_that_key_makes_an_id_of_a_batch_old(databa
 @pytest.mark.parametrize("isolation", ISOLATIONS)
 @pytest.mark.parametrize("commits", [True, False])
 @pytest.mark.parametrize("batch", [True, False])
-def test_of_two_consumers_with_the_same_event_one_waits_and_then_sees_it(
+def test_second_transaction_waits_for_the_first_and_sees_its_outcome(
     engine: Engine, isolation: str, commits: bool, batch: bool
 ) -> None:
-    """C042, at both levels: the second one's snapshot is older than the first one's commit."""
-    own, name, started = engine.execution_options(isolation_level=isolation), new_name(), threading.Event()
+    """The second transaction takes its snapshot before the first one commits."""
+    isolated_engine, name, started = engine.execution_options(isolation_level=isolation), new_name(), threading.Event()
     ids = [f"{name}-{letter}" for letter in "abc"]
 
     def second() -> bool:
-        with Session(own) as session, session.begin():
+        with Session(isolated_engine) as session, session.begin():
             session.execute(text("SELECT count(*) FROM inbox_event"))  # takes the snapshot
             started.set()
             if batch:
                 new = insert_records(session.connection(), "stock", ids)
                 assert new == ({*ids} if not commits else {ids[0], ids[2]})
-                first_here = ids[1] in new
+                is_new = ids[1] in new
             else:
-                first_here = Inbox("stock").once(session, ids[1])
-            session.add(Order(name=name))  # the transaction goes on, whatever the answer was
-            return first_here
+                is_new = Inbox("stock").once(session, ids[1])
+            session.add(Order(name=name))  # the transaction must remain usable in both cases
+            return is_new
 
-    with ThreadPoolExecutor(1) as pool, Session(own) as first:
+    with ThreadPoolExecutor(1) as pool, Session(isolated_engine) as first:
         assert Inbox("stock").once(first, ids[1])
-        answer = pool.submit(second)
+        future = pool.submit(second)
         assert started.wait(10)
         with pytest.raises(TimeoutError):
-            answer.result(0.15)
+            future.result(0.15)
         first.commit() if commits else first.rollback()
-        assert answer.result(20) is not commits
+        assert future.result(20) is not commits
     assert orders(engine, name) == 1
 
 
 @through(*SERVERS)
 @pytest.mark.matrix("each_case_and_database")
-def test_batches_of_consumers_that_have_the_same_events_do_not_deadlock(engine: Engine) -> None:
-    name, together = new_name(), threading.Barrier(2)
+def test_concurrent_batches_with_the_same_events_do_not_deadlock(engine: Engine) -> None:
+    name, barrier = new_name(), threading.Barrier(2)
     ids = [f"{name}-{number:03}" for number in range(60)]
 
     def consume(thread: int) -> int:
-        found = 0
+        new_count = 0
         for start in range(0, len(ids), 20):
-            together.wait(10)
-            with Session(own) as session, session.begin():
+            barrier.wait(10)
+            with Session(isolated_engine) as session, session.begin():
                 batch = ids[start : start + 20]
-                found += len(insert_records(session.connection(), "stock", batch if thread else batch[::-1]))
-        return found
+                new_count += len(insert_records(session.connection(), "stock", batch if thread else batch[::-1]))
+        return new_count
 
-    own = engine.execution_options(isolation_level="READ COMMITTED")
+    isolated_engine = engine.execution_options(isolation_level="READ COMMITTED")
     with ThreadPoolExecutor(2) as pool:
         assert sum(pool.map(consume, range(2))) == len(ids)
 
 
-def test_a_business_key_is_marked_beside_event_ids_and_never_meets_one(engine: Engine) -> None:
+def test_business_keys_never_collide_with_event_ids(engine: Engine) -> None:
     inbox, name = Inbox("stock"), new_name()
     with Session(engine) as session, session.begin():
         assert inbox.once(session, name)
@@ -148,18 +148,18 @@ def test_a_business_key_is_marked_beside_event_ids_and_never_meets_one(engine: E
             inbox.once_each(session, [name, BUSINESS_KEY_PREFIX + name])
 
 
-def test_many_ids_come_back_as_they_were_given_and_in_their_order(engine: Engine) -> None:
+def test_once_each_returns_the_new_ids_in_their_original_type_and_order(engine: Engine) -> None:
     inbox, old, ids = Inbox("stock"), new_name(), [uuid4() for _ in range(5)]
     with Session(engine) as session, session.begin():
         assert inbox.once(session, ids[3])
         assert inbox.once_each(session, [ids[4], ids[3], ids[0], ids[4]]) == [ids[4], ids[0]]
-        assert inbox.once_each(session, (str(one) for one in ids)) == [str(ids[1]), str(ids[2])]
+        assert inbox.once_each(session, (str(event_id) for event_id in ids)) == [str(ids[1]), str(ids[2])]
         assert inbox.once_each(session, []) == []
         assert inbox.once(session, old)
 
 
-def test_the_mark_comes_before_what_waits_in_the_session(engine: Engine) -> None:
-    """Neither the order nor the errors of an ORM flush decide about the mark."""
+def test_inbox_record_is_inserted_before_pending_orm_changes_are_flushed(engine: Engine) -> None:
+    """The result must not depend on the order or the errors of an ORM flush."""
     name, inbox = new_name(), Inbox("stock")
     statements: list[str] = []
     listen(engine, "before_cursor_execute", lambda *call: statements.append(call[2].split(" (")[0]))
@@ -169,12 +169,12 @@ def test_the_mark_comes_before_what_waits_in_the_session(engine: Engine) -> None
         assert inbox.once(session, f"{name}-a")
         assert inbox.once_each(session, [f"{name}-b"]) == [f"{name}-b"]
         assert order.id is None
-    marks = [place for place, sql in enumerate(statements) if sql == "INSERT INTO inbox_event"]
-    assert len(marks) == 2
-    assert max(marks) < statements.index("INSERT INTO orders")
+    record_inserts = [index for index, sql in enumerate(statements) if sql == "INSERT INTO inbox_event"]
+    assert len(record_inserts) == 2
+    assert max(record_inserts) < statements.index("INSERT INTO orders")
 
 
-def test_a_duplicate_key_of_the_handlers_own_tables_is_no_duplicate_event(engine: Engine) -> None:
+def test_unique_violation_in_an_application_table_is_not_a_duplicate_event(engine: Engine) -> None:
     name = new_name()
     with Session(engine) as session:
         session.add(Order(name=name))
@@ -192,7 +192,7 @@ def test_a_duplicate_key_of_the_handlers_own_tables_is_no_duplicate_event(engine
 
 
 @through("sqlite-aiosqlite", "postgres-asyncpg", "postgres-psycopg", "mysql-aiomysql", fixture="async_engine")
-def test_async_sessions_mark_by_key_and_in_batches_too(async_engine: AsyncEngine) -> None:
+def test_async_sessions_support_business_keys_and_batches(async_engine: AsyncEngine) -> None:
     name = new_name()
 
     async def consume() -> None:
@@ -203,27 +203,27 @@ def test_async_sessions_mark_by_key_and_in_batches_too(async_engine: AsyncEngine
             assert await inbox.once_each(session, [f"{name}-1", name]) == [f"{name}-1", name]
             assert await inbox.once_each(session, [f"{name}-1", f"{name}-2"]) == [f"{name}-2"]
         async with AsyncSession(async_engine) as session:
-            forgotten = inbox.once_each(session, [f"{name}-3"])
+            not_awaited = inbox.once_each(session, [f"{name}-3"])
             with pytest.raises(NotAwaitedError, match=r"once_each\(\)"):
                 await session.commit()
-            forgotten.close()
+            not_awaited.close()
 
     asyncio.run(consume())
 
 
 @through("postgres-asyncpg", "postgres-psycopg", fixture="async_engine")
-def test_the_constraint_is_recognised_by_its_name_through_async_drivers_too(async_engine: AsyncEngine) -> None:
+def test_async_drivers_recognize_the_inbox_constraint_by_name(async_engine: AsyncEngine) -> None:
     name = new_name()
 
     async def consume() -> None:
         async with AsyncSession(async_engine) as first, first.begin():
             assert await AsyncInbox("stock").once(first, name)
-        own = async_engine.execution_options(isolation_level="REPEATABLE READ")
-        async with AsyncSession(own) as second, second.begin():
+        isolated_engine = async_engine.execution_options(isolation_level="REPEATABLE READ")
+        async with AsyncSession(isolated_engine) as second, second.begin():
             await second.execute(text("SELECT 1 FROM inbox_event LIMIT 1"))
             async with AsyncSession(async_engine) as other, other.begin():
                 assert await AsyncInbox("stock").once(other, f"{name}-2")
-            assert not await AsyncInbox("stock").once(second, f"{name}-2")  # younger than the snapshot
+            assert not await AsyncInbox("stock").once(second, f"{name}-2")  # committed after the snapshot
             assert await AsyncInbox("stock").once_each(second, [name, f"{name}-2", f"{name}-3"]) == [f"{name}-3"]
 
     asyncio.run(consume())

@@ -72,7 +72,7 @@ def test_PB_002_a_bad_URL_says_how_it_is_written(url: str) -> None:
     assert "s3cret" not in str(caught.value)
 
 
-def test_a_missing_client_names_the_line_that_installs_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_client_library_is_reported_with_its_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     """PB-003 for each broker, with the client's package hidden."""
     kafka, rabbitmq = ("kafka://h", "confluent_kafka", "kafka"), ("amqps://h", "pika", "rabbitmq")
     for url, client, extra in (kafka, rabbitmq, ("nats://h", "nats", "nats")):

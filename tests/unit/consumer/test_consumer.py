@@ -1,4 +1,4 @@
-"""The consumer around its loop: starting, stopping, counting, waiting. Broker in memory, SQLite."""
+"""Starting and stopping a consumer, its counters and its log lines, with the in-memory broker and SQLite."""
 
 import logging
 import sys
@@ -34,7 +34,7 @@ def harness(under_test: InMemory, tmp_path: Path) -> Iterator[ConsumerHarness]:
 
 
 @pytest.fixture(autouse=True)
-def _no_long_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_outage_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pillarbox.brokers.retries.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31))
 
 
@@ -43,7 +43,7 @@ def test_a_consumer_without_handlers_does_not_run(harness: ConsumerHarness) -> N
         harness.consumer().run()
 
 
-def test_a_consumer_runs_once_at_a_time_and_may_be_started_again(harness: ConsumerHarness) -> None:
+def test_consumer_cannot_run_twice_concurrently_but_can_be_restarted(harness: ConsumerHarness) -> None:
     consumer = harness.recording_consumer()
     for number in (1, 2):
         with consumer.start() as running:
@@ -54,7 +54,7 @@ def test_a_consumer_runs_once_at_a_time_and_may_be_started_again(harness: Consum
     assert harness.notes() == ["1", "2"]
 
 
-def test_a_stop_before_the_run_ends_it_at_once(harness: ConsumerHarness) -> None:
+def test_run_returns_immediately_if_stop_was_already_called(harness: ConsumerHarness) -> None:
     consumer = harness.recording_consumer()
     harness.send(harness.message())
     consumer.stop()
@@ -62,39 +62,39 @@ def test_a_stop_before_the_run_ends_it_at_once(harness: ConsumerHarness) -> None
     assert harness.effects() == []
 
 
-def test_waiting_in_vain_shows_the_counters(harness: ConsumerHarness) -> None:
+def test_wait_until_timeout_shows_the_counters(harness: ConsumerHarness) -> None:
     with harness.recording_consumer().start() as running, pytest.raises(TimeoutError, match="applied=0"):
         running.wait_until(lambda: False, timeout=0.05)
 
 
-def test_an_error_of_the_test_itself_is_not_hidden_by_the_consumers(harness: ConsumerHarness) -> None:
-    consumer, entered, go_on = harness.consumer(shutdown_timeout=0.1), threading.Event(), threading.Event()
+def test_shutdown_error_does_not_hide_an_exception_from_the_with_block(harness: ConsumerHarness) -> None:
+    consumer, entered, proceed = harness.consumer(shutdown_timeout=0.1), threading.Event(), threading.Event()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing]) -> None:
         entered.set()
-        go_on.wait(10)
+        proceed.wait(10)
 
     harness.send(harness.message())
     with pytest.raises(ZeroDivisionError), consumer.start():
         _ = 1 / (0 if entered.wait(5) else 1)
-    go_on.set()
+    proceed.set()
 
 
-def test_a_handler_that_outlasts_the_drain_time_is_reported_by_stop(harness: ConsumerHarness) -> None:
-    consumer, entered, go_on = harness.consumer(shutdown_timeout=0.1), threading.Event(), threading.Event()
+def test_stop_raises_if_a_handler_exceeds_the_shutdown_timeout(harness: ConsumerHarness) -> None:
+    consumer, entered, proceed = harness.consumer(shutdown_timeout=0.1), threading.Event(), threading.Event()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing]) -> None:
         entered.set()
-        go_on.wait(10)
+        proceed.wait(10)
 
     harness.send(harness.message())
     running = consumer.start()
     assert entered.wait(5)
     with pytest.raises(TimeoutError, match="is still running"):
         running.stop()
-    go_on.set()
+    proceed.set()
     deadline = time.monotonic() + 5
     while running.alive and time.monotonic() < deadline:
         time.sleep(0.01)
@@ -120,16 +120,16 @@ def test_an_unknown_event_type_is_logged_once(harness: ConsumerHarness, caplog: 
     harness.send(*[harness.message(event_type="something.else") for _ in range(5)])
     with caplog.at_level(logging.INFO, "pillarbox.consumer"), consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 5)
-    (told,) = [record for record in caplog.records if "something.else" in record.getMessage()]
-    assert told.levelno == logging.WARNING
-    assert "on_unknown_type='skip'" in told.getMessage()
+    (warning,) = [record for record in caplog.records if "something.else" in record.getMessage()]
+    assert warning.levelno == logging.WARNING
+    assert "on_unknown_type='skip'" in warning.getMessage()
 
 
-@pytest.mark.parametrize("foreign", ["dead_letter", "skip"])
-def test_the_log_names_the_event_that_was_given_up(
-    harness: ConsumerHarness, caplog: pytest.LogCaptureFixture, foreign: str
+@pytest.mark.parametrize("on_malformed", ["dead_letter", "skip"])
+def test_log_identifies_the_malformed_event(
+    harness: ConsumerHarness, caplog: pytest.LogCaptureFixture, on_malformed: str
 ) -> None:
-    consumer = harness.recording_consumer(on_malformed=foreign)
+    consumer = harness.recording_consumer(on_malformed=on_malformed)
     broken = harness.message(payload=b"{")
     harness.send(broken)
     with consumer.start() as running:
@@ -137,7 +137,7 @@ def test_the_log_names_the_event_that_was_given_up(
     assert f"event {broken.event_id} (thing.happened) of '{harness.source}'" in caplog.text
 
 
-def test_a_dead_letter_that_cannot_be_written_stays_with_the_broker(
+def test_message_stays_unacknowledged_if_its_dead_letter_cannot_be_written(
     harness: ConsumerHarness, under_test: InMemory
 ) -> None:
     consumer = harness.recording_consumer()
@@ -152,7 +152,7 @@ def test_a_dead_letter_that_cannot_be_written_stays_with_the_broker(
     assert (consumer.stats.dead, harness.notes()) == (1, ["2"])
 
 
-def test_a_broker_that_goes_away_before_the_acknowledgement_delivers_again(
+def test_event_is_redelivered_if_the_broker_fails_before_the_acknowledgment(
     harness: ConsumerHarness, under_test: InMemory
 ) -> None:
     consumer = harness.consumer()
@@ -171,13 +171,13 @@ def test_a_broker_that_goes_away_before_the_acknowledgement_delivers_again(
     assert (consumer.stats.applied, consumer.stats.duplicates, len(harness.effects())) == (1, 1, 1)
 
 
-def test_a_broker_that_is_away_at_the_start_is_a_clear_error(harness: ConsumerHarness, under_test: InMemory) -> None:
+def test_unavailable_broker_is_reported_at_startup(harness: ConsumerHarness, under_test: InMemory) -> None:
     under_test.broker.unavailable = True
     with pytest.raises(BrokerUnavailableError, match="PB-005"):
         harness.recording_consumer().start()
 
 
-def test_a_consumer_that_need_not_be_there_at_once_waits_for_its_broker(
+def test_consumer_started_with_a_zero_timeout_waits_for_the_broker_in_the_background(
     harness: ConsumerHarness, under_test: InMemory, caplog: pytest.LogCaptureFixture
 ) -> None:
     under_test.broker.unavailable = True
@@ -196,7 +196,7 @@ def test_a_consumer_that_need_not_be_there_at_once_waits_for_its_broker(
         ("nats://nowhere", "nats", "nats"),
     ],
 )
-def test_a_missing_client_names_the_line_that_installs_it(
+def test_missing_client_library_is_reported_with_its_install_command(
     harness: ConsumerHarness, url: str, client: str, extra: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in [
@@ -212,7 +212,7 @@ def test_a_missing_client_names_the_line_that_installs_it(
     assert f"pip install 'pillarbox[{extra}]'" in str(caught.value)
 
 
-def test_a_consumer_that_ends_at_an_unknown_type_does_not_say_that_it_sets_it_aside(
+def test_unknown_type_log_line_matches_the_raise_policy(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with caplog.at_level(logging.INFO, "pillarbox.consumer"):

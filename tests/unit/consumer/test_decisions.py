@@ -1,4 +1,4 @@
-"""What a consumer decides, without database or broker."""
+"""Consumer logic that needs no database or broker: retry decisions, headers and Kafka offsets."""
 
 from datetime import UTC, datetime
 
@@ -24,18 +24,18 @@ from pillarbox.consumer.handlers import DecodedEvent, HandlerRegistry, Unhandled
 from pillarbox.errors import DeserializationError
 from pillarbox.retry import RetryPolicy
 
-PLACE = ("orders", 0)
+PARTITION = ("orders", 0)
 
 
-def test_every_name_for_tests_is_there() -> None:
+def test_every_exported_testing_name_exists() -> None:
     for name in pillarbox.testing.__all__:
         assert getattr(pillarbox.testing, name) is not None
 
 
-# After a failure ------------------------------------------------------------------------------------------------------
+# Retries and dead letters
 
 
-def test_a_failure_is_tried_again_until_the_attempts_are_used_up() -> None:
+def test_failure_is_retried_until_the_attempts_are_exhausted() -> None:
     policy = RetryPolicy(base=1, cap=8, max_attempts=3, jitter=False)
     error = ValueError("no such order")
     assert decide_after_failure(error, 1, policy, 0.5) == RetryLater(1.0, 1)
@@ -52,10 +52,10 @@ def test_a_reason_is_one_line_that_fits_a_header(text: str) -> None:
     reason.encode()
 
 
-def test_a_dead_letter_says_where_it_stood_and_why_it_is_there() -> None:
+def test_dead_letter_headers_record_the_origin_and_the_reason() -> None:
     moment = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
-    made = dead_letter_headers(incoming({}), "stock", "0/17", reason="r", attempts=5, at=moment)
-    assert dict(made) == {
+    headers = dead_letter_headers(incoming({}), "stock", "0/17", reason="r", attempts=5, at=moment)
+    assert dict(headers) == {
         "deadLetterReason": "r",
         "deadLetterAttempts": "5",
         "deadLetterConsumer": "stock",
@@ -66,25 +66,25 @@ def test_a_dead_letter_says_where_it_stood_and_why_it_is_there() -> None:
     assert dead_letter_name("orders", "stock") == "orders.stock.dead"
 
 
-# What came ------------------------------------------------------------------------------------------------------------
+# Incoming messages
 
-GOOD = {"id": "1", "eventType": "order.created", "occurredAt": "2026-01-02T03:04:05Z"}
+VALID_HEADERS = {"id": "1", "eventType": "order.created", "occurredAt": "2026-01-02T03:04:05Z"}
 
 
 def incoming(headers: dict[str, str], body: bytes = b"{}") -> IncomingMessage:
     return IncomingMessage("orders", headers, body, None, None, redelivered=False)
 
 
-def test_an_event_of_a_type_without_handler_is_told_apart() -> None:
-    assert decode_message(incoming(GOOD), HandlerRegistry()) == Unhandled("1", "order.created")
+def test_event_without_a_handler_is_decoded_as_unhandled() -> None:
+    assert decode_message(incoming(VALID_HEADERS), HandlerRegistry()) == Unhandled("1", "order.created")
 
 
-def test_an_empty_id_is_refused() -> None:
+def test_empty_event_id_is_rejected() -> None:
     with pytest.raises(DeserializationError):
-        decode_message(incoming(GOOD | {"id": ""}), HandlerRegistry())
+        decode_message(incoming(VALID_HEADERS | {"id": ""}), HandlerRegistry())
 
 
-def test_the_text_of_an_event_for_logs_names_it() -> None:
+def test_decoded_event_is_formatted_with_its_id_type_and_source() -> None:
     assert str(DecodedEvent("1", "order.created", "orders", ())) == "event 1 (order.created) of 'orders'"
 
 
@@ -99,13 +99,14 @@ def test_amqp_header_values_become_text() -> None:
     }
 
 
-def test_an_amqp_header_whose_name_is_no_text_stops_nobody() -> None:
-    headers = text_headers({**GOOD, b"\xff\xfe": "x"})  # type: ignore[dict-item]  # so pika delivers it
+def test_amqp_header_name_that_is_not_utf8_is_tolerated() -> None:
+    # pika delivers such a name as bytes.
+    headers = text_headers({**VALID_HEADERS, b"\xff\xfe": "x"})  # type: ignore[dict-item]
     assert headers["\ufffd\ufffd"] == "x"
     assert isinstance(decode_message(incoming(headers), HandlerRegistry()), Unhandled)
 
 
-def test_a_dead_letter_leaves_out_the_largest_headers_rather_than_burst_the_frame() -> None:
+def test_dead_letter_omits_the_largest_headers_to_fit_the_frame() -> None:
     added = [("deadLetterReason", "r" * 2_000)]
     small = BasicProperties(headers={"a": "1"}, message_id="m")
     assert copy_properties(small, added).headers == {"a": "1", "deadLetterReason": "r" * 2_000}
@@ -129,44 +130,45 @@ def test_fitting_thousands_of_headers_encodes_them_only_a_few_times() -> None:
         attempts.append(len(headers))
         return len(headers) <= 1_000
 
-    fitted = fit_headers({str(n): "" for n in range(5_000)} | GOOD, {"deadLetterReason": "r"}, fits)
+    fitted = fit_headers({str(n): "" for n in range(5_000)} | VALID_HEADERS, {"deadLetterReason": "r"}, fits)
     assert (len(fitted), fitted["id"]) == (1_000, "1")
     assert len(attempts) < 30
 
 
-def test_a_kafka_header_whose_name_is_no_text_stops_nobody() -> None:
+def test_kafka_header_name_that_is_not_utf8_is_tolerated() -> None:
     class Message:
         def headers(self) -> list[tuple[str, bytes]]:
-            raise SystemError("<method 'headers'> returned a result with an exception set")  # so the client says it
+            # This is the error that confluent-kafka raises.
+            raise SystemError("<method 'headers'> returned a result with an exception set")
 
     assert readable_headers(Message()) == []  # type: ignore[arg-type]
 
 
-# Kafka's partitions ---------------------------------------------------------------------------------------------------
+# Kafka offsets
 
 
-def test_the_offset_to_commit_is_below_everything_unfinished() -> None:
+def test_committed_offset_never_passes_an_unfinished_message() -> None:
     partitions = PartitionTracker()
-    partitions.assigned([PLACE])
-    five, six, seven = (partitions.record_delivery(PLACE, offset) for offset in (5, 6, 7))
+    partitions.assigned([PARTITION])
+    five, six, seven = (partitions.record_delivery(PARTITION, offset) for offset in (5, 6, 7))
     assert five is not None
     assert six is not None
     assert seven is not None
-    assert partitions.finish([six]) == {PLACE: 5}
-    assert partitions.finish([five]) == {PLACE: 7}
-    assert partitions.finish([seven]) == {PLACE: 8}
+    assert partitions.finish([six]) == {PARTITION: 5}
+    assert partitions.finish([five]) == {PARTITION: 7}
+    assert partitions.finish([seven]) == {PARTITION: 8}
 
 
-def test_nothing_that_was_handed_out_before_a_revocation_is_committed_after_it() -> None:
+def test_message_delivered_before_a_revocation_is_never_committed_after_it() -> None:
     partitions = PartitionTracker()
-    partitions.assigned([PLACE])
-    before = partitions.record_delivery(PLACE, 5)
+    partitions.assigned([PARTITION])
+    before = partitions.record_delivery(PARTITION, 5)
     assert before is not None
     assert partitions.owns(before)
-    assert partitions.revoked([PLACE]) == 1
+    assert partitions.revoked([PARTITION]) == 1
     assert not partitions.owns(before)
     assert partitions.finish([before]) == {}
-    assert partitions.record_delivery(PLACE, 6) is None
-    partitions.assigned([PLACE])  # back again: another holding
+    assert partitions.record_delivery(PARTITION, 6) is None
+    partitions.assigned([PARTITION])  # a new assignment of the same partition
     assert not partitions.owns(before)
     assert partitions.finish([before]) == {}

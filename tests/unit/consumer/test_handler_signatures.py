@@ -1,3 +1,5 @@
+"""Validation of handler signatures and consumer arguments at registration time."""
+
 from __future__ import annotations
 
 from dataclasses import dataclass
@@ -41,7 +43,7 @@ def consumer() -> Consumer:
     return Consumer("stock", database="sqlite://", broker="embedded:///nowhere/log", sources=["orders"])
 
 
-def test_a_consumer_is_made_without_database_broker_or_client(consumer: Consumer) -> None:
+def test_creating_a_consumer_does_not_connect_to_the_database_or_the_broker(consumer: Consumer) -> None:
     assert consumer.event_types == ()
     Consumer("stock", database="postgresql+psycopg://nowhere/x", broker="kafka://nowhere:1", sources=["orders"])
 
@@ -55,21 +57,21 @@ def test_a_handler_is_returned_unchanged(consumer: Consumer) -> None:
 
 def test_parameters_are_found_by_annotation_in_any_order_and_under_any_name(consumer: Consumer) -> None:
     @consumer.on(OrderCreated)
-    def one(db: Session, what: Received[OrderCreated]) -> None: ...
+    def first(db: Session, what: Received[OrderCreated]) -> None: ...
 
     @consumer.on("order.created")
-    def two(c: Connection, /, e: Received[dict[str, Any]]) -> None: ...
+    def second(c: Connection, /, e: Received[dict[str, Any]]) -> None: ...
 
     @consumer.on(OrderCreated)
     def three(*, e: Received) -> None: ...
 
-    found = runtime_of(consumer).handlers.for_type("order.created")
-    assert [handler.signature.roles for handler in found] == [
+    handlers = runtime_of(consumer).handlers.for_type("order.created")
+    assert [handler.signature.roles for handler in handlers] == [
         (("db", "session"), ("what", "event")),
         (("c", "connection"), ("e", "event")),
         (("e", "event"),),
     ]
-    assert [handler.payload_type for handler in found] == [OrderCreated, dict[str, Any], OrderCreated]
+    assert [handler.payload_type for handler in handlers] == [OrderCreated, dict[str, Any], OrderCreated]
 
 
 def test_types_defined_in_the_same_function_are_resolved(consumer: Consumer) -> None:
@@ -84,7 +86,7 @@ def test_types_defined_in_the_same_function_are_resolved(consumer: Consumer) -> 
     assert runtime_of(consumer).handlers.for_type("local.happened")[0].payload_type is Happened
 
 
-def test_a_second_class_of_one_type_and_version_is_refused_when_it_is_registered(consumer: Consumer) -> None:
+def test_second_class_for_the_same_type_and_version_is_rejected(consumer: Consumer) -> None:
     @event_type("order.created")
     @dataclass
     class AnotherView:
@@ -96,7 +98,7 @@ def test_a_second_class_of_one_type_and_version_is_refused_when_it_is_registered
         total: str
 
     @consumer.on(OrderCreated)
-    def one(event: Received[OrderCreated]) -> None: ...
+    def first(event: Received[OrderCreated]) -> None: ...
 
     @consumer.on(OrderCreated)
     def again(event: Received[OrderCreated]) -> None: ...
@@ -136,28 +138,29 @@ def test_a_return_type_that_exists_only_for_type_checkers_does_not_matter(consum
     assert consumer.event_types == ("order.created",)
 
 
-class Routing(Session):
-    def get_bind(self, *arguments: Any, **more: Any) -> Any: ...
+class RoutingSession(Session):
+    def get_bind(self, *arguments: Any, **options: Any) -> Any: ...
 
 
-class NeedsMore(Session):
-    def __init__(self, tenant: str, **more: Any) -> None: ...
+class TenantSession(Session):
+    def __init__(self, tenant: str, **options: Any) -> None: ...
 
 
-class One(Session): ...
+class OrdersSession(Session): ...
 
 
-class Other(Session): ...
+class BillingSession(Session): ...
 
 
-def test_handlers_that_want_unrelated_classes_of_sessions_are_refused(consumer: Consumer) -> None:
+def test_handlers_with_unrelated_session_classes_are_rejected(consumer: Consumer) -> None:
     @consumer.on(OrderCreated)
-    def one(event: Received[OrderCreated], session: One) -> None: ...
+    def first(event: Received[OrderCreated], session: OrdersSession) -> None: ...
 
-    with pytest.raises(InvalidHandlerError, match=r"takes the session class Other, but another handler takes One"):
+    expected = r"takes the session class BillingSession, but another handler takes OrdersSession"
+    with pytest.raises(InvalidHandlerError, match=expected):
 
         @consumer.on(OrderPaid)
-        def two(event: Received[OrderPaid], session: Other) -> None: ...
+        def second(event: Received[OrderPaid], session: BillingSession) -> None: ...
 
 
 def _missing(event: Received[OrderCreated], other: OnlyForTypeCheckers) -> None: ...
@@ -167,18 +170,18 @@ def _two_events(a: Received[OrderCreated], b: Received[OrderCreated]) -> None: .
 def _two_connections(e: Received[OrderCreated], a: Session, b: Connection) -> None: ...
 def _star(event: Received[OrderCreated], *rest: Session) -> None: ...
 def _async_session(event: Received[OrderCreated], session: AsyncSession) -> None: ...
-def _foreign(event: Received[OrderCreated], name: str) -> None: ...
+def _unsupported_parameter(event: Received[OrderCreated], name: str) -> None: ...
 def _other_type(event: Received[OrderPaid]) -> None: ...
 def _optional(event: Received[OrderCreated], session: Session | None) -> None: ...
-def _routing(event: Received[OrderCreated], session: Routing) -> None: ...
-def _needs_more(event: Received[OrderCreated], session: NeedsMore) -> None: ...
+def _routing(event: Received[OrderCreated], session: RoutingSession) -> None: ...
+def _tenant_session(event: Received[OrderCreated], session: TenantSession) -> None: ...
 async def _async(event: Received[OrderCreated]) -> None: ...
 def _generator(event: Received[OrderCreated]) -> Any:
     yield event
 
 
 @pytest.mark.parametrize(
-    ("handler", "says"),
+    ("handler", "expected_error"),
     [
         (_missing, "'OnlyForTypeCheckers' of parameter 'other' of handler '_missing' cannot be resolved"),
         (_unannotated, "'event' of handler '_unannotated' is not annotated"),
@@ -187,19 +190,19 @@ def _generator(event: Received[OrderCreated]) -> Any:
         (_two_connections, "more than one Session or Connection"),
         (_star, "'rest' of handler '_star' is not annotated"),
         (_async_session, "asynchronous"),
-        (_foreign, "'name' of handler '_foreign' is annotated str"),
+        (_unsupported_parameter, "'name' of handler '_unsupported_parameter' is annotated str"),
         (_other_type, "registered for 'order.created' but takes a payload of 'order.paid'"),
         (_optional, "'session' of handler '_optional' is annotated"),
-        (_routing, "a Routing, which chooses its engine itself"),
-        (_needs_more, "a NeedsMore, which does not accept the arguments of a Session"),
+        (_routing, "a RoutingSession, which chooses its engine itself"),
+        (_tenant_session, "a TenantSession, which does not accept the arguments of a Session"),
         (_async, "'_async' is async"),
         (_generator, "is a generator"),
     ],
 )
-def test_what_cannot_be_filled_is_refused_when_it_is_registered(consumer: Consumer, handler: Any, says: str) -> None:
+def test_invalid_signature_is_rejected_at_registration(consumer: Consumer, handler: Any, expected_error: str) -> None:
     with pytest.raises(InvalidHandlerError, match="PB-040") as caught:
         consumer.on(OrderCreated)(handler)
-    assert says in str(caught.value)
+    assert expected_error in str(caught.value)
     assert consumer.event_types == ()
 
 
@@ -210,8 +213,8 @@ def test_a_class_without_an_event_type_cannot_be_registered(consumer: Consumer) 
         def handle(event: Received) -> None: ...
 
 
-def test_a_payload_type_that_nothing_can_be_decoded_into_is_refused_at_import(consumer: Consumer) -> None:
-    """Found at the first event instead, each event would become a dead letter."""
+def test_undecodable_payload_type_is_rejected_at_registration(consumer: Consumer) -> None:
+    """If this were detected only at runtime, every event would be dead-lettered."""
     with pytest.raises(InvalidHandlerError, match=r"PB-040.*unions"):
 
         @consumer.on("order.changed")
@@ -219,33 +222,31 @@ def test_a_payload_type_that_nothing_can_be_decoded_into_is_refused_at_import(co
 
 
 @pytest.mark.parametrize("name", ["", "x" * 101, "a/b", "with space", "a\n", None])
-def test_a_name_that_cannot_be_an_identity_is_refused(name: Any) -> None:
+def test_invalid_consumer_name_is_rejected(name: Any) -> None:
     with pytest.raises(InvalidConsumerError, match="PB-041"):
         Consumer(name, database="sqlite://", broker="embedded:///x", sources=["orders"])
 
 
 @pytest.mark.parametrize("sources", [[], "orders", ["a", "a"], None])
-def test_sources_are_a_list_of_different_names(sources: Any) -> None:
+def test_sources_must_be_a_list_of_distinct_names(sources: Any) -> None:
     with pytest.raises(InvalidConsumerError, match="PB-041"):
         Consumer("x", database="sqlite://", broker="embedded:///x", sources=sources)
 
 
-def test_an_unknown_broker_scheme_is_refused_at_import() -> None:
+def test_unknown_broker_scheme_is_rejected_when_the_consumer_is_created() -> None:
     with pytest.raises(InvalidUrlError, match="amqp"):
         Consumer("x", database="sqlite://", broker="redis://x", sources=["orders"])
 
 
-@pytest.mark.parametrize("way", ["on", "on_batch"])
-def test_a_decorator_without_its_event_type_is_refused_instead_of_registering_nothing(
-    consumer: Consumer, way: str
-) -> None:
+@pytest.mark.parametrize("decorator", ["on", "on_batch"])
+def test_decorator_without_an_event_type_is_rejected(consumer: Consumer, decorator: str) -> None:
     def reserve(event: Received[OrderCreated]) -> None: ...
 
-    with pytest.raises(InvalidHandlerError, match=rf"reserve.*\n?.*@consumer\.{way}\(EventType\)"):
-        getattr(consumer, way)(reserve)
+    with pytest.raises(InvalidHandlerError, match=rf"reserve.*\n?.*@consumer\.{decorator}\(EventType\)"):
+        getattr(consumer, decorator)(reserve)
 
 
-def test_a_batch_handler_that_takes_one_event_is_told_to_take_a_list(consumer: Consumer) -> None:
+def test_batch_handler_must_take_a_list(consumer: Consumer) -> None:
     with pytest.raises(
         InvalidHandlerError,
         match=r"is annotated .*Received\[.*OrderCreated\].*one parameter with list\[Received\[T\]\] and",
@@ -255,6 +256,6 @@ def test_a_batch_handler_that_takes_one_event_is_told_to_take_a_list(consumer: C
         def reserve(event: Received[OrderCreated]) -> None: ...
 
 
-def test_an_option_that_the_brokers_source_does_not_take_is_named(consumer: Consumer) -> None:
+def test_unknown_broker_option_is_reported(consumer: Consumer) -> None:
     with pytest.raises(InvalidConsumerError, match=r"leese.*embedded://.*Per broker"):
         make_source("embedded:log.db", "stock", ["orders"], {"leese": 3})

@@ -32,7 +32,7 @@ def test_the_return_type_of_a_handler_need_not_exist() -> None:
     assert consumer.event_types == ("order.placed",)
 
 
-def test_a_payload_type_that_does_not_exist_is_refused_with_a_remedy() -> None:
+def test_undefined_payload_type_is_rejected_with_advice() -> None:
     def reserve(event: Received[Decimal]) -> None: ...
 
     with pytest.raises(InvalidHandlerError, match=r"Decimal.*TYPE_CHECKING"):

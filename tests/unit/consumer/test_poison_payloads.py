@@ -1,4 +1,4 @@
-"""Bodies and upcasters that would end a consumer, or keep it for hours, are no more than a poison message."""
+"""Payloads and upcasters that could crash or stall a consumer only fail their own message."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -12,21 +12,21 @@ from pillarbox.consumer.handlers import HandlerRegistry, MalformedMessageError, 
 from pillarbox.errors import DeserializationError
 from pillarbox.events import message as wire
 
-HEADERS: Mapping[str, str] = {wire.ID: "e-1", wire.TYPE: "lifted", wire.OCCURRED_AT: "2026-01-01T00:00:00Z"}
+HEADERS: Mapping[str, str] = {wire.ID: "e-1", wire.TYPE: "versioned", wire.OCCURRED_AT: "2026-01-01T00:00:00Z"}
 
 
-@event_type("lifted", version=3)
+@event_type("versioned", version=3)
 @dataclass(frozen=True, slots=True)
-class Lifted:
+class Versioned:
     n: int
 
 
-@upcaster(Lifted, version=1)
-def to_no_json(payload: Any) -> object:
+@upcaster(Versioned, version=1)
+def upcast_to_invalid_json(payload: Any) -> object:
     return object()
 
 
-def handle_lifted(event: Received[Lifted]) -> None: ...
+def handle_versioned(event: Received[Versioned]) -> None: ...
 
 
 def handle_plain(event: Received[Any]) -> None: ...
@@ -38,23 +38,23 @@ def incoming(body: bytes, **headers: str) -> IncomingMessage:
 
 @pytest.fixture
 def registry() -> HandlerRegistry:
-    found = HandlerRegistry()
-    found.add(make_handler(Lifted, handle_lifted, {}))
-    found.add(make_handler("plain", handle_plain, {}))
-    return found
+    handlers = HandlerRegistry()
+    handlers.add(make_handler(Versioned, handle_versioned, {}))
+    handlers.add(make_handler("plain", handle_plain, {}))
+    return handlers
 
 
-def test_what_an_upcaster_returns_that_is_no_json_is_its_events_failure(registry: HandlerRegistry) -> None:
+def test_upcaster_result_that_is_not_json_is_a_deserialization_error(registry: HandlerRegistry) -> None:
     with pytest.raises(DeserializationError, match="result of upcasting version 1"):
         decode_message(incoming(b"{}"), registry)
 
 
-@pytest.mark.parametrize("event_type", ["plain", "lifted"])
-def test_a_body_that_is_nested_too_deeply_to_be_read_is_foreign(registry: HandlerRegistry, event_type: str) -> None:
+@pytest.mark.parametrize("event_type", ["plain", "versioned"])
+def test_too_deeply_nested_body_is_malformed(registry: HandlerRegistry, event_type: str) -> None:
     with pytest.raises(MalformedMessageError):
         decode_message(incoming(b"[" * 200_000 + b"]" * 200_000, **{wire.TYPE: event_type}), registry)
 
 
-def test_a_version_far_below_zero_keeps_nobody(registry: HandlerRegistry) -> None:
+def test_very_negative_version_fails_without_stalling(registry: HandlerRegistry) -> None:
     with pytest.raises(DeserializationError):
         decode_message(incoming(b"{}", **{wire.VERSION: str(-(10**17))}), registry)

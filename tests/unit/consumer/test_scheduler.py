@@ -1,4 +1,4 @@
-"""The consumer's scheduler, without threads, brokers or databases: order per key, due times, bounds."""
+"""The consumer's scheduler in isolation: order per key, retry times and capacity limits."""
 
 import itertools
 from collections import defaultdict
@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer.scheduler import OVERHEAD_BYTES, Job, Scheduler
 
-MANY, MUCH = 1_000, 1 << 30
+MAX_MESSAGES, MAX_BYTES = 1_000, 1 << 30
 
 
 def message(key: str | None, number: int = 0, *, source: str = "orders", body: bytes = b"") -> IncomingMessage:
@@ -19,11 +19,11 @@ def message(key: str | None, number: int = 0, *, source: str = "orders", body: b
 
 
 def scheduler_of(*keys: str | None) -> tuple[Scheduler, list[Job]]:
-    scheduler = Scheduler(MANY, MUCH)
+    scheduler = Scheduler(MAX_MESSAGES, MAX_BYTES)
     return scheduler, [scheduler.add(message(key, number)) for number, key in enumerate(keys)]
 
 
-def test_the_next_event_of_a_key_is_not_handed_out_before_the_one_in_front_is_settled() -> None:
+def test_next_event_of_a_key_waits_until_the_previous_one_is_finished() -> None:
     scheduler, (first, second, other) = scheduler_of("a", "a", "b")
     assert scheduler.take(0, 1) == [first]
     assert scheduler.take(0, 1) == [other]
@@ -33,17 +33,17 @@ def test_the_next_event_of_a_key_is_not_handed_out_before_the_one_in_front_is_se
 
 
 def test_events_of_the_same_key_on_two_sources_do_not_wait_for_each_other() -> None:
-    scheduler = Scheduler(MANY, MUCH)
+    scheduler = Scheduler(MAX_MESSAGES, MAX_BYTES)
     jobs = [scheduler.add(message("a", source=source)) for source in ("orders", "payments")]
     assert [scheduler.take(0, 1), scheduler.take(0, 1)] == [[jobs[0]], [jobs[1]]]
 
 
-def test_events_without_key_wait_for_nobody() -> None:
+def test_events_without_a_key_never_wait() -> None:
     scheduler, jobs = scheduler_of(None, None, None)
     assert [scheduler.take(0, 1)[0] for _ in jobs] == jobs
 
 
-def test_an_event_that_waits_for_its_next_attempt_holds_up_its_key_and_nobody_else() -> None:
+def test_event_waiting_for_a_retry_blocks_only_its_own_key() -> None:
     scheduler, (first, second, other) = scheduler_of("a", "a", "b")
     scheduler.requeue(*scheduler.take(0, 1), 10.0)
     assert scheduler.take(5, 1) == [other]
@@ -54,30 +54,30 @@ def test_an_event_that_waits_for_its_next_attempt_holds_up_its_key_and_nobody_el
     assert scheduler.take(10.0, 1) == [second]
 
 
-def test_an_attempt_counted_by_a_retry_topic_is_not_forgotten() -> None:
-    scheduler = Scheduler(MANY, MUCH)
+def test_attempts_from_a_retry_topic_are_carried_over() -> None:
+    scheduler = Scheduler(MAX_MESSAGES, MAX_BYTES)
     assert scheduler.add(message("a")._replace(attempts=3)).failures == 3
 
 
-def test_the_scheduler_is_full_by_number_and_by_bytes_and_empties_again() -> None:
-    scheduler = Scheduler(2, MUCH)
+def test_capacity_is_limited_by_count_and_by_size_and_is_freed_on_finish() -> None:
+    scheduler = Scheduler(2, MAX_BYTES)
     jobs = [scheduler.add(message(None)) for _ in range(2)]
     assert (scheduler.free_slots, len(scheduler)) == (0, 2)
     scheduler.take(0, 1)
     scheduler.finish(jobs[0])
     assert scheduler.free_slots == 1
-    heavy = Scheduler(10, 1_000)
-    (job,) = [heavy.add(message(None, body=bytes(1_000 - OVERHEAD_BYTES)))]
-    assert heavy.free_slots == 0
-    heavy.take(0, 1)
-    heavy.finish(job)
-    assert heavy.free_slots == 10
+    size_limited = Scheduler(10, 1_000)
+    (job,) = [size_limited.add(message(None, body=bytes(1_000 - OVERHEAD_BYTES)))]
+    assert size_limited.free_slots == 0
+    size_limited.take(0, 1)
+    size_limited.finish(job)
+    assert size_limited.free_slots == 10
 
 
-# Batches --------------------------------------------------------------------------------------------------------------
+# Batches
 
 
-def test_a_batch_takes_many_of_one_key_in_their_order_and_no_other_batch_meets_them() -> None:
+def test_batch_takes_several_events_of_a_key_in_order_and_excludes_other_batches_from_that_key() -> None:
     scheduler, jobs = scheduler_of("a", "b", "a", "a", "b", None)
     assert scheduler.take(0, 4) == [jobs[0], jobs[1], jobs[2], jobs[3]]
     assert scheduler.take(0, 4) == [jobs[5]]
@@ -86,7 +86,7 @@ def test_a_batch_takes_many_of_one_key_in_their_order_and_no_other_batch_meets_t
     assert scheduler.take(0, 4) == [jobs[4]]
 
 
-def test_a_batch_that_failed_is_not_failed_again_by_the_same_event() -> None:
+def test_isolated_event_is_not_batched_with_others_again() -> None:
     scheduler, jobs = scheduler_of("a", "b", "a", "c")
     batch = scheduler.take(0, 10)
     assert batch == jobs
@@ -99,7 +99,7 @@ def test_a_batch_that_failed_is_not_failed_again_by_the_same_event() -> None:
     assert scheduler.take(0, 10) == [jobs[2]]
 
 
-def test_one_that_is_alone_behind_others_ends_the_batch_of_its_key() -> None:
+def test_isolated_event_ends_the_batch_for_its_key() -> None:
     scheduler, jobs = scheduler_of("a", "a", "a")
     jobs[1].isolated = True
     for expected in jobs:
@@ -107,10 +107,10 @@ def test_one_that_is_alone_behind_others_ends_the_batch_of_its_key() -> None:
         scheduler.finish(expected)
 
 
-# Back to the broker ---------------------------------------------------------------------------------------------------
+# Revoked messages
 
 
-def test_what_the_broker_took_back_leaves_the_queue_and_what_is_out_stays() -> None:
+def test_revoked_messages_are_removed_unless_they_are_in_progress() -> None:
     scheduler, jobs = scheduler_of("a", "a", "b", None, "c")
     (running,) = scheduler.take(0, 1)
     (waiting,) = scheduler.take(0, 1)
@@ -123,26 +123,26 @@ def test_what_the_broker_took_back_leaves_the_queue_and_what_is_out_stays() -> N
     assert (len(scheduler), scheduler.in_progress, scheduler.seconds_until_due(0)) == (0, 0, None)
 
 
-def test_a_key_whose_waiting_head_went_back_does_not_wait_for_it() -> None:
+def test_key_is_unblocked_when_its_waiting_event_is_revoked() -> None:
     scheduler, (_, second) = scheduler_of("a", "a")
     scheduler.requeue(*scheduler.take(0, 1), 100.0)
     assert scheduler.remove_revoked(lambda incoming: incoming.position == 1) == 1
     assert scheduler.take(0, 1) == [second]
 
 
-# Any sequence of events -----------------------------------------------------------------------------------------------
+# Property-based tests
 
 
-class AnySequence(RuleBasedStateMachine):
-    """Whatever comes and however it ends: order per key, one at a time, nothing lost, nothing twice."""
+class SchedulerStateMachine(RuleBasedStateMachine):
+    """For any sequence of operations, each key is handled serially and in order, and no job is lost or repeated."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.scheduler = Scheduler(12, MUCH)
+        self.scheduler = Scheduler(12, MAX_BYTES)
         self.now = 0.0
         self.numbers = itertools.count()
         self.queued: dict[object, list[Job]] = defaultdict(list)
-        self.out: list[list[Job]] = []
+        self.in_progress: list[list[Job]] = []
         self.due: dict[int, float] = {}
 
     @precondition(lambda self: self.scheduler.free_slots > 0)
@@ -157,22 +157,22 @@ class AnySequence(RuleBasedStateMachine):
         jobs = self.scheduler.take(self.now, limit)
         assert len(jobs) <= limit
         if not jobs:
-            assert not [key for key in self.queued if self._may_go(key)]
+            assert not [key for key in self.queued if self._is_ready(key)]
             return
         assert len(jobs) == 1 or not any(job.isolated for job in jobs)
-        for key, ours in self._by_key(jobs).items():
-            assert self._may_go(key)
-            assert ours == self.queued[key][: len(ours)]
-        self.out.append(jobs)
+        for key, jobs_of_key in self._by_key(jobs).items():
+            assert self._is_ready(key)
+            assert jobs_of_key == self.queued[key][: len(jobs_of_key)]
+        self.in_progress.append(jobs)
 
-    @precondition(lambda self: self.out)
+    @precondition(lambda self: self.in_progress)
     @rule(data=st.data())
     def settle(self, data: st.DataObject) -> None:
-        jobs = self.out.pop(data.draw(st.integers(0, len(self.out) - 1)))
-        stuck: set[object] = set()
+        jobs = self.in_progress.pop(data.draw(st.integers(0, len(self.in_progress) - 1)))
+        blocked_keys: set[object] = set()
         for job in jobs:
             key = self._key_of(job)
-            if key in stuck:
+            if key in blocked_keys:
                 self.scheduler.requeue(job)
                 continue
             match data.draw(st.sampled_from(["done", "later", "again"])):
@@ -183,10 +183,10 @@ class AnySequence(RuleBasedStateMachine):
                     job.isolated = data.draw(st.booleans())
                     self.due[job.sequence] = self.now + data.draw(st.sampled_from([1.0, 5.0]))
                     self.scheduler.requeue(job, self.due[job.sequence])
-                    stuck.add(key)
+                    blocked_keys.add(key)
                 case _:
                     self.scheduler.requeue(job)
-                    stuck.add(key)
+                    blocked_keys.add(key)
 
     @rule(seconds=st.sampled_from([0.5, 3.0]))
     def wait(self, seconds: float) -> None:
@@ -194,21 +194,21 @@ class AnySequence(RuleBasedStateMachine):
 
     @rule(lost=st.sets(st.integers(0, 40), max_size=5))
     def revoke(self, lost: set[int]) -> None:
-        gone = [
+        revoked = [
             job
             for jobs in self.queued.values()
             for job in jobs
-            if job.incoming.position in lost and not any(job in batch for batch in self.out)
+            if job.incoming.position in lost and not any(job in batch for batch in self.in_progress)
         ]
-        assert self.scheduler.remove_revoked(lambda incoming: incoming.position not in lost) == len(gone)
-        for job in gone:
+        assert self.scheduler.remove_revoked(lambda incoming: incoming.position not in lost) == len(revoked)
+        for job in revoked:
             self.queued[self._key_of(job)].remove(job)
 
     @invariant()
-    def the_numbers_agree(self) -> None:
+    def counts_match_the_model(self) -> None:
         assert len(self.scheduler) == sum(map(len, self.queued.values()))
-        assert self.scheduler.in_progress == sum(map(len, self.out))
-        ready = [self._due(key) for key in self.queued if self.queued[key] and not self._is_out(key)]
+        assert self.scheduler.in_progress == sum(map(len, self.in_progress))
+        ready = [self._due(key) for key in self.queued if self.queued[key] and not self._is_in_progress(key)]
         expected = max(0.0, min(ready) - self.now) if ready else None
         assert self.scheduler.seconds_until_due(self.now) == (pytest.approx(expected) if expected is not None else None)
 
@@ -216,27 +216,27 @@ class AnySequence(RuleBasedStateMachine):
         return job.incoming.position if job.incoming.key is None else job.incoming.key
 
     def _by_key(self, jobs: list[Job]) -> dict[object, list[Job]]:
-        found: dict[object, list[Job]] = defaultdict(list)
+        grouped: dict[object, list[Job]] = defaultdict(list)
         for job in jobs:
-            found[self._key_of(job)].append(job)
-        return found
+            grouped[self._key_of(job)].append(job)
+        return grouped
 
-    def _is_out(self, key: object) -> bool:
-        return any(self._key_of(job) == key for batch in self.out for job in batch)
+    def _is_in_progress(self, key: object) -> bool:
+        return any(self._key_of(job) == key for batch in self.in_progress for job in batch)
 
     def _due(self, key: object) -> float:
         head = self.queued[key][0]
         return self.due.get(head.sequence, 0.0) if head.due else 0.0
 
-    def _may_go(self, key: object) -> bool:
-        return bool(self.queued[key]) and not self._is_out(key) and self._due(key) <= self.now
+    def _is_ready(self, key: object) -> bool:
+        return bool(self.queued[key]) and not self._is_in_progress(key) and self._due(key) <= self.now
 
 
-TestAnySequence = AnySequence.TestCase
+TestSchedulerStateMachine = SchedulerStateMachine.TestCase
 
 
 @given(st.lists(st.sampled_from("abcdef"), max_size=60), st.integers(1, 8))
-def test_every_event_comes_once_and_in_the_order_of_its_key(keys: list[str], limit: int) -> None:
+def test_every_event_is_taken_once_and_in_key_order(keys: list[str], limit: int) -> None:
     scheduler, jobs = scheduler_of(*keys)
     seen: list[Job] = []
     while batch := scheduler.take(0, limit):
@@ -245,6 +245,6 @@ def test_every_event_comes_once_and_in_the_order_of_its_key(keys: list[str], lim
             scheduler.finish(job)
     assert sorted(job.sequence for job in seen) == list(range(len(jobs)))
     for key in set(keys):
-        own = [job.sequence for job in seen if job.incoming.key == key]
-        assert own == sorted(own)
-    assert (len(scheduler), scheduler.free_slots) == (0, MANY)
+        sequences = [job.sequence for job in seen if job.incoming.key == key]
+        assert sequences == sorted(sequences)
+    assert (len(scheduler), scheduler.free_slots) == (0, MAX_MESSAGES)

@@ -1,4 +1,4 @@
-"""Classes of errors and policies, as they are written down."""
+"""Choosing the action for a handler error, and validating the failure policy."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -22,25 +22,25 @@ from pillarbox.errors import (
 )
 from pillarbox_lab.conformance.consumer_harness import group_consumer_arguments
 
-ONCE = RetryPolicy(base=1, cap=1, max_attempts=2, jitter=False)
+RETRY_ONCE = RetryPolicy(base=1, cap=1, max_attempts=2, jitter=False)
 
 
-def test_the_nearest_named_ancestor_decides_and_nobody_named_means_retry() -> None:
+def test_nearest_listed_base_class_decides_and_the_default_is_retry() -> None:
     assert choose_error_action(FileNotFoundError(), {OSError: "drop", Exception: "dead_letter"}) == "drop"
     assert choose_error_action(ValueError(), {OSError: "drop", Exception: "dead_letter"}) == "dead_letter"
     assert choose_error_action(ValueError(), {OSError: "drop"}) == "retry"
 
 
-def test_effects_that_no_attempt_makes_any_better_are_given_up_unless_the_user_says_otherwise() -> None:
-    silent: dict[type[Exception], Any] = {ValueError: "drop"}
+def test_permanent_effect_errors_are_dead_lettered_by_default() -> None:
+    unrelated: dict[type[Exception], Any] = {ValueError: "drop"}
     assert (
-        choose_error_action(EffectInDoubtError("?"), silent)
-        == choose_error_action(EffectRefusedError("no"), silent)
+        choose_error_action(EffectInDoubtError("?"), unrelated)
+        == choose_error_action(EffectRefusedError("no"), unrelated)
         == "dead_letter"
     )
     assert (
-        choose_error_action(EffectPendingError("?"), silent)
-        == choose_error_action(EffectNotDoneError("?"), silent)
+        choose_error_action(EffectPendingError("?"), unrelated)
+        == choose_error_action(EffectNotDoneError("?"), unrelated)
         == "retry"
     )
     assert choose_error_action(EffectRefusedError("no"), {EffectRefusedError: "drop"}) == "drop"
@@ -48,21 +48,25 @@ def test_effects_that_no_attempt_makes_any_better_are_given_up_unless_the_user_s
     assert choose_error_action(EffectInDoubtError("?"), {Exception: "retry"}) == "retry"
 
 
-def test_an_effect_that_will_be_known_is_looked_at_when_it_is() -> None:
-    assert decide_after_failure(EffectPendingError("?", seconds=40.0), 1, ONCE, 0.5) == RetryLater(40.0, 1)
-    assert decide_after_failure(EffectPendingError("?"), 1, ONCE, 0.5) == RetryLater(1.0, 1)
+def test_pending_effect_is_retried_after_its_wait() -> None:
+    assert decide_after_failure(EffectPendingError("?", seconds=40.0), 1, RETRY_ONCE, 0.5) == RetryLater(40.0, 1)
+    assert decide_after_failure(EffectPendingError("?"), 1, RETRY_ONCE, 0.5) == RetryLater(1.0, 1)
 
 
-def test_what_follows_from_a_verdict() -> None:
+def test_each_action_leads_to_its_next_step() -> None:
     error = ValueError("x")
-    assert decide_after_failure(error, 1, ONCE, 0.5, action="retry") == RetryLater(1.0, 1)
-    assert decide_after_failure(error, 1, ONCE, 0.5, action="dead_letter") == MoveToDeadLetters("ValueError: x", 1)
-    assert decide_after_failure(error, 1, ONCE, 0.5, action="drop") == Drop("ValueError: x")
-    assert decide_after_failure(error, 1, ONCE, 0.5, action="drop", final=True) == MoveToDeadLetters("ValueError: x", 1)
+    assert decide_after_failure(error, 1, RETRY_ONCE, 0.5, action="retry") == RetryLater(1.0, 1)
+    assert decide_after_failure(error, 1, RETRY_ONCE, 0.5, action="dead_letter") == MoveToDeadLetters(
+        "ValueError: x", 1
+    )
+    assert decide_after_failure(error, 1, RETRY_ONCE, 0.5, action="drop") == Drop("ValueError: x")
+    assert decide_after_failure(error, 1, RETRY_ONCE, 0.5, action="drop", final=True) == MoveToDeadLetters(
+        "ValueError: x", 1
+    )
 
 
 @pytest.mark.parametrize(
-    ("changes", "says"),
+    ("changes", "expected_error"),
     [
         ({"on_error": {ValueError: "ignore"}}, r"on_error\[ValueError\] cannot be 'ignore'"),
         ({"on_error": {KeyboardInterrupt: "drop"}}, "not a subclass of Exception"),
@@ -75,8 +79,10 @@ def test_what_follows_from_a_verdict() -> None:
         ({"shutdown_timeout": 0}, "shutdown_timeout must be > 0"),
     ],
 )
-def test_what_cannot_be_meant_is_refused_when_the_consumer_is_made(changes: Mapping[str, Any], says: str) -> None:
-    with pytest.raises(InvalidConsumerError, match=says):
+def test_invalid_setting_is_rejected_when_the_consumer_is_created(
+    changes: Mapping[str, Any], expected_error: str
+) -> None:
+    with pytest.raises(InvalidConsumerError, match=expected_error):
         Consumer(
             "stock",
             database="sqlite://",

@@ -1,4 +1,4 @@
-"""Between the polling thread and the workers: what is given back to the broker, what is full, and whose turn it is."""
+"""The queue between the polling thread and the workers: acknowledgments, capacity and dispatch order."""
 
 from typing import Any
 
@@ -28,13 +28,15 @@ from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.errors import InvalidConsumerError
 
 
-class World:
-    """A work queue, and what it was made of."""
+class QueueHarness:
+    """A work queue together with its stats and its stop and pause flags."""
 
-    def __init__(self, *, most: int = 8, limit: int = 1) -> None:
+    def __init__(self, *, capacity: int = 8, batch: int = 1) -> None:
         self.stats, self.stop, self.pause = ConsumerStats(), Flag(), Flag()
-        scheduler = Scheduler(most, 1 << 20)
-        self.queue = WorkQueue(scheduler, self.stats, SystemClock(), self.stop, self.pause, batch=limit, ack_batch=most)
+        scheduler = Scheduler(capacity, 1 << 20)
+        self.queue = WorkQueue(
+            scheduler, self.stats, SystemClock(), self.stop, self.pause, batch=batch, ack_batch=capacity
+        )
 
     def put(self, *keys: str | None) -> None:
         self.queue.put([IncomingMessage("orders", {}, b"", key, n, redelivered=False) for n, key in enumerate(keys)])
@@ -48,15 +50,15 @@ class World:
 
 
 @pytest.mark.parametrize("step", [Acknowledge(), Drop("no matter")])
-def test_what_is_finished_is_acknowledged_once(step: NextStep) -> None:
-    harness = World()
+def test_finished_message_is_acknowledged_once(step: NextStep) -> None:
+    harness = QueueHarness()
     harness.put("a", "a")
     harness.settle(step)
     assert (harness.finished(), harness.finished()) == ([0], [])
 
 
-def test_what_the_broker_took_back_while_it_was_handled_is_never_acknowledged() -> None:
-    harness = World()
+def test_message_revoked_during_handling_is_never_acknowledged() -> None:
+    harness = QueueHarness()
     harness.put("a", "a", "b")
     harness.settle(Revoked())
     harness.queue.remove_revoked(lambda incoming: incoming.key == "b")
@@ -64,8 +66,8 @@ def test_what_the_broker_took_back_while_it_was_handled_is_never_acknowledged() 
     assert harness.queue.take()[0].incoming.key == "b"
 
 
-def test_what_is_to_be_forwarded_is_not_acknowledged_before_it_is_and_its_key_waits() -> None:
-    harness = World()
+def test_message_is_not_acknowledged_and_blocks_its_key_until_it_is_forwarded() -> None:
+    harness = QueueHarness()
     harness.put("a", "a")
     harness.settle(MoveToDeadLetters("bad", 3))
     (forward,) = harness.queue.take_due_forwards()
@@ -77,8 +79,8 @@ def test_what_is_to_be_forwarded_is_not_acknowledged_before_it_is_and_its_key_wa
     assert len(harness.queue.take()) == 1
 
 
-def test_an_event_that_was_put_back_is_acknowledged_and_counted_as_a_retry() -> None:
-    harness = World()
+def test_event_moved_to_the_retry_queue_is_acknowledged_and_counted_as_a_retry() -> None:
+    harness = QueueHarness()
     harness.put("a")
     harness.settle(MoveToRetryQueue(5.0, "later", 1))
     (forward,) = harness.queue.take_due_forwards()
@@ -86,8 +88,8 @@ def test_an_event_that_was_put_back_is_acknowledged_and_counted_as_a_retry() -> 
     assert (harness.finished(), harness.stats.retried, harness.stats.dead) == ([0], 1, 0)
 
 
-def test_a_message_that_went_back_and_was_to_be_forwarded_is_dropped() -> None:
-    harness = World()
+def test_message_revoked_before_it_is_forwarded_is_dropped() -> None:
+    harness = QueueHarness()
     harness.put("a")
     harness.settle(MoveToDeadLetters("bad", 3))
     (forward,) = harness.queue.take_due_forwards()
@@ -95,19 +97,19 @@ def test_a_message_that_went_back_and_was_to_be_forwarded_is_dropped() -> None:
     assert (harness.finished(), harness.stats.revoked, harness.stats.dead) == ([], 1, 0)
 
 
-def test_while_the_database_is_away_nobody_is_sent_there_and_after_a_busy_mark_only_its_key_waits() -> None:
-    harness = World()
+def test_database_outage_blocks_all_keys_but_a_locked_inbox_record_blocks_only_its_own() -> None:
+    harness = QueueHarness()
     harness.put("a", "b")
     harness.settle(WaitForDatabase(60.0, blocks_all=False))
     assert [job.incoming.key for job in harness.queue.take()] == ["b"]
-    harness = World()
+    harness = QueueHarness()
     harness.put("a", "b")
     harness.settle(WaitForDatabase(60.0, blocks_all=True))
     assert harness.queue.take() == []
 
 
-def test_nothing_is_handed_out_after_a_stop_or_during_a_pause() -> None:
-    harness = World()
+def test_no_job_is_dispatched_after_a_stop_or_during_a_pause() -> None:
+    harness = QueueHarness()
     harness.put("a")
     harness.pause.set()
     assert (harness.queue.take(), harness.queue.free_slots) == ([], 0)
@@ -117,17 +119,17 @@ def test_nothing_is_handed_out_after_a_stop_or_during_a_pause() -> None:
     assert (harness.queue.take(), harness.queue.closed) == ([], True)
 
 
-def test_a_nearly_full_queue_asks_for_more_only_when_its_workers_run_dry() -> None:
-    harness = World(most=8)
+def test_nearly_full_queue_requests_more_only_when_no_job_is_waiting() -> None:
+    harness = QueueHarness(capacity=8)
     harness.put(*"abcdefg")
-    assert harness.queue.free_slots == 0  # one place is free, and there is enough to do
+    assert harness.queue.free_slots == 0  # one slot is free, but enough jobs are waiting
     while harness.queue.take():
         pass
     assert harness.queue.free_slots == 1
 
 
-def test_untouched_events_are_handed_out_again_at_once() -> None:
-    harness = World(limit=5)
+def test_unattempted_events_are_dispatched_again_immediately() -> None:
+    harness = QueueHarness(batch=5)
     harness.put("a", "a", "b")
     jobs = harness.queue.take()
     harness.queue.settle([(jobs[0], RetryLater(60.0, 1)), (jobs[1], NotAttempted()), (jobs[2], NotAttempted())])
@@ -136,7 +138,7 @@ def test_untouched_events_are_handed_out_again_at_once() -> None:
 
 
 def test_an_error_of_a_worker_reaches_the_polling_thread() -> None:
-    harness = World()
+    harness = QueueHarness()
     harness.put("a")
     harness.queue.report_worker_error(ZeroDivisionError())
     assert harness.queue.take() == []
@@ -144,7 +146,7 @@ def test_an_error_of_a_worker_reaches_the_polling_thread() -> None:
         harness.queue.raise_worker_error()
 
 
-def test_a_pool_that_is_too_small_for_the_workers_is_refused_at_the_start(postgres_url: str) -> None:
+def test_pool_too_small_for_the_workers_is_rejected_at_startup(postgres_url: str) -> None:
     broker = MemoryBroker()
     broker.declare("orders")
     engine = create_engine(postgres_url, pool_size=2, max_overflow=1)

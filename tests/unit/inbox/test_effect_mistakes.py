@@ -1,4 +1,4 @@
-"""Mistakes in the call of an effect, refused while nothing is in doubt yet."""
+"""Invalid calls of `Effects.call()` are rejected before the effect can be left in doubt."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ def effects(tmp_path: Path) -> Effects:
 
 
 @pytest.mark.parametrize("choice", ["ask", None, Lookup, type(MANUAL)])
-def test_a_choice_that_does_not_exist_is_refused_and_never_taken_for_another(effects: Effects, choice: Any) -> None:
+def test_invalid_in_doubt_option_is_rejected(effects: Effects, choice: Any) -> None:
     called = list[str]()
     with pytest.raises(ConfigError, match="SAME_KEY, MANUAL or Lookup"):
         effects.call(EVENT, "charge", called.append, in_doubt=choice)
     assert called == []
 
 
-def test_an_async_function_is_refused_and_leaves_no_doubt(effects: Effects) -> None:
+def test_async_function_is_rejected_before_the_effect_starts(effects: Effects) -> None:
     async def charge(key: str) -> int:
         return 7
 
@@ -39,7 +39,7 @@ def test_an_async_function_is_refused_and_leaves_no_doubt(effects: Effects) -> N
     assert effects.call(EVENT, "charge", lambda key: 8, in_doubt=SAME_KEY) == 7
 
 
-def test_a_function_that_cannot_take_the_key_is_refused_and_leaves_no_doubt(effects: Effects) -> None:
+def test_function_without_a_key_parameter_is_rejected_before_the_effect_starts(effects: Effects) -> None:
     with pytest.raises(ConfigError, match=r"cannot be called with the key.*\n?.*lambda key"):
         effects.call(EVENT, "charge", lambda: 7)  # type: ignore[arg-type, misc]
     assert effects.call(EVENT, "charge", lambda key: 8, in_doubt=MANUAL) == 8
