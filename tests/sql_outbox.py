@@ -17,7 +17,7 @@ from pillarbox.relay.polling.leases import Claim, acquire
 from pillarbox.relay.polling.statements import LeaseTerms
 from pillarbox.relay.polling.store import PollingStore, statements_for
 from pillarbox.relay.store import Delivery, DeliveryKey, OrderingKey
-from pillarbox_lab.conformance.store_harness import Owner, StoreCapabilities, StoredReceipt
+from pillarbox_lab.conformance.store_harness import ManualRelay, StoreCapabilities, StoredReceipt
 
 SUBTRACT_SECONDS = {
     "postgresql": "{column} - {seconds} * interval '1 second'",
@@ -92,9 +92,9 @@ class SqlOutbox:
         self._stores.append(store)
         return store
 
-    def relay(self, relay_id: str = "a", *, lease: float = 60.0) -> Owner:
+    def relay(self, relay_id: str = "a", *, lease: float = 60.0) -> ManualRelay:
         """Return a registered relay that has claimed all free partitions."""
-        return Owner(self.store(relay_id, lease=lease), lease).enter()
+        return ManualRelay(self.store(relay_id, lease=lease), lease).enter()
 
     # Events -----------------------------------------------------------------------------------------------------------
 

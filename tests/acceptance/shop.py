@@ -12,7 +12,7 @@ from sqlalchemy import text
 from pillarbox import Event, Outbox, install
 from pillarbox.db.engines import relay_engine
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox_lab.conformance.store_harness import Owner, park
+from pillarbox_lab.conformance.store_harness import ManualRelay, park
 
 
 @dataclass(frozen=True)
@@ -66,10 +66,10 @@ class Shop:
             relay.settle(sent=relay.read())
 
     @contextmanager
-    def _relay(self) -> Iterator[Owner]:
+    def _relay(self) -> Iterator[ManualRelay]:
         """Yield a hand-driven relay that owns all partitions. Replayed events are made ready first."""
         engine = relay_engine(self.database, table_prefix=self.table_prefix)
-        relay = Owner(PollingStore(engine, relay_id="by hand", lease=60.0)).enter()
+        relay = ManualRelay(PollingStore(engine, relay_id="by hand", lease=60.0)).enter()
         relay.store.move_due(relay.leases, 10_000)
         yield relay
         relay.leave()

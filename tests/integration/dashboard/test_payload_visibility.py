@@ -67,7 +67,7 @@ class Dog(pydantic.BaseModel):
     kind: Literal["dog"]
 
 
-class Owner(pydantic.BaseModel):
+class ResourceOwner(pydantic.BaseModel):
     user: Cat | Dog = pydantic.Field(discriminator="kind")
 
 
@@ -89,7 +89,7 @@ class Wrapper:
     [
         (Login, {"password": PRIVATE}),
         (Login, {"user": PRIVATE}),
-        (Owner, {"user": {"kind": PRIVATE}}),
+        (ResourceOwner, {"user": {"kind": PRIVATE}}),
         (Wrapper, {"user": {"password": PRIVATE}}),
         (msgspec.defstruct("Payload", [("user", Role)]), {"user": PRIVATE}),
         (msgspec.defstruct("Payload", [("user", Tagged)]), {"user": {"type": PRIVATE}}),

@@ -14,7 +14,7 @@ from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.errors import DatabaseBusyError
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Delivery, Settlement, SettleResult, Span
-from pillarbox_lab.conformance.store_harness import Owner, hold_on, park
+from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, park
 from pillarbox_lab.conformance.store_harness import event as message
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
@@ -68,7 +68,7 @@ class Place:
         self.outbox = outbox
         self.engine = relay_engine(outbox.url)
         self.store = PollingStore(self.engine, relay_id="a", lease=60.0, pause=lambda _: None)
-        self.relay = Owner(self.store).enter()
+        self.relay = ManualRelay(self.store).enter()
         self.faults = Faults(self.engine)
 
     def close(self) -> None:
@@ -189,7 +189,7 @@ def test_whatever_else_is_called_survives_one_lost_connection_at_any_statement(o
     place.close()
 
 
-def take_again(relay: Owner, numbers: list[int]) -> list[int]:
+def take_again(relay: ManualRelay, numbers: list[int]) -> list[int]:
     relay.store.release(relay.progress(numbers))
     return [one.lease.partition_no for one in relay.acquire(numbers)]
 
@@ -200,7 +200,7 @@ def test_a_lock_that_somebody_keeps_is_waited_for_and_then_told(outbox: SqlOutbo
     engine = relay_engine(outbox.url, timeouts=Timeouts(lock=1))
     store = PollingStore(engine, relay_id="a", lease=60.0, pause=lambda _: None)
     outbox.add([message(key="k")])
-    relay = Owner(store).enter()
+    relay = ManualRelay(store).enter()
     found = relay.read()
     with outbox.engine.connect() as other:
         other.exec_driver_sql("UPDATE outbox_partition SET crashes = crashes")

@@ -12,7 +12,7 @@ from pillarbox.outbox.sql import insert
 from pillarbox.relay import RelaySettings
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox_lab.conformance.store_harness import Owner, event, hold_on, park
+from pillarbox_lab.conformance.store_harness import ManualRelay, event, hold_on, park
 from tests.deadlines import FOREVER
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
@@ -49,7 +49,7 @@ def test_an_application_adds_events_while_any_transaction_of_a_relay_is_open(
 
     outbox.add([event(key=f"key-{n}") for n in range(100)])
     sqlalchemy_event.listen(engine, "before_cursor_execute", add_before_commit)
-    relay = Owner(PollingStore(engine, relay_id="a", lease=60.0)).enter()
+    relay = ManualRelay(PollingStore(engine, relay_id="a", lease=60.0)).enter()
     first, second, *sent = relay.read()
     relay.settle(
         sent=sent, parked=[park(first, "RETRY", 0.0), park(second, "HELD")], holds=[hold_on(second, "backoff", 9.0)]

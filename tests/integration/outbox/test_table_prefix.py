@@ -34,7 +34,7 @@ from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retention.lock import create_prune_lock
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import ARCHIVE_TO_TABLE, Pruner, PruneSettings, run
-from pillarbox_lab.conformance.store_harness import Owner
+from pillarbox_lab.conformance.store_harness import ManualRelay
 from tests.integration.db.migrations.revisions import (
     add_second_revision,
     run_script,
@@ -198,7 +198,7 @@ def test_each_is_claimed_counted_archived_and_pruned_by_itself(engine: Engine) -
     put(engine, SHOP, "a", "b", "c")
     put(engine, BILLING, "d")
     mine = with_table_prefix(engine, "shop_")
-    relay = Owner(PollingStore(mine, relay_id="r", lease=60.0)).enter()
+    relay = ManualRelay(PollingStore(mine, relay_id="r", lease=60.0)).enter()
     assert relay.settle(sent=relay.read()).sent == 3
     theirs, other = create_prune_lock(with_table_prefix(engine, "billing_")), create_prune_lock(mine)
     assert theirs.try_acquire()
@@ -261,7 +261,7 @@ def test_a_name_as_long_as_can_be_works_from_init_to_prune(empty: Engine) -> Non
     prefix = "a" * 32
     install(empty, ["outbox"], table_prefix=prefix)
     put(empty, Outbox(table_prefix=prefix), "a", "b")
-    relay = Owner(PollingStore(with_table_prefix(empty, prefix), relay_id="r", lease=60.0)).enter()
+    relay = ManualRelay(PollingStore(with_table_prefix(empty, prefix), relay_id="r", lease=60.0)).enter()
     assert relay.settle(sent=relay.read()).sent == 2
     pruner = Pruner(
         with_table_prefix(empty, prefix), PruneSettings(RetentionPeriods(sent=0.0), archive=ARCHIVE_TO_TABLE)

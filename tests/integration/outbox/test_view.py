@@ -15,7 +15,7 @@ from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.outbox import Outbox
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Settlement
-from pillarbox_lab.conformance.store_harness import Owner
+from pillarbox_lab.conformance.store_harness import ManualRelay
 from tests.integration.shop import installed
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
@@ -96,7 +96,7 @@ def test_what_a_living_owner_has_handed_out_is_processing_and_the_rest_is_pendin
             for _ in range(4):
                 Outbox(engine).add(connection, Event({}, type="t", key="one"), to="orders")
         assert shown() == ["PENDING"] * 4
-        relay = Owner(PollingStore(relay_engine(database_url), relay_id="relay-1", lease=60.0)).enter()
+        relay = ManualRelay(PollingStore(relay_engine(database_url), relay_id="relay-1", lease=60.0)).enter()
         _, second, *_ = relay.read()
         assert shown() == ["PENDING"] * 4, "owned, and nothing handed out"
         relay.store.settle(Settlement(relay.progress([second.key.partition_no], in_flight_max_id=second.key.id)))

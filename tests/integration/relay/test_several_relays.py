@@ -11,7 +11,7 @@ from pillarbox.errors import DuplicateRelayIdError
 from pillarbox.events.partitions import PARTITIONS
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox_lab.conformance.store_harness import Owner
+from pillarbox_lab.conformance.store_harness import ManualRelay
 from tests.crash.relay_harness import Lab
 from tests.integration.relay.helpers import running_relay, settings
 from tests.waiting import wait_until
@@ -24,7 +24,7 @@ def store(lab: Lab, name: str, lease: float = 60.0) -> PollingStore:
 
 
 def test_relay_restarted_with_the_same_id_takes_over_when_the_leases_expire(lab: Lab, broker: MemoryPublisher) -> None:
-    crashed = Owner(store(lab, "a", LEASE), LEASE).enter()
+    crashed = ManualRelay(store(lab, "a", LEASE), LEASE).enter()
     assert len(crashed.owned) == PARTITIONS
     lease_end = lab.one("SELECT MIN(leased_until) FROM outbox_partition")
     lab.add("k")
@@ -55,7 +55,7 @@ def test_second_running_relay_with_the_same_id_exits_and_the_first_continues(lab
 
 def test_relay_without_a_partition_exits_when_the_whole_outbox_is_empty(lab: Lab, broker: MemoryPublisher) -> None:
     lab.add("k")
-    owner = Owner(store(lab, "a")).enter()
+    owner = ManualRelay(store(lab, "a")).enter()
     for number in range(1, PARTITIONS):  # one relay for each partition, so that the last one by name has none
         lab.execute(
             "INSERT INTO outbox_relay (relay_id, alive_until, lease, version, host, started_at)"

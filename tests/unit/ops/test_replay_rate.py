@@ -13,7 +13,7 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.ops.dead_letters import BATCH_SIZE, replay, take_snapshot
 from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox_lab.conformance.store_harness import Owner, park
+from pillarbox_lab.conformance.store_harness import ManualRelay, park
 
 
 class ManualClock:
@@ -42,7 +42,7 @@ def dead_letters(tmp_path: Path) -> Iterator[DeadLetters]:
     engine = relay_engine(f"sqlite:///{tmp_path / 'a.db'}")
     install(engine)
     outbox = Outbox(bind=engine)
-    relay = Owner(PollingStore(engine, relay_id="r", lease=60)).enter()
+    relay = ManualRelay(PollingStore(engine, relay_id="r", lease=60)).enter()
 
     def fail_all() -> None:
         relay.store.move_due(relay.leases, 1_000)

@@ -14,7 +14,7 @@ from pillarbox.ops.sql.repair import replay
 from pillarbox.outbox.sql import insert
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Store
-from pillarbox_lab.conformance.store_harness import Owner, hold_on, ordering_key_of, park
+from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, ordering_key_of, park
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 
@@ -64,7 +64,7 @@ def harness(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Harness]
 
 def test_repeated_settlement_does_not_restore_the_hold_of_a_replayed_event(harness: Harness) -> None:
     """Otherwise the key would be blocked forever by an event that is no longer a dead letter."""
-    relay = Owner(harness.store).enter()
+    relay = ManualRelay(harness.store).enter()
     (head,) = relay.read()
     ordering_key = ordering_key_of(head)
     settlement = relay.settlement(parked=[park(head, "DEAD")], holds=[hold_on(head, "dead")])

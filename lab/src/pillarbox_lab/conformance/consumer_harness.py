@@ -223,7 +223,7 @@ def make_message(source: str, n: int = 1, /, **changes: Any) -> Message:
 
 
 def write_effect(session: Session, event_id: str, note: str = "") -> None:
-    """Insert an effect row, which stands for a handler's business data."""
+    """Insert an effect row, which represents a handler's business data."""
     session.execute(insert(effect).values(event_id=event_id, note=note))
 
 

@@ -175,7 +175,7 @@ class PublisherOrderConformance:
         assert count_outcomes(others) == {"Confirmed": 19}
         assert_stopped_at(sent[::2], outcomes[::2], 6)
         arrived = harness.under_test.arrived(destination, 38)
-        assert {one.key for one in arrived} == {"k-0"}, "unordered messages must keep their key"
+        assert {item.key for item in arrived} == {"k-0"}, "unordered messages must keep their key"
         ordered = {item.event_id for item in sent[::2]} - {sent[12].event_id}
         assert_delivered_in_order(
             sent[:12:2] + sent[14::2], [item for item in arrived if item.headers["id"] in ordered]

@@ -161,11 +161,11 @@ class StoreHarness:
         """Commit `count` events and return their row IDs. Each has a different key, unless `changes` sets one."""
         return self.under_test.add([event(**({"key": f"key-{n}"} | changes)) for n in range(count)])
 
-    def relay(self, relay_id: str = "a", *, lease: float = 60.0) -> Owner:
+    def relay(self, relay_id: str = "a", *, lease: float = 60.0) -> ManualRelay:
         """Return a registered relay that owns no partitions yet."""
         store = self.under_test.store(relay_id, lease=lease)
         store.register(lease)
-        return Owner(store, lease)
+        return ManualRelay(store, lease)
 
     def states(self) -> list[str]:
         """Return the states of all deliveries, ordered by row ID and destination number."""
@@ -173,12 +173,12 @@ class StoreHarness:
         return [states[key] for key in sorted(states)]
 
 
-class Owner:
+class ManualRelay:
     """A relay without a loop or a broker: the test calls each step itself.
 
     Tests of other features can use it to mark events as sent, dead or waiting for a retry::
 
-        relay = Owner(store).enter()
+        relay = ManualRelay(store).enter()
         relay.settle(sent=relay.read())
         relay.settle(parked=[park(delivery, "DEAD") for delivery in relay.read()])
         relay.leave()
@@ -189,7 +189,7 @@ class Owner:
         self.seconds = lease
         self.owned: dict[int, Partition] = {}
 
-    def enter(self) -> Owner:
+    def enter(self) -> ManualRelay:
         """Register the relay and acquire all free partitions."""
         self.store.register(self.seconds)
         self.acquire()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pillarbox.relay.store import EVERY_KEY, SettleResult
-from pillarbox_lab.conformance.store_harness import Owner, StoreHarness, event, hold_on, ordering_key_of, park
+from pillarbox_lab.conformance.store_harness import ManualRelay, StoreHarness, event, hold_on, ordering_key_of, park
 
 
 class HoldConformance:
@@ -96,7 +96,7 @@ class HoldConformance:
         assert [hold.ordering_key for hold in relay.store.holds(range(16), drain_only=False)] == [ordering_key_of(head)]
 
 
-def relay_with_three_events(harness: StoreHarness) -> Owner:
+def relay_with_three_events(harness: StoreHarness) -> ManualRelay:
     """Add three events with the same key, and return a relay that owns all partitions."""
     harness.add(3, key="k")
     relay = harness.relay()

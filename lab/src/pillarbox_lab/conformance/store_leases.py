@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from pillarbox.relay.store import Lease, Progress, Settlement
-from pillarbox_lab.conformance.store_harness import PARTITIONS, Owner, StoreHarness, require_capability
+from pillarbox_lab.conformance.store_harness import PARTITIONS, ManualRelay, StoreHarness, require_capability
 
 
 class LeaseConformance:
@@ -39,7 +39,7 @@ class LeaseConformance:
         relays = [harness.relay(name) for name in "abc"]
         start = threading.Barrier(len(relays))
 
-        def acquire_each(relay: Owner) -> None:
+        def acquire_each(relay: ManualRelay) -> None:
             start.wait(10)
             for number in range(PARTITIONS):
                 relay.acquire([number])
@@ -165,6 +165,6 @@ class LeaseConformance:
         assert list(relay.store.renew(60.0, [Lease(0, 1, 1)])) == [Lease(0, 1, 1)]
 
 
-def _progress_settlement(relay: Owner, number: int, *, in_flight_max_id: int, crashes: int) -> Settlement:
+def _progress_settlement(relay: ManualRelay, number: int, *, in_flight_max_id: int, crashes: int) -> Settlement:
     partition = relay.owned[number]
     return Settlement([Progress(partition.lease, 0, in_flight_max_id, partition.recovery_max_id, crashes)])

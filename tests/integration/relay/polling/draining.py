@@ -7,7 +7,7 @@ from unittest.mock import patch
 from pillarbox.db.engines import relay_engine
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Span
-from pillarbox_lab.conformance.store_harness import PARTITIONS, Owner
+from pillarbox_lab.conformance.store_harness import PARTITIONS, ManualRelay
 
 ALL_PARTITIONS = [Span(number, 0) for number in range(PARTITIONS)]
 
@@ -25,7 +25,7 @@ def drain(url: str, name: str, skew: float) -> list[str]:
     rng, event_ids, real_time = Random(name), list[str](), time.time
     with patch("time.time", lambda: real_time() + skew):
         while store.has_work(ALL_PARTITIONS).ready:
-            relay = Owner(store)
+            relay = ManualRelay(store)
             store.register(60.0)
             relay.acquire(rng.sample(range(PARTITIONS), 3))
             spans = [Span(number, 0) for number in relay.owned]

@@ -14,7 +14,7 @@ from pillarbox.events.partitions import hash_of
 from pillarbox.relay.polling.parked import SCAN_PAGE_SIZE
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Span
-from pillarbox_lab.conformance.store_harness import Owner, hold_on, ordering_key_of, park
+from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, ordering_key_of, park
 from pillarbox_lab.conformance.store_harness import event as message
 from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import _need
@@ -37,7 +37,7 @@ class LargeOutbox:
         with self.outbox.engine.begin() as connection:
             fill_tables(connection)
         self.store = PollingStore(self.engine, relay_id="a", lease=600.0)
-        self.relay = Owner(self.store, 600.0).enter()
+        self.relay = ManualRelay(self.store, 600.0).enter()
         self.spans = [Span(number, 0) for number in range(16)]
         self.store.read(self.spans, BATCH, 10**7, ())
 

@@ -9,7 +9,7 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay.store import Span
-from pillarbox_lab.conformance.store_harness import PARTITIONS, Owner, event
+from pillarbox_lab.conformance.store_harness import PARTITIONS, ManualRelay, event
 from tests.sql_outbox import SqlOutbox
 
 ALL_PARTITIONS = [Span(number, 0) for number in range(PARTITIONS)]
@@ -31,7 +31,7 @@ def test_a_delivery_to_a_destination_that_the_event_does_not_name_is_an_orphan(o
 
 
 @contextmanager
-def statements(relay: Owner) -> Iterator[list[str]]:
+def statements(relay: ManualRelay) -> Iterator[list[str]]:
     """Collect the statements that the relay's store runs inside the block, except BEGIN and COMMIT."""
     executed: list[str] = []
 

@@ -10,8 +10,8 @@ from pillarbox import Received, RetryPolicy
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, crash_at, write_effect
-from tests.integration.consumer import test_database_trouble
-from tests.integration.consumer.test_database_trouble import ProxiedDatabase, insert_effect_row
+from tests.integration.consumer import test_database_failures as test_database_trouble
+from tests.integration.consumer.test_database_failures import ProxiedDatabase, insert_effect_row
 
 # Shared fixtures
 database_name = test_database_trouble.database_name

@@ -162,7 +162,8 @@ def test_messages_of_a_killed_process_are_redelivered_after_the_ack_wait(nats: N
     script = f"""
         import os, signal
         from pillarbox.brokers.registry import make_source
-        member = make_source({nats.broker!r}, {source_harness.consumer!r}, [{source_harness.source!r}], {{"ack_wait": 1.0}})
+        arguments = {nats.broker!r}, {source_harness.consumer!r}, [{source_harness.source!r}]
+        member = make_source(*arguments, {{"ack_wait": 1.0}})
         member.open()
         received = []
         while len(received) < 3:

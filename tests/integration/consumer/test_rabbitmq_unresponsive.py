@@ -6,9 +6,9 @@ import pytest
 
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.conformance.source_harness import fetch
+from tests.integration.consumer.test_rabbitmq_failures import ProxiedBroker, engine
+from tests.integration.consumer.test_rabbitmq_failures import proxied as proxied_consumer
 from tests.integration.consumer.test_rabbitmq_retries import ProxiedSource, proxied
-from tests.integration.consumer.test_rabbitmq_trouble import ProxiedBroker, engine
-from tests.integration.consumer.test_rabbitmq_trouble import proxied as proxied_consumer
 
 __all__ = ["engine", "proxied", "proxied_consumer"]
 
