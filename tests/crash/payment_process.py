@@ -1,7 +1,7 @@
 """Handle payment events, each in a process that can be killed at a named fault point.
 
-``python -m tests.crash.payment_process`` reads deliveries as JSON lines and forks a process for each. It prints the process ID
-and then the exit code: 0 if the event is applied, 3 if its effect is in doubt, and -9 if the process was killed.
+``python -m tests.crash.payment_process`` reads deliveries as JSON lines and forks a process for each. It prints the
+process ID and then the exit code: 0 if the event is applied, 3 if its effect is in doubt, and -9 after a kill.
 """
 
 from __future__ import annotations
