@@ -25,7 +25,7 @@ def inline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captu
 @pytest.fixture
 def shop(tmp_path: Path) -> Shop:
     """Return an empty SQLite database with the outbox and inbox tables, and an embedded broker."""
-    return Shop.made(f"sqlite:///{tmp_path / 'shop.db'}", f"embedded:///{tmp_path / 'log.db'}")
+    return Shop.create(f"sqlite:///{tmp_path / 'shop.db'}", f"embedded:///{tmp_path / 'log.db'}")
 
 
 @pytest.fixture

@@ -85,7 +85,7 @@ class Deployment:
 
     def open(self, database: str | None = None, broker: str | None = None) -> None:
         broker = broker or ("rabbitmq" if self.postgres else "kafka")
-        self.shop = Shop.made(database or self.fixture(f"{self._database}_url"), self.fixture(f"{broker}_url"))
+        self.shop = Shop.create(database or self.fixture(f"{self._database}_url"), self.fixture(f"{broker}_url"))
         self.destination = self.fixture("make_topic")(3, max_message_bytes="5000") if broker == "kafka" else "orders"
         if broker == "rabbitmq":
             with closing(pika.BlockingConnection(pika.URLParameters(self.shop.broker))) as connection:
@@ -305,7 +305,7 @@ def _start_private_server(deployment: Deployment) -> Any:
 
 
 def _start_with_separate_inbox(deployment: Deployment) -> None:
-    deployment.write_application(Shop.made(f"sqlite:///{deployment.cli.folder / 'stock.db'}", "").database)
+    deployment.write_application(Shop.create(f"sqlite:///{deployment.cli.folder / 'stock.db'}", "").database)
     deployment.start("consume", "shop:consumer")
     deployment.start_working_relay()
 

@@ -103,7 +103,7 @@ class Pipeline:
         for kind in ("orphan", "lost", "no_event"):
             self.delete(injected[kind], "outbox_ready")
         self.delete(injected["no_event"], "outbox_event")
-        self.shop.kill_all()
+        self.shop.dead_letter_all()
         self.sql(  # confirmed by a leader that then crashed, so another record has this offset
             "INSERT INTO outbox_receipt SELECT id, 0, NOW, 'relay', 1, 0, 1 FROM outbox_event"
             f" WHERE event_id = '{injected['lost']}'"
@@ -166,7 +166,7 @@ def open_pipeline(request: pytest.FixtureRequest, inline: Inline, pair: str) -> 
                 channel.exchange_declare(topic, "topic", durable=True)
                 channel.queue_declare(source, durable=True, arguments={"x-max-length": 1_000})
                 channel.queue_bind(source, topic, "#")
-        pipeline = Pipeline(inline, Shop.made(request.getfixturevalue(f"{database}_url"), broker), topic, source)
+        pipeline = Pipeline(inline, Shop.create(request.getfixturevalue(f"{database}_url"), broker), topic, source)
         stack.callback(pipeline.engine.dispose)
         yield pipeline
 

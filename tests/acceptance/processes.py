@@ -35,7 +35,7 @@ class Finished:
     def json(self) -> Any:
         return json.loads(self.out)
 
-    def says(self, *parts: str) -> Finished:
+    def assert_stderr(self, *parts: str) -> Finished:
         """Assert that stderr contains each of ``parts`` and no traceback."""
         for part in parts:
             assert part in self.err, f"{part!r} is not in: {self.err}"

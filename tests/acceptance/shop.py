@@ -24,7 +24,7 @@ class Shop:
     table_prefix: str = ""
 
     @classmethod
-    def made(cls, database: str, broker: str, table_prefix: str = "") -> Shop:
+    def create(cls, database: str, broker: str, table_prefix: str = "") -> Shop:
         engine = relay_engine(database)
         install(engine, table_prefix=table_prefix)
         engine.dispose()
@@ -34,7 +34,7 @@ class Shop:
     def env(self) -> dict[str, str]:
         return {"PILLARBOX_DATABASE": self.database, "PILLARBOX_BROKER": self.broker}
 
-    def place(
+    def add_events(
         self, count: int, *, event_type: str = "order.created", to: str = "orders", available_at: datetime | None = None
     ) -> list[str]:
         """Commit ``count`` events and return their IDs."""
@@ -53,7 +53,7 @@ class Shop:
         engine.dispose()
         return [str(event.id) for event in queued]
 
-    def kill_all(self, reason: str = "unroutable: no queue is bound") -> None:
+    def dead_letter_all(self, reason: str = "unroutable: no queue is bound") -> None:
         """Turn every ready event into a dead letter."""
         with self._relay() as relay:
             relay.settle(

@@ -49,19 +49,21 @@ def application(shop: Shop, tmp_path: Path) -> str:
 def test_database_can_be_an_engine_a_url_a_string_or_a_factory(
     shop: Shop, inline: Inline, application: str, attribute: str
 ) -> None:
-    shop.place(3)
+    shop.add_events(3)
     assert inline.run("status", "--database", f"{application}:{attribute}", "--json").json["waiting"] == 3
 
 
 def test_relay_uses_the_engine_and_publisher_of_the_application(
     shop: Shop, cli: Cli, application: str, tmp_path: Path
 ) -> None:
-    ids = shop.place(3)
+    ids = shop.add_events(3)
     env = {"PILLARBOX_DATABASE": f"{application}:engine", "PILLARBOX_BROKER": f"{application}:Webhook"}
     assert cli.run("relay", "--until-empty", env=env).code == 0
     assert sorted((tmp_path / "posted").read_text().split()) == sorted(ids)
 
 
 def test_missing_attribute_and_wrong_type_are_reported(inline: Inline, application: str) -> None:
-    inline.run("status", "--database", f"{application}:number").says("PB-051", "is a int, not an engine or URL")
-    inline.run("status", "--database", f"{application}:none").says("PB-051", "has no attribute")
+    inline.run("status", "--database", f"{application}:number").assert_stderr(
+        "PB-051", "is a int, not an engine or URL"
+    )
+    inline.run("status", "--database", f"{application}:none").assert_stderr("PB-051", "has no attribute")

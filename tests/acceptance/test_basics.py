@@ -52,14 +52,14 @@ def test_lab_commands_explain_how_to_install_the_lab(
     inline: Inline, monkeypatch: pytest.MonkeyPatch, command: list[str]
 ) -> None:
     monkeypatch.setattr(importlib.metadata, "entry_points", lambda **_: importlib.metadata.EntryPoints())
-    assert inline.run(*command).says("[PB-003]", "pip install 'pillarbox[lab]'").code == 3
+    assert inline.run(*command).assert_stderr("[PB-003]", "pip install 'pillarbox[lab]'").code == 3
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
 def test_a_mistyped_option_is_a_usage_error(inline: Inline, command: list[str]) -> None:
     result = inline.run(*command, "--no-such-option")
     assert result.code == 2
-    result.says("--no-such-option")
+    result.assert_stderr("--no-such-option")
 
 
 def test_config_show_prints_the_source_of_each_value_and_masks_passwords(inline: Inline, tmp_path: Path) -> None:
@@ -85,7 +85,7 @@ def test_an_unknown_key_in_the_file_stops_every_command_that_reads_it(inline: In
     for command in (["status"], ["relay"], ["init"], ["config", "show"], ["dead-letters", "list"], ["consume", "a:b"]):
         result = inline.run(*command, "--config", "other.toml")
         assert result.code == 3
-        result.says("[PB-001] Unknown setting `relay.bacth` in other.toml", "Did you mean `relay.batch`?")
+        result.assert_stderr("[PB-001] Unknown setting `relay.bacth` in other.toml", "Did you mean `relay.batch`?")
 
 
 def test_json_errors_have_a_code_a_message_and_a_fix(cli: Cli) -> None:

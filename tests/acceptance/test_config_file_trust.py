@@ -27,7 +27,7 @@ def test_discovered_file_cannot_run_code(settings: str, inline: Inline) -> None:
     result = inline.run("status")
 
     assert not (inline.folder / "ran").exists()
-    assert result.says("PB-150", "would run code", "--config pillarbox.toml").code == 3
+    assert result.assert_stderr("PB-150", "would run code", "--config pillarbox.toml").code == 3
 
 
 def test_explicitly_named_file_can_run_code(shop: Shop, inline: Inline, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -48,7 +48,7 @@ def test_a_file_that_others_can_write_is_refused(inline: Inline) -> None:
 
     file.chmod(0o666)
 
-    inline.run("config", "show").says("PB-150", "mode 666", "chmod go-w")
+    inline.run("config", "show").assert_stderr("PB-150", "mode 666", "chmod go-w")
     assert inline.run("config", "show", "--config", "pillarbox.toml").code == 0
 
 
@@ -60,4 +60,4 @@ def test_a_file_of_another_user_is_refused(inline: Inline, monkeypatch: pytest.M
     else:  # only root can change a file's owner
         monkeypatch.setattr(os, "geteuid", lambda: file.stat().st_uid + 1)
 
-    inline.run("config", "show").says("PB-150", "owned by another user")
+    inline.run("config", "show").assert_stderr("PB-150", "owned by another user")

@@ -29,7 +29,7 @@ def write_consumer_module(cli: Cli, shop: Shop, *, seconds: float = 0, shutdown_
 
 def test_consumer_applies_published_events_and_exits_on_sigterm(cli: Cli, shop: Shop) -> None:
     write_consumer_module(cli, shop)
-    shop.place(20)
+    shop.add_events(20)
     assert cli.run("relay", "--until-empty", env=shop.env).code == 0
     with cli.started("consume", "stock:consumer", "--json") as consumer:
         consumer.until(lambda: shop.rows("SELECT COUNT(*) FROM inbox_event WHERE consumer = 'stock'") == [(20,)])
@@ -37,19 +37,19 @@ def test_consumer_applies_published_events_and_exits_on_sigterm(cli: Cli, shop: 
         result = consumer.ended()
     assert result.code == 0, result.err
     assert '"applied": 20' in result.out
-    result.says("consumer stock: reading orders")
+    result.assert_stderr("consumer stock: reading orders")
 
 
 def test_handler_that_exceeds_the_shutdown_timeout_is_rolled_back_with_exit_code_1(cli: Cli, shop: Shop) -> None:
     write_consumer_module(cli, shop, seconds=30, shutdown_timeout=0.3)
-    shop.place(1)
+    shop.add_events(1)
     assert cli.run("relay", "--until-empty", env=shop.env).code == 0
     with cli.started("consume", "stock:consumer") as consumer:
         consumer.until(lambda: "applied 0" in consumer.out)
         consumer.process.send_signal(signal.SIGTERM)
         result = consumer.ended()
     assert result.code == 1
-    result.says("rolled back")
+    result.assert_stderr("rolled back")
     assert shop.rows("SELECT COUNT(*) FROM inbox_event") == [(0,)]
 
 
@@ -59,27 +59,27 @@ def test_thread_started_by_a_handler_does_not_keep_the_process_alive(cli: Cli, s
     text += "    import threading\n    threading.Thread(target=time.sleep, args=(600,), name='left').start()\n"
     text += "import pillarbox.cli.commands.consume as command\ncommand._WAIT_FOR_THREADS = 0.2\n"
     (cli.folder / "stock.py").write_text(text, encoding="utf-8")
-    shop.place(1)
+    shop.add_events(1)
     assert cli.run("relay", "--until-empty", env=shop.env).code == 0
     with cli.started("consume", "stock:consumer") as consumer:
         consumer.until(lambda: "applied 0" in consumer.out)
         consumer.process.send_signal(signal.SIGTERM)
         result = consumer.ended()
     assert result.code == 0
-    result.says("are still running: left", "applied 1")
+    result.assert_stderr("are still running: left", "applied 1")
 
 
 def test_invalid_database_url_is_reported_without_a_traceback(cli: Cli) -> None:
     write_consumer_module(cli, Shop("nonsense", f"embedded:///{cli.folder / 'log.db'}"))
     result = cli.run("consume", "stock:consumer")
     assert result.code == 3, result.err
-    result.says("[PB-002]")
+    result.assert_stderr("[PB-002]")
 
 
 def test_a_consumer_that_is_started_before_its_tables_waits_for_them(cli: Cli, shop: Shop) -> None:
     inbox = "sqlite:///stock.db"
     write_consumer_module(cli, Shop(inbox, shop.broker))
-    shop.place(1)
+    shop.add_events(1)
     assert cli.run("relay", "--until-empty", env=shop.env).code == 0
     with cli.started("consume", "stock:consumer") as consumer:
         consumer.wait_for("[PB-006]")

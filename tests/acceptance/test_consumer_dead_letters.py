@@ -92,7 +92,7 @@ def test_replayed_dead_letter_is_applied_once_and_only_by_the_consumer_that_fail
         assert healthy.stats.received == 4
     no_match = inline.run("dead-letters", "replay", failing_id, *options)
     assert (no_match.code, no_match.out) == (1, "No dead letter matches.\n")
-    no_match.says(f"not a dead letter: {failing_id}")
+    no_match.assert_stderr(f"not a dead letter: {failing_id}")
 
 
 _KILLED_REPLAY = """
@@ -143,13 +143,13 @@ def test_a_replay_killed_in_the_middle_and_run_again_applies_each_event_once(
 def test_unknown_consumers_and_invalid_selections_are_rejected(inline: Inline, tmp_path: Path) -> None:
     broker = f"embedded://{tmp_path / 'events.log'}"
     options = ["--consumer", "nobody", "--source", "nothing", "--broker", broker]
-    inline.run("dead-letters", "list", *options).says("[PB-042]", "no embedded log at")
+    inline.run("dead-letters", "list", *options).assert_stderr("[PB-042]", "no embedded log at")
     assert not (tmp_path / "events.log").exists()
     log = EmbeddedLog(str(tmp_path / "events.log"))
     log.create_topic("orders", 1)
     log.close()
     missing = inline.run("dead-letters", "list", *options)
     assert missing.code == 1
-    missing.says("[PB-042]", "nothing.nobody.dead")
+    missing.assert_stderr("[PB-042]", "nothing.nobody.dead")
     assert inline.run("dead-letters", "replay", *options).code == 2
     assert inline.run("dead-letters", "replay", "--all", "one-id", *options).code == 2

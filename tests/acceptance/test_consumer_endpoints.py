@@ -9,7 +9,7 @@ from pillarbox.telemetry.metrics import CONSUMER_COUNTERS, metric_names
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop
 from tests.acceptance.test_consume_process import write_consumer_module
-from tests.acceptance.test_relay_endpoints import ANYWHERE, get, metric
+from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, get, metric
 
 
 def test_consumer_reports_why_it_is_not_ready_then_becomes_ready_and_counts_events(
@@ -21,9 +21,9 @@ def test_consumer_reports_why_it_is_not_ready_then_becomes_ready_and_counts_even
         " VALUES ('a', 'stock', 'one', 'charge', 'unknown', 1, '', '2020-01-01 00:00:00')"
     )
     shop.execute("ALTER TABLE inbox_event RENAME TO away")
-    shop.place(20)
+    shop.add_events(20)
     assert inline.run("relay", "--until-empty", env=shop.env).code == 0
-    with cli.started("consume", "stock:consumer", *ANYWHERE) as consumer:
+    with cli.started("consume", "stock:consumer", *HTTP_ON_ANY_PORT) as consumer:
         consumer.until(lambda: "PB-006" in get(consumer, "/ready")[1])
         assert (get(consumer, "/health")[0], get(consumer, "/ready")[0]) == (200, 503)
         shop.execute("ALTER TABLE away RENAME TO inbox_event")
@@ -34,15 +34,15 @@ def test_consumer_reports_why_it_is_not_ready_then_becomes_ready_and_counts_even
         exported = re.findall(r"^# TYPE (\w+)", get(consumer, "/metrics")[1], re.MULTILINE)
         assert {name for name in metric_names() if name.startswith("pillarbox_consumer")} <= set(exported)
         consumer.process.send_signal(signal.SIGTERM)
-        assert consumer.ended().says().code == 0
+        assert consumer.ended().assert_stderr().code == 0
 
 
 def test_invalid_address_and_used_port_are_reported_without_a_traceback(cli: Cli, inline: Inline, shop: Shop) -> None:
     write_consumer_module(cli, shop)
-    assert inline.run("consume", "stock:consumer", "--http", "9464").says("PB-001").code == 3
+    assert inline.run("consume", "stock:consumer", "--http", "9464").assert_stderr("PB-001").code == 3
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        assert cli.run("consume", "stock:consumer", "--http", address).says("PB-080").code == 4
+        assert cli.run("consume", "stock:consumer", "--http", address).assert_stderr("PB-080").code == 4
 
 
 def test_each_counter_is_a_metric() -> None:

@@ -17,9 +17,10 @@ DeadLetters = tuple[Shop, dict[str, list[str]]]
 def dead_letters(shop: Shop) -> DeadLetters:
     """Create four dead letters for each of three event types. Return the shop and the event IDs by type."""
     ids = {
-        name: shop.place(4, event_type=name, to=f"to-{name}") for name in ("order.created", "order.paid", "mail.sent")
+        name: shop.add_events(4, event_type=name, to=f"to-{name}")
+        for name in ("order.created", "order.paid", "mail.sent")
     }
-    shop.kill_all("unroutable: [bold] no such exchange")
+    shop.dead_letter_all("unroutable: [bold] no such exchange")
     return shop, ids
 
 
@@ -48,7 +49,7 @@ def test_show_prints_the_payload_and_the_history(inline: Inline, dead_letters: D
         inline.run("dead-letters", "replay", event_id, "--by", "anna", "--reason", "exchange made", env=shop.env).code
         == 0
     )
-    shop.kill_all("unroutable: still not there")
+    shop.dead_letter_all("unroutable: still not there")
 
     shown = inline.run("dead-letters", "show", event_id, "--json", env=shop.env).json
     assert shown["message"]["payload"] == '{"n":2}'
@@ -62,7 +63,7 @@ def test_show_prints_the_payload_and_the_history(inline: Inline, dead_letters: D
 
     result = inline.run("dead-letters", "show", "0197c2a4-7a5e-7c1b-9d3e-0f6a1b2c3d4e", env=shop.env)
     assert result.code == 1
-    result.says("[PB-050]", "pillarbox dead-letters list")
+    result.assert_stderr("[PB-050]", "pillarbox dead-letters list")
 
 
 def test_replay_by_type_keeps_event_ids_and_leaves_other_types_alone(inline: Inline, dead_letters: DeadLetters) -> None:
@@ -90,7 +91,7 @@ def test_bulk_replay_without_a_terminal_requires_yes(inline: Inline, dead_letter
     shop, _ = dead_letters
     result = inline.run("dead-letters", "replay", "--all", env=shop.env)
     assert result.code == 2
-    result.says("12 dead letters match", "--yes")
+    result.assert_stderr("12 dead letters match", "--yes")
     assert shop.rows("SELECT 1 FROM outbox_replay") == []
 
 
@@ -107,16 +108,16 @@ def test_ids_that_are_not_dead_letters_are_reported_and_the_others_are_replayed(
     result = inline.run("dead-letters", "replay", event_id, event_id, "not-an-id", env=shop.env)
     assert result.code == 1
     assert result.out == "1 of 1 dead letter will be sent again.\n"
-    result.says("not a dead letter: not-an-id (no such event)")
+    result.assert_stderr("not a dead letter: not-an-id (no such event)")
 
 
 def test_second_replay_reports_the_current_state_of_the_event(inline: Inline, dead_letters: DeadLetters) -> None:
     shop, ids = dead_letters
     event_id = ids["order.paid"][0]
     inline.run("dead-letters", "replay", event_id, env=shop.env)
-    inline.run("dead-letters", "replay", event_id, env=shop.env).says(f"not a dead letter: {event_id} (retry)")
+    inline.run("dead-letters", "replay", event_id, env=shop.env).assert_stderr(f"not a dead letter: {event_id} (retry)")
     shop.send_all()
-    inline.run("dead-letters", "replay", event_id, env=shop.env).says(f"not a dead letter: {event_id} (sent)")
+    inline.run("dead-letters", "replay", event_id, env=shop.env).assert_stderr(f"not a dead letter: {event_id} (sent)")
 
 
 def test_dead_letter_without_an_event_can_only_be_discarded_and_an_orphan_can_be_replayed(
@@ -130,8 +131,10 @@ def test_dead_letter_without_an_event_can_only_be_discarded_and_an_orphan_can_be
     name = f"row:{row_id}"
     result = inline.run("dead-letters", "replay", name, env=shop.env)
     assert result.code == 1
-    result.says(f"can only be discarded, because the event was deleted: {name}")
-    inline.run("dead-letters", "show", name, env=shop.env).says("PB-050", "is gone", f"dead-letters discard {name}")
+    result.assert_stderr(f"can only be discarded, because the event was deleted: {name}")
+    inline.run("dead-letters", "show", name, env=shop.env).assert_stderr(
+        "PB-050", "is gone", f"dead-letters discard {name}"
+    )
     assert inline.run("dead-letters", "replay", kept, env=shop.env).out == "1 of 1 dead letter will be sent again.\n"
     assert (
         inline.run("dead-letters", "discard", name, "--reason", "deleted", env=shop.env).out
@@ -149,9 +152,9 @@ def test_replayed_dead_letters_are_published_by_the_next_relay_on_each_server(
     inline: Inline, database_url: str
 ) -> None:
     """A replay takes effect immediately, regardless of which relays owned the partitions before."""
-    shop = Shop.made(database_url, f"embedded:///{inline.folder / 'log.db'}")
-    shop.place(300)
-    shop.kill_all()
+    shop = Shop.create(database_url, f"embedded:///{inline.folder / 'log.db'}")
+    shop.add_events(300)
+    shop.dead_letter_all()
     assert (
         inline.run("dead-letters", "replay", "--error", "no queue is bound", "--yes", "--rate", "0", env=shop.env).code
         == 0

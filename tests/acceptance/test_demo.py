@@ -79,7 +79,7 @@ def test_missing_temporary_folder_is_reported(inline: Inline, monkeypatch: pytes
     monkeypatch.setattr(tempfile, "tempdir", "/nonexistent")
     result = inline.run("demo", "--only", "outbox")
     assert result.code == 1
-    result.says("error [PB-100]", "No such file or directory", "TMPDIR")
+    result.assert_stderr("error [PB-100]", "No such file or directory", "TMPDIR")
 
 
 @contextmanager

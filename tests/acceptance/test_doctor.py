@@ -78,13 +78,13 @@ def test_lab_report_passes_unless_it_is_old_or_has_unexpected_results(
     ],
 )
 def test_bad_input_is_refused(inline: Inline, shop: Shop, option: str, value: str, code: int) -> None:
-    result = inline.run("doctor", option, value, env=shop.env).says()
+    result = inline.run("doctor", option, value, env=shop.env).assert_stderr()
     assert (result.code, result.out) == (code, "")
 
 
 @pytest.mark.parametrize("scheme", ["postgresql", "mysql"])
 def test_unavailable_database_is_reported_once_and_no_check_passes(inline: Inline, scheme: str) -> None:
-    result = inline.run("doctor", "--database", f"{scheme}://shop:s3cret@127.0.0.1:1/shop").says()
+    result = inline.run("doctor", "--database", f"{scheme}://shop:s3cret@127.0.0.1:1/shop").assert_stderr()
     assert (result.code, result.out.count("PB-004"), "s3cret" in result.out) == (4, 1, False)
     assert re.search(r" 0 pass.*The report is partial", result.out)
 

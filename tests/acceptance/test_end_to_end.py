@@ -38,7 +38,7 @@ def assert_delivered_end_to_end(cli: Cli, database: str, broker: str, topic: str
     env = {"PILLARBOX_DATABASE": database, "PILLARBOX_BROKER": broker}
     assert cli.run("init", env=env).code == 0
     shop = Shop(database, broker)
-    shop.place(EVENTS, to=topic)
+    shop.add_events(EVENTS, to=topic)
     sent = cli.run("relay", "--until-empty", "--timeout", "60", "--json", env=env)
     assert (sent.code, sent.json["sent"], sent.json["remaining"]) == (0, EVENTS, 0), sent.err
     text = MODULE.format(database=database, broker=broker, source=source)

@@ -51,7 +51,7 @@ def with_database(url: str) -> dict[str, str]:
 def test_invalid_database_url_is_rejected(cli: Cli) -> None:
     result = cli.run("status", env=with_database("nonsense"))
     assert result.code == 3
-    result.says("error [PB-002]", "fix: ")
+    result.assert_stderr("error [PB-002]", "fix: ")
 
 
 @pytest.mark.parametrize("command", NEEDS_DATABASE, ids=" ".join)
@@ -68,20 +68,20 @@ def test_invalid_database_url_is_rejected(cli: Cli) -> None:
 def test_a_bad_database_url_is_refused_by_every_command(inline: Inline, command: list[str], url: str) -> None:
     result = inline.run(*command, env=with_database(url))
     assert result.code == 3
-    result.says("error [PB-00", "fix: ")
+    result.assert_stderr("error [PB-00", "fix: ")
     assert "s3cret" not in result.err
 
 
 def test_invalid_broker_url_is_rejected(cli: Cli, shop: Shop) -> None:
     result = cli.run("relay", env=shop.env | {"PILLARBOX_BROKER": "ftp://u:s3cret@h"})
     assert result.code == 3
-    result.says("error [PB-002]", "'ftp'", "kafka")
+    result.assert_stderr("error [PB-002]", "'ftp'", "kafka")
     assert "s3cret" not in result.err
 
 
 @pytest.mark.parametrize("url", ["nonsense", "kafka://", "amqp://h:port", "embedded://"])
 def test_broker_url_without_a_valid_address_is_rejected(inline: Inline, shop: Shop, url: str) -> None:
-    inline.run("relay", env=shop.env | {"PILLARBOX_BROKER": url}).says("error [PB-002]", "fix: ")
+    inline.run("relay", env=shop.env | {"PILLARBOX_BROKER": url}).assert_stderr("error [PB-002]", "fix: ")
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_missing_database_driver_error_shows_the_install_command(
 ) -> None:
     result = cli.run("status", env=without_packages(module) | with_database(url))
     assert result.code == 3
-    result.says("error [PB-003]", install_command)
+    result.assert_stderr("error [PB-003]", install_command)
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_missing_broker_client_error_shows_the_install_command(
 ) -> None:
     result = cli.run("relay", env=without_packages(module) | shop.env | {"PILLARBOX_BROKER": url})
     assert result.code == 3
-    result.says("error [PB-003]", install_command)
+    result.assert_stderr("error [PB-003]", install_command)
 
 
 # Servers ----------------------------------------------------------------------------------------------------------
@@ -120,7 +120,7 @@ def test_missing_broker_client_error_shows_the_install_command(
 def test_unreachable_database_is_reported(cli: Cli) -> None:
     result = cli.run("relay", "--until-empty", env=with_database(f"postgresql://u:s3cret@{CLOSED_PORT}/db"))
     assert result.code == 4
-    result.says("error [PB-004]", CLOSED_PORT, "fix: ")
+    result.assert_stderr("error [PB-004]", CLOSED_PORT, "fix: ")
     assert "s3cret" not in result.err
 
 
@@ -129,7 +129,7 @@ def test_unreachable_database_is_reported(cli: Cli) -> None:
 def test_unreachable_database_is_reported_by_every_command(inline: Inline, command: list[str], scheme: str) -> None:
     result = inline.run(*command, env=with_database(f"{scheme}://u:s3cret@{CLOSED_PORT}/db"))
     assert result.code == 4
-    result.says("error [PB-004]", CLOSED_PORT, "fix: ")
+    result.assert_stderr("error [PB-004]", CLOSED_PORT, "fix: ")
     assert "s3cret" not in result.err
 
 
@@ -138,7 +138,7 @@ def test_wrong_database_credentials_are_reported(cli: Cli, database_url: str) ->
     wrong = make_url(database_url).set(username="nobody_here", password="s3cret").render_as_string(hide_password=False)
     result = cli.run("init", env=with_database(wrong))
     assert result.code == 6
-    result.says("error [PB-008]", "fix: ")
+    result.assert_stderr("error [PB-008]", "fix: ")
     assert "s3cret" not in result.err
 
 
@@ -146,7 +146,7 @@ def test_wrong_broker_password_stops_a_relay_that_runs_until_empty(cli: Cli, sho
     host = rabbitmq_url.split("@", 1)[1]
     result = cli.run("relay", "--until-empty", env=shop.env | {"PILLARBOX_BROKER": f"amqp://guest:s3cret@{host}"})
     assert result.code == 6
-    result.says("error [PB-008]", "fix: ")
+    result.assert_stderr("error [PB-008]", "fix: ")
     assert "s3cret" not in result.err
 
 
@@ -162,7 +162,7 @@ def test_wrong_broker_password_stops_a_relay_that_runs_until_empty(cli: Cli, sho
 def test_demo_reports_errors_like_the_other_commands(cli: Cli, options: list[str], code: int, error: str) -> None:
     result = cli.run("demo", "--only", "outbox", "--orders", "1", *options)
     assert result.code == code
-    result.says(f"[{error}]", "fix: ")
+    result.assert_stderr(f"[{error}]", "fix: ")
     assert "s3cret" not in result.err
 
 
@@ -173,7 +173,7 @@ def test_demo_reports_errors_like_the_other_commands(cli: Cli, options: list[str
 def test_missing_sqlite_file_is_reported_and_not_created(inline: Inline, command: list[str]) -> None:
     result = inline.run(*command, env=with_database("sqlite:///typo.db"))
     assert result.code == 5
-    result.says("error [PB-006]", "typo.db", "pillarbox init")
+    result.assert_stderr("error [PB-006]", "typo.db", "pillarbox init")
     assert not (inline.folder / "typo.db").exists()
 
 
@@ -181,7 +181,7 @@ def test_missing_tables_are_reported(cli: Cli, sqlite_url: str) -> None:
     relay_engine(sqlite_url).connect().close()  # the file exists now
     result = cli.run("relay", "--until-empty", env=with_database(sqlite_url))
     assert result.code == 5
-    result.says("error [PB-006]", "outbox_meta", "pillarbox init")
+    result.assert_stderr("error [PB-006]", "outbox_meta", "pillarbox init")
 
 
 def test_a_relay_that_is_started_before_its_tables_and_their_migration_waits_for_them(cli: Cli, shop: Shop) -> None:
@@ -204,12 +204,12 @@ def test_missing_tables_and_schema_mismatch_are_reported_on_each_server(inline: 
     env = with_database(database_url)
     result = inline.run("dead-letters", "list", env=env)
     assert result.code == 5
-    result.says("error [PB-006]", "pillarbox init")
+    result.assert_stderr("error [PB-006]", "pillarbox init")
 
-    Shop.made(database_url, "").execute("UPDATE outbox_meta SET schema_version = 99")
+    Shop.create(database_url, "").execute("UPDATE outbox_meta SET schema_version = 99")
     result = inline.run("status", env=env)
     assert result.code == 5
-    result.says("error [PB-007]", "99", "pillarbox init")
+    result.assert_stderr("error [PB-007]", "99", "pillarbox init")
 
 
 # Names ------------------------------------------------------------------------------------------------------------
@@ -219,7 +219,7 @@ def test_import_error_in_the_consumer_module_is_reported(cli: Cli) -> None:
     (cli.folder / "broken.py").write_text("\n1 / 0\n", encoding="utf-8")
     result = cli.run("consume", "broken:consumer")
     assert result.code == 3
-    result.says("error [PB-051]", "ZeroDivisionError", "broken.py:2", "fix: ")
+    result.assert_stderr("error [PB-051]", "ZeroDivisionError", "broken.py:2", "fix: ")
 
 
 @pytest.mark.parametrize(
@@ -234,9 +234,9 @@ def test_import_error_in_the_consumer_module_is_reported(cli: Cli) -> None:
 def test_invalid_consumer_reference_is_reported(inline: Inline, name: str, message: str) -> None:
     result = inline.run("consume", name)
     assert result.code == 3
-    result.says("error [PB-051]", message, "fix: ")
+    result.assert_stderr("error [PB-051]", message, "fix: ")
 
 
 def test_incompatible_options_are_usage_errors(inline: Inline) -> None:
-    assert inline.run("init", "--dialect", "mysql").says("--sql").code == 2
-    assert inline.run("relay", "--timeout", "5").says("--until-empty").code == 2
+    assert inline.run("init", "--dialect", "mysql").assert_stderr("--sql").code == 2
+    assert inline.run("relay", "--timeout", "5").assert_stderr("--until-empty").code == 2

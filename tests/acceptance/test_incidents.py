@@ -18,7 +18,7 @@ from tests.acceptance.incidents import (
     until,
 )
 from tests.acceptance.processes import Cli, Inline
-from tests.acceptance.test_relay_endpoints import ANYWHERE, get
+from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, get
 from tests.prometheus import assert_rings
 
 QUICK = {(consumer_dead_letter, "postgres"), (rows_deleted_by_hand, "mysql")}
@@ -62,7 +62,7 @@ def test_incident_is_diagnosed_alerted_and_resolved(
         seconds, finding = time.monotonic() - started_at, findings(incident.expected_text)[0]
         status_text = inline.run("status", env=deployment.shop.env).out
 
-        exporter = deployment.start("metrics", *ANYWHERE)
+        exporter = deployment.start("metrics", *HTTP_ON_ANY_PORT)
         exporter.wait_for(incident.cause, 60)
         assert incident.cause in get(exporter, "/ready")[1]
         assert_rings(get(exporter, "/metrics")[1], [incident.cause], cli.folder)

@@ -81,7 +81,7 @@ def test_what_cannot_be_run_is_refused_before_anything_is_made(
     (inline.folder / "thesis" / "thesis.tex").write_text("years of work")
     done = inline.run("lab", "run", *options)
     assert done.code == code, done.err
-    done.says(*said)
+    done.assert_stderr(*said)
     assert "s3cret" not in done.err
     assert [one.name for one in inline.folder.iterdir()] == ["thesis"]
 
@@ -134,7 +134,7 @@ def test_surprises_have_a_line_each(inline: Inline) -> None:
 
 
 def test_a_folder_without_a_run_has_no_report(inline: Inline) -> None:
-    inline.run("lab", "report", ".").says("PB-001", "no run of the lab")
+    inline.run("lab", "report", ".").assert_stderr("PB-001", "no run of the lab")
 
 
 @pytest.mark.parametrize(

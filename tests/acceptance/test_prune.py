@@ -28,7 +28,7 @@ not_a_function = 7
 
 
 def sent_long_ago(shop: Shop, count: int) -> list[str]:
-    ids = shop.place(count)
+    ids = shop.add_events(count)
     shop.send_all()
     shop.execute("UPDATE outbox_receipt SET sent_at = '2020-01-01 00:00:00.000'")
     shop.execute("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00.000'")
@@ -41,7 +41,7 @@ def count_events(shop: Shop) -> int:
 
 def test_dry_run_counts_by_state_and_age_and_prune_removes_the_same_events(shop: Shop, inline: Inline) -> None:
     sent_long_ago(shop, 30)
-    shop.place(5)
+    shop.add_events(5)
     plan = inline.run("prune", "--dry-run", "--batch", "8", "--json", env=shop.env).json
     assert (plan["events"], plan["batches"]) == (30, 4)
     assert plan["states"]["SENT"]["oldest_age"] > 86_400
@@ -77,8 +77,8 @@ def test_settings_come_from_the_file(shop: Shop, inline: Inline, tmp_path: Path)
 
 
 def test_dead_letters_are_pruned_only_with_keep_dead(shop: Shop, inline: Inline) -> None:
-    shop.place(4)
-    shop.kill_all()
+    shop.add_events(4)
+    shop.dead_letter_all()
     shop.execute("UPDATE outbox_parked SET error_at = '2020-01-01 00:00:00.000'")
     assert inline.run("prune", "--json", env=shop.env).json["removed"] == 0
     assert inline.run("prune", "--keep-dead", "30d", "--json", env=shop.env).json["removed"] == 3
@@ -99,13 +99,13 @@ class RejectingPublisher:
 
 
 def test_key_is_unblocked_when_its_dead_letter_is_pruned(shop: Shop, inline: Inline) -> None:
-    shop.place(2)
+    shop.add_events(2)
     relay_for(shop.database, RejectingPublisher()).run(until_empty=True)
     assert shop.rows("SELECT mode FROM outbox_hold") == [("dead",), ("dead",)]
     assert (
         inline.run("prune", "--keep-dead", "0s", "--json", env=shop.env).json["removed"] == 1
     )  # the newest row is kept
-    shop.place(1)  # of the same key
+    shop.add_events(1)  # of the same key
     result = inline.run("relay", "--until-empty", "--json", env=shop.env)
     assert (result.code, result.json["sent"]) == (0, 1)
     assert shop.rows("SELECT mode FROM outbox_hold") == [("dead",)]
@@ -114,9 +114,11 @@ def test_key_is_unblocked_when_its_dead_letter_is_pruned(shop: Shop, inline: Inl
 def test_custom_function_archives_events_before_they_are_removed(shop: Shop, inline: Inline, tmp_path: Path) -> None:
     (tmp_path / "keeping.py").write_text(ARCHIVE, encoding="utf-8")
     ids = sent_long_ago(shop, 10)
-    result = inline.run("prune", "--archive", "keeping:full", env=shop.env).says("PB-071", "the bucket is full")
+    result = inline.run("prune", "--archive", "keeping:full", env=shop.env).assert_stderr(
+        "PB-071", "the bucket is full"
+    )
     assert (result.code, count_events(shop)) == (1, 10)
-    inline.run("prune", "--archive", "keeping:not_a_function", env=shop.env).says("PB-051")
+    inline.run("prune", "--archive", "keeping:not_a_function", env=shop.env).assert_stderr("PB-051")
     assert inline.run("prune", "--archive", "keeping:store", "--json", env=shop.env).json["removed"] == 9
     lines = [json.loads(line) for line in (tmp_path / "archive.jsonl").read_text(encoding="utf-8").splitlines()]
     assert lines == [[event_id, ["SENT"]] for event_id in ids[:-1]]
@@ -138,16 +140,16 @@ def test_incompatible_options_are_rejected(shop: Shop, inline: Inline, arguments
 
 
 def test_bad_values_and_tables_without_partitions_are_refused(shop: Shop, inline: Inline) -> None:
-    inline.run("prune", "--keep", "soon", env=shop.env).says("PB-001", "retention.keep")
-    inline.run("prune", "--archive", "nowhere", env=shop.env).says("PB-001", "retention.archive")
-    assert inline.run("prune", "--partitions", env=shop.env).says("PB-072").code == 3
+    inline.run("prune", "--keep", "soon", env=shop.env).assert_stderr("PB-001", "retention.keep")
+    inline.run("prune", "--archive", "nowhere", env=shop.env).assert_stderr("PB-001", "retention.archive")
+    assert inline.run("prune", "--partitions", env=shop.env).assert_stderr("PB-072").code == 3
 
 
 def test_only_one_pruner_runs_at_a_time_and_a_killed_one_releases_the_lock(shop: Shop, cli: Cli) -> None:
     sent_long_ago(shop, 400)
     with cli.started("prune", "--batch", "10", "--rate", "20/s", env=shop.env) as first:
         first.until(lambda: count_events(shop) < 380)
-        assert cli.run("prune", env=shop.env).says("PB-070").code == 4
+        assert cli.run("prune", env=shop.env).assert_stderr("PB-070").code == 4
         first.process.kill()
         first.process.wait(10)
     remaining = count_events(shop)

@@ -105,9 +105,9 @@ def test_ghosts_are_found_after_a_restore_that_left_no_event_in_the_time_range(p
 def test_pruned_events_records_by_key_and_events_of_another_outbox_are_not_ghosts(pipeline: Pipeline) -> None:
     pipeline.order(5)
     pipeline.relay()
-    other = Shop.made(pipeline.shop.database, pipeline.shop.broker, "billing_")
+    other = Shop.create(pipeline.shop.database, pipeline.shop.broker, "billing_")
     pipeline.order(1)
-    other.place(2)
+    other.add_events(2)
     pipeline.run("relay", "--until-empty", "--table-prefix", "billing_")
     assert pipeline.run("prune", "--keep", "0").code == 0
     with Session(pipeline.engine) as session, session.begin():
@@ -126,7 +126,7 @@ def test_consumer_is_behind_only_for_its_own_event_types_and_after_the_grace_per
     pipeline.relay()
     pipeline.record_all_as_applied()
     pipeline.order(1)
-    pipeline.shop.place(4, event_type="order.viewed")
+    pipeline.shop.add_events(4, event_type="order.viewed")
     pipeline.relay()
     assert pipeline.run("reconcile", "--json").json["benign"] == {"in_flight": 1}
     assert pipeline.run("reconcile", "--grace", "0", "--json").json["found"] == {"behind": 1}
@@ -158,17 +158,17 @@ def test_unavailable_system_is_reported_and_read_when_the_run_is_resumed(pipelin
     assert (partial_answer.code, pipeline.read_report("found")) == (4, [])
     assert "UNAVAILABLE: topic orders" in partial_answer.out
     moved_log.rename(log)
-    pipeline.run("reconcile", "--out", "found", "--resume", "--since", "2h").says("PB-078", "other options")
+    pipeline.run("reconcile", "--out", "found", "--resume", "--since", "2h").assert_stderr("PB-078", "other options")
     assert pipeline.run("reconcile", "--out", "found", "--resume", "--json").json["read"] == {"outbox": 3, "broker": 3}
-    pipeline.run("reconcile", "--out", "found", "--resume").says("PB-078", "nothing to resume")
-    pipeline.run("reconcile", "--out", "no/such/folder").says("PB-078")
+    pipeline.run("reconcile", "--out", "found", "--resume").assert_stderr("PB-078", "nothing to resume")
+    pipeline.run("reconcile", "--out", "no/such/folder").assert_stderr("PB-078")
 
 
 def test_ghosts_are_found_in_a_separate_inbox_except_for_consumers_of_other_outboxes(pipeline: Pipeline) -> None:
     (old,) = pipeline.order(1)
     pipeline.relay()
     pipeline.sql("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00'")
-    stock, ghost = Shop.made(f"sqlite:///{pipeline.inline.folder / 'stock.db'}", ""), str(pipeline.ids.new())
+    stock, ghost = Shop.create(f"sqlite:///{pipeline.inline.folder / 'stock.db'}", ""), str(pipeline.ids.new())
     for consumer, event_id in (("stock", old), ("stock", ghost), ("mail", pipeline.ids.new())):
         stock.execute(f"INSERT INTO inbox_event VALUES ('{consumer}', '{event_id}', datetime('now'))")
     result = pipeline.run("reconcile", "--inbox", stock.database, "--out", "found", "--json")

@@ -14,7 +14,7 @@ from tests.acceptance.shop import Shop
 
 pytestmark = pytest.mark.matrix("each_case")
 
-ANYWHERE = ("--http", "127.0.0.1:0")
+HTTP_ON_ANY_PORT = ("--http", "127.0.0.1:0")
 
 
 def address(process: Started) -> str:
@@ -40,10 +40,10 @@ def metric(process: Started, name: str) -> float:
 
 
 def test_relay_becomes_ready_counts_published_events_and_stops_cleanly(cli: Cli, shop: Shop) -> None:
-    with cli.started("relay", *ANYWHERE, "--json", env=shop.env) as relay:
+    with cli.started("relay", *HTTP_ON_ANY_PORT, "--json", env=shop.env) as relay:
         relay.until(lambda: get(relay, "/ready")[0] == 200)
         assert get(relay, "/health")[0] == 200
-        shop.place(20)
+        shop.add_events(20)
         relay.until(lambda: metric(relay, "pillarbox_relay_sent_total") == 20)
         assert metric(relay, "pillarbox_outbox_relays") == 1
         relay.process.send_signal(signal.SIGTERM)
@@ -52,8 +52,8 @@ def test_relay_becomes_ready_counts_published_events_and_stops_cleanly(cli: Cli,
 
 
 def test_broker_outage_fails_the_readiness_probe_but_not_the_health_probe(cli: Cli, shop: Shop) -> None:
-    shop.place(3)
-    with cli.started("relay", *ANYWHERE, "--broker", "amqp://127.0.0.1:1", env=shop.env) as relay:
+    shop.add_events(3)
+    with cli.started("relay", *HTTP_ON_ANY_PORT, "--broker", "amqp://127.0.0.1:1", env=shop.env) as relay:
         relay.until(lambda: "broker is unreachable" in get(relay, "/ready")[1])
         assert get(relay, "/ready")[0] == 503
         assert get(relay, "/health")[0] == 200
@@ -63,7 +63,7 @@ def test_broker_outage_fails_the_readiness_probe_but_not_the_health_probe(cli: C
 
 
 def test_frozen_relay_does_not_respond_until_it_is_resumed(cli: Cli, shop: Shop) -> None:
-    with cli.started("relay", *ANYWHERE, env=shop.env) as relay:
+    with cli.started("relay", *HTTP_ON_ANY_PORT, env=shop.env) as relay:
         listen_address = address(relay)
         relay.process.send_signal(signal.SIGSTOP)
         with pytest.raises((TimeoutError, OSError)):
@@ -83,7 +83,7 @@ def test_used_port_stops_the_relay_at_startup(cli: Cli, shop: Shop) -> None:
 def test_invalid_listen_address_is_rejected(cli: Cli, shop: Shop, value: str) -> None:
     result = cli.run("relay", "--http", value, env=shop.env)
     assert result.code == 3
-    result.says("PB-001", "not a valid listen address")
+    result.assert_stderr("PB-001", "not a valid listen address")
 
 
 @pytest.mark.parametrize("value", ["-1", "0", "nan", "inf", "soon"])

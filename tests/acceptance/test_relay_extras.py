@@ -12,7 +12,7 @@ from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.db.engines import relay_engine
 from tests.acceptance.processes import Cli
 from tests.acceptance.shop import Shop
-from tests.acceptance.test_relay_endpoints import ANYWHERE, get, metric
+from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, get, metric
 
 pytestmark = pytest.mark.matrix("each_case")
 
@@ -22,11 +22,11 @@ def sent(shop: Shop) -> int:
 
 
 def test_listening_relay_wakes_up_before_its_next_poll(cli: Cli, postgres_url: str, tmp_path: Path) -> None:
-    shop = Shop.made(postgres_url, f"embedded:///{tmp_path}/log.db")
+    shop = Shop.create(postgres_url, f"embedded:///{tmp_path}/log.db")
     slow_polling = {"PILLARBOX_RELAY__POLL_MAX": "60", "PILLARBOX_RELAY__POLL_MIN": "60"}
     engine = create_engine(postgres_url)
     outbox = Outbox(bind=engine, notify=True)
-    with cli.started("relay", "--listen", *ANYWHERE, env=shop.env | slow_polling) as relay:
+    with cli.started("relay", "--listen", *HTTP_ON_ANY_PORT, env=shop.env | slow_polling) as relay:
         relay.wait_for("listening for commits")
         relay.until(lambda: get(relay, "/ready")[0] == 200)
         for number in range(1, 4):
@@ -41,7 +41,7 @@ def test_listening_relay_wakes_up_before_its_next_poll(cli: Cli, postgres_url: s
 def test_listen_is_rejected_for_databases_other_than_postgresql(cli: Cli, shop: Shop) -> None:
     result = cli.run("relay", "--listen", env=shop.env)
     assert result.code == 3
-    result.says("PB-001", "Only PostgreSQL supports `relay.listen`, but the database is sqlite")
+    result.assert_stderr("PB-001", "Only PostgreSQL supports `relay.listen`, but the database is sqlite")
 
 
 def test_relay_prunes_events_and_counts_them(cli: Cli, shop: Shop) -> None:
@@ -50,8 +50,8 @@ def test_relay_prunes_events_and_counts_them(cli: Cli, shop: Shop) -> None:
         "PILLARBOX_RETENTION__KEEP": "0.05",
         "PILLARBOX_RETENTION__INTERVAL": "0.2",
     }
-    shop.place(20)
-    with cli.started("relay", *ANYWHERE, env=shop.env | pruning) as relay:
+    shop.add_events(20)
+    with cli.started("relay", *HTTP_ON_ANY_PORT, env=shop.env | pruning) as relay:
         relay.until(lambda: shop.rows("SELECT COUNT(*) FROM outbox_event")[0][0] <= 1)
         assert metric(relay, "pillarbox_relay_sent_total") == 20
         relay.until(lambda: metric(relay, "pillarbox_relay_pruned_total") >= 19)

@@ -10,7 +10,7 @@ from sqlalchemy import create_engine, make_url, text
 
 from tests.acceptance.processes import Cli, Started
 from tests.acceptance.shop import Shop
-from tests.acceptance.test_relay_endpoints import ANYWHERE, get
+from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, get
 
 pytestmark = pytest.mark.matrix("each_case")
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.matrix("each_case")
 def configure_relay(cli: Cli, **shops: Shop) -> tuple[str, ...]:
     """Write a settings file for these outboxes and return the arguments of the relay command."""
     write_settings(cli.folder, **shops)
-    return ("relay", *ANYWHERE, "--lease", "2", "--broker-deadline", "0.5")
+    return ("relay", *HTTP_ON_ANY_PORT, "--lease", "2", "--broker-deadline", "0.5")
 
 
 def write_settings(folder: Path, **shops: Shop) -> None:
@@ -35,7 +35,7 @@ def sent(shop: Shop) -> int:
 
 
 def sqlite_shop(folder: Path, name: str) -> Shop:
-    return Shop.made(f"sqlite:///{folder / name}.db", f"embedded:///{folder / name}.log")
+    return Shop.create(f"sqlite:///{folder / name}.db", f"embedded:///{folder / name}.log")
 
 
 def by_outbox(relay: Started, metric: str) -> dict[str, float]:
@@ -47,8 +47,8 @@ def test_two_outboxes_have_separate_metrics_and_a_combined_report(cli: Cli, tmp_
     one, two = sqlite_shop(tmp_path, "one"), sqlite_shop(tmp_path, "two")
     with cli.started(*configure_relay(cli, one=one, two=two), "--json") as relay:
         relay.until(lambda: get(relay, "/ready")[0] == 200)
-        one.place(10)
-        two.place(20)
+        one.add_events(10)
+        two.add_events(20)
         relay.until(lambda: (sent(one), sent(two)) == (10, 20))
         relay.until(lambda: by_outbox(relay, "pillarbox_relay_sent_total") == {"one": 10, "two": 20})
         relay.process.send_signal(signal.SIGTERM)
@@ -60,11 +60,11 @@ def test_two_outboxes_have_separate_metrics_and_a_combined_report(cli: Cli, tmp_
 def test_unavailable_database_does_not_affect_other_outboxes_and_recovers(cli: Cli, tmp_path: Path) -> None:
     one, two = sqlite_shop(tmp_path, "one"), sqlite_shop(tmp_path, "two")
     database = tmp_path / "two.db"
-    two.place(5)
+    two.add_events(5)
     shutil.move(database, tmp_path / "away.db")
     with cli.started(*configure_relay(cli, one=one, two=two)) as relay:
         relay.wait_for("the relay waits for the database")
-        one.place(10)
+        one.add_events(10)
         relay.until(lambda: sent(one) == 10)
         assert get(relay, "/ready")[0] == 503
         assert get(relay, "/health")[0] == 200
@@ -77,8 +77,8 @@ def test_unavailable_broker_does_not_affect_other_outboxes(cli: Cli, tmp_path: P
     one = sqlite_shop(tmp_path, "one")
     two = Shop(sqlite_shop(tmp_path, "two").database, "amqp://127.0.0.1:1")
     with cli.started(*configure_relay(cli, one=one, two=two)) as relay:
-        two.place(1)
-        one.place(10)
+        two.add_events(1)
+        one.add_events(10)
         relay.until(lambda: sent(one) == 10)
         relay.until(lambda: by_outbox(relay, "pillarbox_relay_broker_reachable") == {"one": 1, "two": 0})
 
@@ -91,10 +91,10 @@ def test_each_postgres_schema_can_have_its_own_outbox(cli: Cli, tmp_path: Path, 
             connection.execute(text(f"CREATE SCHEMA {name}"))
         engine.dispose()
         url = make_url(postgres_url).update_query_dict({"options": f"-csearch_path={name}"})
-        shops[name] = Shop.made(url.render_as_string(hide_password=False), f"embedded:///{tmp_path / name}.log")
+        shops[name] = Shop.create(url.render_as_string(hide_password=False), f"embedded:///{tmp_path / name}.log")
     with cli.started(*configure_relay(cli, **shops)) as relay:
-        shops["tenant_a"].place(10)
-        shops["tenant_b"].place(20)
+        shops["tenant_a"].add_events(10)
+        shops["tenant_b"].add_events(20)
         relay.until(lambda: (sent(shops["tenant_a"]), sent(shops["tenant_b"])) == (10, 20))
 
 
@@ -102,12 +102,12 @@ def test_each_mysql_database_can_have_its_own_outbox(
     cli: Cli, tmp_path: Path, mysql_url: str, mariadb_url: str
 ) -> None:
     shops = {
-        "one": Shop.made(mysql_url, f"embedded:///{tmp_path}/one.log"),
-        "two": Shop.made(mariadb_url, f"embedded:///{tmp_path}/two.log"),
+        "one": Shop.create(mysql_url, f"embedded:///{tmp_path}/one.log"),
+        "two": Shop.create(mariadb_url, f"embedded:///{tmp_path}/two.log"),
     }
     with cli.started(*configure_relay(cli, **shops)) as relay:
         for shop in shops.values():
-            shop.place(10)
+            shop.add_events(10)
         relay.until(lambda: all(sent(shop) == 10 for shop in shops.values()))
 
 
@@ -116,15 +116,15 @@ def test_each_outbox_has_its_own_relay_and_metrics(cli: Cli, tmp_path: Path) -> 
     with cli.started(*configure_relay(cli, one=one, two=two)) as relay:
         relay.until(lambda: get(relay, "/ready")[0] == 200)
         assert get(relay, "/metrics")[1].count("pillarbox_relay_live{") == 2
-        one.place(10)
-        two.place(10)
+        one.add_events(10)
+        two.add_events(10)
         relay.until(lambda: (sent(one), sent(two)) == (10, 10))
 
 
 def test_until_empty_reports_the_totals_of_all_outboxes(cli: Cli, tmp_path: Path) -> None:
     one, two = sqlite_shop(tmp_path, "one"), sqlite_shop(tmp_path, "two")
-    one.place(3)
-    two.place(4)
+    one.add_events(3)
+    two.add_events(4)
     command = configure_relay(cli, one=one, two=two)
     result = cli.run(command[0], "--until-empty", "--json")
     assert (result.code, result.json["sent"], result.json["remaining"]) == (0, 7, 0)
@@ -145,7 +145,7 @@ def test_invalid_outboxes_section_is_rejected_at_startup(cli: Cli, table: str, m
     (cli.folder / "pillarbox.toml").write_text(table)
     result = cli.run("relay")
     assert result.code == 3, result.err
-    result.says(message)
+    result.assert_stderr(message)
 
 
 def test_outboxes_can_be_named_in_the_environment_and_are_shown_masked(cli: Cli) -> None:

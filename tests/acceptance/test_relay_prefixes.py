@@ -21,7 +21,7 @@ on_each_database = pytest.mark.parametrize("database_name", ["sqlite", "postgres
 
 
 def create_shops(url: str, folder: Path, *names: str) -> list[Shop]:
-    return [Shop.made(url, f"embedded:///{folder / name}.log", f"{name}_") for name in names or ("one", "two")]
+    return [Shop.create(url, f"embedded:///{folder / name}.log", f"{name}_") for name in names or ("one", "two")]
 
 
 def add_events(shop: Shop, numbers: range) -> None:
@@ -54,7 +54,7 @@ def test_outbox_with_a_missing_table_does_not_affect_the_other_and_resumes_in_or
     one, two = create_shops(database_url, tmp_path)
     add_events(two, range(20))
     two.execute("DROP VIEW outbox_status")
-    two.execute("ALTER TABLE outbox_ready RENAME TO two_away")
+    two.execute("ALTER TABLE outbox_ready RENAME TO two_renamed")
     with cli.started(*configure_relay(cli, one=one, two=two), "--json") as relay:
         add_events(one, range(40))
         relay.until(lambda: sent(one) == 40)
@@ -62,7 +62,7 @@ def test_outbox_with_a_missing_table_does_not_affect_the_other_and_resumes_in_or
         add_events(one, range(40, 60))
         relay.until(lambda: sent(one) == 60)
         assert (get(relay, "/ready")[0], sent(two)) == (503, 0)
-        two.execute("ALTER TABLE two_away RENAME TO two_outbox_ready")
+        two.execute("ALTER TABLE two_renamed RENAME TO two_outbox_ready")
         add_events(two, range(20, 30))
         relay.until(lambda: sent(two) == 30)
         relay.until(lambda: by_outbox(relay, "pillarbox_relay_sent_total") == {"one": 60, "two": 30})
@@ -92,14 +92,14 @@ def test_two_outboxes_with_the_same_tables_are_rejected(cli: Cli, tmp_path: Path
     (one,) = create_shops(f"sqlite:///{tmp_path / 'both.db'}", tmp_path, "one")
     result = cli.run(*configure_relay(cli, one=one, two=Shop(one.database, "embedded:///other.log", one.table_prefix)))
     assert result.code == 3
-    result.says("PB-001", "one and two use the same tables", "table_prefix")
+    result.assert_stderr("PB-001", "one and two use the same tables", "table_prefix")
 
 
 def test_invalid_prefix_is_rejected_at_startup(inline: Inline, shop: Shop) -> None:
     for command in (("relay",), ("status",), ("init",), ("init", "--sql")):
         result = inline.run(*command, "--table-prefix", "Shop-", env=shop.env)
         assert result.code == 3, command
-        result.says("PB-033", "'Shop-'")
+        result.assert_stderr("PB-033", "'Shop-'")
 
 
 def test_each_command_uses_the_selected_outbox(inline: Inline, tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ def test_each_command_uses_the_selected_outbox(inline: Inline, tmp_path: Path) -
     assert run("status")["waiting"] == 3
     assert run("init", "--part", "outbox")["done"] == ["The outbox is up to date (revision 1)."]
     assert "two_outbox_event" in str(run("init", "--sql")["sql"])
-    shops[1].kill_all()
+    shops[1].dead_letter_all()
     ids = [letter["event_id"] for letter in run("dead-letters", "list")["dead_letters"]]  # type: ignore[attr-defined]
     assert len(ids) == 3
     assert run("dead-letters", "show", ids[0])
@@ -156,7 +156,7 @@ def test_missing_unknown_or_conflicting_outbox_option_is_rejected(
 def test_default_is_the_top_level_database_or_else_the_only_outbox(inline: Inline, shop: Shop) -> None:
     (one,) = create_shops(shop.database, inline.folder, "one")
     add_events(one, range(2))
-    shop.place(1)
+    shop.add_events(1)
     write_settings(inline.folder, one=one)
     assert inline.run("status", "--json").json["waiting"] == 2
     assert inline.run("status", "--json", env=shop.env).json["waiting"] == 1
@@ -164,7 +164,7 @@ def test_default_is_the_top_level_database_or_else_the_only_outbox(inline: Inlin
     named = ("--database", shop.database, "--table-prefix", "one_")
     assert inline.run("status", "--json", *named).json["waiting"] == 2
     (inline.folder / "pillarbox.toml").unlink()
-    inline.run("status", "--outbox", "one").says("no [outboxes] are configured")
+    inline.run("status", "--outbox", "one").assert_stderr("no [outboxes] are configured")
 
 
 def test_outbox_without_a_prefix_inherits_the_top_level_prefix(inline: Inline, shop: Shop) -> None:
@@ -179,5 +179,5 @@ def test_outbox_without_a_prefix_inherits_the_top_level_prefix(inline: Inline, s
     assert inline.run("status", "--json", "--outbox", "a", env=env).json["waiting"] == 2
     result = inline.run("status", "--outbox", "b", env=env)
     assert result.code == 5
-    result.says("PB-006", "no table nowhere_outbox_meta", "init --table-prefix nowhere_")
+    result.assert_stderr("PB-006", "no table nowhere_outbox_meta", "init --table-prefix nowhere_")
     assert "Unknown" not in result.err

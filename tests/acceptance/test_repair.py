@@ -14,7 +14,7 @@ def states(shop: Shop) -> dict[object, object]:
 
 
 def test_orphans_are_counted_requeued_with_an_audit_record_and_published(inline: Inline, shop: Shop) -> None:
-    ids = shop.place(6)
+    ids = shop.add_events(6)
     shop.execute("DELETE FROM outbox_ready WHERE id <= 3")
     shop.send_all()
     shop.execute("UPDATE outbox_partition SET low_watermark = 6")
@@ -29,18 +29,18 @@ def test_orphans_are_counted_requeued_with_an_audit_record_and_published(inline:
 
 
 def test_file_with_a_malformed_last_line_changes_nothing(inline: Inline, shop: Shop) -> None:
-    lines = [f'{{"kind":"orphan","event_id":"{event_id}"}}' for event_id in shop.place(250)]
+    lines = [f'{{"kind":"orphan","event_id":"{event_id}"}}' for event_id in shop.add_events(250)]
     shop.execute("DELETE FROM outbox_ready")
     (inline.folder / "found").write_text("\n".join([*lines, '{"kind":"orph']))
-    inline.run("requeue", "--file", "found", env=shop.env).says("PB-078", "Line 251")
-    inline.run("dead-letters", "replay", "--file", "nothing", env=shop.env).says("PB-078", "cannot be read")
+    inline.run("requeue", "--file", "found", env=shop.env).assert_stderr("PB-078", "Line 251")
+    inline.run("dead-letters", "replay", "--file", "nothing", env=shop.env).assert_stderr("PB-078", "cannot be read")
     assert states(shop) == {"ORPHAN": 250}
 
 
 def test_errors_that_differ_only_in_numbers_are_grouped_together(inline: Inline, shop: Shop) -> None:
     for error in ("permanent: 1,048,577 bytes", "permanent: 2000 bytes", "unknown: timed out"):
-        shop.place(2)
-        shop.kill_all(error)
+        shop.add_events(2)
+        shop.dead_letter_all(error)
     report = inline.run("dead-letters", "list", "--group-by", "reason", "--json", env=shop.env).json
     assert [(reason["count"], reason["error_prefix"]) for reason in report["reasons"]] == [
         (4, "permanent: "),
@@ -48,18 +48,18 @@ def test_errors_that_differ_only_in_numbers_are_grouped_together(inline: Inline,
     ]
     assert "1,048,577 bytes" in inline.run("dead-letters", "list", "--group-by", "reason", env=shop.env).out
     assert len(inline.run("dead-letters", "list", "--key", "1", "--json", env=shop.env).json["dead_letters"]) == 3
-    result = inline.run("dead-letters", "replay", "--key", "1", "--yes", env=shop.env).says(
+    result = inline.run("dead-letters", "replay", "--key", "1", "--yes", env=shop.env).assert_stderr(
         "1 dead letter may have arrived"
     )
     assert result.out.startswith("3 of 3")
 
 
 def test_all_dead_letters_without_an_event_can_be_discarded_at_once(inline: Inline, shop: Shop) -> None:
-    shop.place(5)
-    shop.kill_all()
+    shop.add_events(5)
+    shop.dead_letter_all()
     shop.execute("DELETE FROM outbox_event WHERE id <= 3")
     discard = ("dead-letters", "discard", "--without-event", "--reason", "deleted")
-    inline.run(*discard, env=shop.env).says("3 dead letters match", "--yes")
+    inline.run(*discard, env=shop.env).assert_stderr("3 dead letters match", "--yes")
     assert inline.run(*discard, "--yes", env=shop.env).code == 0
     assert states(shop) == {"DISCARDED": 3, "DEAD": 2}
 
@@ -69,7 +69,7 @@ def test_payload_is_truncated_at_a_character_boundary(inline: Inline, shop: Shop
     with engine.begin() as connection:
         event_id = str(Outbox(bind=engine).add(connection, Event({"a": "€" * 2_000}, type="long"), to="t").id)
     engine.dispose()
-    shop.kill_all()
+    shop.dead_letter_all()
     message = inline.run("dead-letters", "show", event_id, "--json", env=shop.env).json["message"]
     assert (message["payload"].count("€"), message["payload_truncated"], message["payload_bytes"]) == (680, True, 6_008)
     assert "--full" in inline.run("dead-letters", "show", event_id, env=shop.env).out
@@ -77,8 +77,8 @@ def test_payload_is_truncated_at_a_character_boundary(inline: Inline, shop: Shop
 
 
 def test_canary_must_be_published_before_the_rest_is_replayed(inline: Inline, shop: Shop) -> None:
-    shop.place(5)
-    shop.kill_all()
+    shop.add_events(5)
+    shop.dead_letter_all()
     replay = ("dead-letters", "replay", "--all", "--yes", "--canary")
     stopped = inline.run(*replay, "--canary-timeout", "0.01", env=shop.env)
     assert (stopped.code, states(shop)) == (1, {"RETRY": 1, "DEAD": 4})
@@ -88,24 +88,24 @@ def test_canary_must_be_published_before_the_rest_is_replayed(inline: Inline, sh
 
 
 def test_killed_replay_can_be_resumed_with_its_original_selection(cli: Cli, inline: Inline, shop: Shop) -> None:
-    shop.place(20)
-    shop.kill_all()
+    shop.add_events(20)
+    shop.dead_letter_all()
     replay = ("dead-letters", "replay", "--all", "--yes")
     with cli.started(*replay, "--rate", "0.01", env=shop.env) as slow:
         slow.until(lambda: shop.rows("SELECT 1 FROM outbox_replay"), timeout=60)
         slow.process.kill()
         (hint,) = re.findall(r"--failed-before \S+", slow.ended().err)
-    shop.place(3)
-    shop.kill_all("the one that was replayed, and three new ones")
+    shop.add_events(3)
+    shop.dead_letter_all("the one that was replayed, and three new ones")
     assert inline.run(*replay, *hint.split(), env=shop.env).out.startswith("19 of 19")
     assert shop.rows("SELECT id FROM outbox_replay ORDER BY id") == [(n,) for n in range(1, 21)]
 
 
 @pytest.mark.parametrize("command", ["find", "trace", "requeue"])
 def test_malformed_event_id_is_rejected(inline: Inline, shop: Shop, command: str) -> None:
-    inline.run(command, "order-7", env=shop.env).says("PB-077", "--aggregate")
+    inline.run(command, "order-7", env=shop.env).assert_stderr("PB-077", "--aggregate")
 
 
 @pytest.mark.parametrize("time", ["yesterday", "-1h", "999999999w", "0001-01-01"])
 def test_invalid_time_is_rejected(inline: Inline, shop: Shop, time: str) -> None:
-    assert inline.run("find", f"--since={time}", env=shop.env).says("--since").code == 2
+    assert inline.run("find", f"--since={time}", env=shop.env).assert_stderr("--since").code == 2

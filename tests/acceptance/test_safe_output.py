@@ -52,7 +52,7 @@ def test_config_show_prints_no_secret(url: str, inline: Inline) -> None:
 
 @pytest.mark.parametrize("url", BAD_DATABASE_URLS)
 def test_a_malformed_database_url_is_refused_without_quoting_its_password(url: str, inline: Inline) -> None:
-    assert SECRET not in inline.run("status", env={"PILLARBOX_DATABASE": url}).says("PB-002").err
+    assert SECRET not in inline.run("status", env={"PILLARBOX_DATABASE": url}).assert_stderr("PB-002").err
     for make_engine in (relay_engine, consumer_engine):
         with pytest.raises(InvalidUrlError) as raised:
             make_engine(url)
@@ -89,7 +89,7 @@ def assert_escaped(output: str) -> None:
 
 def test_commands_escape_keys_payloads_and_errors(shop: Shop, inline: Inline) -> None:
     event_id = add_forged_event(shop)
-    shop.kill_all(f"{FORGED} nats://{SECRET}@h")
+    shop.dead_letter_all(f"{FORGED} nats://{SECRET}@h")
 
     commands = [
         ["dead-letters", "list"],

@@ -12,9 +12,9 @@ def test_status_shows_counts_by_state_and_the_age_of_the_oldest_event(inline: In
     assert empty["counts"] == {"PENDING": 0, "PROCESSING": 0, "RETRY": 0, "SENT": 0, "DEAD": 0}
     assert (empty["waiting"], empty["oldest_age_seconds"]) == (0, None)
 
-    shop.place(3)
-    shop.kill_all()
-    shop.place(4)
+    shop.add_events(3)
+    shop.dead_letter_all()
+    shop.add_events(4)
     status = inline.run("status", "--json", env=shop.env).json
     assert (status["counts"]["PENDING"], status["counts"]["DEAD"], status["waiting"]) == (4, 3, 4)
     assert 0 <= status["oldest_age_seconds"] < 60
@@ -28,12 +28,12 @@ def test_status_shows_counts_by_state_and_the_age_of_the_oldest_event(inline: In
 def test_status_watch_shows_changes_until_it_is_interrupted(cli: Cli, shop: Shop) -> None:
     with cli.started("status", "--watch", "0.1", "--json", env=shop.env) as process:
         process.until(lambda: '"PENDING": 0' in process.out)
-        shop.place(2)
+        shop.add_events(2)
         process.until(lambda: '"PENDING": 2' in process.out)
         process.interrupt()
         result = process.ended()
     assert result.code == 130
-    result.says()
+    result.assert_stderr()
     assert all(json.loads(line) for line in result.out.splitlines())
 
 

@@ -25,7 +25,7 @@ def test_event_is_traced_to_its_consumer_and_each_suggested_command_advances_it(
 
     pipeline.delete(event_id, "outbox_ready")
     assert pipeline.run(*expect_verdict("orphan")).code == 0
-    pipeline.shop.kill_all()
+    pipeline.shop.dead_letter_all()
     assert pipeline.run(*expect_verdict("dead")).code == 0
     pipeline.relay()
     expect_verdict("not_applied")
@@ -48,17 +48,17 @@ def test_event_is_traced_to_its_consumer_and_each_suggested_command_advances_it(
 
 
 def test_attempts_are_in_the_timeline(inline: Inline, shop: Shop) -> None:
-    (event_id,) = shop.place(1)
+    (event_id,) = shop.add_events(1)
     shop.execute("INSERT INTO outbox_attempt VALUES (1, 0, '2030-01-01 00:00:00', 'r1', 'unknown', 'timed out')")
-    shop.kill_all()
+    shop.dead_letter_all()
     assert "no response from orders (relay r1)" in inline.run("trace", event_id, env=shop.env).out
     assert event_id in inline.run("find", "--error", "timed out", env=shop.env).out
-    inline.run("dead-letters", "replay", event_id, "--dry-run", env=shop.env).says("may have arrived")
+    inline.run("dead-letters", "replay", event_id, "--dry-run", env=shop.env).assert_stderr("may have arrived")
     assert event_id in inline.run("find", "--error", "unroutable", env=shop.env).out
 
 
 def test_unresponsive_servers_are_reported_along_with_the_results_from_the_others(inline: Inline, shop: Shop) -> None:
-    (event_id,) = shop.place(1)
+    (event_id,) = shop.add_events(1)
     inline.run("relay", "--until-empty", env=shop.env)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
@@ -72,7 +72,7 @@ def test_unresponsive_servers_are_reported_along_with_the_results_from_the_other
 
 
 def test_all_outboxes_are_searched_and_an_unavailable_one_is_reported(inline: Inline, shop: Shop) -> None:
-    event_id = shop.place(3)[1]
+    event_id = shop.add_events(3)[1]
     (inline.folder / "pillarbox.toml").write_text(
         f'[outboxes.away]\ndatabase = "mysql://u@127.0.0.1:1/x"\n[outboxes.shop]\ndatabase = "{shop.database}"\n'
     )
@@ -88,8 +88,8 @@ def test_all_outboxes_are_searched_and_an_unavailable_one_is_reported(inline: In
 def test_select_privilege_is_enough_to_inspect_but_not_to_repair(
     inline: Inline, database_name: str, database_url: str
 ) -> None:
-    shop, user, url = Shop.made(database_url, ""), f"reader_{uuid4().hex[:12]}", make_url(database_url)
-    (event_id,) = shop.place(1)
+    shop, user, url = Shop.create(database_url, ""), f"reader_{uuid4().hex[:12]}", make_url(database_url)
+    (event_id,) = shop.add_events(1)
     shop.execute("DELETE FROM outbox_ready")
     mysql = database_name == "mysql"
     shop.execute(f"CREATE USER {user} {'IDENTIFIED BY' if mysql else 'PASSWORD'} 'x'")
@@ -100,7 +100,7 @@ def test_select_privilege_is_enough_to_inspect_but_not_to_repair(
         for command in (["find"], ["trace", event_id], ["reconcile"], ["requeue", "--dry-run"]):
             result = inline.run(*command, env=env)
             assert (event_id in result.out, result.code <= 1) == (True, True), result
-        assert inline.run("requeue", env=env).says("PB-008").code == 6
+        assert inline.run("requeue", env=env).assert_stderr("PB-008").code == 6
     finally:
         shop.execute(f"REVOKE SELECT ON {all_tables} FROM {user}")
         shop.execute(f"DROP USER {user}")

@@ -28,33 +28,33 @@ class PartitionOwner(NamedTuple):
     token: int
 
 
-class Lab:
+class RelayHarness:
     """Runs writers and relay processes against one database. All events are addressed to ``destination``."""
 
     def __init__(self, url: str, destination: str, folder: Path) -> None:
         self.url = url
-        self.world = SqlHarness(url)
+        self.database = SqlHarness(url)
         self.destination = destination
         self.folder = folder
 
     def rows(self, sql: str) -> list[tuple[Any, ...]]:
         """Return the rows of a query."""
-        with self.world.engine.connect() as connection:
+        with self.database.engine.connect() as connection:
             return [tuple(row) for row in connection.exec_driver_sql(sql)]
 
     def execute(self, sql: str) -> None:
         """Execute a statement and commit it."""
-        with self.world.engine.begin() as connection:
+        with self.database.engine.begin() as connection:
             connection.exec_driver_sql(sql)
 
-    def one(self, sql: str) -> Any:
+    def scalar(self, sql: str) -> Any:
         """Return the single value of a query."""
         ((value,),) = self.rows(sql)
         return value
 
     def add(self, *keys: str, payload: bytes = b"{}") -> None:
         """Commit one event for each key in a single transaction, holding the keys' locks."""
-        with self.world.writing() as writing:
+        with self.database.writing() as writing:
             writing.lock(sorted({key for key in keys if key in KEYS}))
             writing.add([event(key=key, payload=payload, destination=self.destination) for key in keys], ())
 
@@ -71,12 +71,12 @@ class Lab:
 
     def sent(self) -> int:
         """Return the number of receipts."""
-        return int(self.one("SELECT COUNT(*) FROM outbox_receipt"))
+        return int(self.scalar("SELECT COUNT(*) FROM outbox_receipt"))
 
     def waiting(self) -> int:
         """Return the number of events that still have to be published."""
         return int(
-            self.one(
+            self.scalar(
                 "SELECT (SELECT COUNT(*) FROM outbox_ready)"
                 " + (SELECT COUNT(*) FROM outbox_parked WHERE state NOT IN ('DEAD', 'DISCARDED'))"
             )
@@ -84,7 +84,7 @@ class Lab:
 
     def close(self) -> None:
         """Close the database connections."""
-        self.world.close()
+        self.database.close()
 
     @contextmanager
     def relay(
@@ -116,10 +116,10 @@ class Lab:
 class Load:
     """A writer that locks the aggregates of its events, as an application does."""
 
-    def __init__(self, lab: Lab, pause: float) -> None:
+    def __init__(self, harness: RelayHarness, pause: float) -> None:
         self.written = 0
         self.lost = 0
-        self._lab = lab
+        self._harness = harness
         self._pause = pause
         self._random = Random(7)
         self._stop = threading.Event()
@@ -135,7 +135,7 @@ class Load:
         while not self._stop.wait(self._pause):
             keys = self._random.choices(KEYS, k=self._random.randint(1, 4))
             try:
-                self._lab.add(*keys, *(f"x{self._random.randrange(1000)}" for _ in range(2)))
+                self._harness.add(*keys, *(f"x{self._random.randrange(1000)}" for _ in range(2)))
             except Exception:  # noqa: BLE001 - a fault was injected; the tables show whether it committed
                 self.lost += 1
                 continue

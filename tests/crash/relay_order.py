@@ -10,7 +10,7 @@ from typing import NamedTuple
 from confluent_kafka import Consumer, TopicPartition
 
 from pillarbox.events.partitions import hash_of, partition_of
-from tests.crash.relay_harness import Lab
+from tests.crash.relay_harness import RelayHarness
 
 
 class Arrived(NamedTuple):
@@ -44,21 +44,21 @@ def in_topic(bootstrap: str, topic: str, seconds: float = 30.0) -> list[Arrived]
         consumer.close()
 
 
-def find_violations(lab: Lab, arrived: Sequence[Arrived]) -> list[str]:
+def find_violations(harness: RelayHarness, arrived: Sequence[Arrived]) -> list[str]:
     """Describe every lost event, ordering violation and fencing violation."""
-    return [*_losses(lab, arrived), *_order_violations(lab, arrived), *_fencing_violations(lab)]
+    return [*_losses(harness, arrived), *_order_violations(harness, arrived), *_fencing_violations(harness)]
 
 
-def _losses(lab: Lab, arrived: Sequence[Arrived]) -> Iterator[str]:
+def _losses(harness: RelayHarness, arrived: Sequence[Arrived]) -> Iterator[str]:
     arrived_ids = {message.event_id for message in arrived}
-    events = lab.rows("SELECT e.event_id, r.id FROM outbox_event e LEFT JOIN outbox_receipt r ON r.id = e.id")
+    events = harness.rows("SELECT e.event_id, r.id FROM outbox_event e LEFT JOIN outbox_receipt r ON r.id = e.id")
     for event_id, receipt in events:
         if event_id not in arrived_ids or receipt is None:
             yield f"lost: {event_id} arrived: {event_id in arrived_ids}, receipt: {receipt}"
 
 
-def _order_violations(lab: Lab, arrived: Sequence[Arrived]) -> Iterator[str]:
-    row_ids = dict(lab.rows("SELECT event_id, id FROM outbox_event"))
+def _order_violations(harness: RelayHarness, arrived: Sequence[Arrived]) -> Iterator[str]:
+    row_ids = dict(harness.rows("SELECT event_id, id FROM outbox_event"))
     first_copies: dict[str, dict[int, None]] = defaultdict(dict)
     for message in arrived:
         if message.key is not None:
@@ -68,10 +68,10 @@ def _order_violations(lab: Lab, arrived: Sequence[Arrived]) -> Iterator[str]:
             yield f"out of order: first occurrences of key {key} are {list(ids)}"
 
 
-def _fencing_violations(lab: Lab) -> Iterator[str]:
+def _fencing_violations(harness: RelayHarness) -> Iterator[str]:
     """Report each fencing token under which more than one relay settled events."""
     settled: dict[tuple[int, int], set[str]] = defaultdict(set)
-    for key, event_id, relay, token in lab.rows(
+    for key, event_id, relay, token in harness.rows(
         "SELECT e.event_key, e.event_id, r.relay, r.token FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id"
     ):
         settled[partition_of(hash_of(key or event_id)), token].add(relay)

@@ -9,7 +9,7 @@ import pytest
 from pillarbox.events.partitions import PARTITIONS
 from services.apt import unpack
 from services.place import Place
-from tests.crash.relay_harness import Lab
+from tests.crash.relay_harness import RelayHarness
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
@@ -22,24 +22,26 @@ def libfaketime() -> Path:
 
 
 @pytest.fixture(params=["postgres", pytest.param("mysql", marks=pytest.mark.long)])
-def lab(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Lab]:
-    lab = Lab(request.getfixturevalue(f"{request.param}_url"), "orders", tmp_path)
-    yield lab
-    lab.close()
+def harness(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RelayHarness]:
+    harness = RelayHarness(request.getfixturevalue(f"{request.param}_url"), "orders", tmp_path)
+    yield harness
+    harness.close()
 
 
-def test_relays_with_wrong_clocks_share_and_take_over_partitions(lab: Lab, libfaketime: Path) -> None:
-    broker = f"embedded://{lab.folder / 'log.db'}"
+def test_relays_with_wrong_clocks_share_and_take_over_partitions(harness: RelayHarness, libfaketime: Path) -> None:
+    broker = f"embedded://{harness.folder / 'log.db'}"
 
     def relay(name: str, shift: str):  # type: ignore[no-untyped-def]
         env = {"LD_PRELOAD": str(libfaketime), "FAKETIME": shift, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
-        return lab.relay(name, broker, lease=3.0, deadline=1.0, env=env)
+        return harness.relay(name, broker, lease=3.0, deadline=1.0, env=env)
 
     with relay("ahead", "+1h") as ahead, relay("behind", "-1h"):
-        with lab.load(0.05):
-            wait_until(lambda: lab.owned_by("ahead") == lab.owned_by("behind") == PARTITIONS // 2, 30, "sharing")
+        with harness.load(0.05):
+            wait_until(
+                lambda: harness.owned_by("ahead") == harness.owned_by("behind") == PARTITIONS // 2, 30, "sharing"
+            )
             ahead.process.send_signal(signal.SIGKILL)
-            wait_until(lambda: lab.owned_by("behind") == PARTITIONS, 3.0 + 5.0, "the takeover")
-        wait_until(lambda: lab.waiting() == 0, 20, "an empty outbox")
-    assert lab.sent() == lab.one("SELECT COUNT(*) FROM outbox_event")
-    assert lab.one("SELECT COUNT(*) FROM outbox_parked") == 0
+            wait_until(lambda: harness.owned_by("behind") == PARTITIONS, 3.0 + 5.0, "the takeover")
+        wait_until(lambda: harness.waiting() == 0, 20, "an empty outbox")
+    assert harness.sent() == harness.scalar("SELECT COUNT(*) FROM outbox_event")
+    assert harness.scalar("SELECT COUNT(*) FROM outbox_parked") == 0

@@ -10,7 +10,7 @@ import pytest
 
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from tests.crash.poisoned_relay import relay
-from tests.crash.relay_harness import KEYS, Lab
+from tests.crash.relay_harness import KEYS, RelayHarness
 from tests.servers import unique
 from tests.waiting import wait_until
 
@@ -21,18 +21,18 @@ long = pytest.mark.long
 
 
 @pytest.fixture
-def lab(request: pytest.FixtureRequest, database_url: str, tmp_path: Path) -> Iterator[Lab]:
-    lab = Lab(database_url, unique("orders"), tmp_path)
-    yield lab
-    lab.close()
+def harness(request: pytest.FixtureRequest, database_url: str, tmp_path: Path) -> Iterator[RelayHarness]:
+    harness = RelayHarness(database_url, unique("orders"), tmp_path)
+    yield harness
+    harness.close()
 
 
 @contextmanager
-def poisoned_relays(lab: Lab, broker: str, count: int) -> Iterator[Path]:
+def poisoned_relays(harness: RelayHarness, broker: str, count: int) -> Iterator[Path]:
     """Run relays that are restarted after each crash. Yield the path of a file that has one line per crash."""
-    crash_log = lab.folder / "deaths"
-    command = [sys.executable, "-m", "tests.crash.poisoned_relay", lab.url, broker, str(LEASE), str(count)]
-    with crash_log.open("wb") as out, (lab.folder / "err").open("wb") as err:
+    crash_log = harness.folder / "deaths"
+    command = [sys.executable, "-m", "tests.crash.poisoned_relay", harness.url, broker, str(LEASE), str(count)]
+    with crash_log.open("wb") as out, (harness.folder / "err").open("wb") as err:
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=out, stderr=err)
         try:
             yield crash_log
@@ -51,46 +51,52 @@ def poisoned_relays(lab: Lab, broker: str, count: int) -> Iterator[Path]:
     indirect=["database_name"],
     ids=["mysql-ready", "postgres-parked", "postgres-ready", "mysql-parked"],
 )
-def test_poison_event_becomes_a_dead_letter_and_all_other_keys_are_published(lab: Lab, parked: bool) -> None:
+def test_poison_event_becomes_a_dead_letter_and_all_other_keys_are_published(
+    harness: RelayHarness, parked: bool
+) -> None:
     """Two relays share the work, and they crash at most ten times in total."""
-    broker = f"embedded://{lab.folder / 'log.db'}"
+    broker = f"embedded://{harness.folder / 'log.db'}"
     if parked:
-        _park_the_poison(lab, broker)
+        _park_the_poison(harness, broker)
     else:
-        lab.add("k3", payload=b"poison")
+        harness.add("k3", payload=b"poison")
     for _ in range(30):
-        lab.add(*KEYS, *KEYS)
-    with poisoned_relays(lab, broker, 2) as crash_log:
-        wait_until(lambda: lab.one("SELECT COUNT(*) FROM outbox_parked WHERE state = 'DEAD'"), 60, "the dead letter")
-        wait_until(lambda: lab.one("SELECT COUNT(*) FROM outbox_ready") == 0, 30, "the other events")
-        lab.add(*KEYS)
-        wait_until(lambda: lab.one("SELECT COUNT(*) FROM outbox_ready") == 0, 10, "the new events")
+        harness.add(*KEYS, *KEYS)
+    with poisoned_relays(harness, broker, 2) as crash_log:
+        wait_until(
+            lambda: harness.scalar("SELECT COUNT(*) FROM outbox_parked WHERE state = 'DEAD'"), 60, "the dead letter"
+        )
+        wait_until(lambda: harness.scalar("SELECT COUNT(*) FROM outbox_ready") == 0, 30, "the other events")
+        harness.add(*KEYS)
+        wait_until(lambda: harness.scalar("SELECT COUNT(*) FROM outbox_ready") == 0, 10, "the new events")
         crashes = crash_log.read_text().count("died")
     print(f"{crashes} relays crashed")
     assert 3 <= crashes <= 10
     parked_events = "FROM outbox_parked p JOIN outbox_event e ON e.id = p.id"
-    dead = lab.rows(f"SELECT e.payload, p.error {parked_events} WHERE p.state = 'DEAD'")
+    dead = harness.rows(f"SELECT e.payload, p.error {parked_events} WHERE p.state = 'DEAD'")
     assert [bytes(payload) for payload, _ in dead] == [b"poison"]
     assert "crash-loop" in dead[0][1]
-    held = lab.rows(f"SELECT e.event_key {parked_events} WHERE p.state = 'HELD'")
+    held = harness.rows(f"SELECT e.event_key {parked_events} WHERE p.state = 'HELD'")
     assert {key for (key,) in held} == {"k3"}  # held until an operator handles the dead letter
-    assert lab.sent() + len(held) + 1 == lab.one("SELECT COUNT(*) FROM outbox_event")
-    _assert_in_order(lab)
+    assert harness.sent() + len(held) + 1 == harness.scalar("SELECT COUNT(*) FROM outbox_event")
+    _assert_in_order(harness)
 
 
-def _park_the_poison(lab: Lab, broker: str) -> None:
+def _park_the_poison(harness: RelayHarness, broker: str) -> None:
     """Have the poison event rejected once, so that it waits for a retry with another event held behind it."""
-    lab.add("k3", payload=b"poison")
-    lab.add("k3")
-    with relay(lab.url, broker, LEASE, "harmless", harmless=True).started():
-        wait_until(lambda: lab.one("SELECT COUNT(*) FROM outbox_parked WHERE state IN ('RETRY', 'HELD')") == 2, 20)
+    harness.add("k3", payload=b"poison")
+    harness.add("k3")
+    with relay(harness.url, broker, LEASE, "harmless", harmless=True).started():
+        wait_until(
+            lambda: harness.scalar("SELECT COUNT(*) FROM outbox_parked WHERE state IN ('RETRY', 'HELD')") == 2, 20
+        )
 
 
-def _assert_in_order(lab: Lab) -> None:
-    row_ids = dict(lab.rows("SELECT event_id, id FROM outbox_event"))
+def _assert_in_order(harness: RelayHarness) -> None:
+    row_ids = dict(harness.rows("SELECT event_id, id FROM outbox_event"))
     first_copies: dict[str | None, dict[int, None]] = {}
-    with EmbeddedLog(lab.folder / "log.db") as log:
-        for record in log.records(lab.destination):
+    with EmbeddedLog(harness.folder / "log.db") as log:
+        for record in log.records(harness.destination):
             headers = dict(record.headers)
             first_copies.setdefault(record.key, {}).setdefault(row_ids[headers["id"]])
     for key, ids in first_copies.items():

@@ -13,7 +13,7 @@ import pytest
 from pillarbox.db.engines import MYSQL_IDLE_MARGIN, Timeouts
 from pillarbox.events.partitions import PARTITIONS, hash_of, partition_of
 from tests.acceptance.processes import Started
-from tests.crash.relay_harness import Lab
+from tests.crash.relay_harness import RelayHarness
 from tests.crash.relay_order import find_violations, in_topic
 from tests.servers import bootstrap_of
 from tests.waiting import wait_until
@@ -26,22 +26,22 @@ SESSION_TIMEOUT = Timeouts().statement + MYSQL_IDLE_MARGIN
 
 
 @pytest.fixture(params=["mysql", "postgres"])
-def lab(request: pytest.FixtureRequest, make_topic: Callable[..., str], tmp_path: Path) -> Iterator[Lab]:
-    lab = Lab(request.getfixturevalue(f"{request.param}_url"), make_topic(6), tmp_path)
-    yield lab
-    lab.close()
+def harness(request: pytest.FixtureRequest, make_topic: Callable[..., str], tmp_path: Path) -> Iterator[RelayHarness]:
+    harness = RelayHarness(request.getfixturevalue(f"{request.param}_url"), make_topic(6), tmp_path)
+    yield harness
+    harness.close()
 
 
 class OwnerHistory:
     """Records every partition owner that it observes, by partition and fencing token."""
 
-    def __init__(self, lab: Lab) -> None:
+    def __init__(self, harness: RelayHarness) -> None:
         self.owners: dict[tuple[int, int], set[str]] = defaultdict(set)
-        self._lab = lab
+        self._harness = harness
 
     def shares(self, *names: str) -> bool:
         """Return whether these relays own all partitions in equal shares."""
-        partitions = self._lab.partitions()
+        partitions = self._harness.partitions()
         for partition in partitions:
             if partition.owner:
                 self.owners[partition.number, partition.token].add(partition.owner)
@@ -49,15 +49,15 @@ class OwnerHistory:
         return sum(counts) == PARTITIONS and max(counts) - min(counts) <= 1
 
 
-def freeze(relay: Started, lab: Lab, *, inside_transaction: bool) -> None:
+def freeze(relay: Started, harness: RelayHarness, *, inside_transaction: bool) -> None:
     """Stop the relay's process at a moment when it holds, or does not hold, a lock on one of its partitions."""
 
     def frozen_at_that_moment() -> bool:
         relay.process.send_signal(signal.SIGSTOP)
         os.waitpid(relay.process.pid, os.WUNTRACED)
-        numbers = [str(partition.number) for partition in lab.partitions() if partition.owner == "a"]
+        numbers = [str(partition.number) for partition in harness.partitions() if partition.owner == "a"]
         sql = f"SELECT 1 FROM outbox_partition WHERE partition_no IN ({', '.join(numbers)}) FOR UPDATE SKIP LOCKED"
-        if (len(lab.rows(sql)) < len(numbers)) == inside_transaction:
+        if (len(harness.rows(sql)) < len(numbers)) == inside_transaction:
             return True
         relay.process.send_signal(signal.SIGCONT)
         return False
@@ -69,36 +69,36 @@ def freeze(relay: Started, lab: Lab, *, inside_transaction: bool) -> None:
     "inside_transaction", [False, pytest.param(True, marks=pytest.mark.long)], ids=["idle", "inside_transaction"]
 )
 def test_relay_that_resumes_after_its_lease_expired_is_fenced_and_rejoins(
-    lab: Lab, kafka_url: str, inside_transaction: bool
+    harness: RelayHarness, kafka_url: str, inside_transaction: bool
 ) -> None:
     """One of three relays is frozen. No token may have two owners, and Kafka must have every event in order."""
-    history = OwnerHistory(lab)
+    history = OwnerHistory(harness)
 
     def relay(name: str):  # type: ignore[no-untyped-def]
-        return lab.relay(name, kafka_url, lease=LEASE, deadline=DEADLINE)
+        return harness.relay(name, kafka_url, lease=LEASE, deadline=DEADLINE)
 
-    with relay("a") as a, relay("b") as b, relay("c") as c, lab.load() as load:
-        wait_until(lambda: history.shares("a", "b", "c") and lab.sent() > 100, 30, "sharing by three")
-        before = {partition.number: partition.token for partition in lab.partitions() if partition.owner == "a"}
-        freeze(a, lab, inside_transaction=inside_transaction)
+    with relay("a") as a, relay("b") as b, relay("c") as c, harness.load() as load:
+        wait_until(lambda: history.shares("a", "b", "c") and harness.sent() > 100, 30, "sharing by three")
+        before = {partition.number: partition.token for partition in harness.partitions() if partition.owner == "a"}
+        freeze(a, harness, inside_transaction=inside_transaction)
         wait_until(lambda: history.shares("b", "c"), LEASE + SESSION_TIMEOUT + 10, "the takeover")
-        (taken_over,) = lab.rows("SELECT MAX(id), MAX(sent_at) FROM outbox_receipt")
-        wait_until(lambda: lab.sent() > taken_over[0] / 2, 10)
+        (taken_over,) = harness.rows("SELECT MAX(id), MAX(sent_at) FROM outbox_receipt")
+        wait_until(lambda: harness.sent() > taken_over[0] / 2, 10)
         a.process.send_signal(signal.SIGCONT)
         a.wait_for("was lost: this relay had token", 15)
         wait_until(lambda: history.shares("a", "b", "c"), 15, "joining again")
         load.stop()
-        wait_until(lambda: lab.waiting() == 0, 30, "an empty outbox")
+        wait_until(lambda: harness.waiting() == 0, 30, "an empty outbox")
         for process in (a, b, c):
             process.process.send_signal(signal.SIGTERM)
         reports = [json.loads(process.ended(20).out) for process in (a, b, c)]
 
-    assert find_violations(lab, in_topic(bootstrap_of(kafka_url), lab.destination)) == []
+    assert find_violations(harness, in_topic(bootstrap_of(kafka_url), harness.destination)) == []
     assert all(len(owners) == 1 for owners in history.owners.values()), history.owners
     assert reports[0]["partitions_lost"] == len(before)
     assert [report["dead"] for report in reports] == [0, 0, 0]
     assert _logged_losses(a.err) == {number: (token, token + 1) for number, token in before.items()}
-    assert _settled_by_a_stale_owner(lab, before, taken_over[1]) == []
+    assert _settled_by_a_stale_owner(harness, before, taken_over[1]) == []
 
 
 def _logged_losses(log: str) -> dict[int, tuple[int, int]]:
@@ -107,12 +107,12 @@ def _logged_losses(log: str) -> dict[int, tuple[int, int]]:
     return {int(number): (int(own), int(other)) for number, own, other in re.findall(pattern, log)}
 
 
-def _settled_by_a_stale_owner(lab: Lab, before: dict[int, int], since: object) -> list[tuple[int, int]]:
+def _settled_by_a_stale_owner(harness: RelayHarness, before: dict[int, int], since: object) -> list[tuple[int, int]]:
     """Return the partition and token of each receipt that the frozen relay wrote after the takeover."""
     sql = (
         "SELECT e.event_key, r.token FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id"
         " WHERE r.relay = 'a' AND r.sent_at > %s"
     )
-    with lab.world.engine.connect() as connection:
+    with harness.database.engine.connect() as connection:
         rows = connection.exec_driver_sql(sql, (since,)).all()
     return [lease for key, token in rows if (lease := (partition_of(hash_of(key)), token)) in before.items()]

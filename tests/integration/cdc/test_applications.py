@@ -14,8 +14,8 @@ from pillarbox.ops.status import Monitor
 from pillarbox.retention.partitions import drop_partitions
 from pillarbox.retention.policy import RetentionPeriods
 from tests.integration.cdc.harness import CdcHarness, findings, open_cdc_harness
-from tests.integration.dashboard.conftest import office  # noqa: F401 - a fixture
-from tests.integration.dashboard.harness import SCREENS, Office
+from tests.integration.dashboard.conftest import dashboard  # noqa: F401 - a fixture
+from tests.integration.dashboard.harness import SCREENS, DashboardHarness
 from tests.integration.frameworks.serving import count
 from tests.integration.frameworks.test_django import MANAGE, PLACE_THREE, Project
 from tests.integration.retention.test_partitions import partitioning_statements
@@ -94,26 +94,26 @@ def test_partitions_are_dropped_once_published_and_the_reader_continues(database
         assert harness.sql("SELECT 1 FROM outbox_range WHERE last_id < 20") == []
 
 
-@pytest.mark.parametrize("office", ["postgres", "mysql"], indirect=True)
-def test_dashboard_shows_events_published_from_the_log_and_replays_dead_letters(office: Office) -> None:  # noqa: F811
-    use_log(office.engine)
-    (sent,) = office.add("a")
-    office.block("b", behind=2)
-    (waiting,) = office.add("c")
+@pytest.mark.parametrize("dashboard", ["postgres", "mysql"], indirect=True)
+def test_dashboard_shows_events_published_from_the_log_and_replays_dead_letters(dashboard: DashboardHarness) -> None:  # noqa: F811
+    use_log(dashboard.engine)
+    (sent,) = dashboard.add("a")
+    dashboard.block("b", behind=2)
+    (waiting,) = dashboard.add("c")
 
-    assert {office.open(screen).status for screen in SCREENS} == {200}
-    office.open(f"event?id={sent}").says("The broker has confirmed it")
-    office.open(f"event?id={waiting}").says("waiting for a relay")
-    with office.relay().started():
-        office.open("dead").click("Replay").send()
-        wait_until(lambda: office.states() == {"SENT": 5})
+    assert {dashboard.open(screen).status for screen in SCREENS} == {200}
+    dashboard.open(f"event?id={sent}").assert_text("The broker has confirmed it")
+    dashboard.open(f"event?id={waiting}").assert_text("waiting for a relay")
+    with dashboard.relay().started():
+        dashboard.open("dead").click("Replay").send()
+        wait_until(lambda: dashboard.states() == {"SENT": 5})
 
 
-@pytest.mark.parametrize("office", ["postgres", "mysql"], indirect=True)
-def test_dashboard_does_not_report_an_unchecked_connector_as_healthy(office: Office) -> None:  # noqa: F811
-    use_connector(office.engine, "shop")
-    (added,) = office.add("a")
+@pytest.mark.parametrize("dashboard", ["postgres", "mysql"], indirect=True)
+def test_dashboard_does_not_report_an_unchecked_connector_as_healthy(dashboard: DashboardHarness) -> None:  # noqa: F811
+    use_connector(dashboard.engine, "shop")
+    (added,) = dashboard.add("a")
 
-    assert {office.open(screen).status for screen in SCREENS} == {200}
-    assert "All is well" not in office.open("now").says("pillarbox cdc check").text
-    office.open(f"event?id={added}").says("Debezium may have sent it")
+    assert {dashboard.open(screen).status for screen in SCREENS} == {200}
+    assert "All is well" not in dashboard.open("now").assert_text("pillarbox cdc check").text
+    dashboard.open(f"event?id={added}").assert_text("Debezium may have sent it")

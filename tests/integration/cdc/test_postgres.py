@@ -16,7 +16,7 @@ from pillarbox.db import status_view as view
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import LogMisconfiguredError, LogPositionLostError
 from tests.acceptance.processes import Cli
-from tests.acceptance.test_relay_endpoints import ANYWHERE, metric
+from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, metric
 from tests.integration.cdc.harness import CdcHarness, assert_loss_is_reported_and_recovered, findings, open_cdc_harness
 from tests.own_postgres import VERSION, OwnPostgres, own_postgres
 from tests.waiting import wait_until
@@ -63,7 +63,7 @@ def test_slot_near_the_wal_limit_is_a_warning_before_it_is_invalidated(harness: 
     harness.add(2)
     harness.sql(*NEXT_SEGMENT * 2)
     assert "max_slot_wal_keep_size leaves" in findings(harness)["log-retention"]
-    with Cli(tmp_path).started("metrics", *ANYWHERE, "--database", harness.url) as exporter:
+    with Cli(tmp_path).started("metrics", *HTTP_ON_ANY_PORT, "--database", harness.url) as exporter:
         exporter.until(lambda: metric(exporter, "pillarbox_outbox_log_retained_bytes") > 16 << 20)
 
     harness.sql(*NEXT_SEGMENT * 2, "CHECKPOINT")

@@ -19,7 +19,7 @@ from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.errors import LogMisconfiguredError, MigrationLockedError
 from tests.integration.cdc.harness import CdcHarness, findings, open_cdc_harness
 from tests.integration.cdc.test_postgres import configure, harness  # noqa: F401 - a fixture
-from tests.integration.doctor.harness import Patient
+from tests.integration.doctor.harness import DoctorHarness
 from tests.own_postgres import OwnPostgres, own_postgres
 from tests.waiting import wait_until
 
@@ -105,11 +105,11 @@ def test_debezium_is_refused_where_it_would_be_a_synchronous_standby(
 
 
 def test_doctor_reports_a_wildcard_that_a_logical_replication_client_can_match(harness: CdcHarness) -> None:
-    patient = Patient(harness.url)
+    doctor = DoctorHarness(harness.url)
     with standby_names(harness, "ANY 1 (*)"):
-        patient.has("replicas", "warn", "logical replication client")
-    patient.has("replicas", "pass")
-    patient.engine.dispose()
+        doctor.assert_verdict("replicas", "warn", "logical replication client")
+    doctor.assert_verdict("replicas", "pass")
+    doctor.engine.dispose()
 
 
 def test_with_asynchronous_commit_a_position_is_on_disk_before_the_slot_gets_it() -> None:

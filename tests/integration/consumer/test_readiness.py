@@ -28,7 +28,7 @@ def proxied(url: str) -> Iterator[tuple[FaultProxy, str]]:
 
 
 def assert_not_ready_during_outage(proxy: FaultProxy, database: str, broker: str, source: str) -> None:
-    Shop.made(database, broker)
+    Shop.create(database, broker)
     consumer = Consumer("stock", database=database, broker=broker, sources=[source])
 
     @consumer.on("order.created")
@@ -79,8 +79,8 @@ def test_not_ready_while_kafka_is_unavailable(sqlite_url: str, lone_kafka: Kafka
 def test_hanging_handler_shows_as_lag_and_then_fails_the_liveness_check(
     sqlite_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shop, proceed = Shop.made(sqlite_url, f"embedded:///{tmp_path / 'log.db'}"), threading.Event()
-    shop.place(1)
+    shop, proceed = Shop.create(sqlite_url, f"embedded:///{tmp_path / 'log.db'}"), threading.Event()
+    shop.add_events(1)
     shop.execute("UPDATE outbox_event SET occurred_at = '2020-01-01 00:00:00.000000'")
     relay_for(shop.database, shop.broker).run(until_empty=True)
     consumer = Consumer("stock", database=shop.database, broker=shop.broker, sources=["orders"])

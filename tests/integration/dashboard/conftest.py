@@ -6,11 +6,13 @@ import pytest
 
 from tests.acceptance.conftest import cli, inline  # noqa: F401 - fixtures
 from tests.acceptance.shop import Shop
-from tests.integration.dashboard.harness import Office
+from tests.integration.dashboard.harness import DashboardHarness
 
 
 @pytest.fixture
-def office(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Office]:
+def dashboard(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[DashboardHarness]:
     """Return a dashboard on SQLite or on the parametrized server. It waits for queries and caches nothing."""
     for name in (
         "cache.WAIT_SECONDS",
@@ -24,4 +26,4 @@ def office(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr("pillarbox.dashboard.cache.CACHE_SECONDS", 0)
     database = request.getfixturevalue(f"{getattr(request, 'param', 'sqlite')}_url")
     with ExitStack() as stack:
-        yield Office(Shop.made(database, f"embedded:///{tmp_path / 'log.db'}"), stack)
+        yield DashboardHarness(Shop.create(database, f"embedded:///{tmp_path / 'log.db'}"), stack)

@@ -25,7 +25,7 @@ SCREENS = ("now", "events", "dead", "waiting", "consumers", "doctor", "log")
 HOSTILE = "<script>alert(1)</script>\"'><img src=x onerror=alert(1)>\u202e\x1b{{7*7}}"
 
 on_servers = pytest.mark.parametrize(
-    "office",
+    "dashboard",
     [
         *(pytest.param(name, marks=pytest.mark.services) for name in ("postgres", "mysql")),
         *(pytest.param(name, marks=pytest.mark.long) for name in ("sqlite", "mysql57", "mariadb", "mariadb102")),
@@ -58,7 +58,7 @@ class DashboardPage:
     def ticket(self) -> str:
         return re.findall(r'name="ticket" value="(.*?)"', self.response.text)[0]
 
-    def says(self, *parts: str) -> DashboardPage:
+    def assert_text(self, *parts: str) -> DashboardPage:
         assert not [part for part in parts if part not in self.text], self.text
         return self
 
@@ -66,28 +66,28 @@ class DashboardPage:
         return DashboardPage(self.client, self.client.get(str(self.response.url.join(link))))
 
     def click(self, label: str) -> DashboardPage:
-        return self.go(html.unescape(re.findall(f'href="([^"]*)">{label}', self.says(label).response.text)[0]))
+        return self.go(html.unescape(re.findall(f'href="([^"]*)">{label}', self.assert_text(label).response.text)[0]))
 
     def send(self, headers: dict[str, str] | None = None, **fields: str) -> DashboardPage:
         form = {"ticket": self.ticket, "reason": "it is fixed"} | fields
         return DashboardPage(self.client, self.client.post(str(self.response.url), data=form, headers=headers))
 
 
-class Office:
+class DashboardHarness:
     def __init__(self, shop: Shop, stack: ExitStack) -> None:
         self.shop, self.stack, self.fixed = shop, stack, False
         self.engine = relay_engine(shop.database)
         stack.callback(self.engine.dispose)
 
     def application(self, database: str | None = None, **options: Any) -> Starlette:
-        dashboard = Dashboard(
+        app = Dashboard(
             database or self.engine,
             broker=self.shop.broker,
             login=login,
             secret=SECRET,
             options=DashboardOptions(**options),
         )
-        return Starlette(routes=[Mount("/ops/outbox", self.stack.enter_context(closing(dashboard)))])
+        return Starlette(routes=[Mount("/ops/outbox", self.stack.enter_context(closing(app)))])
 
     def open(self, link: str = "", user: str = "ann", language: str = "en", **options: Any) -> DashboardPage:
         """Request a page from a new dashboard instance, as if another process served it."""

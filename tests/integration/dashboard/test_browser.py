@@ -16,9 +16,9 @@ import pytest
 from pillarbox.dashboard.standalone import running
 from tests.acceptance.incidents import INCIDENTS, Deployment, Incident, until
 from tests.acceptance.processes import Cli
-from tests.acceptance.test_relay_endpoints import ANYWHERE
+from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT
 from tests.integration.dashboard.chromium import DESKTOP, PHONE, ZOOMED, chromium, find_violations, wait_until_loaded
-from tests.integration.dashboard.harness import HOSTILE, SCREENS, Office
+from tests.integration.dashboard.harness import HOSTILE, SCREENS, DashboardHarness
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -60,20 +60,20 @@ def new_page(browser: Any) -> Iterator[Callable[..., Any]]:
 
 
 @pytest.fixture
-def dashboard_url(office: Office) -> Iterator[str]:
+def dashboard_url(dashboard: DashboardHarness) -> Iterator[str]:
     """Serve a dashboard that has a problem on every screen, and yield its URL."""
-    office.add_effect_in_doubt(office.add("10040", "10041", payload={"poison": "no such article"})[0])
-    office.add("10039")
-    office.block("10042", "10043", "10044", behind=2)
-    with office.consumer().start(60):
-        until(lambda: office.shop.rows("SELECT COUNT(*) FROM inbox_effect WHERE state = 'dead'") == [(2,)], "two")
-    office.add("10045", at=datetime.now(UTC) + timedelta(days=1))
-    office.add("10046", payload={HOSTILE: HOSTILE})
-    office.shop.kill_all(f"{HOSTILE} مرحبا {'W' * 300}")
-    office.add("10047")
-    office.shop.execute("DELETE FROM outbox_ready")
-    office.open("ack?cause=held-keys", "bo").send(reason="raising the limit")
-    with socket.create_server(("127.0.0.1", 0)) as listener, running(office.application(name="shop"), listener):
+    dashboard.add_effect_in_doubt(dashboard.add("10040", "10041", payload={"poison": "no such article"})[0])
+    dashboard.add("10039")
+    dashboard.block("10042", "10043", "10044", behind=2)
+    with dashboard.consumer().start(60):
+        until(lambda: dashboard.shop.rows("SELECT COUNT(*) FROM inbox_effect WHERE state = 'dead'") == [(2,)], "two")
+    dashboard.add("10045", at=datetime.now(UTC) + timedelta(days=1))
+    dashboard.add("10046", payload={HOSTILE: HOSTILE})
+    dashboard.shop.dead_letter_all(f"{HOSTILE} مرحبا {'W' * 300}")
+    dashboard.add("10047")
+    dashboard.shop.execute("DELETE FROM outbox_ready")
+    dashboard.open("ack?cause=held-keys", "bo").send(reason="raising the limit")
+    with socket.create_server(("127.0.0.1", 0)) as listener, running(dashboard.application(name="shop"), listener):
         yield f"http://127.0.0.1:{listener.getsockname()[1]}/ops/outbox/"
 
 
@@ -125,11 +125,11 @@ def test_axe_finds_nothing_on_any_screen(new_page: Any, dashboard_url: str, lang
     ]
 
 
-@pytest.mark.parametrize(("office", "scripts"), [("postgres", True), ("mysql", False)], indirect=["office"])
+@pytest.mark.parametrize(("dashboard", "scripts"), [("postgres", True), ("mysql", False)], indirect=["dashboard"])
 def test_each_action_is_done_with_and_without_javascript(
-    new_page: Any, office: Office, dashboard_url: str, scripts: bool
+    new_page: Any, dashboard: DashboardHarness, dashboard_url: str, scripts: bool
 ) -> None:
-    page, office.fixed = new_page(java_script_enabled=scripts), True
+    page, dashboard.fixed = new_page(java_script_enabled=scripts), True
     banners = {
         "ack": "Acknowledged",
         "requeue": "Requeued 1",
@@ -138,7 +138,7 @@ def test_each_action_is_done_with_and_without_javascript(
         "replay": "confirmed it",
     }
     banners |= {"discard": "Discarded 1", "redeliver": "applied it", "close": "Closed", "resolve": "Resolved"}
-    with office.relay().started(), office.consumer().start(60):
+    with dashboard.relay().started(), dashboard.consumer().start(60):
         for name, text in banners.items():
             page.goto(dashboard_url + NAVIGATION[name][0])
             follow(page, name)
@@ -149,13 +149,13 @@ def test_each_action_is_done_with_and_without_javascript(
 
 
 def test_page_refreshes_in_place_pauses_when_hidden_and_shows_when_it_is_stale(
-    new_page: Any, office: Office, dashboard_url: str
+    new_page: Any, dashboard: DashboardHarness, dashboard_url: str
 ) -> None:
     page, requests = new_page(), []
     page.clock.install()
     page.goto(dashboard_url)
     page.click("#held-keys-1 summary")
-    office.open("requeue").send()
+    dashboard.open("requeue").send()
     page.wait_for_selector("#orphans-1", state="detached")
     assert page.locator("#held-keys-1 [open] summary:focus").count() == page.locator("#live").count() == 1
     assert page.inner_text("#tabs b >> nth=0") == str(page.locator(".finding:not(.notice)").count())
@@ -205,9 +205,9 @@ def test_incident_is_shown_and_resolved_in_the_dashboard(
         deployment, page = Deployment(request, database, cli, stack), new_page()
         incident = cause_incident(deployment)
         stack.callback(lambda: print(page.inner_text("body")))
-        dashboard = deployment.start("dashboard", *ANYWHERE, "--inbox", deployment.inbox, "--by", "ann")
-        dashboard.until(lambda: "token=" in dashboard.out, 90)
-        page.goto(dashboard.out.split()[-1])
+        process = deployment.start("dashboard", *HTTP_ON_ANY_PORT, "--inbox", deployment.inbox, "--by", "ann")
+        process.until(lambda: "token=" in process.out, 90)
+        page.goto(process.out.split()[-1])
         card = f"#{incident.cause}-1"
         wait_for(card, incident.expected_text.replace("'", ""))
         page.click(f"{card} >> text=Acknowledge")

@@ -15,7 +15,7 @@ from pillarbox.consumer.failure_handling import format_reason
 from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode
 from pillarbox.inbox import Effects
-from tests.integration.dashboard.harness import DashboardPage, Office
+from tests.integration.dashboard.harness import DashboardHarness, DashboardPage
 
 PRIVATE = "Zq9private"
 
@@ -36,23 +36,23 @@ def pages_that_quote_the_payload(start: DashboardPage) -> set[str]:
     return quoting
 
 
-def test_errors_of_handlers_are_hidden_from_users_who_may_not_see_payloads(office: Office) -> None:
-    (event_id,) = office.add("a", payload={"poison": PRIVATE})
-    office.relay().run(until_empty=True)
+def test_errors_of_handlers_are_hidden_from_users_who_may_not_see_payloads(dashboard: DashboardHarness) -> None:
+    (event_id,) = dashboard.add("a", payload={"poison": PRIVATE})
+    dashboard.relay().run(until_empty=True)
 
     def charge(key: str) -> None:
         raise TimeoutError(f"no answer for {PRIVATE}")
 
     with suppress(TimeoutError):
-        Effects("billing", office.engine).call(event_id, "charge", charge)
-    with office.consumer().start() as running:
+        Effects("billing", dashboard.engine).call(event_id, "charge", charge)
+    with dashboard.consumer().start() as running:
         running.wait_until(lambda: running.stats.dead == 1, timeout=60)
-        form = office.open("dead", payloads="nobody").says("ValueError").click("Replay…")
-        assert PRIVATE not in form.send().says("failed again").response.text
+        form = dashboard.open("dead", payloads="nobody").assert_text("ValueError").click("Replay…")
+        assert PRIVATE not in form.send().assert_text("failed again").response.text
 
-    assert pages_that_quote_the_payload(office.open(user="viewer")) == set()
-    assert pages_that_quote_the_payload(office.open(payloads="nobody")) == set()
-    assert pages_that_quote_the_payload(office.open()) >= {"now", "dead", "event", "redeliver", "resolve", "log"}
+    assert pages_that_quote_the_payload(dashboard.open(user="viewer")) == set()
+    assert pages_that_quote_the_payload(dashboard.open(payloads="nobody")) == set()
+    assert pages_that_quote_the_payload(dashboard.open()) >= {"now", "dead", "event", "redeliver", "resolve", "log"}
 
 
 class Login(pydantic.BaseModel):

@@ -15,19 +15,19 @@ from pillarbox.errors import AuthenticationRequiredError, ConfigError
 from pillarbox.relay_factory import config_for
 from pillarbox.telemetry.server import ListenAddress
 from tests.acceptance.processes import Inline
-from tests.integration.dashboard.harness import HOSTILE, SCREENS, SECRET, Office
+from tests.integration.dashboard.harness import HOSTILE, SCREENS, SECRET, DashboardHarness
 
 
-def test_anonymous_users_are_denied_and_viewers_cannot_act(office: Office) -> None:
-    anonymous, viewer = office.open(user=""), office.open(user="viewer")
+def test_anonymous_users_are_denied_and_viewers_cannot_act(dashboard: DashboardHarness) -> None:
+    anonymous, viewer = dashboard.open(user=""), dashboard.open(user="viewer")
     assert {anonymous.go(path).status for path in (*SCREENS, *ACTIONS)} == {403}
     assert {viewer.go(path).status for path in ACTIONS} == {403}
     assert viewer.status == 200
 
 
-def test_form_is_accepted_only_for_its_user_action_and_origin(office: Office) -> None:
-    office.block("a", "b")
-    dead = office.open("dead")
+def test_form_is_accepted_only_for_its_user_action_and_origin(dashboard: DashboardHarness) -> None:
+    dashboard.block("a", "b")
+    dead = dashboard.open("dead")
     form = dead.click("Replay…")
     refused = [
         *(form.send(ticket=ticket) for ticket in ("", "é.é", f"x{form.ticket}", dead.click("Discard…").ticket)),
@@ -37,8 +37,8 @@ def test_form_is_accepted_only_for_its_user_action_and_origin(office: Office) ->
     ]
     assert {page.status for page in refused} == {403}
     assert form.send(reason="x" * 600_000).status == 413
-    assert office.states() == {"DEAD": 2}
-    form.send({"origin": "http://testserver"}).says("Replayed 2 events")
+    assert dashboard.states() == {"DEAD": 2}
+    form.send({"origin": "http://testserver"}).assert_text("Replayed 2 events")
 
 
 def test_a_ticket_expires() -> None:
@@ -47,28 +47,30 @@ def test_a_ticket_expires() -> None:
         TicketSigner(SECRET).verify(signed)
 
 
-def test_hostile_text_is_escaped(office: Office) -> None:
-    (event_id,) = office.add(HOSTILE.replace("\x1b", ""), payload={HOSTILE: HOSTILE, "more": "x" * (1 << 20)})
-    office.shop.kill_all(HOSTILE * 100)
-    overview = office.open(language="zh").go("ack?cause=dead-letters").send(reason=HOSTILE)
+def test_hostile_text_is_escaped(dashboard: DashboardHarness) -> None:
+    (event_id,) = dashboard.add(HOSTILE.replace("\x1b", ""), payload={HOSTILE: HOSTILE, "more": "x" * (1 << 20)})
+    dashboard.shop.dead_letter_all(HOSTILE * 100)
+    overview = dashboard.open(language="zh").go("ack?cause=dead-letters").send(reason=HOSTILE)
 
     for page in (
         overview,
         *map(overview.go, ("events", f"event?id={event_id}", "dead", f"discard?id={event_id}&to=orders", "log")),
     ):
-        page.says("<script>alert(1)", "\\u202e", "{{7*7}}")
+        page.assert_text("<script>alert(1)", "\\u202e", "{{7*7}}")
         assert not re.search("<script>|<img src=x|[\u202e\x1b]", page.response.text)
         assert len(page.response.text) < 50_000
         assert "default-src 'none'; script-src 'self';" in page.response.headers["content-security-policy"]
 
 
-def test_payloads_are_masked_and_hidden_from_viewers_unless_allowed(office: Office) -> None:
-    (event_id,) = office.add(
+def test_payloads_are_masked_and_hidden_from_viewers_unless_allowed(dashboard: DashboardHarness) -> None:
+    (event_id,) = dashboard.add(
         "a", payload={"item": "teapot", "buyer": "Zoe"}, headers={"Api-Key": "hush", "shop": "north"}
     )
 
     def visible(user: str, **options: object) -> list[str]:
-        return re.findall("teapot|Zoe|hush|north", office.open(f"event?id={event_id}", user, **options).response.text)
+        return re.findall(
+            "teapot|Zoe|hush|north", dashboard.open(f"event?id={event_id}", user, **options).response.text
+        )
 
     assert visible("ann", mask=["buyer"]) == ["teapot", "north"]
     assert visible("viewer") == visible("ann", payloads="nobody") == []
@@ -94,10 +96,10 @@ def test_a_secret_does_not_slip_through_the_mask(payload: bytes) -> None:
 
 
 @pytest.mark.parametrize(("seconds", "status"), [(3600, 200), (0, 403)])
-def test_login_url_works_once_and_its_session_expires(office: Office, seconds: int, status: int) -> None:
+def test_login_url_works_once_and_its_session_expires(dashboard: DashboardHarness, seconds: int, status: int) -> None:
     urls, address = list[str](), ListenAddress("127.0.0.1", 0)
     with (
-        serving(config_for(office.engine), DashboardOptions(), User("ann"), address, urls.append, seconds),
+        serving(config_for(dashboard.engine), DashboardOptions(), User("ann"), address, urls.append, seconds),
         httpx.Client(follow_redirects=True, timeout=60, trust_env=False) as client,
     ):
         assert client.get(f"{urls[0]}x").status_code == 403
@@ -107,10 +109,10 @@ def test_login_url_works_once_and_its_session_expires(office: Office, seconds: i
         assert client.get(urls[1]).status_code == status
 
 
-def test_the_standalone_dashboard_answers_only_to_loopback_host_names(office: Office) -> None:
+def test_the_standalone_dashboard_answers_only_to_loopback_host_names(dashboard: DashboardHarness) -> None:
     urls, address = list[str](), ListenAddress("127.0.0.1", 0)
     with (
-        serving(config_for(office.engine), DashboardOptions(), User("ann"), address, urls.append),
+        serving(config_for(dashboard.engine), DashboardOptions(), User("ann"), address, urls.append),
         httpx.Client(timeout=60, trust_env=False) as client,
     ):
         for host in ("evil.example", "localhost.evil.example:9470", "127.0.0.1@evil.example", "[", ""):
@@ -119,9 +121,9 @@ def test_the_standalone_dashboard_answers_only_to_loopback_host_names(office: Of
         assert client.get(urls[0], headers={"Host": "localhost:8000"}).status_code == 303
 
 
-def test_insecure_configurations_are_rejected(office: Office, inline: Inline) -> None:
-    inline.run("dashboard", "--http", "0.0.0.0:9470", env=office.shop.env).says("PB-082", "ssh -L")
+def test_insecure_configurations_are_rejected(dashboard: DashboardHarness, inline: Inline) -> None:
+    inline.run("dashboard", "--http", "0.0.0.0:9470", env=dashboard.shop.env).assert_stderr("PB-082", "ssh -L")
     with pytest.raises(AuthenticationRequiredError):
-        Dashboard(office.engine, login=None, secret=SECRET)
+        Dashboard(dashboard.engine, login=None, secret=SECRET)
     with pytest.raises(ConfigError):
-        Dashboard(office.engine, login=lambda request: None, secret="")
+        Dashboard(dashboard.engine, login=lambda request: None, secret="")

@@ -19,43 +19,47 @@ from pillarbox.ops.facts import Backlog, Facts, Finding
 from pillarbox.ops.status import Status
 from tests.acceptance.incidents import APPLICATION, until
 from tests.acceptance.processes import Cli
-from tests.acceptance.test_relay_endpoints import ANYWHERE, address
-from tests.integration.dashboard.harness import SCREENS, SECRET, DashboardPage, Office
+from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, address
+from tests.integration.dashboard.harness import SCREENS, SECRET, DashboardHarness, DashboardPage
 
 UNREACHABLE = "postgresql://nobody:hush@127.0.0.1:1/away"
 
 
-def test_event_can_be_searched_for_and_traced(office: Office) -> None:
+def test_event_can_be_searched_for_and_traced(dashboard: DashboardHarness) -> None:
     traced = {"traceparent": f"00-{'ab' * 16}-{'cd' * 8}-01"}
-    (wanted,), (other,) = office.add("key", aggregate=("order", 10042), headers=traced), office.add("other")
-    office.relay().run(until_empty=True)
-    results = office.open("events?q=10042", trace_url="https://traces.example/{trace_id}").says("Searched to the end")
+    (wanted,), (other,) = dashboard.add("key", aggregate=("order", 10042), headers=traced), dashboard.add("other")
+    dashboard.relay().run(until_empty=True)
+    results = dashboard.open("events?q=10042", trace_url="https://traces.example/{trace_id}").assert_text(
+        "Searched to the end"
+    )
 
     assert other not in results.response.text
-    details = results.click("order.created").says(wanted, "added and committed", "read back at")
+    details = results.click("order.created").assert_text(wanted, "added and committed", "read back at")
     assert f'href="https://traces.example/{"ab" * 16}"' in details.response.text
-    results.go(f"events?q={other}").says(other, "Timeline")
-    results.go("events?until=2001-01-01T00:00").says("None found")
+    results.go(f"events?q={other}").assert_text(other, "Timeline")
+    results.go("events?until=2001-01-01T00:00").assert_text("None found")
     assert {results.go(f"events?{bad}").status for bad in ("q=%00", "before=x", "since=0001-01-01", "until=x")} == {400}
     assert {results.go(bad).status for bad in ("event?id=x", "runbook?name=../cli", "base", "%2e%2e/locale/zh.po")} == {
         404
     }
 
 
-def test_repeated_page_views_run_no_additional_queries(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_page_views_run_no_additional_queries(
+    dashboard: DashboardHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("pillarbox.dashboard.cache.CACHE_SECONDS", 3600)
     monkeypatch.setattr("pillarbox.dashboard.sources._DOCTOR_CACHE_SECONDS", 3600)
-    first, queries = office.open(), []
+    first, queries = dashboard.open(), []
 
     def count(connection, *_: object) -> None:
         queries.append(connection.engine.url)
 
     event.listen(Engine, "before_cursor_execute", count)
-    office.stack.callback(event.remove, Engine, "before_cursor_execute", count)
+    dashboard.stack.callback(event.remove, Engine, "before_cursor_execute", count)
     assert {first.go(screen).status for screen in SCREENS} == {200}
-    first_round = queries.count(office.engine.url)
+    first_round = queries.count(dashboard.engine.url)
     assert {first.go(screen).status for screen in SCREENS * 9} == {200}
-    assert queries.count(office.engine.url) == first_round > 0
+    assert queries.count(dashboard.engine.url) == first_round > 0
 
 
 def test_hanging_query_runs_once_and_does_not_block_requests() -> None:
@@ -71,17 +75,19 @@ def test_hanging_query_runs_once_and_does_not_block_requests() -> None:
     assert (waiting[1].result(60).value, queries) == (True, [1])
 
 
-def test_unavailable_systems_are_reported_and_the_rest_is_still_shown(office: Office) -> None:
-    office.block("a")
-    office.add_effect_in_doubt("one")
-    dead = office.open("dead", inboxes=[UNREACHABLE], metrics=["http://127.0.0.1:1/metrics"])
-    dead.says("At least 1 dead letter", "No response from", "PB-004").go("consumers").says("PB-083", "billing")
+def test_unavailable_systems_are_reported_and_the_rest_is_still_shown(dashboard: DashboardHarness) -> None:
+    dashboard.block("a")
+    dashboard.add_effect_in_doubt("one")
+    dead = dashboard.open("dead", inboxes=[UNREACHABLE], metrics=["http://127.0.0.1:1/metrics"])
+    dead.assert_text("At least 1 dead letter", "No response from", "PB-004").go("consumers").assert_text(
+        "PB-083", "billing"
+    )
 
-    overview_page = office.open(database=UNREACHABLE, inboxes=[office.engine]).says(
+    overview_page = dashboard.open(database=UNREACHABLE, inboxes=[dashboard.engine]).assert_text(
         "The database is unavailable", "billing"
     )
     for page in map(overview_page.go, SCREENS):
-        assert page.says("PB-004").status == 200
+        assert page.assert_text("PB-004").status == 200
         assert "hush" not in page.response.text
 
 
@@ -99,39 +105,41 @@ def test_graphs_mark_the_start_of_the_problem() -> None:
     assert re.search(rf" {hour.problem_x:.1f},0\.0( \S+,100\.0)+$", hour.rate.points)
 
 
-def test_findings_are_translated_but_their_evidence_is_not(office: Office) -> None:
-    office.block("a", behind=1)
-    page = office.open(language="zh-CN,en;q=0.5").says("有 1 条死信", "排除原因", "too large for the embedded log")
+def test_findings_are_translated_but_their_evidence_is_not(dashboard: DashboardHarness) -> None:
+    dashboard.block("a", behind=1)
+    page = dashboard.open(language="zh-CN,en;q=0.5").assert_text(
+        "有 1 条死信", "排除原因", "too large for the embedded log"
+    )
     assert '<span lang="en">' not in page.response.text
     assert Translator("zh").translations.gettext("Run `pillarbox new`.") == "Run `pillarbox new`."
     assert Translator("zh").translate("A new <cause>") == '<span lang="en">A new &lt;cause&gt;</span>'
 
 
-def test_dashboard_can_be_mounted_in_litestar_with_an_async_login(office: Office) -> None:
+def test_dashboard_can_be_mounted_in_litestar_with_an_async_login(dashboard: DashboardHarness) -> None:
     async def login(request: object) -> User:
         return User("ann")
 
-    dashboard = office.stack.enter_context(closing(Dashboard(office.engine, login=login, secret=SECRET)))
-    mounted = asgi("/outbox", is_mount=True, copy_scope=True)(dashboard)
+    app = dashboard.stack.enter_context(closing(Dashboard(dashboard.engine, login=login, secret=SECRET)))
+    mounted = asgi("/outbox", is_mount=True, copy_scope=True)(app)
     with TestClient(Litestar([mounted], logging_config=None)) as client:
         assert client.get("/outbox").url.path == "/outbox/"
         assert "No dead letters" in client.get("/outbox/dead").text
 
 
 @pytest.mark.long
-def test_consumer_statistics_come_from_its_metrics_endpoint(office: Office, cli: Cli) -> None:
-    office.add("a", payload={"text": "fine"})
-    office.relay().run(until_empty=True)
-    office.shop.execute("DELETE FROM outbox_receipt")
-    office.open("requeue").send()
-    office.relay().run(until_empty=True)
+def test_consumer_statistics_come_from_its_metrics_endpoint(dashboard: DashboardHarness, cli: Cli) -> None:
+    dashboard.add("a", payload={"text": "fine"})
+    dashboard.relay().run(until_empty=True)
+    dashboard.shop.execute("DELETE FROM outbox_receipt")
+    dashboard.open("requeue").send()
+    dashboard.relay().run(until_empty=True)
     (cli.folder / "shop.py").write_text(
-        APPLICATION.format(database=office.shop.database, broker=office.shop.broker, to="orders")
+        APPLICATION.format(database=dashboard.shop.database, broker=dashboard.shop.broker, to="orders")
     )
 
-    with cli.started("consume", "shop:consumer", *ANYWHERE) as consumer:
+    with cli.started("consume", "shop:consumer", *HTTP_ON_ANY_PORT) as consumer:
         consumer.wait_for("/metrics", 60)
-        page = office.open(metrics=[f"http://{address(consumer)}/metrics"])
+        page = dashboard.open(metrics=[f"http://{address(consumer)}/metrics"])
         until(lambda: re.search(r"stock .* 0\.0 s 1 0 0", page.go("consumers").text), "one duplicate", 60)
 
 
@@ -152,5 +160,5 @@ def test_demo_shows_its_incidents_on_the_dashboard_and_cleans_up(cli: Cli) -> No
             lambda: "Relay dead letters 0" in (text := overview_page.go("now").text) and "held" not in text, "the cure"
         )
         demo.interrupt()
-        assert demo.ended(60).says().code == 130
+        assert demo.ended(60).assert_stderr().code == 130
     assert not [*cli.folder.glob("pillarbox_lab_*")]

@@ -2,11 +2,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.doctor.harness import Patient
+from tests.integration.doctor.harness import DoctorHarness
 
 
 @pytest.fixture
-def patient(database_url: str) -> Iterator[Patient]:
-    harness = Patient(database_url)
+def doctor(database_url: str) -> Iterator[DoctorHarness]:
+    harness = DoctorHarness(database_url)
     yield harness
     harness.engine.dispose()

@@ -30,7 +30,7 @@ def evidence_text(result: Result) -> str:
     return "\n".join(evidence.text for evidence in result.evidence)
 
 
-class Patient:
+class DoctorHarness:
     """Changes a database and runs doctor checks on it. ``settings`` is the configuration that the doctor uses."""
 
     def __init__(self, url: str, table_prefix: str = "") -> None:
@@ -59,7 +59,7 @@ class Patient:
                 self.add(connection, number, **fields)
                 connection.commit()
 
-    def from_now(self) -> dict[str, str]:
+    def binlog_options(self) -> dict[str, str]:
         """Return the option that makes the doctor ignore binlog entries from earlier tests."""
         with self.engine.connect() as connection:
             return {} if self.postgres else {"binlog_from": str(commits.binlog_end(connection))}
@@ -68,7 +68,9 @@ class Patient:
         (result,) = examine(Config(**self.settings), Options(only=[check], **options)).results
         return result
 
-    def has(self, check: str, verdict: str, expected_text: str = "", *, within: float = 0, **options: Any) -> Result:
+    def assert_verdict(
+        self, check: str, verdict: str, expected_text: str = "", *, within: float = 0, **options: Any
+    ) -> Result:
         """Assert that a check has this verdict and evidence text, immediately or ``within`` that many seconds."""
         deadline = time.monotonic() + within
         while (result := self.run_check(check, **options)).verdict != verdict or expected_text not in evidence_text(
@@ -78,16 +80,16 @@ class Patient:
             time.sleep(0.3)  # MySQL refreshes its transaction list only if it has not been read recently
         return result
 
-    def cure(self, result: Result) -> None:
+    def apply_fix(self, result: Result) -> None:
         """Run the SQL that the doctor has printed."""
         self.execute(*(line for evidence in result.evidence for line in evidence.fix.splitlines()))
 
     def assert_detects_and_fixes(self, check: str, verdict: str, *statements: str, within: float = 0) -> None:
         """Assert that a check passes, has this verdict after the statements, and passes again after its own fix."""
-        self.has(check, "pass", within=within)
+        self.assert_verdict(check, "pass", within=within)
         self.execute(*statements)
-        self.cure(self.has(check, verdict, within=within))
-        self.has(check, "pass", within=within)
+        self.apply_fix(self.assert_verdict(check, verdict, within=within))
+        self.assert_verdict(check, "pass", within=within)
 
     @contextmanager
     def user(self) -> Iterator[tuple[str, str]]:

@@ -11,123 +11,121 @@ from pillarbox.config import Config
 from pillarbox.doctor import Options, Verdict, examine
 from pillarbox.inbox.deduplication_sql import insert_record
 from tests.acceptance.shop import Shop
-from tests.integration.doctor.harness import OTHERS, Patient, evidence_text, on, on_servers
+from tests.integration.doctor.harness import OTHERS, DoctorHarness, evidence_text, on, on_servers
 
 LONG_AGO = "'2020-01-01 00:00:00'"
 
 
 @on("postgres", "mysql", "mariadb", OTHERS[0], OTHERS[2])
-def test_orders_committed_separately_from_their_events_are_detected(patient: Patient) -> None:
-    since = patient.from_now()
-    patient.order(*range(57))
-    patient.has("atomic-writes", "pass", "57 ", **since)
-    patient.order(57, 58, 59, apart=True)
-    result = patient.has("atomic-writes", "warn", "57 ", **since)
-    assert (": 57, 58, 59" if patient.postgres else "3 wrote no other table") in evidence_text(result)
+def test_orders_committed_separately_from_their_events_are_detected(doctor: DoctorHarness) -> None:
+    since = doctor.binlog_options()
+    doctor.order(*range(57))
+    doctor.assert_verdict("atomic-writes", "pass", "57 ", **since)
+    doctor.order(57, 58, 59, apart=True)
+    result = doctor.assert_verdict("atomic-writes", "warn", "57 ", **since)
+    assert (": 57, 58, 59" if doctor.postgres else "3 wrote no other table") in evidence_text(result)
 
     # Pruning and later updates of a row must not be reported.
-    since = patient.from_now()
-    patient.execute("DELETE FROM outbox_event WHERE id = 1", "UPDATE orders SET state = 1")
-    patient.has("atomic-writes", "unknown", **since)
+    since = doctor.binlog_options()
+    doctor.execute("DELETE FROM outbox_event WHERE id = 1", "UPDATE orders SET state = 1")
+    doctor.assert_verdict("atomic-writes", "unknown", **since)
 
 
 @on("postgres")
-def test_business_table_must_be_named_if_it_cannot_be_guessed(patient: Patient) -> None:
-    patient.order(1)
-    patient.execute('ALTER TABLE orders RENAME TO "Sales"', "CREATE TABLE shop_order (id uuid PRIMARY KEY)")
-    assert "--table order=" in patient.has("atomic-writes", "unknown").evidence[0].fix
-    patient.has("atomic-writes", "unknown", tables={"order": 'x"; DROP TABLE "Sales'})
-    patient.has("atomic-writes", "pass", tables={"order": "public.Sales"})
+def test_business_table_must_be_named_if_it_cannot_be_guessed(doctor: DoctorHarness) -> None:
+    doctor.order(1)
+    doctor.execute('ALTER TABLE orders RENAME TO "Sales"', "CREATE TABLE shop_order (id uuid PRIMARY KEY)")
+    assert "--table order=" in doctor.assert_verdict("atomic-writes", "unknown").evidence[0].fix
+    doctor.assert_verdict("atomic-writes", "unknown", tables={"order": 'x"; DROP TABLE "Sales'})
+    doctor.assert_verdict("atomic-writes", "pass", tables={"order": "public.Sales"})
 
 
 @on_servers
-def test_inbox_record_committed_without_the_handlers_changes_is_detected(patient: Patient) -> None:
-    since = patient.from_now()
+def test_inbox_record_committed_without_the_handlers_changes_is_detected(doctor: DoctorHarness) -> None:
+    since = doctor.binlog_options()
     for number, (consumer, verdict) in enumerate([("careful", "pass"), ("careless", "warn")]):
-        with patient.engine.connect() as connection:
+        with doctor.engine.connect() as connection:
             insert_record(connection, consumer, "one")
             if consumer == "careless":
                 connection.commit()
             connection.execute(text(f"INSERT INTO orders VALUES ({number}, 0)"))
             connection.commit()
-        patient.has("inbox-transaction", verdict, **since)
+        doctor.assert_verdict("inbox-transaction", verdict, **since)
 
 
 # MySQL's list of transactions stays stale while the relays of other tests keep reading it.
 @on("postgres", pytest.param("mysql", marks=pytest.mark.long), *OTHERS)
-def test_idle_transaction_is_reported_and_its_fix_ends_it(patient: Patient) -> None:
-    with patient.engine.connect() as connection:
-        patient.add(connection, 1)
-        patient.has("small-transactions", "warn", slow_threshold=0.1, within=60)
-        patient.has("small-transactions", "pass", slow_threshold=600)
-        patient.has("idle-locks", "pass", slow_threshold=600)
-        patient.cure(patient.has("idle-locks", "warn", slow_threshold=0.1, within=60))
-        patient.has("idle-locks", "pass", slow_threshold=0.1, within=60)
+def test_idle_transaction_is_reported_and_its_fix_ends_it(doctor: DoctorHarness) -> None:
+    with doctor.engine.connect() as connection:
+        doctor.add(connection, 1)
+        doctor.assert_verdict("small-transactions", "warn", slow_threshold=0.1, within=60)
+        doctor.assert_verdict("small-transactions", "pass", slow_threshold=600)
+        doctor.assert_verdict("idle-locks", "pass", slow_threshold=600)
+        doctor.apply_fix(doctor.assert_verdict("idle-locks", "warn", slow_threshold=0.1, within=60))
+        doctor.assert_verdict("idle-locks", "pass", slow_threshold=0.1, within=60)
         connection.invalidate()
 
 
 def test_changes_to_prefixed_postgres_tables_are_detected_and_fixed(postgres_url: str) -> None:
-    patient = Patient(postgres_url, "a_")
-    patient.assert_detects_and_fixes(
+    doctor = DoctorHarness(postgres_url, "a_")
+    doctor.assert_detects_and_fixes(
         "unique-event-id", "fail", "ALTER TABLE a_outbox_event DROP CONSTRAINT a_outbox_event_event_id"
     )
-    patient.assert_detects_and_fixes(
-        "indexes", "fail", "ALTER TABLE a_outbox_ready DROP CONSTRAINT a_outbox_ready_pkey"
-    )
-    patient.assert_detects_and_fixes("indexes", "fail", "DROP INDEX a_outbox_parked_due")
-    patient.assert_detects_and_fixes("indexes", "warn", "ALTER TABLE a_outbox_ready SET (autovacuum_enabled = off)")
-    patient.assert_detects_and_fixes(
+    doctor.assert_detects_and_fixes("indexes", "fail", "ALTER TABLE a_outbox_ready DROP CONSTRAINT a_outbox_ready_pkey")
+    doctor.assert_detects_and_fixes("indexes", "fail", "DROP INDEX a_outbox_parked_due")
+    doctor.assert_detects_and_fixes("indexes", "warn", "ALTER TABLE a_outbox_ready SET (autovacuum_enabled = off)")
+    doctor.assert_detects_and_fixes(
         "inbox-unique-key", "fail", "ALTER TABLE inbox_event DROP CONSTRAINT inbox_event_pkey"
     )
-    patient.assert_detects_and_fixes(
+    doctor.assert_detects_and_fixes(
         "inbox-unique-key", "warn", "ALTER TABLE inbox_event ALTER event_id TYPE varchar(100)"
     )
-    patient.assert_detects_and_fixes("sequence-cache", "fail", "ALTER SEQUENCE a_outbox_event_id_seq CACHE 20")
+    doctor.assert_detects_and_fixes("sequence-cache", "fail", "ALTER SEQUENCE a_outbox_event_id_seq CACHE 20")
     trigger = "BEFORE UPDATE ON a_outbox_partition FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()"
-    patient.assert_detects_and_fixes("fencing", "warn", f"CREATE TRIGGER quiet {trigger}")
-    patient.execute("CREATE PUBLICATION other FOR TABLE a_outbox_event")
-    patient.has("relays", "fail", "the publication other")
-    with patient.engine.begin() as connection:
-        patient.outbox.add_all(connection, [Event({}, type="placed")] * 1_001, to="orders")
-    patient.has("small-transactions", "warn", "1,001 events")
-    patient.engine.dispose()
+    doctor.assert_detects_and_fixes("fencing", "warn", f"CREATE TRIGGER quiet {trigger}")
+    doctor.execute("CREATE PUBLICATION other FOR TABLE a_outbox_event")
+    doctor.assert_verdict("relays", "fail", "the publication other")
+    with doctor.engine.begin() as connection:
+        doctor.outbox.add_all(connection, [Event({}, type="placed")] * 1_001, to="orders")
+    doctor.assert_verdict("small-transactions", "warn", "1,001 events")
+    doctor.engine.dispose()
 
 
 @on("mysql", *OTHERS)
 def test_changes_to_prefixed_mysql_tables_are_detected_and_fixed(database_url: str) -> None:
-    patient = Patient(database_url, "a_")
-    patient.assert_detects_and_fixes(
+    doctor = DoctorHarness(database_url, "a_")
+    doctor.assert_detects_and_fixes(
         "unique-event-id", "fail", "ALTER TABLE a_outbox_event DROP INDEX a_outbox_event_event_id"
     )
-    patient.assert_detects_and_fixes("indexes", "fail", "ALTER TABLE a_outbox_ready DROP PRIMARY KEY")
-    patient.assert_detects_and_fixes("inbox-unique-key", "fail", "ALTER TABLE inbox_event DROP PRIMARY KEY")
-    patient.assert_detects_and_fixes(
+    doctor.assert_detects_and_fixes("indexes", "fail", "ALTER TABLE a_outbox_ready DROP PRIMARY KEY")
+    doctor.assert_detects_and_fixes("inbox-unique-key", "fail", "ALTER TABLE inbox_event DROP PRIMARY KEY")
+    doctor.assert_detects_and_fixes(
         "inbox-unique-key", "warn", "ALTER TABLE inbox_event CONVERT TO CHARACTER SET utf8mb4"
     )
-    patient.assert_detects_and_fixes(
+    doctor.assert_detects_and_fixes(
         "fencing", "warn", "CREATE TRIGGER t BEFORE UPDATE ON a_outbox_partition FOR EACH ROW SET NEW.token = 0"
     )
-    since = patient.from_now()
-    patient.order(1)
-    patient.execute("ALTER TABLE orders ENGINE = MyISAM")
-    patient.cure(patient.has("atomic-writes", "fail", "orders is MyISAM", **since))
-    patient.has("atomic-writes", "pass", **since)
-    patient.settings["database"] += "?init_command=SET timestamp = 1600000000"
-    patient.has("clocks", "warn", "behind this machine")
-    patient.engine.dispose()
+    since = doctor.binlog_options()
+    doctor.order(1)
+    doctor.execute("ALTER TABLE orders ENGINE = MyISAM")
+    doctor.apply_fix(doctor.assert_verdict("atomic-writes", "fail", "orders is MyISAM", **since))
+    doctor.assert_verdict("atomic-writes", "pass", **since)
+    doctor.settings["database"] += "?init_command=SET timestamp = 1600000000"
+    doctor.assert_verdict("clocks", "warn", "behind this machine")
+    doctor.engine.dispose()
 
 
 @on("sqlite", "postgres", pytest.param("mysql", marks=pytest.mark.long), *OTHERS)
-def test_operational_problems_are_detected(patient: Patient) -> None:
-    shop = Shop(patient.url, "")
-    patient.has("inbox-in-use", "unknown")
-    patient.order(1, 2)
-    patient.has("backlog", "unknown", slow_threshold=600)
-    patient.has("backlog", "warn", "has waited", slow_threshold=0.001)
-    patient.has("relays", "fail")
-    patient.has("leases", "fail", "0 of 16")
+def test_operational_problems_are_detected(doctor: DoctorHarness) -> None:
+    shop = Shop(doctor.url, "")
+    doctor.assert_verdict("inbox-in-use", "unknown")
+    doctor.order(1, 2)
+    doctor.assert_verdict("backlog", "unknown", slow_threshold=600)
+    doctor.assert_verdict("backlog", "warn", "has waited", slow_threshold=0.001)
+    doctor.assert_verdict("relays", "fail")
+    doctor.assert_verdict("leases", "fail", "0 of 16")
     shop.send_all()
-    with patient.engine.begin() as connection:
+    with doctor.engine.begin() as connection:
         insert_record(connection, "stock", "one")
     effect = (
         "INSERT INTO inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
@@ -138,53 +136,53 @@ def test_operational_problems_are_detected(patient: Patient) -> None:
         "pruning": f"UPDATE outbox_receipt SET sent_at = {LONG_AGO}",
         "external-effects": effect,
     }.items():
-        patient.has(check, "pass")
-        patient.execute(statement)
-        patient.has(check, "warn")
-    patient.has("clocks", "pass")
-    patient.order(3, occurred_at=datetime.now(UTC) + timedelta(hours=1))
-    patient.has("clocks", "warn", "a writer's clock is ahead")
-    patient.has("dead-letters", "unknown", "no dead letter")
-    shop.kill_all()
-    patient.has("dead-letters", "warn", "1 dead letter")
-    patient.execute("UPDATE outbox_partition SET crashes = 3 WHERE partition_no = 7")
-    patient.has("leases", "fail", "in a row in partition 7")
+        doctor.assert_verdict(check, "pass")
+        doctor.execute(statement)
+        doctor.assert_verdict(check, "warn")
+    doctor.assert_verdict("clocks", "pass")
+    doctor.order(3, occurred_at=datetime.now(UTC) + timedelta(hours=1))
+    doctor.assert_verdict("clocks", "warn", "a writer's clock is ahead")
+    doctor.assert_verdict("dead-letters", "unknown", "no dead letter")
+    shop.dead_letter_all()
+    doctor.assert_verdict("dead-letters", "warn", "1 dead letter")
+    doctor.execute("UPDATE outbox_partition SET crashes = 3 WHERE partition_no = 7")
+    doctor.assert_verdict("leases", "fail", "in a row in partition 7")
 
 
 @on_servers
-def test_check_without_privileges_is_unknown_until_the_suggested_grant_is_run(patient: Patient) -> None:
-    since = patient.from_now()
-    patient.order(1)
-    with patient.user() as (_, patient.settings["database"]):
-        for check in ("unique-event-id", "idle-locks", *(() if patient.postgres else ("atomic-writes", "fencing"))):
-            patient.cure(patient.has(check, "unknown", **since))
-            patient.has(check, "pass", **since)
+def test_check_without_privileges_is_unknown_until_the_suggested_grant_is_run(doctor: DoctorHarness) -> None:
+    since = doctor.binlog_options()
+    doctor.order(1)
+    with doctor.user() as (_, doctor.settings["database"]):
+        for check in ("unique-event-id", "idle-locks", *(() if doctor.postgres else ("atomic-writes", "fencing"))):
+            doctor.apply_fix(doctor.assert_verdict(check, "unknown", **since))
+            doctor.assert_verdict(check, "pass", **since)
 
 
 @pytest.mark.long
 @on_servers
-def test_read_only_user_gets_a_complete_report(patient: Patient) -> None:
-    patient.order(1)
-    with patient.user() as (_, patient.settings["database"]):
-        patient.cure(patient.run_check("unique-event-id"))
-        report = examine(Config(**patient.settings))
+def test_read_only_user_gets_a_complete_report(doctor: DoctorHarness) -> None:
+    doctor.order(1)
+    with doctor.user() as (_, doctor.settings["database"]):
+        doctor.apply_fix(doctor.run_check("unique-event-id"))
+        report = examine(Config(**doctor.settings))
     assert not report.errors
     assert {"replicas", "idle-locks"} <= {result.name for result in report.with_verdict(Verdict.UNKNOWN)}
 
 
 @on_servers
-def test_suggested_grants_are_sufficient_for_writer_relay_and_consumer(patient: Patient, tmp_path: Path) -> None:
-    broker = patient.settings["broker"] = f"embedded:///{tmp_path / 'log.db'}"
-    with patient.user() as writer, patient.user() as relay, patient.user() as reader:
+def test_suggested_grants_are_sufficient_for_writer_relay_and_consumer(doctor: DoctorHarness, tmp_path: Path) -> None:
+    broker = doctor.settings["broker"] = f"embedded:///{tmp_path / 'log.db'}"
+    with doctor.user() as writer, doctor.user() as relay, doctor.user() as reader:
         roles = {"writer": writer[0], "relay": relay[0], "consumer": reader[0]}
-        patient.cure(patient.has("privileges", "fail", roles=roles))
-        patient.execute(f"GRANT DELETE ON outbox_event TO {writer[0]}")
-        patient.cure(patient.has("privileges", "warn", "more privileges", roles=roles))
-        patient.has("privileges", "pass", roles=roles)
+        doctor.apply_fix(doctor.assert_verdict("privileges", "fail", roles=roles))
+        doctor.execute(f"GRANT DELETE ON outbox_event TO {writer[0]}")
+        doctor.apply_fix(doctor.assert_verdict("privileges", "warn", "more privileges", roles=roles))
+        doctor.assert_verdict("privileges", "pass", roles=roles)
 
         engine = create_engine(writer[1])
         with engine.begin() as connection:
-            patient.add(connection, 1)
+            doctor.add(connection, 1)
         engine.dispose()
         consumer = Consumer("stock", database=reader[1], broker=broker, sources=["orders"])
 
@@ -195,18 +193,18 @@ def test_suggested_grants_are_sufficient_for_writer_relay_and_consumer(patient: 
         with running_relay.started(), consumer.start(timeout=0) as running:
             running.wait_until(lambda: running.stats.applied and running_relay.stats.sent, timeout=60)
             for check in ("relays", "leases", "broker-confirms"):
-                patient.has(check, "pass", within=30)
-    patient.execute("UPDATE outbox_receipt SET broker_offset = NULL")
-    patient.has("broker-confirms", "warn", "0 of the newest 1")
-    with patient.engine.connect() as connection:
-        patient.has("privileges", "warn", roles={"relay": connection.scalar(text("SELECT CURRENT_USER"))})
+                doctor.assert_verdict(check, "pass", within=30)
+    doctor.execute("UPDATE outbox_receipt SET broker_offset = NULL")
+    doctor.assert_verdict("broker-confirms", "warn", "0 of the newest 1")
+    with doctor.engine.connect() as connection:
+        doctor.assert_verdict("privileges", "warn", roles={"relay": connection.scalar(text("SELECT CURRENT_USER"))})
 
 
 @on_servers
-def test_locked_table_affects_only_the_checks_that_read_it(patient: Patient) -> None:
-    with patient.engine.connect() as connection:
-        connection.execute(text(f"LOCK TABLE outbox_relay {'' if patient.postgres else 'WRITE'}"))
-        report = examine(Config(**patient.settings), Options(only=["relays", "pruning"]))
+def test_locked_table_affects_only_the_checks_that_read_it(doctor: DoctorHarness) -> None:
+    with doctor.engine.connect() as connection:
+        connection.execute(text(f"LOCK TABLE outbox_relay {'' if doctor.postgres else 'WRITE'}"))
+        report = examine(Config(**doctor.settings), Options(only=["relays", "pruning"]))
         connection.invalidate()
     assert [result.verdict for result in report.results] == ["unknown", "pass"]
     assert [error.code for error in report.errors] == ["PB-031"]

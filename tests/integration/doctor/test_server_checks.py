@@ -15,7 +15,7 @@ from services.apt import unpack
 from services.place import Place
 from services.postgres import BINARIES
 from tests.acceptance.processes import COMMAND as PILLARBOX
-from tests.integration.doctor.harness import Patient, on
+from tests.integration.doctor.harness import DoctorHarness, on
 from tests.own_mysql import own_mysql
 from tests.own_postgres import OPTIONS, own_postgres
 from tests.paths import ROOT
@@ -37,64 +37,64 @@ def test_postgres_settings_that_can_lose_commits_are_detected_and_fixed(
 ) -> None:
     monkeypatch.delitem(OPTIONS, "fsync")  # ALTER SYSTEM cannot override a command-line option
     with own_postgres() as server:
-        patient = Patient(server.url)
-        patient.assert_detects_and_fixes(
+        doctor = DoctorHarness(server.url)
+        doctor.assert_detects_and_fixes(
             "durable-commits", "fail", "ALTER SYSTEM SET fsync = off", "SELECT pg_reload_conf()", within=30
         )
-        patient.assert_detects_and_fixes(
+        doctor.assert_detects_and_fixes(
             "durable-commits", "fail", "CREATE USER shop", "ALTER USER shop SET synchronous_commit = off"
         )
-        patient.assert_detects_and_fixes(
+        doctor.assert_detects_and_fixes(
             "durable-commits", "fail", "ALTER DATABASE postgres SET synchronous_commit = off"
         )
-        patient.assert_detects_and_fixes("durable-commits", "fail", "ALTER TABLE outbox_ready SET UNLOGGED")
-        patient.has("connections", "pass")
-        patient.has("replicas", "pass", "no replica")
+        doctor.assert_detects_and_fixes("durable-commits", "fail", "ALTER TABLE outbox_ready SET UNLOGGED")
+        doctor.assert_verdict("connections", "pass")
+        doctor.assert_verdict("replicas", "pass", "no replica")
         with running(
             BINARIES / "pg_receivewal", "--synchronous", "-D", tmp_path, "-d", server.url.replace("+psycopg", "")
         ):
-            patient.cure(patient.has("replicas", "warn", "async", within=30))
-            patient.has("replicas", "pass", "commits wait", within=30)
-            with patient.engine.connect() as connection:
+            doctor.apply_fix(doctor.assert_verdict("replicas", "warn", "async", within=30))
+            doctor.assert_verdict("replicas", "pass", "commits wait", within=30)
+            with doctor.engine.connect() as connection:
                 names = connection.exec_driver_sql("SHOW synchronous_standby_names").scalar()
             assert names == 'ANY 1 ("pg_receivewal")'
-        patient.engine.dispose()
+        doctor.engine.dispose()
 
 
 def test_unsafe_mysql_settings_are_detected_and_fixed(monkeypatch: pytest.MonkeyPatch) -> None:
     with own_mysql() as server, ExitStack() as stack:
-        patient = Patient(server.url)
-        stack.callback(patient.engine.dispose)
-        since = patient.from_now()
-        patient.order(0, apart=True)
-        patient.order(*range(1, 100))
-        patient.has("atomic-writes", "warn", "99 transactions")
+        doctor = DoctorHarness(server.url)
+        stack.callback(doctor.engine.dispose)
+        since = doctor.binlog_options()
+        doctor.order(0, apart=True)
+        doctor.order(*range(1, 100))
+        doctor.assert_verdict("atomic-writes", "warn", "99 transactions")
         monkeypatch.setattr(commits, "_TAIL_BYTES", 20_000)
         monkeypatch.setattr(commits, "_SEEK_STEP", 50)
-        patient.has("atomic-writes", "pass")  # only the end of a long binlog is read
-        patient.execute("FLUSH BINARY LOGS")
-        patient.order(100)
-        patient.has("atomic-writes", "warn", "100 transactions", **since)
-        patient.has("atomic-writes", "unknown", binlog_from="nothing.000001:4")
+        doctor.assert_verdict("atomic-writes", "pass")  # only the end of a long binlog is read
+        doctor.execute("FLUSH BINARY LOGS")
+        doctor.order(100)
+        doctor.assert_verdict("atomic-writes", "warn", "100 transactions", **since)
+        doctor.assert_verdict("atomic-writes", "unknown", binlog_from="nothing.000001:4")
 
-        patient.cure(patient.has("durable-commits", "fail", "innodb_flush_log_at_trx_commit = 2"))
-        patient.assert_detects_and_fixes("durable-commits", "fail", "SET GLOBAL sync_binlog = 0")
-        patient.assert_detects_and_fixes("auto-increment", "warn", "SET GLOBAL auto_increment_increment = 2")
-        reader, *_ = [stack.enter_context(patient.engine.connect()) for _ in range(10)]
-        patient.assert_detects_and_fixes("connections", "warn", "SET GLOBAL max_connections = 15", within=30)
+        doctor.apply_fix(doctor.assert_verdict("durable-commits", "fail", "innodb_flush_log_at_trx_commit = 2"))
+        doctor.assert_detects_and_fixes("durable-commits", "fail", "SET GLOBAL sync_binlog = 0")
+        doctor.assert_detects_and_fixes("auto-increment", "warn", "SET GLOBAL auto_increment_increment = 2")
+        reader, *_ = [stack.enter_context(doctor.engine.connect()) for _ in range(10)]
+        doctor.assert_detects_and_fixes("connections", "warn", "SET GLOBAL max_connections = 15", within=30)
 
-        patient.has("replicas", "pass", "no replica")
+        doctor.assert_verdict("replicas", "pass", "no replica")
         end = commits.binlog_end(reader)
         reader.exec_driver_sql("SET @source_binlog_checksum = @@binlog_checksum")
         request = struct.pack("<IHI", end.offset, 0, 99) + end.file.encode()
         reader.connection.driver_connection._execute_command(COMMAND.COM_BINLOG_DUMP, request)
         stack.callback(reader.invalidate)
-        patient.has("replicas", "warn", "pillarbox@", within=30)
+        doctor.assert_verdict("replicas", "warn", "pillarbox@", within=30)
 
 
 @pytest.mark.long
 @on("sqlite")
-def test_prometheus_check_requires_the_alert_rules_and_recent_samples(patient: Patient, tmp_path: Path) -> None:
+def test_prometheus_check_requires_the_alert_rules_and_recent_samples(doctor: DoctorHarness, tmp_path: Path) -> None:
     program = unpack(Place.of_checkout(), ["prometheus"], "prometheus") / "usr" / "bin" / "prometheus"
     prometheus, relay = [f"127.0.0.1:{port}" for port in range(25_400, 25_500) if port_is_free(port)][:2]
     file, options = tmp_path / "prometheus.yml", {"prometheus": f"http://{prometheus}", "within": 60}
@@ -108,12 +108,12 @@ def test_prometheus_check_requires_the_alert_rules_and_recent_samples(patient: P
         f"scrape_configs: [{{job_name: a, scrape_interval: 3s, static_configs: [{{targets: ['{relay}']}}]}}]"
     )
     with running(*command):
-        patient.has("backlog", "warn", "no alert", **options)
+        doctor.assert_verdict("backlog", "warn", "no alert", **options)
     file.write_text(f"{file.read_text()}\nrule_files: [{ROOT / 'deploy' / 'alerts.yaml'}]")
     with running(*command):
-        patient.has("backlog", "warn", "no recent sample", **options)
+        doctor.assert_verdict("backlog", "warn", "no recent sample", **options)
         with running(
-            *PILLARBOX, "relay", "--database", patient.url, "--broker", f"embedded:///{tmp_path}/log", "--http", relay
+            *PILLARBOX, "relay", "--database", doctor.url, "--broker", f"embedded:///{tmp_path}/log", "--http", relay
         ):
-            patient.has("backlog", "pass", **options)
-            patient.has("dead-letters", "pass", **options)
+            doctor.assert_verdict("backlog", "pass", **options)
+            doctor.assert_verdict("dead-letters", "pass", **options)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from tests.crash.relay_harness import Lab
+from tests.crash.relay_harness import RelayHarness
 
 
 @pytest.fixture(params=["mysql", "postgres"])
@@ -16,10 +16,10 @@ def database_name(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def lab(database_url: str, tmp_path: Path) -> Iterator[Lab]:
-    lab = Lab(database_url, "orders", tmp_path)
-    yield lab
-    lab.close()
+def harness(database_url: str, tmp_path: Path) -> Iterator[RelayHarness]:
+    harness = RelayHarness(database_url, "orders", tmp_path)
+    yield harness
+    harness.close()
 
 
 @pytest.fixture

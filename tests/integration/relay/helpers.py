@@ -16,7 +16,7 @@ from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retry import RetryPolicy
-from tests.crash.relay_harness import Lab
+from tests.crash.relay_harness import RelayHarness
 
 RETRY = RetryPolicy(0.05, 0.2, 50)
 
@@ -63,16 +63,16 @@ def running(relay: Relay, name: str) -> Iterator[Relay]:
         raise raised[0]
 
 
-def find_delivery_problems(lab: Lab, arrived: MemoryPublisher | Sequence[Message]) -> list[str]:
+def find_delivery_problems(harness: RelayHarness, arrived: MemoryPublisher | Sequence[Message]) -> list[str]:
     """Describe all lost events, dead letters and ordering errors."""
     messages = list(arrived.arrived if isinstance(arrived, MemoryPublisher) else arrived)
-    return lost_or_dead(lab, messages) + out_of_order(lab, messages)
+    return lost_or_dead(harness, messages) + out_of_order(harness, messages)
 
 
-def lost_or_dead(lab: Lab, messages: Sequence[Message]) -> list[str]:
+def lost_or_dead(harness: RelayHarness, messages: Sequence[Message]) -> list[str]:
     """Describe the events that did not arrive, have no receipt, or are dead letters."""
     arrived_ids = {message.event_id for message in messages}
-    rows = lab.rows(
+    rows = harness.rows(
         "SELECT e.event_id, e.id, r.id FROM outbox_event e LEFT JOIN outbox_receipt r ON r.id = e.id ORDER BY e.id"
     )
     lost = [
@@ -80,12 +80,12 @@ def lost_or_dead(lab: Lab, messages: Sequence[Message]) -> list[str]:
         for event, row_id, receipt in rows
         if event not in arrived_ids or not receipt
     ]
-    return lost + [f"dead: {row}" for row in lab.rows("SELECT id, error FROM outbox_parked WHERE state = 'DEAD'")]
+    return lost + [f"dead: {row}" for row in harness.rows("SELECT id, error FROM outbox_parked WHERE state = 'DEAD'")]
 
 
-def out_of_order(lab: Lab, messages: Sequence[Message]) -> list[str]:
+def out_of_order(harness: RelayHarness, messages: Sequence[Message]) -> list[str]:
     """Describe the keys whose events did not first arrive in the order of their row IDs."""
-    row_ids = dict(lab.rows("SELECT event_id, id FROM outbox_event"))
+    row_ids = dict(harness.rows("SELECT event_id, id FROM outbox_event"))
     first: dict[str | None, dict[int, None]] = defaultdict(dict)
     for message in messages:
         first[message.key].setdefault(row_ids[message.event_id])

@@ -16,7 +16,7 @@ from pillarbox.relay.sender import Sender
 from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.store_harness import event
 from services.process import ServiceError
-from tests.crash.relay_harness import Lab
+from tests.crash.relay_harness import RelayHarness
 from tests.crash.relay_order import in_topic
 from tests.integration.relay.helpers import find_delivery_problems, running_relay
 from tests.kafka_broker import kafka_broker
@@ -69,7 +69,7 @@ def _in_topic(bootstrap: str, topic: str) -> list[tuple[str, str | None]]:
     return [(message.event_id, message.key) for message in in_topic(bootstrap, topic)]
 
 
-def add_backlog(lab: Lab, proxied: ProxiedBroker, count: int) -> None:
+def add_backlog(harness: RelayHarness, proxied: ProxiedBroker, count: int) -> None:
     """Commit ``count`` events, spread over 200 keys."""
     for start in range(0, count, 1_000):
         rows = [
@@ -78,28 +78,28 @@ def add_backlog(lab: Lab, proxied: ProxiedBroker, count: int) -> None:
             )
             for n in range(start, min(count, start + 1_000))
         ]
-        with lab.world.engine.begin() as connection:
+        with harness.database.engine.begin() as connection:
             insert.insert(connection, rows)
 
 
-def delivery_problems(lab: Lab, proxied: ProxiedBroker) -> list[str]:
+def delivery_problems(harness: RelayHarness, proxied: ProxiedBroker) -> list[str]:
     """Describe the lost events, dead letters and ordering errors."""
-    return find_delivery_problems(lab, [event(event_id=event_id, key=key) for event_id, key in proxied.arrived()])
+    return find_delivery_problems(harness, [event(event_id=event_id, key=key) for event_id, key in proxied.arrived()])
 
 
-def counted_failures(lab: Lab) -> int:
+def counted_failures(harness: RelayHarness) -> int:
     """Return 0 if no event has a counted attempt and there are no dead letters."""
     return int(
-        lab.one("SELECT COALESCE(MAX(attempts), 0) FROM outbox_ready")
-        + lab.one("SELECT COALESCE(MAX(attempts), 0) FROM outbox_parked")
-        + lab.one("SELECT COUNT(*) FROM outbox_parked WHERE state = 'DEAD'")
+        harness.scalar("SELECT COALESCE(MAX(attempts), 0) FROM outbox_ready")
+        + harness.scalar("SELECT COALESCE(MAX(attempts), 0) FROM outbox_parked")
+        + harness.scalar("SELECT COUNT(*) FROM outbox_parked WHERE state = 'DEAD'")
     )
 
 
 @contextmanager
-def relay_through_proxy(lab: Lab, proxied: ProxiedBroker) -> Iterator[Relay]:
+def relay_through_proxy(harness: RelayHarness, proxied: ProxiedBroker) -> Iterator[Relay]:
     with running_relay(
-        lab.url, make_publisher(proxied.url, deadline=LEASE / 3), lease=LEASE, batch=500
+        harness.url, make_publisher(proxied.url, deadline=LEASE / 3), lease=LEASE, batch=500
     ) as active_relay:
         yield active_relay
 
@@ -107,20 +107,20 @@ def relay_through_proxy(lab: Lab, proxied: ProxiedBroker) -> Iterator[Relay]:
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("database_name", ["postgres", pytest.param("mysql", marks=pytest.mark.long)], indirect=True)
 def test_broker_that_responds_late_or_never_loses_no_events_and_keeps_their_order(
-    lab: Lab, proxied: ProxiedBroker
+    harness: RelayHarness, proxied: ProxiedBroker
 ) -> None:
     """The broker freezes for longer than a lease, then its responses are dropped, then it refuses connections."""
-    with relay_through_proxy(lab, proxied) as active_relay:
+    with relay_through_proxy(harness, proxied) as active_relay:
         for fault in (proxied.proxy.freeze, proxied.proxy.drop_responses, proxied.proxy.refuse):
-            add_backlog(lab, proxied, 500)
-            sent = lab.sent()
-            wait_until(lambda sent=sent: lab.sent() > sent, 30, "the first events to be published")
+            add_backlog(harness, proxied, 500)
+            sent = harness.sent()
+            wait_until(lambda sent=sent: harness.sent() > sent, 30, "the first events to be published")
             fault()
-            add_backlog(lab, proxied, 100)
+            add_backlog(harness, proxied, 100)
             time.sleep(LEASE + 0.5)  # the duration of the fault
             proxied.proxy.heal()
-            wait_until(lambda: lab.waiting() == 0, 40, f"all events to be published, {active_relay.stats}")
-    assert delivery_problems(lab, proxied) == []
+            wait_until(lambda: harness.waiting() == 0, 40, f"all events to be published, {active_relay.stats}")
+    assert delivery_problems(harness, proxied) == []
 
 
 @pytest.mark.timeout(240)
@@ -129,7 +129,7 @@ def test_broker_that_responds_late_or_never_loses_no_events_and_keeps_their_orde
 )
 @pytest.mark.parametrize("database_name", ["postgres", pytest.param("mysql", marks=pytest.mark.long)], indirect=True)
 def test_backlog_is_published_in_full_batches_after_an_outage_and_no_attempt_is_counted(
-    lab: Lab, proxied: ProxiedBroker, count: int, seconds: float, monkeypatch: pytest.MonkeyPatch
+    harness: RelayHarness, proxied: ProxiedBroker, count: int, seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     batch_sizes: list[int] = []
     submit = Sender.submit
@@ -139,18 +139,18 @@ def test_backlog_is_published_in_full_batches_after_an_outage_and_no_attempt_is_
         submit(sender, batch)
 
     monkeypatch.setattr(Sender, "submit", record_size)
-    add_backlog(lab, proxied, count // 2)
-    with relay_through_proxy(lab, proxied):
-        wait_until(lambda: lab.sent() > count // 4, 60, "sending")
+    add_backlog(harness, proxied, count // 2)
+    with relay_through_proxy(harness, proxied):
+        wait_until(lambda: harness.sent() > count // 4, 60, "sending")
         proxied.proxy.refuse()
-        add_backlog(lab, proxied, count - lab.waiting())
+        add_backlog(harness, proxied, count - harness.waiting())
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
-            assert counted_failures(lab) == 0
+            assert counted_failures(harness) == 0
             time.sleep(0.2)
         batch_sizes.clear()
         proxied.proxy.heal()
-        wait_until(lambda: lab.waiting() == 0, 60, "all events to be published")
+        wait_until(lambda: harness.waiting() == 0, 60, "all events to be published")
     assert sum(size for size in batch_sizes if size >= 100) > 0.8 * count, batch_sizes
-    assert counted_failures(lab) == 0
-    assert delivery_problems(lab, proxied) == []
+    assert counted_failures(harness) == 0
+    assert delivery_problems(harness, proxied) == []

@@ -18,7 +18,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.db.schema import SCHEMA_VERSION
 from pillarbox.events.partitions import PARTITIONS
-from tests.crash.relay_harness import Lab
+from tests.crash.relay_harness import RelayHarness
 from tests.integration.relay.helpers import find_delivery_problems, running_relay
 from tests.waiting import wait_until
 
@@ -26,57 +26,59 @@ CUTS = 30
 
 
 def run_with_fault(
-    lab: Lab, broker: MemoryPublisher, inject_fault: Callable[[], object], *names: str, lease: float = 2.0
+    harness: RelayHarness, broker: MemoryPublisher, inject_fault: Callable[[], object], *names: str, lease: float = 2.0
 ) -> None:
     """Inject a fault while relays run under load. Assert ordered delivery of all events and a fair assignment."""
     names = names or ("a",)
-    relays = [running_relay(lab.url, broker, name, lease=lease, locks=1) for name in names]
+    relays = [running_relay(harness.url, broker, name, lease=lease, locks=1) for name in names]
     entered = [context.__enter__() for context in relays]
     try:
-        with lab.load():
-            wait_until(lambda: lab.sent() > 50 and fairly_shared(lab, names), 20, "the first events to be published")
+        with harness.load():
+            wait_until(
+                lambda: harness.sent() > 50 and fairly_shared(harness, names), 20, "the first events to be published"
+            )
             inject_fault()
-            sent = lab.sent()
-            wait_until(lambda: lab.sent() > sent + 50, lease + 15, "publishing to continue")
-        wait_until(lambda: lab.waiting() == 0, lease + 20, "all events to be published")
-        wait_until(lambda: fairly_shared(lab, names), lease + 15, "a fair assignment")
-        assert find_delivery_problems(lab, broker) == []
+            sent = harness.sent()
+            wait_until(lambda: harness.sent() > sent + 50, lease + 15, "publishing to continue")
+        wait_until(lambda: harness.waiting() == 0, lease + 20, "all events to be published")
+        wait_until(lambda: fairly_shared(harness, names), lease + 15, "a fair assignment")
+        assert find_delivery_problems(harness, broker) == []
         assert [started.stats.dead for started in entered] == [0] * len(names)
     finally:
         for context in reversed(relays):
             context.__exit__(None, None, None)
 
 
-def fairly_shared(lab: Lab, names: tuple[str, ...]) -> bool:
-    counts = [lab.owned_by(name) for name in names]
-    return sum(counts) == lab.one("SELECT COUNT(*) FROM outbox_partition") and max(counts) - min(counts) <= 1
+def fairly_shared(harness: RelayHarness, names: tuple[str, ...]) -> bool:
+    counts = [harness.owned_by(name) for name in names]
+    return sum(counts) == harness.scalar("SELECT COUNT(*) FROM outbox_partition") and max(counts) - min(counts) <= 1
 
 
-def test_terminating_connections_thirty_times_loses_no_events(lab: Lab, broker: MemoryPublisher) -> None:
+def test_terminating_connections_thirty_times_loses_no_events(harness: RelayHarness, broker: MemoryPublisher) -> None:
     def cut() -> None:
         rng = Random(3)
-        assert sum(lab.world.cut() for _ in range(CUTS) if time.sleep(rng.random() * 0.2) is None) >= CUTS
+        assert sum(harness.database.cut() for _ in range(CUTS) if time.sleep(rng.random() * 0.2) is None) >= CUTS
 
-    run_with_fault(lab, broker, cut, "a", "b")
+    run_with_fault(harness, broker, cut, "a", "b")
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
-def test_relay_waits_while_the_database_is_read_only(lab: Lab, broker: MemoryPublisher) -> None:
+def test_relay_waits_while_the_database_is_read_only(harness: RelayHarness, broker: MemoryPublisher) -> None:
     """This resembles a failover to a standby. test_own_mysql.py covers MySQL, where the setting is server-wide."""
-    name = lab.world.engine.url.database
+    name = harness.database.engine.url.database
 
     def read_only() -> None:
-        lab.execute(f"ALTER DATABASE {name} SET default_transaction_read_only = on")
-        lab.world.cut()
+        harness.execute(f"ALTER DATABASE {name} SET default_transaction_read_only = on")
+        harness.database.cut()
         time.sleep(1.5)  # the duration of the fault
-        with lab.world.engine.connect() as connection:
+        with harness.database.engine.connect() as connection:
             connection.exec_driver_sql("SET default_transaction_read_only = off")
             connection.commit()
             connection.exec_driver_sql(f"ALTER DATABASE {name} RESET default_transaction_read_only")
             connection.commit()
-        lab.world.cut()
+        harness.database.cut()
 
-    run_with_fault(lab, broker, read_only)
+    run_with_fault(harness, broker, read_only)
 
 
 def lock_all_rows(connection: Connection, table: str) -> bool:
@@ -91,31 +93,31 @@ def lock_all_rows(connection: Connection, table: str) -> bool:
     return True
 
 
-def test_relay_waits_for_rows_locked_by_another_session(lab: Lab, broker: MemoryPublisher) -> None:
+def test_relay_waits_for_rows_locked_by_another_session(harness: RelayHarness, broker: MemoryPublisher) -> None:
     """The locks are held for longer than the lock timeout and longer than half a lease."""
 
     def lock() -> None:
         for table in ("outbox_partition", "outbox_ready"):
-            with lab.world.engine.connect() as other_session:
+            with harness.database.engine.connect() as other_session:
                 wait_until(partial(lock_all_rows, other_session, table), 30, f"locking {table}")
                 time.sleep(1.5)  # how long the locks are held
                 other_session.rollback()
 
-    run_with_fault(lab, broker, lock)
+    run_with_fault(harness, broker, lock)
 
 
 @pytest.mark.matrix("each_case_and_database")
-def test_deadlocks_with_another_session_are_retried(lab: Lab, broker: MemoryPublisher) -> None:
+def test_deadlocks_with_another_session_are_retried(harness: RelayHarness, broker: MemoryPublisher) -> None:
     """The other session locks the ready rows before the partitions, which is the opposite of the relay's order."""
 
     def provoke() -> None:
         for _ in range(10):
             # The server may choose this session as the deadlock victim.
-            with suppress(DBAPIError), lab.world.engine.begin() as other_session:
+            with suppress(DBAPIError), harness.database.engine.begin() as other_session:
                 other_session.exec_driver_sql("SELECT id FROM outbox_ready FOR UPDATE").all()
                 other_session.exec_driver_sql("UPDATE outbox_partition SET lease_ms = lease_ms")
 
-    run_with_fault(lab, broker, provoke)
+    run_with_fault(harness, broker, provoke)
 
 
 EDITS = [
@@ -130,44 +132,48 @@ EDITS = [
 ]
 
 
-def test_manual_edits_to_the_relay_tables_lose_no_events(lab: Lab, broker: MemoryPublisher) -> None:
+def test_manual_edits_to_the_relay_tables_lose_no_events(harness: RelayHarness, broker: MemoryPublisher) -> None:
     """The edits empty tables, invent owners, raise watermarks too far, and change the number of partitions."""
 
     def edit() -> None:
         for sql in EDITS:
-            sent = lab.sent()
-            lab.execute(sql)
-            wait_until(lambda sent=sent: lab.sent() > sent + 50, 15, f"publishing to continue after {sql}")
+            sent = harness.sent()
+            harness.execute(sql)
+            wait_until(lambda sent=sent: harness.sent() > sent + 50, 15, f"publishing to continue after {sql}")
 
-    run_with_fault(lab, broker, edit)
+    run_with_fault(harness, broker, edit)
 
 
-def test_held_events_whose_hold_was_deleted_are_published_after_the_next_sweep(lab: Lab) -> None:
+def test_held_events_whose_hold_was_deleted_are_published_after_the_next_sweep(harness: RelayHarness) -> None:
     broker = MemoryPublisher(lambda message: Rejected("no", permanent=True) if message.payload == b"bad" else None)
-    lab.add("k", payload=b"bad")
-    lab.add("k", "k", "k")
-    with running_relay(lab.url, broker):
-        wait_until(lambda: lab.one("SELECT COUNT(*) FROM outbox_parked WHERE state = 'HELD'") == 3, 10, "the hold")
-    lab.execute("DELETE FROM outbox_hold")
-    with running_relay(lab.url, broker):  # a new relay starts with a sweep
-        wait_until(lambda: lab.sent() == 3, 10, "the held events")
-    assert lab.one("SELECT COUNT(*) FROM outbox_parked WHERE state = 'DEAD'") == 1
+    harness.add("k", payload=b"bad")
+    harness.add("k", "k", "k")
+    with running_relay(harness.url, broker):
+        wait_until(
+            lambda: harness.scalar("SELECT COUNT(*) FROM outbox_parked WHERE state = 'HELD'") == 3, 10, "the hold"
+        )
+    harness.execute("DELETE FROM outbox_hold")
+    with running_relay(harness.url, broker):  # a new relay starts with a sweep
+        wait_until(lambda: harness.sent() == 3, 10, "the held events")
+    assert harness.scalar("SELECT COUNT(*) FROM outbox_parked WHERE state = 'DEAD'") == 1
 
 
-def test_relays_survive_the_database_clock_jumping_by_an_hour_and_back(lab: Lab, broker: MemoryPublisher) -> None:
+def test_relays_survive_the_database_clock_jumping_by_an_hour_and_back(
+    harness: RelayHarness, broker: MemoryPublisher
+) -> None:
     """After a jump, the leases appear to have expired an hour ago, or to last an hour longer than is possible."""
-    hour = "interval '1 hour'" if lab.world.is_postgres else "INTERVAL 1 HOUR"
+    hour = "interval '1 hour'" if harness.database.is_postgres else "INTERVAL 1 HOUR"
 
     def jump() -> None:
         for sign in "-+":
-            with lab.world.engine.begin() as connection:
+            with harness.database.engine.begin() as connection:
                 # Update the tables in the same order as a renewal, to avoid a deadlock.
                 connection.exec_driver_sql(f"UPDATE outbox_relay SET alive_until = alive_until {sign} {hour}")
                 connection.exec_driver_sql(f"UPDATE outbox_partition SET leased_until = leased_until {sign} {hour}")
-            sent = lab.sent()
-            wait_until(lambda sent=sent: lab.sent() > sent + 50, 15, "publishing to continue")
+            sent = harness.sent()
+            wait_until(lambda sent=sent: harness.sent() > sent + 50, 15, "publishing to continue")
 
-    run_with_fault(lab, broker, jump, "a", "b")
+    run_with_fault(harness, broker, jump, "a", "b")
 
 
 CREATE_ACCOUNT = {
@@ -192,39 +198,39 @@ ACCOUNT_FAULTS = {
 
 @pytest.mark.parametrize("fault", ACCOUNT_FAULTS)
 def test_relay_waits_while_its_account_is_locked_or_out_of_connections(
-    lab: Lab, broker: MemoryPublisher, database_name: str, fault: str
+    harness: RelayHarness, broker: MemoryPublisher, database_name: str, fault: str
 ) -> None:
     user = f"u{secrets.token_hex(4)}"
     block, unblock = (sql.format(user) for sql in ACCOUNT_FAULTS[fault][database_name])
     for sql in CREATE_ACCOUNT[database_name]:
-        lab.execute(sql.format(user))
-    url = make_url(lab.url).set(username=user, password="x").render_as_string(hide_password=False)
+        harness.execute(sql.format(user))
+    url = make_url(harness.url).set(username=user, password="x").render_as_string(hide_password=False)
     try:
         with running_relay(url, broker) as active_relay:
-            lab.add("k0")
+            harness.add("k0")
             wait_until(lambda: active_relay.stats.sent == 1, 20, "the first event")
-            lab.execute(block)
-            lab.world.cut()
+            harness.execute(block)
+            harness.database.cut()
             with suppress(DBAPIError):  # the test's own connection was cut, too
-                lab.add("k0")
-            lab.add("k0")
+                harness.add("k0")
+            harness.add("k0")
             wait_until(
                 lambda: bool(active_relay.health().details["waits_for"]) and not active_relay.health().ready,
                 20,
                 "a refusal",
             )
-            lab.execute(unblock)
-            wait_until(lambda: lab.waiting() == 0 and active_relay.health().ready, 30, "publishing to continue")
+            harness.execute(unblock)
+            wait_until(lambda: harness.waiting() == 0 and active_relay.health().ready, 30, "publishing to continue")
     finally:
         if database_name == "postgres":
-            lab.execute(f"DROP OWNED BY {user}")
-        lab.execute(f"DROP USER {user}")
+            harness.execute(f"DROP OWNED BY {user}")
+        harness.execute(f"DROP USER {user}")
 
 
-def test_relay_waits_while_the_schema_has_another_version(lab: Lab, broker: MemoryPublisher) -> None:
-    lab.execute("UPDATE outbox_meta SET schema_version = 1")
-    with running_relay(lab.url, broker) as active_relay:
-        lab.add("k0")
+def test_relay_waits_while_the_schema_has_another_version(harness: RelayHarness, broker: MemoryPublisher) -> None:
+    harness.execute("UPDATE outbox_meta SET schema_version = 1")
+    with running_relay(harness.url, broker) as active_relay:
+        harness.add("k0")
         wait_until(lambda: "PB-007" in str(active_relay.health().details["waits_for"]), 20, "a refusal")
-        lab.execute(f"UPDATE outbox_meta SET schema_version = {SCHEMA_VERSION}")
+        harness.execute(f"UPDATE outbox_meta SET schema_version = {SCHEMA_VERSION}")
         wait_until(lambda: active_relay.stats.sent == 1, 20, "publishing to continue")

@@ -10,7 +10,7 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.ops.status import Monitor
 from pillarbox.outbox.sql import insert
 from pillarbox_lab.conformance.store_harness import event
-from tests.crash.relay_harness import Lab
+from tests.crash.relay_harness import RelayHarness
 from tests.crash.relay_order import in_topic
 from tests.integration.relay.helpers import find_delivery_problems, running_relay
 from tests.kafka_broker import PASSWORD, KafkaBroker
@@ -117,21 +117,23 @@ def nats_without_the_stream(request: pytest.FixtureRequest) -> Iterator[FaultyDe
     ],
 )
 def test_destination_that_rejects_everything_loses_no_events(
-    lab: Lab, broken: Callable[[pytest.FixtureRequest], Iterator[FaultyDestination]], request: pytest.FixtureRequest
+    harness: RelayHarness,
+    broken: Callable[[pytest.FixtureRequest], Iterator[FaultyDestination]],
+    request: pytest.FixtureRequest,
 ) -> None:
     with broken(request) as faulty:  # type: ignore[attr-defined]  # a context manager
 
         def add(count: int) -> None:
             rows = [event(key=f"k{n % 40}", destination=faulty.destination, routing_key=faulty.routing_key)
                     for n in range(count)]  # fmt: skip
-            with lab.world.engine.begin() as connection:
+            with harness.database.engine.begin() as connection:
                 insert.insert(connection, [insert.build_row(message, ()) for message in rows])
 
         with running_relay(
-            lab.url, make_publisher(faulty.url, deadline=5), lease=15.0, broker_deadline=5.0
+            harness.url, make_publisher(faulty.url, deadline=5), lease=15.0, broker_deadline=5.0
         ) as active_relay:
             add(80)
-            wait_until(lambda: lab.sent() == 80, 30, "the first events to be published")
+            wait_until(lambda: harness.sent() == 80, 30, "the first events to be published")
             faulty.break_it()
             add(80)
             wait_until(
@@ -141,15 +143,15 @@ def test_destination_that_rejects_everything_loses_no_events(
             )
             (reported,) = [
                 finding
-                for finding in Monitor(lab.world.engine).status().findings
+                for finding in Monitor(harness.database.engine).status().findings
                 if finding.subject == faulty.destination
             ]
             assert faulty.error_text in reported.evidence[0].lower()
             causes = {"authori": "access-denied", "clock": "destination-rejects"}
             assert reported.cause == causes.get(faulty.error_text, "destination-missing")
-            assert lab.one("SELECT MAX(attempts) FROM outbox_parked") == 0
+            assert harness.scalar("SELECT MAX(attempts) FROM outbox_parked") == 0
             faulty.repair()
-            wait_until(lambda: lab.waiting() == 0, 40, f"all events to be published, {active_relay.stats}")
+            wait_until(lambda: harness.waiting() == 0, 40, f"all events to be published, {active_relay.stats}")
         arrived = [event(event_id=event_id, key=key) for event_id, key in faulty.arrived()]
     assert active_relay.stats.dead == 0
-    assert find_delivery_problems(lab, arrived) == []
+    assert find_delivery_problems(harness, arrived) == []

@@ -7,7 +7,7 @@ import pytest
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unknown
 from pillarbox.events.message import Message
-from tests.crash.relay_harness import Lab
+from tests.crash.relay_harness import RelayHarness
 from tests.integration.relay.helpers import running_relay
 from tests.waiting import wait_until
 
@@ -23,24 +23,24 @@ class FailingPublisher(MemoryPublisher):
         return [self._outcomes.pop(0) if message.key == "bad" else Confirmed() for message in messages]
 
 
-def publish_three_events(lab: Lab) -> None:
-    lab.add("a", "bad", "b")
-    with running_relay(lab.url, FailingPublisher(), lease=30) as active_relay:
+def publish_three_events(harness: RelayHarness) -> None:
+    harness.add("a", "bad", "b")
+    with running_relay(harness.url, FailingPublisher(), lease=30) as active_relay:
         wait_until(
             lambda: (active_relay.stats.sent, active_relay.stats.dead) == (2, 1), 30, "all events to be published"
         )
 
 
-def test_each_failed_attempt_gets_a_row_and_successes_are_only_counted(lab: Lab) -> None:
-    publish_three_events(lab)
-    attempts = lab.rows("SELECT id, outcome, error FROM outbox_attempt ORDER BY attempted_at")
+def test_each_failed_attempt_gets_a_row_and_successes_are_only_counted(harness: RelayHarness) -> None:
+    publish_three_events(harness)
+    attempts = harness.rows("SELECT id, outcome, error FROM outbox_attempt ORDER BY attempted_at")
     assert sorted(attempts) == [(2, "rejected", "never"), (2, "rejected", "not now"), (2, "unknown", "silence")]
-    assert lab.rows("SELECT destination, SUM(sent), SUM(dead) FROM outbox_stats GROUP BY destination") == [
+    assert harness.rows("SELECT destination, SUM(sent), SUM(dead) FROM outbox_stats GROUP BY destination") == [
         ("orders", 2, 1)
     ]
 
 
-def test_a_relay_delivers_without_its_journal(lab: Lab, caplog: pytest.LogCaptureFixture) -> None:
-    lab.execute("DROP TABLE outbox_attempt, outbox_stats, outbox_incident")
-    publish_three_events(lab)
+def test_a_relay_delivers_without_its_journal(harness: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
+    harness.execute("DROP TABLE outbox_attempt, outbox_stats, outbox_incident")
+    publish_three_events(harness)
     assert caplog.text.count("events are published without it") == 1

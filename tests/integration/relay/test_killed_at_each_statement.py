@@ -19,7 +19,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
-from tests.crash.relay_harness import Lab
+from tests.crash.relay_harness import RelayHarness
 from tests.integration.relay.helpers import find_delivery_problems, running, settings
 from tests.waiting import wait_until
 
@@ -31,9 +31,9 @@ KILL_POINTS = 18
 class ConnectionKiller:
     """Kills the session once before and once after each distinct statement."""
 
-    def __init__(self, lab: Lab, engine: Engine) -> None:
+    def __init__(self, harness: RelayHarness, engine: Engine) -> None:
         self.killed: list[tuple[str, bool]] = []
-        self._lab = lab
+        self._harness = harness
         self._lock = threading.Lock()
         self._next_kill_at = 0.0
         self.armed = True
@@ -53,8 +53,8 @@ class ConnectionKiller:
             self.killed.append(point)
             self._next_kill_at = time.monotonic() + 0.03
         driver: Any = connection.connection.driver_connection
-        with self._lab.world.engine.begin() as other:
-            if self._lab.world.is_postgres:
+        with self._harness.database.engine.begin() as other:
+            if self._harness.database.is_postgres:
                 other.exec_driver_sql(f"SELECT pg_terminate_backend({driver.info.backend_pid}, 5000)")
             else:
                 with suppress(DBAPIError):  # error 1094: the session has already ended
@@ -66,21 +66,21 @@ def normalize(statement: str) -> str:
     return re.sub(r"'[^']*'|(%s)|[\d,\s()]+", " ", statement)[:40].strip()
 
 
-def test_a_connection_killed_at_each_statement_loses_nothing(lab: Lab, broker: MemoryPublisher) -> None:
+def test_a_connection_killed_at_each_statement_loses_nothing(harness: RelayHarness, broker: MemoryPublisher) -> None:
     """Some messages are rejected, so that the statements for parking, holds and retries run too."""
     broker.answer = reject_occasionally()
-    engine = relay_engine(lab.world.url)
-    killer = ConnectionKiller(lab, engine)
+    engine = relay_engine(harness.database.url)
+    killer = ConnectionKiller(harness, engine)
     active_relay = RelayLoop(PollingStore(engine, relay_id="a", lease=LEASE), broker, settings(LEASE))
     with running(active_relay, "a"):
-        with lab.load():
+        with harness.load():
             wait_until(lambda: len(killer.killed) >= KILL_POINTS, 20, f"{KILL_POINTS} kills; so far: {killer.killed}")
             killer.armed = False
-            sent = lab.sent()
-            wait_until(lambda: lab.sent() > sent + 50, 20, "publishing to continue")
-        wait_until(lambda: lab.waiting() == 0, 20, "all events to be published")
+            sent = harness.sent()
+            wait_until(lambda: harness.sent() > sent + 50, 20, "publishing to continue")
+        wait_until(lambda: harness.waiting() == 0, 20, "all events to be published")
     assert active_relay.stats.dead == 0
-    assert find_delivery_problems(lab, broker) == []
+    assert find_delivery_problems(harness, broker) == []
 
 
 def reject_occasionally() -> Callable[[Message], Rejected | None]:

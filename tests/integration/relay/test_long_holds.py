@@ -18,7 +18,7 @@ from pillarbox.outbox.sql import insert
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_harness import event
-from tests.crash.relay_harness import Lab
+from tests.crash.relay_harness import RelayHarness
 from tests.integration.relay.helpers import find_delivery_problems, running_relay, settings
 from tests.waiting import wait_until
 
@@ -28,35 +28,37 @@ LONG_ERRORS = 200
 SMALL_PACKET = 1024 * 1024
 
 
-def add_events(lab: Lab, key: str, count: int, payload: bytes = b"{}") -> None:
+def add_events(harness: RelayHarness, key: str, count: int, payload: bytes = b"{}") -> None:
     for start in range(0, count, 1_000):
         rows = [
             insert.build_row(event(key=key, payload=payload, destination="orders"), ())
             for _ in range(min(1_000, count - start))
         ]
-        with lab.world.engine.begin() as connection:
+        with harness.database.engine.begin() as connection:
             insert.insert(connection, rows)
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("count", [5_000, pytest.param(100_000, marks=pytest.mark.long)])
 def test_events_behind_a_dead_letter_are_parked_and_released_in_order(
-    lab: Lab, broker: MemoryPublisher, count: int
+    harness: RelayHarness, broker: MemoryPublisher, count: int
 ) -> None:
     """Events are parked and released in bulk, not with a statement each, and other keys are still published."""
     broker.answer = lambda message: Rejected("no", permanent=True) if message.payload == b"poison" else None
-    add_events(lab, "k", 1, b"poison")
-    add_events(lab, "k", count)
+    add_events(harness, "k", 1, b"poison")
+    add_events(harness, "k", count)
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    with writes_of_relays() as writes, running_relay(lab.url, broker) as active_relay:
+    with writes_of_relays() as writes, running_relay(harness.url, broker) as active_relay:
         wait_until(lambda: active_relay.stats.held > 0, 20, "parking")
-        lab.add("other")
+        harness.add("other")
         wait_until(lambda: any(message.key == "other" for message in broker.arrived), 20, "another key")
-        wait_until(lambda: lab.one("SELECT COUNT(*) FROM outbox_parked WHERE state = 'HELD'") == count, 120, "parking")
+        wait_until(
+            lambda: harness.scalar("SELECT COUNT(*) FROM outbox_parked WHERE state = 'HELD'") == count, 120, "parking"
+        )
         broker.answer = None
-        assert lab.world.replay_dead() == 1
-        wait_until(lambda: lab.waiting() == 0, 120, "draining")
-    assert find_delivery_problems(lab, broker) == []
+        assert harness.database.replay_dead() == 1
+        wait_until(lambda: harness.waiting() == 0, 120, "draining")
+    assert find_delivery_problems(harness, broker) == []
     assert (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / KIB_PER_MIB < 150
     assert 0 < len(writes) < count / 10
 
@@ -92,17 +94,17 @@ def statements(active_relay: object) -> Iterator[list[str]]:
     sqlalchemy_event.remove(engine, "before_cursor_execute", record)
 
 
-def test_crash_tracking_needs_no_write_per_event(lab: Lab, broker: MemoryPublisher) -> None:
+def test_crash_tracking_needs_no_write_per_event(harness: RelayHarness, broker: MemoryPublisher) -> None:
     """The in-flight marker is written with the previous settlement, so it costs only a few writes per batch."""
-    with running_relay(lab.url, broker, batch=500) as active_relay:
-        add_events(lab, "warm", 10)
-        wait_until(lambda: lab.sent() == 10)
+    with running_relay(harness.url, broker, batch=500) as active_relay:
+        add_events(harness, "warm", 10)
+        wait_until(lambda: harness.sent() == 10)
         with statements(active_relay) as executed:
             for start in range(0, 5_000, 100):
-                with lab.world.engine.begin() as connection:
+                with harness.database.engine.begin() as connection:
                     messages = [event(key=f"k{n}", destination="orders") for n in range(start, start + 100)]
                     insert.insert(connection, [insert.build_row(message, ()) for message in messages])
-            wait_until(lambda: lab.sent() == 5_010)
+            wait_until(lambda: harness.sent() == 5_010)
             calls = broker.calls
         assert active_relay.stats.sent == 5_010
     writes = [
@@ -114,12 +116,12 @@ def test_crash_tracking_needs_no_write_per_event(lab: Lab, broker: MemoryPublish
     assert len(partition_updates) <= 2 * calls + 60  # the settlements and renewals, and once for each partition
 
 
-def test_thousand_events_are_parked_with_few_statements_of_limited_size(lab: Lab) -> None:
+def test_thousand_events_are_parked_with_few_statements_of_limited_size(harness: RelayHarness) -> None:
     reason = "'\\ü€𝄞" * 400  # 2,000 characters, the maximum that is stored
     accepted_key, *others = islice(
         (key for key in map(str, count_up()) if partition_of_key(key) == partition_of_key("k")), LONG_ERRORS + 1
     )
-    lab.add(
+    harness.add(
         *(["k"] * (EVENTS - LONG_ERRORS)), *others, accepted_key
     )  # all in one partition, and therefore in one batch
     broker = MemoryPublisher(
@@ -127,16 +129,16 @@ def test_thousand_events_are_parked_with_few_statements_of_limited_size(lab: Lab
             None if message.key == accepted_key else Rejected(reason if message.key != "k" else "no", permanent=True)
         )
     )
-    engine = relay_engine(lab.world.url, pool_size=2)
+    engine = relay_engine(harness.database.url, pool_size=2)
     parked: list[int] = []
     sqlalchemy_event.listen(
         engine, "after_cursor_execute", lambda c, cursor, sql, *rest: parked.extend(park_statement_sizes(cursor, sql))
     )
     RelayLoop(PollingStore(engine, relay_id="a", lease=3.0), broker, settings()).run(until_empty=True)
-    states = dict(lab.rows("SELECT state, COUNT(*) FROM outbox_parked GROUP BY state"))
+    states = dict(harness.rows("SELECT state, COUNT(*) FROM outbox_parked GROUP BY state"))
     assert states == {"DEAD": LONG_ERRORS + 1, "HELD": EVENTS - LONG_ERRORS - 1}
-    assert lab.one("SELECT MAX(CHAR_LENGTH(error)) FROM outbox_parked") >= 1_900
-    if not lab.world.is_postgres:
+    assert harness.scalar("SELECT MAX(CHAR_LENGTH(error)) FROM outbox_parked") >= 1_900
+    if not harness.database.is_postgres:
         assert max(parked) < SMALL_PACKET
         assert len(parked) <= 4
 

@@ -8,23 +8,25 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome
 from pillarbox.events.message import Message
 from pillarbox.testing.proxy import FaultProxy
-from tests.crash.relay_harness import Lab
+from tests.crash.relay_harness import RelayHarness
 from tests.integration.relay.helpers import running_relay
 from tests.waiting import wait_until
 
 
-def test_new_event_that_reuses_the_row_id_of_an_event_in_flight_is_still_published(lab: Lab) -> None:
+def test_new_event_that_reuses_the_row_id_of_an_event_in_flight_is_still_published(harness: RelayHarness) -> None:
     class FailoverDuringPublish(MemoryPublisher):
         def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
             if not self.arrived:
                 for table in ("outbox_ready", "outbox_event"):
-                    lab.execute(f"TRUNCATE TABLE {table}{' RESTART IDENTITY' if lab.world.is_postgres else ''}")
-                lab.add("k", "k", "k")
+                    harness.execute(
+                        f"TRUNCATE TABLE {table}{' RESTART IDENTITY' if harness.database.is_postgres else ''}"
+                    )
+                harness.add("k", "k", "k")
                 proxy.cut()
             return super().publish(messages, unordered)
 
-    lab.add("k", "k", "k")
-    broker, url = FailoverDuringPublish(), make_url(lab.url)
-    with FaultProxy(url.host or "", url.port or 0) as proxy, running_relay(proxy.through(lab.url), broker):
-        wait_until(lambda: lab.one("SELECT count(*) FROM outbox_receipt") == 3, 30, "the new events")
+    harness.add("k", "k", "k")
+    broker, url = FailoverDuringPublish(), make_url(harness.url)
+    with FaultProxy(url.host or "", url.port or 0) as proxy, running_relay(proxy.through(harness.url), broker):
+        wait_until(lambda: harness.scalar("SELECT count(*) FROM outbox_receipt") == 3, 30, "the new events")
     assert len({message.event_id for message in broker.arrived}) == 6

@@ -12,67 +12,78 @@ from pillarbox.events.partitions import PARTITIONS
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_harness import ManualRelay
-from tests.crash.relay_harness import Lab
+from tests.crash.relay_harness import RelayHarness
 from tests.integration.relay.helpers import running_relay, settings
 from tests.waiting import wait_until
 
 LEASE = 2.0
 
 
-def store(lab: Lab, name: str, lease: float = 60.0) -> PollingStore:
-    return PollingStore(relay_engine(lab.world.url, pool_size=2), relay_id=name, lease=lease)
+def store(harness: RelayHarness, name: str, lease: float = 60.0) -> PollingStore:
+    return PollingStore(relay_engine(harness.database.url, pool_size=2), relay_id=name, lease=lease)
 
 
-def test_relay_restarted_with_the_same_id_takes_over_when_the_leases_expire(lab: Lab, broker: MemoryPublisher) -> None:
-    crashed = ManualRelay(store(lab, "a", LEASE), LEASE).enter()
+def test_relay_restarted_with_the_same_id_takes_over_when_the_leases_expire(
+    harness: RelayHarness, broker: MemoryPublisher
+) -> None:
+    crashed = ManualRelay(store(harness, "a", LEASE), LEASE).enter()
     assert len(crashed.owned) == PARTITIONS
-    lease_end = lab.one("SELECT MIN(leased_until) FROM outbox_partition")
-    lab.add("k")
-    with running_relay(lab.world.url, broker, "a", lease=LEASE) as restarted:
-        wait_until(lambda: lab.sent() == 1 and restarted.stats.partitions == PARTITIONS, 20)
+    lease_end = harness.scalar("SELECT MIN(leased_until) FROM outbox_partition")
+    harness.add("k")
+    with running_relay(harness.database.url, broker, "a", lease=LEASE) as restarted:
+        wait_until(lambda: harness.sent() == 1 and restarted.stats.partitions == PARTITIONS, 20)
         time.sleep(LEASE * 2)  # long enough to be wrongly detected as a duplicate
-        lab.add("k")
-        wait_until(lambda: lab.sent() == 2, 20)
-    assert lab.one("SELECT MIN(sent_at) FROM outbox_receipt") >= lease_end
+        harness.add("k")
+        wait_until(lambda: harness.sent() == 2, 20)
+    assert harness.scalar("SELECT MIN(sent_at) FROM outbox_receipt") >= lease_end
     crashed.store.close()
 
 
-def test_second_running_relay_with_the_same_id_exits_and_the_first_continues(lab: Lab, broker: MemoryPublisher) -> None:
-    with running_relay(lab.world.url, broker, "a", lease=LEASE) as first:
+def test_second_running_relay_with_the_same_id_exits_and_the_first_continues(
+    harness: RelayHarness, broker: MemoryPublisher
+) -> None:
+    with running_relay(harness.database.url, broker, "a", lease=LEASE) as first:
         wait_until(lambda: first.stats.partitions == PARTITIONS)
-        with pytest.raises(DuplicateRelayIdError) as error, running_relay(lab.world.url, broker, "a", lease=LEASE):
+        with (
+            pytest.raises(DuplicateRelayIdError) as error,
+            running_relay(harness.database.url, broker, "a", lease=LEASE),
+        ):
             wait_until(
                 lambda: sum(thread.name == "relay-a" for thread in threading.enumerate()) == 1,
                 30,
                 "the duplicate to exit",
             )
         assert error.value.code == "PB-034"
-        lab.add("k")
-        wait_until(lambda: lab.sent() == 1)
+        harness.add("k")
+        wait_until(lambda: harness.sent() == 1)
         assert first.stats.partitions == PARTITIONS
         assert first.stats.partitions_lost == 0
 
 
-def test_relay_without_a_partition_exits_when_the_whole_outbox_is_empty(lab: Lab, broker: MemoryPublisher) -> None:
-    lab.add("k")
-    owner = ManualRelay(store(lab, "a")).enter()
+def test_relay_without_a_partition_exits_when_the_whole_outbox_is_empty(
+    harness: RelayHarness, broker: MemoryPublisher
+) -> None:
+    harness.add("k")
+    owner = ManualRelay(store(harness, "a")).enter()
     for number in range(1, PARTITIONS):  # one relay for each partition, so that the last one by name has none
-        lab.execute(
+        harness.execute(
             "INSERT INTO outbox_relay (relay_id, alive_until, lease, version, host, started_at)"
             f" SELECT 'b{number:02d}', alive_until, lease, version, host, started_at FROM outbox_relay"
             " WHERE relay_id = 'a'"
         )
-    last = RelayLoop(store(lab, "z"), broker, settings(60.0))
+    last = RelayLoop(store(harness, "z"), broker, settings(60.0))
     thread = threading.Thread(target=lambda: last.run(until_empty=True), daemon=True)
     thread.start()
     wait_until(
-        lambda: last._rebalancing.entitled == 0 and lab.one("SELECT COUNT(*) FROM outbox_relay") == PARTITIONS + 1
+        lambda: (
+            last._rebalancing.entitled == 0 and harness.scalar("SELECT COUNT(*) FROM outbox_relay") == PARTITIONS + 1
+        )
     )
     thread.join(1.5)
     assert thread.is_alive()
     assert last.stats.partitions == 0
-    lab.execute("DELETE FROM outbox_ready")  # as if its owner had sent it
+    harness.execute("DELETE FROM outbox_ready")  # as if its owner had sent it
     thread.join(10)
     assert not thread.is_alive()
-    assert lab.owned_by("a") == PARTITIONS
+    assert harness.owned_by("a") == PARTITIONS
     owner.store.close()

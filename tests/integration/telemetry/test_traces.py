@@ -53,7 +53,7 @@ def spans() -> Iterator[Spans]:
 
 @pytest.fixture
 def shop(sqlite_url: str, tmp_path: Path) -> Shop:
-    return Shop.made(sqlite_url, f"embedded:///{tmp_path / 'log.db'}")
+    return Shop.create(sqlite_url, f"embedded:///{tmp_path / 'log.db'}")
 
 
 def span(name: str) -> Any:
@@ -77,7 +77,7 @@ def traced(parent: str = TRACEPARENT, to: str = "orders") -> Any:
 def test_one_trace_goes_from_the_request_to_the_handler(
     spans: Spans, sqlite_url: str, broker_name: str, broker_url: str, request: pytest.FixtureRequest
 ) -> None:
-    shop = Shop.made(sqlite_url, broker_url)
+    shop = Shop.create(sqlite_url, broker_url)
     if broker_name == "kafka":
         source = destination = request.getfixturevalue("make_topic")(1)
         position = {"messaging.destination.partition.id": "0", "messaging.kafka.offset": 0}
@@ -99,7 +99,7 @@ def test_one_trace_goes_from_the_request_to_the_handler(
             pass
 
     with span("POST /orders") as posted:
-        (event_id,) = shop.place(1, to=source)
+        (event_id,) = shop.add_events(1, to=source)
     publish_and_consume(shop, consumer)
 
     *_, sent, processed = children_of(spans, posted)  # a new topic may refuse the first attempt
@@ -170,7 +170,7 @@ def test_consumer_batch_starts_a_new_trace_with_128_links(spans: Spans, shop: Sh
     def reserve(event: Received) -> None: ...
 
     with span("POST /orders"):
-        shop.place(150)
+        shop.add_events(150)
     publish_and_consume(shop, consumer, 150)
     (batch,) = [item for item in spans.get_finished_spans() if item.kind is SpanKind.CONSUMER]
     assert batch.attributes["messaging.batch.message_count"] == 150
@@ -206,7 +206,7 @@ def test_failing_span_processor_does_not_block_events(
         def on_end(self, span: ReadableSpan) -> None:
             raise RuntimeError
 
-    shop.place(3)
+    shop.add_events(3)
     trace.get_tracer_provider().add_span_processor(Broken())
     relay = relay_for(shop.database, shop.broker)
     relay.run(until_empty=True)

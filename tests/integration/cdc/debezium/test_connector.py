@@ -29,8 +29,8 @@ def settle_events_and_stop_connector(harness: DebeziumHarness) -> list[str]:
 
 def assert_a_snapshot_closes_the_gap(harness: DebeziumHarness, added: list[str]) -> None:
     assert "--snapshot" in harness.problems()["position-lost"]
-    harness.cdc("settle", code=1).says("PB-113")
-    harness.register(code=4).says("PB-102", "--snapshot")
+    harness.cdc("settle", code=1).assert_stderr("PB-113")
+    harness.register(code=4).assert_stderr("PB-102", "--snapshot")
     harness.register("--snapshot")
     harness.cdc("settle")
     assert (harness.sent(), harness.problems()) == (added, {})
@@ -102,7 +102,7 @@ def test_nothing_is_settled_past_a_transaction_that_is_still_open(harness: Debez
     with harness.engine.begin() as connection:
         Outbox().add(connection, Event({}, type="slow"), harness.topic)
         harness.add()
-        harness.cdc("settle", "--timeout", "2", code=4).says("still open")
+        harness.cdc("settle", "--timeout", "2", code=4).assert_stderr("still open")
     assert harness.cdc("settle").json == {"settled": 2}
 
 
@@ -128,7 +128,7 @@ def test_an_event_that_is_too_large_stops_the_connector_and_is_not_lost(
     harness.register()
     harness.cdc("settle")
     added = harness.add(1, "x" * 300_000) + harness.add()
-    harness.cdc("settle", code=1).says("RecordTooLargeException", "max.message.bytes")
+    harness.cdc("settle", code=1).assert_stderr("RecordTooLargeException", "max.message.bytes")
     set_max_message_size(1_000_000)
     harness.register()
     assert harness.cdc("settle").json == {"settled": 2}
@@ -137,9 +137,9 @@ def test_an_event_that_is_too_large_stops_the_connector_and_is_not_lost(
 
 @on_postgres_and_mysql
 def test_failed_login_leaves_the_outbox_in_polling_mode(harness: DebeziumHarness) -> None:
-    result = harness.register("--set", "database.user=nobody", "--set", "database.password=s3cret", code=1).says(
-        "PB-113"
-    )
+    result = harness.register(
+        "--set", "database.user=nobody", "--set", "database.password=s3cret", code=1
+    ).assert_stderr("PB-113")
     assert "s3cret" not in result.err
     assert harness.sql("SELECT mode FROM outbox_meta") == ["polling"]
 
@@ -191,7 +191,7 @@ def test_deleted_schema_history_is_detected(harness_for: OpenHarness, mysql_url:
     with harness_for(mysql_url) as harness:
         added = settle_events_and_stop_connector(harness) + harness.add(2)
         delete_topics_of(f"{harness.connector.name}.history", harness.kafka)
-        harness.register(code=1).says("PB-113")
+        harness.register(code=1).assert_stderr("PB-113")
         assert "--snapshot" in harness.problems()["task-failed"]
         harness.register("--snapshot")
         harness.cdc("settle")
@@ -200,7 +200,7 @@ def test_deleted_schema_history_is_detected(harness_for: OpenHarness, mysql_url:
 
 def assert_skipped_events_are_reported_and_recovered(harness: DebeziumHarness, skipped: list[str]) -> None:
     later = harness.add()
-    harness.cdc("settle", code=1).says("PB-135", f"{len(skipped)} events")
+    harness.cdc("settle", code=1).assert_stderr("PB-135", f"{len(skipped)} events")
     assert "--snapshot" in harness.problems()["events-skipped"]
     assert harness.run("prune", "--keep", "0s").code == 0
     assert harness.sql("SELECT event_id FROM outbox_status WHERE status = 'PENDING' ORDER BY id") == skipped
@@ -255,9 +255,9 @@ def test_events_from_before_a_re_created_slot_get_no_receipt(harness_for: OpenHa
         )
         harness.sql(f"SELECT pg_drop_replication_slot('{harness.connector.name}')")
         harness.sql(f"SELECT pg_create_logical_replication_slot('{harness.connector.name}', 'pgoutput')")
-        harness.register(code=1).says("PB-113")
+        harness.register(code=1).assert_stderr("PB-113")
         assert "--snapshot" in harness.problems()["task-failed"]
-        harness.cdc("settle", code=1).says("PB-113")
+        harness.cdc("settle", code=1).assert_stderr("PB-113")
         harness.register("--snapshot")
         assert harness.cdc("settle").json == {"settled": 2}
         assert harness.sent() == added

@@ -106,14 +106,18 @@ def test_config_masks_secrets_and_reports_invalid_input(engine: Engine, database
     assert {name for name, value in config.items() if value == "***"} == secrets.keys()
     assert (
         "s3cret"
-        not in inline.run("cdc", "config", "--broker", "kafka://u:s3cret/x@h", env=environment).says("PB-002").err
+        not in inline.run("cdc", "config", "--broker", "kafka://u:s3cret/x@h", env=environment)
+        .assert_stderr("PB-002")
+        .err
     )
     assert config["table.include.list"].endswith(r"\.outbox_event")
-    inline.run("cdc", "config", "--set", "snapshot.mode=no_data", env=environment).says("PB-001", "snapshot.mode")
-    inline.run("cdc", "config", "--name", "a'b", env=environment).says("PB-001")
-    inline.run("cdc", "config", "--broker", "amqp://host", env=environment).says("PB-002")
-    inline.run("cdc", "status", "--connect", "connect:8083", env=environment).says("PB-002")
-    inline.run("cdc", "check", "--connect", "http://u:s3cret@127.0.0.1:1", env=environment).says(
+    inline.run("cdc", "config", "--set", "snapshot.mode=no_data", env=environment).assert_stderr(
+        "PB-001", "snapshot.mode"
+    )
+    inline.run("cdc", "config", "--name", "a'b", env=environment).assert_stderr("PB-001")
+    inline.run("cdc", "config", "--broker", "amqp://host", env=environment).assert_stderr("PB-002")
+    inline.run("cdc", "status", "--connect", "connect:8083", env=environment).assert_stderr("PB-002")
+    inline.run("cdc", "check", "--connect", "http://u:s3cret@127.0.0.1:1", env=environment).assert_stderr(
         "PB-112", "http://***@"
     )
-    inline.run("cdc", "plugin", "--libs", ".", "--out", ".").says("PB-001", "connect-api")
+    inline.run("cdc", "plugin", "--libs", ".", "--out", ".").assert_stderr("PB-001", "connect-api")
