@@ -1,1 +1,4 @@
-"""Measures the product against a raw loop on the same tables and servers. `python -m bench --help` says how."""
+"""Benchmarks that compare Pillarbox (the "product") with hand-written code (the "raw" loop).
+
+Both use the same tables and servers. Run `python -m bench --help` for the list of commands.
+"""

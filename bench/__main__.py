@@ -1,4 +1,4 @@
-"""Compare the product with hand-written code on the same servers.
+"""Compare Pillarbox ("product") with hand-written code ("raw") on the same servers.
 
 python -m bench drain --database mysql --broker kafka --events 100000 --json
 python -m bench latency --database postgres --broker rabbitmq --rate 200
@@ -34,7 +34,7 @@ from bench.commands import (
     traces,
     write,
 )
-from bench.servers import NoServer
+from bench.servers import NoServerError
 
 COMMANDS = (
     drain,
@@ -58,34 +58,34 @@ COMMANDS = (
     record,
     figures,
 )
-"""As the help shows them: modules with ``add_parser(commands)``, which sets ``run`` and ``table``."""
+"""The command modules, in help order. Each has ``add_parser(commands)``, which sets ``run`` and ``table``."""
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """0: measured. 1: a server is missing."""
+    """Run a benchmark. Return exit status 0, or 1 if a required server is unavailable."""
     options = parser().parse_args(arguments)
     before = {"load_average_before": machine.load(), "busy_before": machine.busy() if options.json else None}
     try:
         summary: dict[str, Any] = options.run(options)
-    except NoServer as error:
+    except NoServerError as error:
         print(error, file=sys.stderr)
         return 1
     if "machine" in summary:
-        summary["machine"] = {**before, **summary["machine"]}  # what a command measured later counts
+        summary["machine"] = {**before, **summary["machine"]}  # The command's own, later values take precedence.
     print(json.dumps(summary, indent=2) if options.json else options.table(summary))
     return 0
 
 
 def parser() -> argparse.ArgumentParser:
-    """Every command has ``--json``."""
+    """Build the argument parser and add ``--json`` to every command."""
     root = argparse.ArgumentParser(
         prog="python -m bench", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     commands = root.add_subparsers(required=True, metavar="COMMAND")
     for command in COMMANDS:
         command.add_parser(commands)
-    for one in commands.choices.values():
-        one.add_argument("--json", action="store_true", help="everything that was measured, and the machine")
+    for subparser in commands.choices.values():
+        subparser.add_argument("--json", action="store_true", help="print all results and machine details as JSON")
     return root
 
 

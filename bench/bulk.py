@@ -1,6 +1,7 @@
-"""Millions of events by the server itself: some sent long ago (history), the others committed and waiting.
+"""Generate millions of events with server-side SQL: published events (history) and pending events (backlog).
 
-On MySQL the filling session writes no binary log unless that is to be read: ten million events would fill the disk.
+On MySQL, binary logging is off during the fill unless the benchmark reads the binary log, because ten million events
+would fill the disk.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from pillarbox.events.partitions import hash_of, partition_of
 
 CHUNK = 200_000
 TABLES = ("outbox_event", "outbox_ready", "outbox_receipt")
-# Ids in text form that rise, as those of UUID version 7 do: an index of random ones would be the slowest part of it.
+# The IDs increase, like version 7 UUIDs. With random IDs, updating the index would be the slowest part of the fill.
 EVENT_ID = {
     "postgresql": "'0198f3a0-0000-7000-8000-' || lpad(to_hex({n}), 12, '0')",
     "mysql": "CONCAT('0198f3a0-0000-7000-8000-', LPAD(LOWER(HEX({n})), 12, '0'))",
@@ -29,11 +30,16 @@ NOW = {"postgresql": "clock_timestamp()", "mysql": "UTC_TIMESTAMP(6)", "sqlite":
 
 
 @dataclass(frozen=True, slots=True)
-class Bulk:
-    """``sent`` events with receipts, and ``pending`` ones behind them, for one destination.
+class BulkSpec:
+    """The events to generate for one destination.
 
-    ``shown`` False leaves the work rows of the pending ones out, for :func:`show` to add them all at one moment.
-    ``alone``: as `add` writes them for the log. A transaction has ``chunk`` events; ids begin behind ``after``.
+    Attributes:
+        sent: The number of published events, each with a receipt.
+        pending: The number of unpublished events that follow them.
+        ready: If false, omit the ready rows so that `make_ready` can insert them all in one commit later.
+        log_only: Write the events as `add` does in CDC mode, without ready rows.
+        chunk: The number of events per transaction.
+        after: Row IDs start after this value.
     """
 
     sent: int
@@ -41,28 +47,28 @@ class Bulk:
     destination: str
     payload_bytes: int = 300
     keys: int = AGGREGATES
-    shown: bool = True
-    alone: bool = False
+    ready: bool = True
+    log_only: bool = False
     chunk: int = CHUNK
     after: int = 0
 
 
-def bulk(url: str, wanted: Bulk) -> None:
-    """Fill the tables, and have the server look at them."""
+def bulk(url: str, spec: BulkSpec) -> None:
+    """Fill the tables and update the planner's statistics."""
     engine = create_engine(url)
     try:
         with engine.connect() as connection:
-            Filler(connection, wanted).fill()
+            Filler(connection, spec).fill()
     finally:
         engine.dispose()
 
 
-def show(url: str) -> None:
-    """All work rows that were left out appear in one commit."""
+def make_ready(url: str) -> None:
+    """Insert all omitted ready rows in one commit."""
     engine = create_engine(url)
     try:
         with engine.begin() as connection:
-            connection.exec_driver_sql(READY.format(where="WHERE p.first <= e.id", source=HIDDEN))
+            connection.exec_driver_sql(READY.format(where="WHERE p.first <= e.id", source=PENDING_EVENTS))
     finally:
         engine.dispose()
 
@@ -71,72 +77,73 @@ READY = (
     "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) SELECT k.partition_no, e.id, 0, k.key_hash"
     " FROM {source} JOIN bench_key k ON k.name = e.event_key {where} ORDER BY e.id"
 )
-HIDDEN = "bench_pending p CROSS JOIN outbox_event e"
+PENDING_EVENTS = "bench_pending p CROSS JOIN outbox_event e"
 
 
 class Filler:
-    """One connection, one transaction a chunk."""
+    """Fills the tables over one connection, with one transaction per chunk."""
 
-    def __init__(self, connection: Connection, wanted: Bulk) -> None:
+    def __init__(self, connection: Connection, spec: BulkSpec) -> None:
         self._connection = connection
-        self._wanted = wanted
+        self._spec = spec
         self._dialect = "mysql" if connection.dialect.name in ("mysql", "mariadb") else connection.dialect.name
 
     def fill(self) -> None:
-        """Keys, events, receipts or work rows, then statistics."""
+        """Insert the keys, the events and their receipts or ready rows, then analyze the tables."""
         self._prepare()
-        total = self._wanted.after + self._wanted.sent + self._wanted.pending
-        for start in range(self._wanted.after + 1, total + 1, self._wanted.chunk):
-            self._chunk(start, min(start + self._wanted.chunk - 1, total))
+        total = self._spec.after + self._spec.sent + self._spec.pending
+        for start in range(self._spec.after + 1, total + 1, self._spec.chunk):
+            self._insert_chunk(start, min(start + self._spec.chunk - 1, total))
         if self._dialect == "postgresql":
-            self._do(f"SELECT setval(pg_get_serial_sequence('outbox_event', 'id'), {total + 1})")
+            self._execute(f"SELECT setval(pg_get_serial_sequence('outbox_event', 'id'), {total + 1})")
         for table in TABLES:
-            self._do(ANALYZE[self._connection.dialect.name].format(table))
+            self._execute(ANALYZE[self._connection.dialect.name].format(table))
         self._connection.commit()
 
     def _prepare(self) -> None:
         if self._dialect == "mysql":
-            self._do("SET SESSION sql_log_bin = 0")
-        self._do(
+            self._execute("SET SESSION sql_log_bin = 0")
+        self._execute(
             "CREATE TABLE bench_key (n INTEGER PRIMARY KEY, name VARCHAR(255), key_hash BIGINT, partition_no SMALLINT)"
         )
-        names = [f"order-{n:04d}" for n in range(self._wanted.keys)]
+        names = [f"order-{n:04d}" for n in range(self._spec.keys)]
         keys = [
             {"n": n, "name": name, "key_hash": hash_of(name), "partition_no": partition_of(hash_of(name))}
             for n, name in enumerate(names)
         ]
         self._connection.execute(text("INSERT INTO bench_key VALUES (:n, :name, :key_hash, :partition_no)"), keys)
-        self._do("CREATE TABLE bench_pending (first BIGINT)")
-        self._do(f"INSERT INTO bench_pending VALUES ({self._wanted.sent + 1})")
+        self._execute("CREATE TABLE bench_pending (first BIGINT)")
+        self._execute(f"INSERT INTO bench_pending VALUES ({self._spec.sent + 1})")
         if self._dialect == "mysql":
-            self._do("CREATE TABLE bench_number (n INTEGER PRIMARY KEY)")
+            self._execute("CREATE TABLE bench_number (n INTEGER PRIMARY KEY)")
             self._connection.execute(text("INSERT INTO bench_number VALUES (:n)"), [{"n": n} for n in range(1000)])
         self._connection.commit()
-        if self._dialect == "mysql" and self._wanted.alone:
-            self._do("SET SESSION sql_log_bin = 1")
+        if self._dialect == "mysql" and self._spec.log_only:
+            self._execute("SET SESSION sql_log_bin = 1")
 
-    def _chunk(self, first: int, last: int) -> None:
+    def _insert_chunk(self, first: int, last: int) -> None:
         event_id = EVENT_ID[self._dialect].format(n="g.n")
-        payload = PAYLOAD[self._dialect].format(size=max(0, self._wanted.payload_bytes - 11))
+        payload = PAYLOAD[self._dialect].format(size=max(0, self._spec.payload_bytes - 11))
         now = NOW[self._dialect]
-        key_hash = "k.key_hash" if self._wanted.alone else "NULL"
+        key_hash = "k.key_hash" if self._spec.log_only else "NULL"
         numbers = self._numbers(first, last)
-        self._do(
+        self._execute(
             "INSERT INTO outbox_event (id, event_id, event_type, schema_version, aggregate_type, aggregate_id,"
             " event_key, destination, content_type, payload, occurred_at, recorded_at, log_key_hash)"
             f" SELECT g.n, {event_id}, 'order.created', 1, 'order', k.name, k.name,"
-            f" '{self._wanted.destination}', 'application/json', {payload}, {now}, {now}, {key_hash}"
-            f" FROM {numbers} JOIN bench_key k ON k.n = g.n % {self._wanted.keys} ORDER BY g.n"
+            f" '{self._spec.destination}', 'application/json', {payload}, {now}, {now}, {key_hash}"
+            f" FROM {numbers} JOIN bench_key k ON k.n = g.n % {self._spec.keys} ORDER BY g.n"
         )
-        sent_to = min(last, self._wanted.sent)
+        sent_to = min(last, self._spec.sent)
         if first <= sent_to:
-            self._do(
-                "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
+            self._execute(
+                "INSERT INTO outbox_receipt"
+                " (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
                 " SELECT id, 0, recorded_at, 'long ago', 1, 0, id FROM outbox_event"
                 f" WHERE id BETWEEN {first} AND {sent_to}"
             )
-        if last > sent_to and self._wanted.shown and not self._wanted.alone:
-            self._do(
+        if last > sent_to and self._spec.ready and not self._spec.log_only:
+            self._execute(
                 READY.format(source="outbox_event e", where=f"WHERE e.id BETWEEN {max(first, sent_to + 1)} AND {last}")
             )
         self._connection.commit()
@@ -158,12 +165,12 @@ class Filler:
                     f" WHERE a.n <= {(last - first) // 1000} AND {first} + a.n * 1000 + b.n <= {last}) AS g"
                 )
 
-    def _do(self, sql: str) -> None:
+    def _execute(self, sql: str) -> None:
         self._connection.exec_driver_sql(sql.replace("%", "%%") if self._dialect != "sqlite" else sql)
 
 
-def hold(url: str, destination: str, *, event_id: int = 1) -> None:
-    """Make one sent event, of whatever key, a dead head behind which its key's later events wait."""
+def insert_hold(url: str, destination: str, *, event_id: int = 1) -> None:
+    """Turn a published event into a dead letter that blocks the later events of the key ``order-0000``."""
     name = "order-0000"
     key_hash, destination_hash = hash_of(name), hash_of(destination)
     engine = create_engine(url)
@@ -171,21 +178,23 @@ def hold(url: str, destination: str, *, event_id: int = 1) -> None:
         with engine.begin() as connection:
             now = NOW["mysql" if connection.dialect.name == "mariadb" else connection.dialect.name]
             hashes = {"no": partition_of(key_hash), "key": key_hash, "destination_hash": destination_hash}
-            place = hashes | {"id": event_id, "to": destination}
-            connection.execute(text("DELETE FROM outbox_receipt WHERE id = :id"), place)
+            parameters = hashes | {"id": event_id, "to": destination}
+            connection.execute(text("DELETE FROM outbox_receipt WHERE id = :id"), parameters)
             connection.execute(
                 text(
-                    "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, attempts, destination_hash, error, error_at)"
+                    "INSERT INTO outbox_parked"
+                    " (partition_no, key_hash, id, destination_no, state, attempts, destination_hash, error, error_at)"
                     f" VALUES (:no, :key, :id, 0, 'DEAD', 1, :destination_hash, 'for the bench', {now})"
                 ),
-                place,
+                parameters,
             )
             connection.execute(
                 text(
-                    "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
+                    "INSERT INTO outbox_hold"
+                    " (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
                     f" VALUES (:no, :key, :destination_hash, 'dead', :id, {now}, :to, 'for the bench')"
                 ),
-                place,
+                parameters,
             )
     finally:
         engine.dispose()

@@ -1,8 +1,7 @@
-"""What the database itself counted, for one database or one account alone: other work on the server does not show.
+"""Read the server's activity counters for one database or account, so that other work on the server is excluded.
 
-MySQL's performance schema counts statements, and the rows they examined and changed, per account, so a measured process
-logs in under a name of its own. PostgreSQL counts per database. MariaDB without a performance schema, and SQLite, count
-nothing that could be told apart.
+MySQL's performance schema counts statements and rows per account, so the measured process gets a dedicated account.
+PostgreSQL counts per database. SQLite, and MariaDB without a performance schema, have no suitable counters.
 """
 
 from __future__ import annotations
@@ -34,10 +33,10 @@ HOT_TABLE = "outbox_ready"
 
 
 @contextmanager
-def own_account(url: str) -> Iterator[str]:
-    """The same database under an account that nobody else uses, where the server counts per account."""
-    place = make_url(url)
-    if place.get_backend_name() not in ("mysql", "mariadb"):
+def dedicated_account(url: str) -> Iterator[str]:
+    """Yield a URL for the same database with a temporary account on MySQL and MariaDB, or the URL unchanged."""
+    address = make_url(url)
+    if address.get_backend_name() not in ("mysql", "mariadb"):
         yield url
         return
     engine = create_engine(url)
@@ -46,7 +45,7 @@ def own_account(url: str) -> Iterator[str]:
         with engine.begin() as connection:
             connection.exec_driver_sql(f"CREATE USER {name}@'127.0.0.1' IDENTIFIED BY '{name}'")
             connection.exec_driver_sql(f"GRANT ALL ON *.* TO {name}@'127.0.0.1'")
-        yield place.set(username=name, password=name).render_as_string(hide_password=False)
+        yield address.set(username=name, password=name).render_as_string(hide_password=False)
     finally:
         with engine.begin() as connection:
             connection.exec_driver_sql(f"DROP USER IF EXISTS {name}@'127.0.0.1'")
@@ -54,36 +53,36 @@ def own_account(url: str) -> Iterator[str]:
 
 
 class Counters:
-    """Reads the counters of ``url``'s database, or account, by a connection that they do not count."""
+    """Reads the counters of a database or account over a separate connection."""
 
     def __init__(self, url: str, watched: str) -> None:
-        """``watched`` is the URL that the measured process uses."""
+        """Connect to ``url``. ``watched`` is the URL that the measured process uses."""
         self._engine = create_engine(url)
         self._user = make_url(watched).username
         self.kind = self._engine.dialect.name
 
     def read(self) -> Counts:
-        """What was counted so far; empty where nothing is."""
+        """Return the current counters, or an empty mapping if the server has none."""
         if self.kind == "sqlite":
             return {}
         with self._engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
             return _postgres(connection) if self.kind == "postgresql" else _mysql(connection, self._user or "")
 
-    def settled(self) -> Counts:
-        """The same, when PostgreSQL's backends have reported: they do so within a second of idling, or at their end."""
+    def read_when_stable(self) -> Counts:
+        """Return the counters once they stop changing. PostgreSQL backends report within a second of going idle."""
         before = self.read()
         deadline = time.monotonic() + 15
         while self.kind == "postgresql" and time.monotonic() < deadline:
             time.sleep(1.1)
             now = self.read()
-            # Our own looks are transactions, too.
+            # Compare only row counts, because these reads increase the commit count.
             if all(now[name] == before.get(name, 0) for name in now if name.startswith("rows")):
                 return now
             before = now
         return before
 
-    def final(self) -> Counts:
-        """The same, when the measured process has left: PostgreSQL's backends report at their end, a moment later."""
+    def read_after_exit(self) -> Counts:
+        """Return the counters after the measured process has exited and its PostgreSQL backends have reported."""
         deadline = time.monotonic() + 15
         with self._engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
             while self.kind == "postgresql" and connection.scalar(PG_OTHERS) and time.monotonic() < deadline:
@@ -95,51 +94,55 @@ class Counters:
 
 
 def difference(after: Counts, before: Counts) -> dict[str, int]:
-    """What came on top."""
+    """Return the increase of each counter."""
     return {name: count - before.get(name, 0) for name, count in after.items()}
 
 
 def per_event(counts: Counts, events: int) -> dict[str, float]:
-    """``rows_written`` of all tables; ``rows_examined`` of the hot table alone, by what reads it."""
+    """Divide the counters by ``events``. ``rows_examined`` covers only reads of ``outbox_ready``."""
     names = ("commits", "rows_written", "rows_inserted", "rows_updated", "rows_deleted", "rows_examined")
     return {name: round(counts[name] / events, 4) for name in names} if counts else {}
 
 
 def _postgres(connection: Connection) -> Counts:
     tables = {name: tuple(map(int, counts)) for name, *counts in connection.execute(PG_TABLES)}
-    inserted, updated, deleted = (sum(counts[place] for counts in tables.values()) for place in range(3))
-    _, changed, gone, fetched = tables.get(HOT_TABLE, (0, 0, 0, 0))
+    inserted, updated, deleted = (sum(counts[column] for counts in tables.values()) for column in range(3))
+    _, changed, removed, fetched = tables.get(HOT_TABLE, (0, 0, 0, 0))
     commits = int(connection.execute(PG_DATABASE).scalar_one())
     return {
         "commits": commits,
-        "statements": commits,  # those of an idle relay are transactions of their own
+        "statements": commits,  # Each statement of an idle relay is a separate transaction.
         "rows_inserted": inserted,
         "rows_updated": updated,
         "rows_deleted": deleted,
         "rows_written": inserted + updated + deleted,
-        # A row is looked up again by its key to be deleted; by its address, that is not counted.
-        "rows_examined": max(fetched - gone - changed, min(fetched, gone)),
+        # Deleting by key fetches the row again, whereas deleting by ctid is not counted as a fetch.
+        "rows_examined": max(fetched - removed - changed, min(fetched, removed)),
     }
 
 
 def _mysql(connection: Connection, user: str) -> Counts:
     if not connection.exec_driver_sql("SELECT @@performance_schema").scalar_one():
         return {}
-    found = {name: tuple(map(int, counts)) for name, *counts in connection.execute(MYSQL_STATEMENTS, {"user": user})}
+    statements = {
+        name: tuple(map(int, counts)) for name, *counts in connection.execute(MYSQL_STATEMENTS, {"user": user})
+    }
 
-    def total(place: int, *kinds: str) -> int:
-        """Of these kinds of statement; a DELETE that names its table twice is counted as ``delete_multi``."""
-        return sum(counts[place] for name, counts in found.items() if name.removeprefix("statement/sql/") in kinds)
+    def total(column: int, *kinds: str) -> int:
+        """Sum a column over these statement kinds. A DELETE that names its table twice is a ``delete_multi``."""
+        return sum(
+            counts[column] for name, counts in statements.items() if name.removeprefix("statement/sql/") in kinds
+        )
 
     inserted, updated = total(1, "insert", "insert_select", "replace"), total(1, "update", "update_multi")
     deleted = total(1, "delete", "delete_multi")
     return {
         "commits": total(0, "commit"),
-        "statements": sum(counts[0] for name, counts in found.items() if not name.startswith("statement/com/")),
+        "statements": sum(counts[0] for name, counts in statements.items() if not name.startswith("statement/com/")),
         "rows_inserted": inserted,
         "rows_updated": updated,
         "rows_deleted": deleted,
         "rows_written": inserted + updated + deleted,
-        # A query that joins work and events examines one of each.
+        # Subtract the event rows: a join examines one ready row and one event row per event.
         "rows_examined": total(2, "select") - int(connection.execute(MYSQL_EVENTS_READ).scalar_one()),
     }

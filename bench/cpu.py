@@ -1,4 +1,4 @@
-"""Processor time of servers on this machine, found by the ports of their URLs (Linux)."""
+"""Measure the CPU time of local servers, which are identified by the ports in their URLs (Linux only)."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from services.process import family
 LISTENING = "0A"
 
 
-def servers_at(url: str) -> list[int]:
-    """The processes that listen there; none for another machine's, or another user's unless we are root."""
+def server_pids(url: str) -> list[int]:
+    """Return the PIDs that listen on the URL's local ports. Only root can see other users' processes."""
     return [pid for port in re.findall(r"(?:127\.0\.0\.1|localhost):(\d+)", url) if (pid := _listener(int(port)))]
 
 
-def seconds_of(pids: Iterable[int]) -> float:
-    """User and system time of these processes and their children, living or ended."""
+def cpu_seconds(pids: Iterable[int]) -> float:
+    """Return the user and system CPU seconds of these processes and their children, including exited children."""
     ticks = 0
-    for member in (one for pid in pids for one in family(pid)):
-        with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+    for member in (process for pid in pids for process in family(pid)):
+        with suppress(FileNotFoundError, ProcessLookupError):  # The process has just exited.
             ticks += sum(map(int, Path(f"/proc/{member}/stat").read_text().rpartition(")")[2].split()[11:15]))
     return ticks / os.sysconf("SC_CLK_TCK")
 
@@ -33,7 +33,7 @@ def _listener(port: int) -> int | None:
     rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()]
     sockets = {f"socket:[{row[9]}]" for row in rows if row[1].endswith(f":{port:04X}") and row[3] == LISTENING}
     for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # ended, or not ours to look into
+        with suppress(OSError):  # The process has exited, or belongs to another user.
             if any(_target(file) in sockets for file in (process / "fd").iterdir()):
                 return int(process.name)
     return None

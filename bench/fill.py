@@ -1,4 +1,4 @@
-"""N events in the outbox tables, as `add` would have left them, by the quickest way in."""
+"""Bulk-insert events into the outbox tables, in the form that `add` writes."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ def fill(
     ordered: bool = True,
     headers: str | None = None,
 ) -> None:
-    """Write events with row ids 1 to ``events`` for ``destination``, committed, and have the server look at them.
+    """Insert and commit events with row IDs 1 to ``events``, then update the planner's statistics.
 
-    Without fresh statistics PostgreSQL sorts all pending rows for each claim, on both sides.
+    Without current statistics, PostgreSQL sorts all pending rows for each claim, for the product and the raw loop.
     """
     payload = payload_of(payload_bytes)
     for start in range(0, events, ROWS_PER_STATEMENT):
@@ -52,20 +52,20 @@ def fill(
 
 
 def payload_of(size: int) -> bytes:
-    """JSON text of ``size`` bytes that compresses like prose does, the same in every run."""
+    """Return ``size`` bytes of JSON that contain random letters and are the same in every run."""
     letters = random.Random(1).choices("abcdefghijklmnopqrstuvwxyz ", k=max(0, size - 11))
     return b'{"text":"' + "".join(letters).encode() + b'"}'
 
 
 def event_rows(ids: range, destination: str, payload: bytes, keys: int) -> Iterator[Row]:
-    """Rows of ``outbox_event``, their aggregates taking turns."""
-    new = EventIds().new
+    """Yield ``outbox_event`` rows that cycle through ``keys`` aggregates."""
+    new_id = EventIds().new
     now = datetime.now(UTC)
     for number in ids:
         aggregate = f"order-{number % keys:04d}"
         yield {
             "id": number,
-            "event_id": str(new()),
+            "event_id": str(new_id()),
             "event_type": "order.created",
             "schema_version": 1,
             "aggregate_type": "order",
@@ -80,13 +80,13 @@ def event_rows(ids: range, destination: str, payload: bytes, keys: int) -> Itera
 
 
 def ready_row(event: Row, *, ordered: bool) -> Row:
-    """The row of ``outbox_ready`` that belongs to this one of ``outbox_event``."""
+    """Return the ``outbox_ready`` row for an ``outbox_event`` row."""
     key_hash = key_hash_of(event["event_key"], event["event_id"], ordered=ordered)
     return {"partition_no": partition_of(key_hash), "id": event["id"], "destination_no": 0, "key_hash": key_hash}
 
 
 def write(connection: Connection, table: Table, rows: list[Row]) -> None:
-    """Insert with the driver's own bulk way: COPY for psycopg, one statement of many rows for the others."""
+    """Insert the rows with COPY on PostgreSQL, or with a multi-row statement on other databases."""
     if connection.dialect.name != "postgresql":
         connection.execute(insert(table), rows)
         return

@@ -1,4 +1,4 @@
-"""One side of one round of a drain: what its process is told, what it answers, and the stopwatch in between."""
+"""The input, the result and the stopwatch of a single drain run."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 Side = Literal["product", "raw", "unordered"]
-"""``unordered``: the product, on events that have a key and wait for no other of it."""
+"""``unordered`` is the product publishing events that have a key and ``ordered=False``."""
 SIDES: tuple[Side, ...] = ("product", "raw")
 Part = Literal["take", "publish", "settle"]
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """Drain the outbox at ``database`` to ``broker``; both are URLs, the broker's may be ``null:``.
+    """A request to drain the outbox at the URL ``database`` to the URL ``broker``, which may be ``null:``.
 
-    ``one_at_a_time``: the raw loop awaits each message before it sends the next one.
+    With ``one_at_a_time``, the raw loop waits for each confirmation before it sends the next message.
     """
 
     side: Side
@@ -34,9 +34,10 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """From the start of the first read to the end of the last settlement, in seconds; ``cpu`` is this process's own.
+    """Timings in seconds, from the start of the first read to the end of the last settlement.
 
-    Parts that overlap may add up to more than ``wall``. ``work`` is what the database counted meanwhile, per event.
+    ``cpu`` covers only this process. The parts can overlap, so their sum may exceed ``wall``. ``work`` holds the
+    database's counters per event.
     """
 
     events: int
@@ -62,7 +63,7 @@ class _Moment(NamedTuple):
 
 
 class Stopwatch:
-    """Adds up the parts, from any thread. Costs two readings of the clock per part and batch, on both sides alike."""
+    """Accumulates the time spent in each part. It is thread-safe and adds the same small overhead to both sides."""
 
     def __init__(self) -> None:
         self.events = 0
@@ -73,7 +74,7 @@ class Stopwatch:
 
     @contextmanager
     def measure(self, part: Part) -> Iterator[None]:
-        """Add the length of the block to ``part``."""
+        """Add the duration of the block to ``part``."""
         start = time.perf_counter()
         if self._began is None:
             self._began = _Moment(start, time.process_time(), {})
@@ -81,21 +82,21 @@ class Stopwatch:
         end = time.perf_counter()
         with self._lock:
             self._parts[part] += end - start
-            self.added(part, end - start)
+            self.on_measured(part, end - start)
             if part == "settle":
-                # The empty read by which a loop learns that it is done comes after this, and is not counted.
+                # Stop the clock here to exclude the final empty read, which only detects that the outbox is empty.
                 self._ended = _Moment(end, time.process_time(), dict(self._parts))
 
-    def added(self, part: str, seconds: float) -> None:
-        """For those who want to know each."""
+    def on_measured(self, part: str, seconds: float) -> None:
+        """Handle one measured duration. Subclasses override this hook."""
 
     def count(self, events: int) -> None:
-        """So many events were settled."""
+        """Add to the number of settled events."""
         with self._lock:
             self.events += events
 
     def figures(self, profile: str = "") -> Figures:
-        """What was measured so far; nothing settled is an error."""
+        """Return the measurements so far. Raise RuntimeError if nothing was settled."""
         if self._began is None or self._ended is None:
             raise RuntimeError("nothing was drained")
         wall, cpu = self._ended.wall - self._began.wall, self._ended.cpu - self._began.cpu

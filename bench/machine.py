@@ -1,4 +1,4 @@
-"""What a figure was measured on: a figure without its machine, and what else that had to do, says little."""
+"""Describe the machine and its current load, without which a benchmark result cannot be interpreted."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ PACKAGES = ("SQLAlchemy", "PyMySQL", "psycopg", "confluent-kafka", "pika")
 
 
 def facts() -> dict[str, Any]:
-    """Processor, memory, kernel and versions."""
+    """Return the processor, memory, kernel, package versions and load."""
     return {
-        "processor": _first("/proc/cpuinfo", "model name") or platform.processor(),
+        "processor": _read_field("/proc/cpuinfo", "model name") or platform.processor(),
         "cores": os.cpu_count(),
-        "memory_gib": round(int((_first("/proc/meminfo", "MemTotal") or "0 kB").split()[0]) / 2**20, 1),
+        "memory_gib": round(int((_read_field("/proc/meminfo", "MemTotal") or "0 kB").split()[0]) / 2**20, 1),
         "kernel": platform.release(),
         "python": sys.version.split()[0],
-        "packages": {name: found for name in PACKAGES if (found := _version(name))},
+        "packages": {name: value for name in PACKAGES if (value := _version(name))},
         "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         "load_average": load(),
     }
 
 
 def load() -> list[float]:
-    """Processes that ran or waited for a processor, over 1, 5 and 15 minutes."""
-    return [round(one, 2) for one in os.getloadavg()]
+    """Return the 1, 5 and 15 minute load averages."""
+    return [round(value, 2) for value in os.getloadavg()]
 
 
 def busy(seconds: float = 0.5) -> float:
-    """The share of all cores' time that was not idle, measured now; the load average lags behind."""
+    """Measure the CPU utilization of all cores (0 to 1). Unlike the load average, it does not lag."""
     before, all_before = _ticks()
     time.sleep(seconds)
     after, all_after = _ticks()
@@ -41,24 +41,24 @@ def busy(seconds: float = 0.5) -> float:
 
 
 def _ticks() -> tuple[int, int]:
-    """Ticks that were worked, taken by the host (steal) included, and all ticks, since the machine started."""
-    ticks = [int(one) for one in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]]
+    """Return (busy ticks including steal time, total ticks) since boot."""
+    ticks = [int(value) for value in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]]
     idle = ticks[3] + ticks[4]
     return sum(ticks) - idle, sum(ticks)
 
 
 def rss_mib(pid: int | str = "self", *, peak: bool = False) -> float:
-    """Resident memory of a process, in MiB; 0 where it cannot be told."""
-    found = _first(f"/proc/{pid}/status", "VmHWM" if peak else "VmRSS")
-    return round(int(found.split()[0]) / 1024, 1) if found else 0.0
+    """Return a process's resident memory in MiB, or 0 if it is unavailable."""
+    value = _read_field(f"/proc/{pid}/status", "VmHWM" if peak else "VmRSS")
+    return round(int(value.split()[0]) / 1024, 1) if value else 0.0
 
 
 def reset_peak(pid: int) -> None:
-    """Make the peak of a process begin anew (Linux)."""
+    """Reset a process's peak resident memory (Linux only)."""
     Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 
-def _first(path: str, name: str) -> str:
+def _read_field(path: str, name: str) -> str:
     try:
         lines = Path(path).read_text().splitlines()
     except OSError:

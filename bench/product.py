@@ -1,4 +1,4 @@
-"""The product's side: its store, relay and publisher as users run them; for a drain, timed at the ports."""
+"""The Pillarbox side of the benchmarks: the real relay, with wrappers that time its store and publisher."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ RELAY_ID: Final = "bench"
 
 
 def run(job: Job, watch: Stopwatch) -> None:
-    """Drain until nothing is left; RuntimeError if any event was not simply sent."""
+    """Drain the outbox. Raise RuntimeError if a claimed event was not published."""
     settings = RelaySettings(batch=job.batch)
     publisher = watched(open_publisher(job.broker, settings.broker_deadline), measure=partial(watch.measure, "publish"))
     relay = make_relay(job.database, publisher, settings, watch=watch)
-    with reduced_garbage_collection():  # as `pillarbox relay` does
+    with reduced_garbage_collection():  # The same setting as in `pillarbox relay`.
         relay.run(until_empty=True)
     if relay.stats.sent != relay.stats.claimed:
         raise RuntimeError(f"not every event was sent: {relay.stats.as_dict()}")
@@ -46,7 +46,7 @@ def make_relay(
     relay_id: str = RELAY_ID,
     watch: Stopwatch | None = None,
 ) -> Relay:
-    """A relay that is ready to run."""
+    """Build a relay. If ``watch`` is given, it times the store's reads and settlements."""
     store: Any = ModeSwitchingStore(relay_engine(database), relay_id=relay_id, lease=settings.lease)
     return RelayLoop(
         store if watch is None else TimedStore(store, watch),
@@ -58,27 +58,27 @@ def make_relay(
 
 
 def open_publisher(url: str, deadline: float) -> Publisher:
-    """The real one for its URL, or one that confirms at once."""
+    """Return the publisher for the URL, or a `NullPublisher` for ``null:``."""
     return NullPublisher() if url.startswith("null:") else make_publisher(url, deadline=deadline)
 
 
 class NullPublisher:
-    """No broker: what the database's part of the relay costs."""
+    """Confirms every message immediately, so that only the relay's database work is measured."""
 
     capabilities = PublisherCapabilities("null", positions=True, headers=True)
 
     def open(self) -> None:
-        """Nothing to connect to."""
+        """Do nothing: there is no connection."""
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         return [Confirmed(0, offset) for offset in range(len(messages))]
 
     def close(self) -> None:
-        """Nothing to end."""
+        """Do nothing: there is no connection."""
 
 
 class TimedStore:
-    """A store that is measured: what takes work out, and what settles it."""
+    """Wraps a store and times its reads and settlements."""
 
     def __init__(self, store: Any, watch: Stopwatch) -> None:
         self._store = store
@@ -100,40 +100,44 @@ class TimedStore:
 
 T = TypeVar("T", bound=Sequence[Outcome] | None)
 Measure = Callable[[], AbstractContextManager[None]]
-See = Callable[[Sequence[Message], Sequence[Outcome]], None]
+OutcomeCallback = Callable[[Sequence[Message], Sequence[Outcome]], None]
 
 
 class WatchedPublisher:
-    """A Publisher of which each call is measured and each outcome seen."""
+    """Wraps a publisher, times each call, and passes the outcomes to a callback."""
 
-    def __init__(self, publisher: Any, measure: Measure, see: See) -> None:
+    def __init__(self, publisher: Any, measure: Measure, on_outcomes: OutcomeCallback) -> None:
         self._publisher = publisher
         self._measure = measure
-        self._see = see
+        self._on_outcomes = on_outcomes
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._publisher, name)
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        return self._ended(messages, partial(self._publisher.publish, messages, unordered))
+        return self._collect_outcomes(messages, partial(self._publisher.publish, messages, unordered))
 
-    def _ended(self, messages: Sequence[Message], call: Callable[[], T]) -> T:
+    def _collect_outcomes(self, messages: Sequence[Message], call: Callable[[], T]) -> T:
         with self._measure():
             outcomes = call()
         if outcomes is not None:
-            self._see(messages, outcomes)
+            self._on_outcomes(messages, outcomes)
         return outcomes
 
 
 class WatchedPipeline(WatchedPublisher):
-    """One that has the next batch while it waits for the one before: the time in which its thread does nothing else."""
+    """Wraps a pipelined publisher. Only the time during which the calling thread is blocked is measured."""
 
     def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
         with self._measure():
             wait = self._publisher.begin(messages, unordered)
-        return lambda seconds: self._ended(messages, partial(wait, seconds))
+        return lambda seconds: self._collect_outcomes(messages, partial(wait, seconds))
 
 
-def watched(publisher: Publisher, *, measure: Measure = nullcontext, see: See = lambda *_: None) -> Any:
-    """The same publisher, with the same methods."""
-    return (WatchedPipeline if isinstance(publisher, PipelinedPublisher) else WatchedPublisher)(publisher, measure, see)
+def watched(
+    publisher: Publisher, *, measure: Measure = nullcontext, on_outcomes: OutcomeCallback = lambda *_: None
+) -> Any:
+    """Wrap a publisher, preserving its support for pipelining."""
+    return (WatchedPipeline if isinstance(publisher, PipelinedPublisher) else WatchedPublisher)(
+        publisher, measure, on_outcomes
+    )

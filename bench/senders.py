@@ -1,4 +1,4 @@
-"""Whoever empties an outbox, made ready before the backlog is written and started behind it."""
+"""Prepare a relay, the raw loop or Debezium before a backlog is written, so that it can be started afterward."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from bench import cpu
 from bench.fill import event_rows, payload_of, write
-from bench.processes.child import started
+from bench.processes.child import start_child
 from bench.servers import Broker
 from bench.topic_rate import WARM_UP_TYPE
 from pillarbox.cdc.debezium.connect import ConnectClient
@@ -20,18 +20,19 @@ from pillarbox.db.schema import outbox_event
 from tests.kafka_connect import delete_topics_of
 
 WARM_UP_EVENTS: Final = 2
-"""A connector's first event may come from its snapshot; the second one shows that it reads the log."""
+"""A connector's first event may come from its snapshot. The second proves that it is reading the transaction log."""
 
 _BATCHING: Final = {"producer.override.linger.ms": "50", "producer.override.batch.size": "1000000"}
 DEBEZIUM: Final = {
     "tuned": ConnectorOptions(tuned=True, overrides=NO_LOCK),
-    "batching": ConnectorOptions(tuned=True, overrides=NO_LOCK | _BATCHING),  # for backlogs, at the price of latency
+    # Batching drains a backlog faster but increases latency.
+    "batching": ConnectorOptions(tuned=True, overrides=NO_LOCK | _BATCHING),
     "untuned": ConnectorOptions(tuned=False, overrides=NO_LOCK),
 }
 
 
 class Sender(NamedTuple):
-    """``confirmed_rate``: events a second between its first confirmation and its last, where it can tell."""
+    """A prepared sender. ``confirmed_rate``, if available, returns events per second between confirmations."""
 
     pids: list[int]
     start: Callable[[], object]
@@ -39,39 +40,44 @@ class Sender(NamedTuple):
 
 
 @contextmanager
-def own_process(side: str, url: str, broker: Broker) -> Iterator[Sender]:
-    """The relay, which follows the outbox's mode, or the raw loop."""
-    told = broker.told(url) | {"side": side, "batch": 2000 if side == "raw" else None, "poll": 0.002, "backlog": True}
-    with started("relay", told) as child:
-        yield Sender([child.pid], lambda: child.ask("go"), lambda: child.ask("state")["rate"])
+def child_sender(side: str, url: str, broker: Broker) -> Iterator[Sender]:
+    """Prepare a child process with the raw loop or a relay, which uses the outbox's current mode."""
+    config = broker.child_config(url) | {
+        "side": side,
+        "batch": 2000 if side == "raw" else None,
+        "poll": 0.002,
+        "backlog": True,
+    }
+    with start_child("relay", config) as child:
+        yield Sender([child.pid], lambda: child.request("go"), lambda: child.request("state")["rate"])
 
 
 @contextmanager
 def debezium(connect: str, url: str, broker: Broker, *, side: str) -> Iterator[Sender]:
-    """As `pillarbox cdc register` makes it, stopped at the end of the log."""
+    """Register a connector as `pillarbox cdc register` does, and stop it once it has caught up with the log."""
     assert broker.arrived is not None
     engine = relay_engine(url)
-    capture = ConnectorManager(engine, ConnectClient(connect))
+    manager = ConnectorManager(engine, ConnectClient(connect))
     try:
-        capture.register(broker.url, DEBEZIUM[side])
+        manager.register(broker.url, DEBEZIUM[side])
         for row in event_rows(range(1, WARM_UP_EVENTS + 1), broker.destination, payload_of(300), 1):
             before = broker.arrived()
             with engine.begin() as connection:
                 write(connection, outbox_event, [row | {"event_type": WARM_UP_TYPE}])
             wait_for_count(broker.arrived, before + 1)
-        capture.connector.stop()
-        yield Sender(cpu.servers_at(connect), capture.connector.start)
+        manager.connector.stop()
+        yield Sender(cpu.server_pids(connect), manager.connector.start)
     finally:
-        if capture.connector.settings() is not None:
-            capture.connector.delete()
-        delete_topics_of(capture.name, broker.url)
+        if manager.connector.settings() is not None:
+            manager.connector.delete()
+        delete_topics_of(manager.name, broker.url)
         engine.dispose()
 
 
 def wait_for_count(count: Callable[[], int], expected: int, seconds: float = 120.0) -> None:
-    """RuntimeError unless so many come."""
+    """Wait until ``count()`` reaches ``expected``. Raise RuntimeError on timeout."""
     deadline = time.monotonic() + seconds
-    while (found := count()) < expected:
+    while (current := count()) < expected:
         if time.monotonic() > deadline:
-            raise RuntimeError(f"{expected - found} events are missing after {seconds:g} s")
+            raise RuntimeError(f"{expected - current} events are missing after {seconds:g} s")
         time.sleep(0.1)

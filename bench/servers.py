@@ -1,4 +1,4 @@
-"""A database and a broker destination for one round, gone when it ends. The servers are those of the tests."""
+"""Create a temporary database and broker destination for each round, on the servers that the tests use."""
 
 from __future__ import annotations
 
@@ -26,52 +26,52 @@ from tests import servers
 DATABASES = ("sqlite", *servers.DATABASES)
 BROKERS = (*servers.BROKERS, "embedded", "null")
 TOPIC_PARTITIONS = 6
-Settings = dict[str, str | int | float | bool]  # of the Kafka client
-PATIENCE = 20.0  # seconds for a broker to count what it has confirmed
+Settings = dict[str, str | int | float | bool]  # Kafka client settings.
+ARRIVAL_TIMEOUT = 20.0  # Seconds until a broker's message count must include all confirmed messages.
 
 
-class NoServer(RuntimeError):
-    """The server that was asked for is not there."""
+class NoServerError(RuntimeError):
+    """A required server is unavailable."""
 
 
 @dataclass(frozen=True, slots=True)
 class Broker:
-    """Where one round's events go. ``arrived`` counts them; None: nobody can."""
+    """The destination of one round. ``arrived`` counts its messages, and is None for the null broker."""
 
     url: str
     destination: str
     arrived: Callable[[], int] | None
 
-    def told(self, database: str) -> dict[str, Any]:
-        """What a process of the bench must know: where events come from, and where they go."""
+    def child_config(self, database: str) -> dict[str, Any]:
+        """Return the base config of a child process: the database, the broker and the destination."""
         return {"database": database, "broker": self.url, "destination": self.destination}
 
 
-def servers_of(database: str, broker: str) -> dict[str, Any]:
-    """Between which servers something was measured, as a summary begins."""
-    versions = {name: server_of(name).version for name in (database, broker)}
+def describe_servers(database: str, broker: str) -> dict[str, Any]:
+    """Return the names and versions of the servers, for the summary."""
+    versions = {name: find_server(name).version for name in (database, broker)}
     return {"database": database, "broker": broker, "versions": versions}
 
 
-def server_of(name: str) -> servers.Found:
-    """The server's URL and version; NoServer says what is missing."""
+def find_server(name: str) -> servers.Found:
+    """Return the server's URL and version. Raise NoServerError if it is unavailable."""
     if name in ("sqlite", "embedded", "null"):
         return servers.Found(name)
-    found = servers.look_for(name, servers.read_settings())
-    if found.problem:
-        raise NoServer(found.problem)
-    return found
+    server = servers.look_for(name, servers.read_settings())
+    if server.problem:
+        raise NoServerError(server.problem)
+    return server
 
 
 @contextmanager
 def fresh_database(name: str) -> Iterator[str]:
-    """The URL of an empty database."""
+    """Yield the URL of a new, empty database."""
     if name != "sqlite":
         try:
-            with servers.fresh_database(server_of(name).url) as url:
+            with servers.fresh_database(find_server(name).url) as url:
                 yield url
         finally:
-            servers.wait_for_removals()  # the next measurement is not to be disturbed by it
+            servers.wait_for_removals()  # Keep the cleanup from disturbing the next measurement.
         return
     with TemporaryDirectory(prefix="pillarbox-bench-") as folder:
         yield f"sqlite:///{Path(folder) / 'outbox.db'}"
@@ -79,12 +79,12 @@ def fresh_database(name: str) -> Iterator[str]:
 
 @contextmanager
 def fresh_broker(name: str, partitions: int = TOPIC_PARTITIONS, replicas: int = 3) -> Iterator[Broker]:
-    """A topic, or an exchange with a quorum queue, or a file, or nothing."""
+    """Yield a new Kafka topic, RabbitMQ exchange with a quorum queue, embedded log, or null broker."""
     match name:
         case "kafka":
-            yield from _kafka(server_of(name).url, partitions, replicas)
+            yield from _kafka(find_server(name).url, partitions, replicas)
         case "rabbitmq":
-            yield from _rabbitmq(server_of(name).url)
+            yield from _rabbitmq(find_server(name).url)
         case "embedded":
             yield from _embedded()
         case _:
@@ -99,32 +99,32 @@ def _kafka(url: str, partitions: int, replicas: int) -> Iterator[Broker]:
     try:
         _warm_up(bootstrap, topic, partitions)
         with closing(kafka_reader(url)) as reader:
-            before = sum(ends(reader, topic))
-            yield Broker(url, topic, lambda: sum(ends(reader, topic)) - before)
+            before = sum(end_offsets(reader, topic))
+            yield Broker(url, topic, lambda: sum(end_offsets(reader, topic)) - before)
     finally:
         admin.delete_topics([topic], operation_timeout=20)[topic].result(30)
 
 
 def _warm_up(bootstrap: Settings, topic: str, partitions: int) -> None:
-    """The first messages of a new topic take a second or more, which would be most of a short round."""
+    """Send warm-up messages. The first writes to a new topic take a second or more, which would skew a short round."""
     producer = Producer({**bootstrap, "acks": "all", "enable.idempotence": True})
     for _ in range(5):
         for number in range(partitions * 20):
             producer.produce(topic, b"warm-up", partition=number % partitions)
         if producer.flush(30):
-            raise NoServer(f"Kafka took no messages for {topic} in 30 s")
+            raise NoServerError(f"Kafka did not accept messages for {topic} within 30 s")
 
 
 def kafka_reader(url: str) -> Consumer:
-    """A client that commits nothing, and does not pause when it has fetched much."""
+    """Return a consumer that commits no offsets and barely pauses when its fetch queue is full."""
     settings: Settings = {"group.id": "bench", "enable.auto.commit": False, "fetch.queue.backoff.ms": 10}
     return Consumer({"bootstrap.servers": servers.bootstrap_of(url), "log_level": 0, **settings})
 
 
-def ends(consumer: Consumer, topic: str) -> list[int]:
-    """Where each partition ends now."""
-    places = [TopicPartition(topic, number) for number in range(_partitions(consumer, topic))]
-    return [consumer.get_watermark_offsets(place, timeout=10)[1] for place in places]
+def end_offsets(consumer: Consumer, topic: str) -> list[int]:
+    """Return the end offset of each partition."""
+    partitions = [TopicPartition(topic, number) for number in range(_partitions(consumer, topic))]
+    return [consumer.get_watermark_offsets(partition, timeout=10)[1] for partition in partitions]
 
 
 def _partitions(consumer: Consumer, topic: str) -> int:
@@ -133,40 +133,40 @@ def _partitions(consumer: Consumer, topic: str) -> int:
 
 def _rabbitmq(url: str) -> Iterator[Broker]:
     management = servers.read_settings().get(f"{servers.PREFIX}RABBITMQ_MANAGEMENT")
-    with servers.fresh_virtual_host(url, management) as own:
+    with servers.fresh_virtual_host(url, management) as vhost_url:
         name = servers.unique("bench")
-        parameters = pika.URLParameters(own)
-        parameters.heartbeat = 0  # nobody reads from this connection while a drain runs
+        parameters = pika.URLParameters(vhost_url)
+        parameters.heartbeat = 0  # This connection is not polled during a drain.
         connection = pika.BlockingConnection(parameters)
         try:
             channel = connection.channel()
             channel.exchange_declare(name, "topic", durable=True)
             channel.queue_declare(name, durable=True, arguments={"x-queue-type": "quorum"})
             channel.queue_bind(name, name, "#")
-            yield Broker(own, name, lambda: _waiting(channel, name))
+            yield Broker(vhost_url, name, lambda: _queue_length(channel, name))
             channel.queue_delete(name)
             channel.exchange_delete(name)
         finally:
             connection.close()
 
 
-def _waiting(channel: BlockingChannel, queue: str) -> int:
+def _queue_length(channel: BlockingChannel, queue: str) -> int:
     return int(channel.queue_declare(queue, passive=True).method.message_count)
 
 
 def _embedded() -> Iterator[Broker]:
     with TemporaryDirectory(prefix="pillarbox-bench-") as folder:
         path = Path(folder) / "events.log"
-        yield Broker(f"embedded://{path}", "bench", lambda: _in_log(path))
+        yield Broker(f"embedded://{path}", "bench", lambda: _count_records(path))
 
 
-def _in_log(path: Path) -> int:
+def _count_records(path: Path) -> int:
     with EmbeddedLog(path) as log:
         return sum(log.topics().values())
 
 
-def installed(url: str, source: str = "polling") -> None:
-    """Tables as `pillarbox init --source …` makes them."""
+def install_tables(url: str, source: str = "polling") -> None:
+    """Create the outbox tables, as `pillarbox init --source ...` does."""
     engine = create_engine(url)
     try:
         install(engine, ["outbox"])
@@ -176,16 +176,16 @@ def installed(url: str, source: str = "polling") -> None:
         use_log(relay_engine(url))
 
 
-def tell(line: str) -> None:
-    """Progress goes to standard error: standard output is the result."""
+def log_progress(line: str) -> None:
+    """Print progress to standard error, because standard output is reserved for the result."""
     print(line, file=sys.stderr, flush=True)
 
 
 def wait_for_arrival(broker: Broker, expected: int) -> None:
-    """RuntimeError unless exactly ``expected`` messages are there; a queue's own count may lag a little."""
+    """Wait for exactly ``expected`` messages, or raise RuntimeError. A queue's message count can lag briefly."""
     if broker.arrived is None:
         return
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + ARRIVAL_TIMEOUT
     while (count := broker.arrived()) != expected:
         if count > expected or time.monotonic() > deadline:
             raise RuntimeError(f"{count} messages arrived, not {expected}")

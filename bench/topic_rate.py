@@ -1,4 +1,4 @@
-"""How fast records came into a topic, by the brokers' own clocks."""
+"""Measure the rate at which records were appended to a Kafka topic, from the brokers' timestamps."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from typing import Any, NamedTuple
 
 from confluent_kafka import TopicPartition
 
-from bench.servers import Broker, ends, kafka_reader
+from bench.servers import Broker, end_offsets, kafka_reader
 
-PATIENCE = 30.0  # seconds without a record while some are missing
-AT_ONCE = 5_000
+READ_TIMEOUT = 30.0  # Seconds to wait for a missing record.
+READ_BATCH = 5_000
 WARM_UP_TYPE = "warm-up"
-"""Event type of what is not counted."""
+"""Events of this type are excluded from the measurement."""
 
 
-class Passage(NamedTuple):
-    """``seconds`` from the first record's arrival to the last one's."""
+class TopicStats(NamedTuple):
+    """The number of records and of distinct events, and the seconds between the first and the last append."""
 
     records: int
     events: int
@@ -28,37 +28,38 @@ class Passage(NamedTuple):
         return self.records / self.seconds
 
 
-def passage(broker: Broker, beginning: list[int]) -> Passage:
-    """Read a topic with ``message.timestamp.type=LogAppendTime`` from these offsets, one a partition, to its end.
+def read_topic_stats(broker: Broker, beginning: list[int]) -> TopicStats:
+    """Read a topic with ``message.timestamp.type=LogAppendTime`` from the given offsets to its end.
 
-    RuntimeError when a record has another kind of time, or none comes any more.
+    Raises:
+        RuntimeError: A record has a different timestamp type, or reading times out.
     """
     consumer, topic = kafka_reader(broker.url), broker.destination
     try:
-        expected = sum(ends(consumer, topic)) - sum(beginning)
+        expected = sum(end_offsets(consumer, topic)) - sum(beginning)
         consumer.assign([TopicPartition(topic, number, offset) for number, offset in enumerate(beginning)])
         times: list[int] = []
         ids: set[Any] = set()
         seen = 0
         while seen < expected:
-            found = consumer.consume(min(AT_ONCE, expected - seen), PATIENCE)
-            if not found:
-                raise RuntimeError(f"{seen} of {expected} records came out of {topic}")
-            for record in found:
-                kind, at = record.timestamp()
+            records = consumer.consume(min(READ_BATCH, expected - seen), READ_TIMEOUT)
+            if not records:
+                raise RuntimeError(f"only {seen} of {expected} records could be read from {topic}")
+            for record in records:
+                kind, timestamp = record.timestamp()
                 if record.error() or kind != 2:  # TIMESTAMP_LOG_APPEND_TIME
-                    raise RuntimeError(f"{topic}: {record.error()}, time of kind {kind}")
+                    raise RuntimeError(f"{topic}: {record.error()}, timestamp type {kind}")
                 seen += 1
                 headers = dict(record.headers() or ())
-                if headers["eventType"] != WARM_UP_TYPE.encode():  # such a one may come late
-                    times.append(at)
+                if headers["eventType"] != WARM_UP_TYPE.encode():  # Warm-up events can arrive late.
+                    times.append(timestamp)
                     ids.add(headers["id"])
-        return Passage(len(times), len(ids), (max(times) - min(times)) / 1000)
+        return TopicStats(len(times), len(ids), (max(times) - min(times)) / 1000)
     finally:
         consumer.close()
 
 
-def ends_now(broker: Broker) -> list[int]:
-    """Where each partition ends now."""
+def current_end_offsets(broker: Broker) -> list[int]:
+    """Return the current end offset of each partition."""
     with closing(kafka_reader(broker.url)) as consumer:
-        return ends(consumer, broker.destination)
+        return end_offsets(consumer, broker.destination)

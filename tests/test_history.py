@@ -19,7 +19,7 @@ def test_a_relay_examines_no_row_of_what_was_sent_before(server: str, request: p
     request.getfixturevalue(f"{server}_url")
     options = Namespace(database=server, pending=PENDING, measured=PENDING, batch=BATCH, payload=20)
 
-    found = history.one_case(options, SENT)
+    found = history.measure_with_history(options, SENT)
 
     work = found["database_work_per_event"]
     assert work["rows_examined"] <= MOST

@@ -1,1 +1,1 @@
-"""Each command of ``python -m bench`` in a file of its own."""
+"""The commands of ``python -m bench``, one per module."""

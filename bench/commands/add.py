@@ -1,8 +1,8 @@
-"""What ``outbox.add`` adds to a business transaction, against two hand-written inserts in the same transaction.
+"""Compare the cost of ``outbox.add`` with that of two hand-written inserts in a business transaction.
 
-Three kinds of transaction take turns on one connection: the business row alone, with two inserts by the bare driver,
-and with ``outbox.add``. Each commits, so that the disk is in the figures as it is in life. The inserts, and the call of
-``add``, are also timed by themselves.
+Three kinds of transaction alternate on one connection: only the business row, the row plus two inserts through the
+driver, and the row plus ``outbox.add``. Every transaction commits, so the results include the disk write. The inserts
+and the ``add`` call are also timed separately.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine, create_engine, make_url, text
 
 from bench import machine
-from bench.servers import DATABASES, fresh_database, server_of
+from bench.servers import DATABASES, find_server, fresh_database
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.event import Event
@@ -43,23 +43,22 @@ Write = Callable[[Connection, int], object]
 
 
 def add_parser(commands: Any) -> None:
-    """``python -m bench add``."""
-    parser: argparse.ArgumentParser = commands.add_parser("add", help="outbox.add against two raw inserts")
+    parser: argparse.ArgumentParser = commands.add_parser("add", help="compare outbox.add with two raw inserts")
     parser.add_argument("--database", choices=DATABASES, default="sqlite")
-    parser.add_argument("--transactions", type=int, default=2_000, help="of each kind")
+    parser.add_argument("--transactions", type=int, default=2_000, help="transactions of each kind")
     parser.add_argument("--payload", type=int, default=300, metavar="BYTES")
-    parser.set_defaults(run=run, table=as_table)
+    parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
-    """Measure, and say on what."""
+    """Run the benchmark and add the server version and machine details to the summary."""
     task = AddTask(options.database, options.transactions, options.payload)
-    return compare(task) | {"version": server_of(task.database).version, "machine": machine.facts()}
+    return compare(task) | {"version": find_server(task.database).version, "machine": machine.facts()}
 
 
 @dataclass(frozen=True, slots=True)
 class AddTask:
-    """``transactions`` of each kind, with payloads of about ``payload_bytes``."""
+    """Benchmark parameters: ``transactions`` of each kind, with payloads of about ``payload_bytes``."""
 
     database: str
     transactions: int
@@ -67,27 +66,27 @@ class AddTask:
 
 
 def compare(task: AddTask) -> dict[str, Any]:
-    """Median and 99th percentile of each kind of transaction in microseconds, and how much longer `add` is than raw."""
+    """Measure each kind of transaction on a new database and return the summary."""
     with fresh_database(task.database) as url:
         sqlite = make_url(url).get_backend_name() == "sqlite"
         engine = sqlite_engine(url) if sqlite else create_engine(url)
         try:
             install(engine, ["outbox"])
-            return summarise(task, measure(engine, task))
+            return summarize(task, measure(engine, task))
         finally:
             engine.dispose()
 
 
 def measure(engine: Engine, task: AddTask) -> dict[str, list[float]]:
-    """Seconds of each transaction by kind, and of the writing alone (``raw call``, ``add call``).
+    """Return the durations in seconds of each kind of transaction, and of the writes in them (``... call``).
 
-    The first tenth of each is warm-up and left out.
+    The first tenth of each series is dropped as warm-up.
     """
     payload = {"text": "x" * max(0, task.payload_bytes - 11)}
     writes: dict[str, Write] = {
         "business": lambda *_: None,
-        "raw": by_hand(engine, payload),
-        "add": by_add(engine, payload),
+        "raw": write_raw(engine, payload),
+        "add": write_with_add(engine, payload),
     }
     seconds: dict[str, list[float]] = {kind: [] for kind in (*KINDS, *CALLS.values())}
     with engine.connect() as connection:
@@ -103,11 +102,11 @@ def measure(engine: Engine, task: AddTask) -> dict[str, list[float]]:
                 if kind in CALLS:
                     seconds[CALLS[kind]].append(time.perf_counter() - called)
             seconds[kind].append(time.perf_counter() - start)
-    return {kind: found[len(found) // 10 :] for kind, found in seconds.items()}
+    return {kind: durations[len(durations) // 10 :] for kind, durations in seconds.items()}
 
 
-def by_add(engine: Engine, payload: dict[str, str]) -> Write:
-    """As a user writes it."""
+def write_with_add(engine: Engine, payload: dict[str, str]) -> Write:
+    """Return a function that writes an event with ``outbox.add``."""
     outbox = Outbox(bind=engine)
 
     def write(connection: Connection, number: int) -> None:
@@ -116,13 +115,13 @@ def by_add(engine: Engine, payload: dict[str, str]) -> Write:
     return write
 
 
-def by_hand(engine: Engine, payload: dict[str, str]) -> Write:
-    """As one would write it without a library, for one driver: no checks, no limits, no guards."""
+def write_raw(engine: Engine, payload: dict[str, str]) -> Write:
+    """Return a function that writes an event directly through the driver, without any validation."""
     dialect = engine.dialect.name
-    mark = "?" if dialect == "sqlite" else "%s"
+    placeholder = "?" if dialect == "sqlite" else "%s"
     now = NOW.get(dialect, "UTC_TIMESTAMP(6)")
-    event = EVENT.replace("?", mark).format(now=now) + (" RETURNING id" if dialect == "postgresql" else "")
-    ready = READY.replace("?", mark)
+    event = EVENT.replace("?", placeholder).format(now=now) + (" RETURNING id" if dialect == "postgresql" else "")
+    ready = READY.replace("?", placeholder)
 
     def write(connection: Connection, number: int) -> None:
         moment: object = datetime.now(UTC)
@@ -139,27 +138,27 @@ def by_hand(engine: Engine, payload: dict[str, str]) -> Write:
     return write
 
 
-def summarise(task: AddTask, seconds: dict[str, list[float]]) -> dict[str, Any]:
-    """``added_microseconds`` is what the whole product costs a transaction more than hand-written inserts do.
+def summarize(task: AddTask, seconds: dict[str, list[float]]) -> dict[str, Any]:
+    """Summarize the durations, in microseconds.
 
-    ``ratio``: how many times as long a transaction takes as with these; ``call_ratio``: the call as these alone.
+    ``added_microseconds`` is the extra time per transaction compared with the hand-written inserts. ``ratio`` compares
+    whole transactions, and ``call_ratio`` compares only the ``add`` call with the inserts.
     """
-    middle = {kind: median(found) * 1e6 for kind, found in seconds.items()}
+    medians = {kind: median(durations) * 1e6 for kind, durations in seconds.items()}
     return {
         "bench": "add",
         "database": task.database,
         "transactions": task.transactions,
         "payload_bytes": task.payload_bytes,
-        "p50_microseconds": {kind: round(value) for kind, value in middle.items()},
-        "p99_microseconds": {kind: round(quantiles(found, n=100)[98] * 1e6) for kind, found in seconds.items()},
-        "added_microseconds": round(middle["add"] - middle["raw"], 1),
-        "ratio": round(middle["add"] / middle["raw"], 3),
-        "call_ratio": round(middle["add call"] / middle["raw call"], 3) if "add call" in middle else None,
+        "p50_microseconds": {kind: round(value) for kind, value in medians.items()},
+        "p99_microseconds": {kind: round(quantiles(durations, n=100)[98] * 1e6) for kind, durations in seconds.items()},
+        "added_microseconds": round(medians["add"] - medians["raw"], 1),
+        "ratio": round(medians["add"] / medians["raw"], 3),
+        "call_ratio": round(medians["add call"] / medians["raw call"], 3) if "add call" in medians else None,
     }
 
 
-def as_table(summary: dict[str, Any]) -> str:
-    """For people."""
+def format_table(summary: dict[str, Any]) -> str:
     lines = [f"one event in a transaction on {summary['database']}, {summary['transactions']:,} of each kind"]
     for kind in summary["p50_microseconds"]:
         p50, p99 = summary["p50_microseconds"][kind], summary["p99_microseconds"][kind]

@@ -1,94 +1,110 @@
-"""What an outbox and its alternatives cost the caller: the lab's programs without a fault, by turns, in one thread."""
+"""Compare the latency that an outbox and its alternatives add to a request.
+
+The lab's strategies run in turn on one thread, without injected faults.
+"""
 
 from __future__ import annotations
-
-import argparse
-import statistics
-import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
-from functools import partial
-from typing import Any
-from uuid import uuid4
-
-from confluent_kafka import TopicPartition
-from sqlalchemy import Engine, insert
-from sqlalchemy.orm import Session
-
 from bench import machine
-from bench.servers import NoServer, server_of, servers_of
-from pillarbox import Inbox, Outbox
+from bench.servers import NoServerError
+from bench.servers import describe_servers
+from bench.servers import find_server
+from collections.abc import Callable
+from collections.abc import Iterator
+from confluent_kafka import TopicPartition
+from contextlib import ExitStack
+from contextlib import closing
+from functools import partial
+from pillarbox import Inbox
+from pillarbox import Outbox
 from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.destination import Topic
-from pillarbox_lab.alarms import Alarm, lab_alarm, plain_engine
+from pillarbox_lab.alarms import Alarm
+from pillarbox_lab.alarms import lab_alarm
+from pillarbox_lab.alarms import plain_engine
 from pillarbox_lab.clients import open_sender
 from pillarbox_lab.clients.kafka import processor
-from pillarbox_lab.sandboxes import DatabaseSandbox, broker_sandbox, database_sandbox
+from pillarbox_lab.sandboxes import DatabaseSandbox
+from pillarbox_lab.sandboxes import broker_sandbox
+from pillarbox_lab.sandboxes import database_sandbox
 from pillarbox_lab.strategies import STRATEGY_BY_ID
 from pillarbox_lab.strategies.strategy import Shop
-from tests.servers import PREFIX, read_settings
+from sqlalchemy import Engine
+from sqlalchemy import insert
+from sqlalchemy.orm import Session
+from tests.servers import PREFIX
+from tests.servers import read_settings
+from typing import Any
+from uuid import uuid4
+import argparse
+import statistics
+import time
 
 Programs = Iterator[tuple[str, Callable[[Alarm], object]]]
 WARM_UP = 30
 
 
 def add_parser(commands: Any) -> None:
-    """``python -m bench alternatives``."""
-    parser = commands.add_parser("alternatives", help="outbox, half message, Kafka transaction, two-phase commit")
+    parser = commands.add_parser("alternatives", help="compare outbox, half message, Kafka transaction and XA")
     parser.add_argument("--database", choices=("mysql", "mariadb"), default="mysql")
     parser.add_argument("--requests", type=int, default=300)
-    parser.set_defaults(run=run, table=as_table)
+    parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
-    """Milliseconds of each program. No relay runs: what it costs is not the caller's time (see ``drain``)."""
+    """Time each strategy in milliseconds. No relay runs, because the caller does not wait for it (see ``drain``)."""
     if (rocketmq := read_settings().get(f"{PREFIX}ROCKETMQ")) is None:
-        raise NoServer("RocketMQ is not up: python -m services up rocketmq")
-    kafka = server_of("kafka").url
+        raise NoServerError("RocketMQ is not running. Start it with: python -m services up rocketmq")
+    kafka = find_server("kafka").url
     with ExitStack() as stack:
-        database = stack.enter_context(database_sandbox(server_of(options.database).url, "bench"))
+        database = stack.enter_context(database_sandbox(find_server(options.database).url, "bench"))
         shop = _engine(stack, database.shop_url)
-        programs = dict(_in_the_database(stack, shop, database))
-        programs.update(_from_the_log(stack, server_of(options.database).url))
-        programs.update(_in_the_broker(stack, shop, kafka, rocketmq))
-        programs.update(_forwarding(stack, _engine(stack, database.consumers_url), kafka))
+        programs = dict(_database_strategies(stack, shop, database))
+        programs.update(_cdc_strategies(stack, find_server(options.database).url))
+        programs.update(_broker_strategies(stack, shop, kafka, rocketmq))
+        programs.update(_forwarding_strategies(stack, _engine(stack, database.consumers_url), kafka))
         times: dict[str, list[float]] = {name: [] for name in programs}
         for _ in range(WARM_UP + options.requests):
             for name, program in programs.items():
                 alarm, began = _alarm(), time.perf_counter()
                 program(alarm)
                 times[name].append((time.perf_counter() - began) * 1000)
-    cuts = {name: statistics.quantiles(each[WARM_UP:], n=100) for name, each in times.items()}
+    cuts = {name: statistics.quantiles(durations[WARM_UP:], n=100) for name, durations in times.items()}
     return {
         "bench": "alternatives",
-        **servers_of(options.database, "kafka"),
+        **describe_servers(options.database, "kafka"),
         "requests": options.requests,
-        "milliseconds": {name: {"p50": round(at[49], 2), "p99": round(at[98], 2)} for name, at in cuts.items()},
+        "milliseconds": {
+            name: {"p50": round(percentiles[49], 2), "p99": round(percentiles[98], 2)}
+            for name, percentiles in cuts.items()
+        },
         "machine": machine.facts(),
     }
 
 
-def _in_the_database(stack: ExitStack, shop: Engine, database: DatabaseSandbox) -> Programs:
+def _database_strategies(stack: ExitStack, shop: Engine, database: DatabaseSandbox) -> Programs:
     other = _engine(stack, database.downstream().shop_url)
-    elsewhere = Outbox(bind=other)
+    other_outbox = Outbox(bind=other)
 
-    def row_alone(alarm: Alarm) -> None:
+    def row_only(alarm: Alarm) -> None:
         with Session(shop) as session, session.begin():
             session.execute(insert(lab_alarm).values(alarm.row))
 
     def two_phases(alarm: Alarm) -> None:
-        """XA over two databases, the second standing in for a queue; no coordinator's log, which would add a write."""
+        """Commit to two databases with XA. The second stands in for a queue.
+
+        There is no coordinator log, which would add another write.
+        """
         with Session(other, binds={lab_alarm: shop}, twophase=True) as session, session.begin():
             session.execute(insert(lab_alarm).values(alarm.row))
-            elsewhere.add(session, alarm.event, to="alarms")
+            other_outbox.add(session, alarm.event, to="alarms")
 
-    yield "the row alone", row_alone
+    yield "the row alone", row_only
     yield "outbox", partial(STRATEGY_BY_ID["S5"].program, Shop(shop, Topic("alarms"), outbox=Outbox(bind=shop)))
     yield "two-phase commit", two_phases
 
 
-def _from_the_log(stack: ExitStack, server: str) -> Programs:
+def _cdc_strategies(stack: ExitStack, server: str) -> Programs:
     url = stack.enter_context(database_sandbox(server, "bench")).shop_url
     use_log(relay_engine(url))
     shop = _engine(stack, url)
@@ -98,7 +114,7 @@ def _from_the_log(stack: ExitStack, server: str) -> Programs:
     )
 
 
-def _in_the_broker(stack: ExitStack, engine: Engine, kafka: str, rocketmq: str) -> Programs:
+def _broker_strategies(stack: ExitStack, engine: Engine, kafka: str, rocketmq: str) -> Programs:
     def shop_on(url: str) -> Shop:
         to = stack.enter_context(broker_sandbox(url, "bench")).destination
         return Shop(engine, to, stack.enter_context(closing(open_sender(url, to, to.name))))
@@ -109,19 +125,19 @@ def _in_the_broker(stack: ExitStack, engine: Engine, kafka: str, rocketmq: str) 
     yield "a check-back's query", lambda alarm: STRATEGY_BY_ID["S7"].check_back(shop, alarm.event_id, 0.0)
 
 
-def _forwarding(stack: ExitStack, engine: Engine, kafka: str) -> Programs:
-    """A consumer's transaction for so many events that it has fetched, with one output for each."""
+def _forwarding_strategies(stack: ExitStack, engine: Engine, kafka: str) -> Programs:
+    """Yield consumer transactions that produce one output event for each fetched event."""
     source, output = (stack.enter_context(broker_sandbox(kafka, "bench")).destination.name for _ in range(2))
     consumer, producer = stack.enter_context(processor(kafka, source, source, {}))
-    until = time.monotonic() + 30
+    deadline = time.monotonic() + 30
     while not consumer.assignment():
         consumer.poll(0.1)
-        if time.monotonic() > until:
-            raise NoServer("Kafka assigned no partitions in 30 s")
+        if time.monotonic() > deadline:
+            raise NoServerError("Kafka assigned no partitions in 30 s")
     inbox, outbox = Inbox("bench"), Outbox(bind=engine)
 
     def by_kafka(count: int, alarm: Alarm) -> None:
-        consumer.poll(0)  # or it leaves the group
+        consumer.poll(0)  # Without polling, the consumer would be removed from its group.
         producer.begin_transaction()
         for _ in range(count):
             producer.produce(output, b'{"device":"sensor","celsius":90}', alarm.device, headers={"id": str(uuid4())})
@@ -131,8 +147,8 @@ def _forwarding(stack: ExitStack, engine: Engine, kafka: str) -> Programs:
     def by_database(count: int, _: Alarm) -> None:
         alarms = [_alarm() for _ in range(count)]
         with Session(engine) as session, session.begin():
-            inbox.once_each(session, [one.event_id for one in alarms])
-            outbox.add_all(session, [one.event for one in alarms], to=output)
+            inbox.once_each(session, [alarm.event_id for alarm in alarms])
+            outbox.add_all(session, [alarm.event for alarm in alarms], to=output)
 
     for count in (1, 100):
         yield f"forward {count}, Kafka transaction", partial(by_kafka, count)
@@ -149,7 +165,9 @@ def _engine(stack: ExitStack, url: str) -> Engine:
     return engine
 
 
-def as_table(summary: dict[str, Any]) -> str:
-    """For people."""
-    rows = (f"{name:32} {at['p50']:>8.2f} {at['p99']:>8.2f}" for name, at in summary["milliseconds"].items())
+def format_table(summary: dict[str, Any]) -> str:
+    rows = (
+        f"{name:32} {percentiles['p50']:>8.2f} {percentiles['p99']:>8.2f}"
+        for name, percentiles in summary["milliseconds"].items()
+    )
     return "\n".join([f"{'ms on ' + summary['database']:32} {'p50':>8} {'p99':>8}", *rows])

@@ -1,8 +1,8 @@
-"""A consumer against a raw loop that does the same by the bare driver: decode, mark, one row of effect each, commit.
+"""Compare a consumer with a raw loop that decodes, writes an inbox record and one business row, and commits.
 
-Both get the same messages from memory, so that the figures are those of the consumer and its database. One by one
-(a transaction per event) and in batches; the sides take turns, and the median round counts. Beside the rate stands the
-processor time of the consuming process per event, which a busy machine changes less.
+Both read the same messages from memory, so the results cover only the consumer and its database. Events are consumed
+one per transaction and in batches. The two sides alternate, and the median round is reported. CPU time per event is
+reported too, because other load on the machine affects it less than the rate.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session
 
 from bench import machine
 from bench.raw import consumer as raw_consumer
-from bench.servers import DATABASES, fresh_database, server_of
+from bench.servers import DATABASES, find_server, fresh_database
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer import Consumer, ConsumerSettings, Received
 from pillarbox.db.consumer_engine import consumer_engine
@@ -38,7 +38,7 @@ EFFECT = Table(
 
 @dataclass(frozen=True, slots=True)
 class ConsumeTask:
-    """``single`` and ``batched`` events a round; ``batch`` of them share a transaction in the second kind."""
+    """Benchmark parameters: events per round for each mode, and ``batch`` events per transaction when batching."""
 
     database: str
     single: int = 2_000
@@ -48,36 +48,35 @@ class ConsumeTask:
 
 
 def add_parser(commands: Any) -> None:
-    """``python -m bench consume``."""
-    parser: argparse.ArgumentParser = commands.add_parser("consume", help="a consumer against a raw loop, no broker")
-    parser.add_argument("--database", choices=[one for one in DATABASES if one != "sqlite"], default="postgres")
-    parser.add_argument("--single", type=int, default=2_000, help="events one by one, each round")
-    parser.add_argument("--batched", type=int, default=20_000, help="events in batches, each round")
-    parser.add_argument("--batch", type=int, default=500, help="events of one transaction")
+    parser: argparse.ArgumentParser = commands.add_parser("consume", help="compare a consumer with a raw loop")
+    parser.add_argument("--database", choices=[name for name in DATABASES if name != "sqlite"], default="postgres")
+    parser.add_argument("--single", type=int, default=2_000, help="events per round that are consumed one by one")
+    parser.add_argument("--batched", type=int, default=20_000, help="events per round that are consumed in batches")
+    parser.add_argument("--batch", type=int, default=500, help="events per transaction")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.set_defaults(run=run, table=as_table)
+    parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
-    """Measure, and say on what."""
+    """Run the benchmark and add the server version and machine details to the summary."""
     task = ConsumeTask(options.database, options.single, options.batched, options.batch, options.rounds)
-    return compare(task) | {"version": server_of(task.database).version, "machine": machine.facts()}
+    return compare(task) | {"version": find_server(task.database).version, "machine": machine.facts()}
 
 
 def compare(task: ConsumeTask) -> dict[str, Any]:
-    """Events a second and microseconds of processor per event, of both sides and kinds."""
-    found: dict[tuple[str, str], list[Round]] = {}
+    """Return the rate and the CPU time per event for both sides in both modes."""
+    results: dict[tuple[str, str], list[Round]] = {}
     with fresh_database(task.database) as url:
         engine = create_engine(url)
         install(engine, ["inbox"])
         EFFECT.create(engine)
         for _ in range(task.rounds):
             for kind, number, batch in ((SINGLE, task.single, 1), (BATCH, task.batched, task.batch)):
-                for side, consume in (("raw", by_hand), ("product", by_product)):
+                for side, consume in (("raw", consume_raw), ("product", consume_with_product)):
                     messages = make_messages(number)
-                    found.setdefault((kind, side), []).append(timed(engine, url, messages, batch, consume))
+                    results.setdefault((kind, side), []).append(timed(engine, url, messages, batch, consume))
         engine.dispose()
-    return summarise(task, found)
+    return summarize(task, results)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,23 +90,22 @@ class Round:
 def timed(
     engine: Engine, url: str, messages: Sequence[IncomingMessage], batch: int, consume: Callable[[str, Any, int], None]
 ) -> Round:
-    """Consume the messages; RuntimeError unless each has its row."""
-    before, cpu, start = rows(engine), time.process_time(), time.perf_counter()
+    """Time the consumption of the messages. Raise RuntimeError unless each one produced a row."""
+    before, cpu, start = count_rows(engine), time.process_time(), time.perf_counter()
     consume(url, messages, batch)
     seconds, cpu = time.perf_counter() - start, time.process_time() - cpu
-    if rows(engine) - before != len(messages):
-        raise RuntimeError(f"{rows(engine) - before} effects of {len(messages)} events")
+    if count_rows(engine) - before != len(messages):
+        raise RuntimeError(f"{len(messages)} events produced {count_rows(engine) - before} rows")
     return Round(len(messages) / seconds, cpu / len(messages) * 1e6)
 
 
-def rows(engine: Engine) -> int:
-    """How many effects there are."""
+def count_rows(engine: Engine) -> int:
     with engine.connect() as connection:
         return int(connection.scalar(select(func.count()).select_from(EFFECT)) or 0)
 
 
 def make_messages(number: int) -> list[IncomingMessage]:
-    """New events of 100 keys, as a source delivers them."""
+    """Create messages with new event IDs, spread over 100 keys."""
     moment = "2026-01-02T03:04:05.678901Z"
     return [
         IncomingMessage(
@@ -122,15 +120,15 @@ def make_messages(number: int) -> list[IncomingMessage]:
     ]
 
 
-def by_hand(url: str, messages: Sequence[IncomingMessage], batch: int) -> None:
-    """The raw loop."""
+def consume_raw(url: str, messages: Sequence[IncomingMessage], batch: int) -> None:
+    """Consume the messages with the raw loop."""
     raw_consumer.consume(url, messages, batch)
 
 
-def by_product(url: str, messages: Sequence[IncomingMessage], batch: int) -> None:
-    """As a user writes it."""
+def consume_with_product(url: str, messages: Sequence[IncomingMessage], batch: int) -> None:
+    """Consume the messages with a Pillarbox consumer."""
     engine = consumer_engine(url)
-    feed = Feed(messages)
+    feed = InMemoryBroker(messages)
     consumer = Consumer(
         "bench",
         database=engine,
@@ -142,79 +140,79 @@ def by_product(url: str, messages: Sequence[IncomingMessage], batch: int) -> Non
     if batch == 1:
 
         @consumer.on("order.created")
-        def one(event: Received[dict[str, Any]], session: Session) -> None:
+        def handle_event(event: Received[dict[str, Any]], session: Session) -> None:
             session.execute(insert(EFFECT), {"event_id": event.id, "total": event.payload["total"]})
 
     else:
 
         @consumer.on_batch("order.created")
-        def many(events: list[Received[dict[str, Any]]], session: Session) -> None:
+        def handle_batch(events: list[Received[dict[str, Any]]], session: Session) -> None:
             session.execute(insert(EFFECT), [{"event_id": e.id, "total": e.payload["total"]} for e in events])
 
     consumer.run()
     engine.dispose()
 
 
-class Feed:
-    """A broker that has everything in memory, and its source."""
+class InMemoryBroker:
+    """An in-memory broker that also acts as its own message source."""
 
     def __init__(self, messages: Sequence[IncomingMessage]) -> None:
         self._messages = messages
         self._next = 0
-        self._left = len(messages)
+        self._unacknowledged = len(messages)
         self.when_done: Callable[[], None] = lambda: None
 
-    def source(self, _consumer: str, _sources: Sequence[str]) -> Feed:
+    def source(self, _consumer: str, _sources: Sequence[str]) -> InMemoryBroker:
         return self
 
     def open(self) -> None:
-        """Nothing to connect to."""
+        """Do nothing: there is no connection."""
 
     def poll(self, _timeout: float, limit: int) -> list[IncomingMessage]:
-        found = list(self._messages[self._next : self._next + limit])
-        self._next += len(found)
-        return found
+        messages = list(self._messages[self._next : self._next + limit])
+        self._next += len(messages)
+        return messages
 
     def owns(self, _incoming: IncomingMessage) -> bool:
         return True
 
     def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
-        self._left -= len(done)
-        if not self._left:
+        self._unacknowledged -= len(done)
+        if not self._unacknowledged:
             self.when_done()
 
     def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
-        raise RuntimeError(f"{incoming.headers} was set aside: {reason} after {attempts}")
+        raise RuntimeError(f"{incoming.headers} was dead-lettered after {attempts} attempts: {reason}")
 
     def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        raise RuntimeError(f"{incoming.headers} was put back for {seconds} s: {reason} after {attempts}")
+        raise RuntimeError(f"{incoming.headers} needs a retry in {seconds} s after {attempts} attempts: {reason}")
 
     def close(self) -> None:
-        """Nothing to end."""
+        """Do nothing: there is no connection."""
 
 
-def summarise(task: ConsumeTask, found: dict[tuple[str, str], list[Round]]) -> dict[str, Any]:
-    """``ratio``: rate of the product to that of the raw loop."""
-    rates = {pair: median(one.per_second for one in rounds) for pair, rounds in found.items()}
+def summarize(task: ConsumeTask, results: dict[tuple[str, str], list[Round]]) -> dict[str, Any]:
+    """Summarize the rounds. ``ratio`` is the product's rate divided by the raw loop's."""
+    rates = {pair: median(result.per_second for result in rounds) for pair, rounds in results.items()}
     summary: dict[str, Any] = {"bench": "consume", "database": task.database, "batch": task.batch}
     for kind, name in ((SINGLE, "single"), (BATCH, "batched")):
         summary[name] = {
             "events_per_second": {side: round(rates[kind, side]) for side in ("raw", "product")},
             "cpu_microseconds_per_event": {
-                side: round(median(one.cpu_microseconds for one in found[kind, side]), 1) for side in ("raw", "product")
+                side: round(median(result.cpu_microseconds for result in results[kind, side]), 1)
+                for side in ("raw", "product")
             },
             "ratio": round(rates[kind, "product"] / rates[kind, "raw"], 3),
         }
     return summary
 
 
-def as_table(summary: dict[str, Any]) -> str:
-    """For people."""
-    lines = [f"consuming on {summary['database']}, {summary['batch']} events in a batch, one row of effect each"]
+def format_table(summary: dict[str, Any]) -> str:
+    lines = [f"consuming on {summary['database']}, {summary['batch']} events per batch, one row written per event"]
     for name, title in (("single", SINGLE), ("batched", BATCH)):
-        one = summary[name]
+        result = summary[name]
         for side in ("raw", "product"):
-            rate, cpu = one["events_per_second"][side], one["cpu_microseconds_per_event"][side]
-            lines.append(f"{title:11} {side:8} {rate:>8,} events/s  {cpu:>8,} us processor per event")
-        lines.append(f"{title:11} ratio {one['ratio']:.2f}")
+            rate, cpu = result["events_per_second"][side], result["cpu_microseconds_per_event"][side]
+            lines.append(f"{title:11} {side:8} {rate:>8,} events/s  {cpu:>8,} us CPU per event")
+        lines.append(f"{title:11} ratio {result['ratio']:.2f}")
     return "\n".join(lines)

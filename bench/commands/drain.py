@@ -1,6 +1,6 @@
-"""``python -m bench drain`` and ``hotkey``: how fast a backlog goes, and what it costs the database.
+"""The ``drain`` and ``hotkey`` commands: measure how fast a backlog is published, and the load on the database.
 
-Product and raw loop take turns, each on tables and a destination of its own, freshly filled.
+The product and the raw loop alternate. Each run gets newly filled tables and a new destination.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from typing import Any
 from sqlalchemy import create_engine, func, select
 
 from bench import machine
-from bench.counters import Counters, difference, own_account, per_event
+from bench.counters import Counters, dedicated_account, difference, per_event
 from bench.fill import AGGREGATES, fill
 from bench.job import SIDES, Figures, Job, Side
 from bench.processes.drain import measure
 from bench.servers import (
     BROKERS,
     DATABASES,
+    describe_servers,
     fresh_broker,
     fresh_database,
-    installed,
-    servers_of,
-    tell,
+    install_tables,
+    log_progress,
     wait_for_arrival,
 )
 from pillarbox.db.schema import outbox_parked, outbox_ready, outbox_receipt
@@ -39,7 +39,7 @@ Rounds = dict[Side, list[Figures]]
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """What is compared, and how often."""
+    """Benchmark parameters."""
 
     database: str
     broker: str
@@ -49,40 +49,40 @@ class Task:
     payload_bytes: int = 300
     sides: tuple[Side, ...] = SIDES
     keys: int = AGGREGATES
-    one_at_a_time: bool = False  # the raw loop has one message in flight
-    unordered_events: int = 0  # of the side that keeps no order, which may be far faster
+    one_at_a_time: bool = False  # The raw loop keeps only one message in flight.
+    unordered_events: int = 0  # Backlog size for the unordered side, which can be much faster.
 
 
 def add_parser(commands: Any) -> None:
-    """Also ``hotkey``, which is a drain of one key."""
-    parser: argparse.ArgumentParser = commands.add_parser("drain", help="the relay against a raw loop, on a backlog")
+    """Register ``drain``, and ``hotkey``, which drains a backlog that has a single key."""
+    parser: argparse.ArgumentParser = commands.add_parser("drain", help="compare relay and raw loop on a backlog")
     _add_options(parser, SIDES)
-    parser.add_argument("--keys", type=int, default=AGGREGATES, help="ordering keys that take turns")
-    parser.add_argument("--one-at-a-time", action="store_true", help="the raw loop awaits each message by itself")
+    parser.add_argument("--keys", type=int, default=AGGREGATES, help="number of distinct ordering keys")
+    parser.add_argument("--one-at-a-time", action="store_true", help="make the raw loop wait for each confirmation")
     parser.set_defaults(unordered_events=0)
     hot = commands.add_parser(
-        "hotkey", help="a backlog of one single key, in order and with ordered=False; on RabbitMQ one message in flight"
+        "hotkey", help="drain a single key, in order (one message in flight on RabbitMQ) and with ordered=False"
     )
     _add_options(hot, (*SIDES, "unordered"))
-    hot.add_argument("--unordered-events", type=int, metavar="N", help="of the side without order (default: --events)")
+    hot.add_argument("--unordered-events", type=int, metavar="N", help="unordered backlog size (default: --events)")
     hot.set_defaults(keys=1, one_at_a_time=None)
 
 
 def _add_options(parser: argparse.ArgumentParser, sides: tuple[Side, ...]) -> None:
     parser.add_argument("--database", choices=DATABASES, default="sqlite")
     parser.add_argument("--broker", choices=BROKERS, default="null")
-    parser.add_argument("--side", choices=sides, help="this one alone")
+    parser.add_argument("--side", choices=sides, help="run only this side")
     parser.add_argument("--events", type=int, default=20_000)
     parser.add_argument("--batch", type=int, default=2000, help="events per batch, on all sides")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--payload", type=int, default=300, metavar="BYTES")
-    parser.add_argument("--profile", action="store_true", help="one more run of the product under cProfile")
-    parser.set_defaults(run=run, table=as_table, sides=sides)
+    parser.add_argument("--profile", action="store_true", help="also run the product once under cProfile")
+    parser.set_defaults(run=run, table=format_table, sides=sides)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
-    """All sides in turns."""
-    alone = options.broker == "rabbitmq" if options.one_at_a_time is None else options.one_at_a_time
+    """Measure all sides and return the summary."""
+    one_at_a_time = options.broker == "rabbitmq" if options.one_at_a_time is None else options.one_at_a_time
     task = Task(
         options.database,
         options.broker,
@@ -92,45 +92,45 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         payload_bytes=options.payload,
         sides=(options.side,) if options.side else options.sides,
         keys=options.keys,
-        one_at_a_time=alone,
+        one_at_a_time=one_at_a_time,
         unordered_events=options.events if options.unordered_events is None else options.unordered_events,
     )
-    servers = servers_of(task.database, task.broker)
-    summary = summarise(task, compare(task, tell), servers["versions"])
+    servers = describe_servers(task.database, task.broker)
+    summary = summarize(task, compare(task, log_progress), servers["versions"])
     if options.profile:
         summary["profile"] = run_once(task, "product", profile=True).profile
     return summary
 
 
-def compare(task: Task, tell: Callable[[str], None]) -> Rounds:
-    """The figures of each side, one per round. An unmeasured small round comes first: brokers and caches are cold."""
+def compare(task: Task, report: Callable[[str], None]) -> Rounds:
+    """Return each side's measurements, one per round, after a small round that warms up brokers and caches."""
     for side in task.sides:
-        tell(f"warm-up, {side}")
-        few = min(WARM_UP_EVENTS, task.events)
-        run_once(replace(task, events=few, unordered_events=few), side)
+        report(f"warm-up, {side}")
+        warm_up_events = min(WARM_UP_EVENTS, task.events)
+        run_once(replace(task, events=warm_up_events, unordered_events=warm_up_events), side)
     rounds: Rounds = {side: [] for side in task.sides}
-    for number, side in turns(task.rounds, task.sides):
+    for number, side in alternate_sides(task.rounds, task.sides):
         figures = run_once(task, side)
         rounds[side].append(figures)
-        tell(f"round {number}, {side}: {figures.rate:,.0f} events/s")
+        report(f"round {number}, {side}: {figures.rate:,.0f} events/s")
     return rounds
 
 
-def turns(rounds: int, sides: tuple[Side, ...] = SIDES) -> Iterator[tuple[int, Side]]:
-    """Who runs when. Whoever was last begins the next round, so that nobody always follows the same."""
+def alternate_sides(rounds: int, sides: tuple[Side, ...] = SIDES) -> Iterator[tuple[int, Side]]:
+    """Yield (round number, side). The order is reversed every round so that no side always runs second."""
     for number in range(1, rounds + 1):
         for side in sides if number % 2 else sides[::-1]:
             yield number, side
 
 
 def run_once(task: Task, side: Side, *, profile: bool = False) -> Figures:
-    """Fill, drain, verify. RuntimeError if anything but N receipts and N messages came out."""
+    """Fill the outbox and drain it. Raise RuntimeError unless every event has exactly one receipt and one message."""
     events = task.unordered_events if side == "unordered" else task.events
     with fresh_database(task.database) as url, fresh_broker(task.broker) as broker:
-        installed(url)
+        install_tables(url)
         _fill(url, task, broker.destination, events, ordered=side != "unordered")
-        with counted(url) as (own, work):
-            job = Job(side, own, broker.url, broker.destination, task.batch, profile, task.one_at_a_time)
+        with count_database_work(url) as (account_url, work):
+            job = Job(side, account_url, broker.url, broker.destination, task.batch, profile, task.one_at_a_time)
             figures = measure(job)
         figures = replace(figures, work=per_event(work, events))
         verify(url, events)
@@ -141,14 +141,14 @@ def run_once(task: Task, side: Side, *, profile: bool = False) -> Figures:
 
 
 @contextmanager
-def counted(url: str) -> Iterator[tuple[str, dict[str, int]]]:
-    """The URL to use, and a dict that holds, afterwards, what the database counted in between."""
+def count_database_work(url: str) -> Iterator[tuple[str, dict[str, int]]]:
+    """Yield the URL to use, and a dict that receives the change in the database's counters when the block ends."""
     work: dict[str, int] = {}
-    with own_account(url) as own:
-        counters = Counters(url, own)
+    with dedicated_account(url) as account_url:
+        counters = Counters(url, account_url)
         before = counters.read()
-        yield own, work
-        work.update(difference(counters.final(), before))
+        yield account_url, work
+        work.update(difference(counters.read_after_exit(), before))
         counters.close()
 
 
@@ -162,7 +162,7 @@ def _fill(url: str, task: Task, destination: str, events: int, *, ordered: bool)
 
 
 def verify(url: str, events: int) -> None:
-    """One receipt per event, and no work left."""
+    """Raise RuntimeError unless every event has a receipt and no ready or parked rows remain."""
     engine = create_engine(url)
     try:
         with engine.connect() as connection:
@@ -173,15 +173,16 @@ def verify(url: str, events: int) -> None:
     finally:
         engine.dispose()
     if counts != [events, 0, 0]:
-        raise RuntimeError(f"{events} events gave {counts[0]} receipts; {counts[1]} are ready and {counts[2]} parked")
+        raise RuntimeError(f"{events} events have {counts[0]} receipts; {counts[1]} are ready and {counts[2]} parked")
 
 
-def summarise(task: Task, rounds: Rounds, versions: dict[str, str]) -> dict[str, Any]:
-    """``ratio`` is the product's median rate over the raw loop's; 1.0 means that the product costs nothing.
+def summarize(task: Task, rounds: Rounds, versions: dict[str, str]) -> dict[str, Any]:
+    """Summarize the rounds.
 
-    ``unordered_ratio``: the rate of events that need no order over that of the same key in order.
+    ``ratio`` is the product's median rate divided by the raw loop's, so 1.0 means no overhead. ``unordered_ratio`` is
+    the rate of unordered events divided by the rate of ordered events with the same key.
     """
-    sides: dict[str, Any] = {side: summarise_side(found) for side, found in rounds.items()}
+    sides: dict[str, Any] = {side: summarize_side(results) for side, results in rounds.items()}
     return {
         "bench": "drain",
         "database": task.database,
@@ -200,39 +201,38 @@ def summarise(task: Task, rounds: Rounds, versions: dict[str, str]) -> dict[str,
     }
 
 
-def _ratio(sides: dict[str, Any], over: str, under: str) -> float | None:
-    if over not in sides or under not in sides:
+def _ratio(sides: dict[str, Any], numerator: str, denominator: str) -> float | None:
+    if numerator not in sides or denominator not in sides:
         return None
-    rates = [int(sides[side]["events_per_second"]) for side in (over, under)]
+    rates = [int(sides[side]["events_per_second"]) for side in (numerator, denominator)]
     return round(rates[0] / rates[1], 3)
 
 
-def summarise_side(figures: Sequence[Figures]) -> dict[str, Any]:
-    """The median rate, every round's rate, and the medians of what one event costs, in microseconds."""
+def summarize_side(figures: Sequence[Figures]) -> dict[str, Any]:
+    """Return the median rate, the rate of each round, and the median costs per event in microseconds."""
 
-    def middle(part: str) -> float:
-        costs: list[float] = [getattr(one, part) / one.events * 1e6 for one in figures]
+    def median_cost(part: str) -> float:
+        costs: list[float] = [getattr(result, part) / result.events * 1e6 for result in figures]
         return round(median(costs), 1)
 
     return {
-        "events_per_second": round(median(one.rate for one in figures)),
-        "rates": [round(one.rate) for one in figures],
-        "microseconds_per_event": {part: middle(part) for part in PARTS},
-        "cpu_microseconds_per_event": middle("cpu"),
-        "peak_rss_mib": max(one.rss_mib for one in figures),
+        "events_per_second": round(median(result.rate for result in figures)),
+        "rates": [round(result.rate) for result in figures],
+        "microseconds_per_event": {part: median_cost(part) for part in PARTS},
+        "cpu_microseconds_per_event": median_cost("cpu"),
+        "peak_rss_mib": max(result.rss_mib for result in figures),
         "database_work_per_event": figures[-1].work,
     }
 
 
-def as_table(summary: dict[str, Any]) -> str:
-    """For people."""
+def format_table(summary: dict[str, Any]) -> str:
     head = f"{summary['database']} -> {summary['broker']}, {summary['events']:,} events, batch {summary['batch']}"
     lines = [head, f"{'':9} {'events/s':>9}  {'  '.join(f'{part:>7}' for part in PARTS)}  {'cpu':>7}  us per event"]
     for side in ("product", "raw", "unordered"):
         if side in summary:
-            found = summary[side]
-            costs = (*found["microseconds_per_event"].values(), found["cpu_microseconds_per_event"])
-            lines.append(f"{side:9} {found['events_per_second']:>9,}  {'  '.join(f'{cost:>7.1f}' for cost in costs)}")
+            results = summary[side]
+            costs = (*results["microseconds_per_event"].values(), results["cpu_microseconds_per_event"])
+            lines.append(f"{side:9} {results['events_per_second']:>9,}  {'  '.join(f'{cost:>7.1f}' for cost in costs)}")
     if summary["unordered_ratio"]:
         lines.append(f"unordered : in order {summary['unordered_ratio']:.2f}")
     lines.append(f"ratio {summary['ratio']:.2f}" if summary["ratio"] else "one side only")

@@ -1,10 +1,12 @@
-"""What the inbox takes: one mark per event, and batches, against a transaction without marks and against a peer.
+"""Measure the cost of the inbox, per event and in batches, and compare it with another library.
 
-Every event is applied by one insert into a table of the handler's. ``bare``: that insert alone, a transaction each.
-``single``: ``Inbox.once`` before it. ``batch``: ``once_each`` and one insert of many rows, a transaction for each
-batch. ``peer``: faststream-outbox, which has no inbox and applies an event as often as it is delivered. It runs on
-PostgreSQL alone, by the interpreter that ``--peer`` names (``pip install faststream-outbox[asyncpg]`` there). The first
-three take turns.
+Each event is applied by inserting one row. The first three sides alternate:
+
+- ``bare``: only that insert, one transaction per event.
+- ``single``: ``Inbox.once``, then the insert.
+- ``batch``: ``Inbox.once_each`` and a multi-row insert, one transaction per batch.
+- ``peer``: faststream-outbox, which has no inbox and applies an event on every delivery. It runs only on PostgreSQL,
+  in the interpreter given by ``--peer`` (run ``pip install faststream-outbox[asyncpg]`` there).
 """
 
 from __future__ import annotations
@@ -22,33 +24,32 @@ from typing import Any
 from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, Table, insert, make_url, text
 
 from bench import machine
-from bench.servers import DATABASES, fresh_database, server_of
+from bench.servers import DATABASES, find_server, fresh_database
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.inbox import Inbox
 
 EFFECTS = Table("bench_effect", MetaData(), Column("id", BigInteger, primary_key=True, autoincrement=False))
-PEER = Path(__file__).with_name("peer_faststream_outbox.py")
-PEER_PATIENCE = 900.0
+PEER = Path(__file__).parents[1] / "processes" / "peer_faststream_outbox.py"
+PEER_TIMEOUT = 900.0
 
 Apply = Callable[[Engine, range], None]
 
 
 def add_parser(commands: Any) -> None:
-    """``python -m bench inbox``."""
-    parser: argparse.ArgumentParser = commands.add_parser("inbox", help="marks one by one, in batches, and a peer")
+    parser: argparse.ArgumentParser = commands.add_parser("inbox", help="measure the cost of inbox records")
     parser.add_argument("--database", choices=DATABASES, default="postgres")
-    parser.add_argument("--events", type=int, default=2_000, help="of each side that takes them one by one, per round")
+    parser.add_argument("--events", type=int, default=2_000, help="events per round for each unbatched side")
     parser.add_argument("--batch", type=int, default=500)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--peer", metavar="PYTHON", help="an interpreter with faststream-outbox[asyncpg]")
     parser.add_argument("--peer-workers", type=int, default=1)
-    parser.set_defaults(run=run, table=as_table)
+    parser.set_defaults(run=run, table=format_table)
 
 
 @dataclass(frozen=True, slots=True)
 class InboxTask:
-    """``batch`` events share a transaction on the batch side, which gets ten times as many."""
+    """Benchmark parameters. The batch side gets ten times as many events, ``batch`` per transaction."""
 
     database: str
     events: int
@@ -59,15 +60,15 @@ class InboxTask:
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
-    """Measure, and say on what."""
+    """Run the benchmark and add the server version and machine details to the summary."""
     task = InboxTask(
         options.database, options.events, options.batch, options.rounds, options.peer, options.peer_workers
     )
-    return measure(task) | {"version": server_of(task.database).version, "machine": machine.facts()}
+    return measure(task) | {"version": find_server(task.database).version, "machine": machine.facts()}
 
 
 def measure(task: InboxTask) -> dict[str, Any]:
-    """Events a second and CPU microseconds of this process per event, the median of the rounds, by side."""
+    """Return each side's median rate and median CPU time per event."""
     rounds: dict[str, list[tuple[float, float]]] = {}
     with fresh_database(task.database) as url:
         engine = relay_engine(url)
@@ -85,11 +86,11 @@ def measure(task: InboxTask) -> dict[str, Any]:
     if task.peer is not None:
         for _ in range(task.rounds):
             rounds.setdefault("peer", []).append(peer(task))
-    return summarise(task, rounds)
+    return summarize(task, rounds)
 
 
 def timed(engine: Engine, apply: Apply, numbers: range, step: int) -> tuple[float, float]:
-    """Events a second and CPU seconds an event."""
+    """Return (events per second, CPU seconds per event)."""
     began, cpu = time.perf_counter(), time.process_time()
     for start in range(0, len(numbers), step):
         apply(engine, numbers[start : start + step])
@@ -109,9 +110,9 @@ def _single(engine: Engine, numbers: range) -> None:
 
 def _batch(engine: Engine, numbers: range) -> None:
     with engine.begin() as connection:
-        new = INBOX.once_each(connection, [_event_id(one) for one in numbers])
+        new = INBOX.once_each(connection, [_event_id(number) for number in numbers])
         assert len(new) == len(numbers)
-        connection.execute(insert(EFFECTS), [{"id": one} for one in numbers])
+        connection.execute(insert(EFFECTS), [{"id": number} for number in numbers])
 
 
 def _effect(connection: Connection, numbers: range) -> None:
@@ -127,22 +128,22 @@ SIDES: dict[str, Apply] = {"bare": _bare, "single": _single, "batch": _batch}
 
 
 def peer(task: InboxTask) -> tuple[float, float]:
-    """The same of the peer, in its own process and on a database of its own."""
+    """Measure the peer library in a separate process and database. Return the same values as `timed`."""
     if task.peer is None or task.database != "postgres":
-        raise ValueError("the peer runs on PostgreSQL, by the interpreter that --peer names")
+        raise ValueError("the peer requires --database postgres and an interpreter given by --peer")
     with fresh_database("postgres") as url:
         address = make_url(url).set(drivername="postgresql+asyncpg").render_as_string(hide_password=False)
         command = [task.peer, str(PEER), address, str(task.events), str(task.peer_workers)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=PEER_PATIENCE, check=True)
-    found = json.loads(done.stdout.splitlines()[-1])
-    assert found["events"] == task.events
-    return found["events"] / found["seconds"], found["cpu"] / found["events"]
+        process = subprocess.run(command, capture_output=True, text=True, timeout=PEER_TIMEOUT, check=True)
+    result = json.loads(process.stdout.splitlines()[-1])
+    assert result["events"] == task.events
+    return result["events"] / result["seconds"], result["cpu"] / result["events"]
 
 
-def summarise(task: InboxTask, rounds: dict[str, list[tuple[float, float]]]) -> dict[str, Any]:
-    """``single_to_peer``: how many times as many events a second one by one as the peer; by CPU, likewise. Pure."""
-    rates = {side: round(median(rate for rate, _ in found)) for side, found in rounds.items()}
-    cpu = {side: round(median(cost for _, cost in found) * 1e6, 1) for side, found in rounds.items()}
+def summarize(task: InboxTask, rounds: dict[str, list[tuple[float, float]]]) -> dict[str, Any]:
+    """Summarize the rounds. ``single_to_peer`` is the rate of the ``single`` side divided by the peer's."""
+    rates = {side: round(median(rate for rate, _ in results)) for side, results in rounds.items()}
+    cpu = {side: round(median(cost for _, cost in results) * 1e6, 1) for side, results in rounds.items()}
     has_peer = "peer" in rates
     return {
         "bench": "inbox",
@@ -157,12 +158,11 @@ def summarise(task: InboxTask, rounds: dict[str, list[tuple[float, float]]]) -> 
     }
 
 
-def as_table(summary: dict[str, Any]) -> str:
-    """For people."""
+def format_table(summary: dict[str, Any]) -> str:
     lines = [f"{summary['database']}, {summary['events']:,} events, batches of {summary['batch']}"]
     for side, rate in summary["events_per_second"].items():
         lines.append(
-            f"{side:>8} {rate:>10,}/s {summary['cpu_microseconds_per_event'][side]:>10,.1f} us of CPU an event"
+            f"{side:>8} {rate:>10,}/s {summary['cpu_microseconds_per_event'][side]:>10,.1f} us of CPU per event"
         )
     if summary["single_to_peer"] is not None:
         lines.append(

@@ -1,4 +1,4 @@
-"""How much memory a relay needs, with a large backlog or with large events. Resident set of its process, in MiB."""
+"""Measure a relay's resident memory in MiB with a large backlog or large events."""
 
 from __future__ import annotations
 
@@ -7,40 +7,49 @@ import time
 from typing import Any
 
 from bench import machine
-from bench.bulk import Bulk, bulk
-from bench.processes.child import started
-from bench.servers import BROKERS, DATABASES, fresh_broker, fresh_database, installed, servers_of, tell
+from bench.bulk import BulkSpec, bulk
+from bench.processes.child import start_child
+from bench.servers import (
+    BROKERS,
+    DATABASES,
+    describe_servers,
+    fresh_broker,
+    fresh_database,
+    install_tables,
+    log_progress,
+)
 
 
 def add_parser(commands: Any) -> None:
-    """``python -m bench memory``."""
-    parser: argparse.ArgumentParser = commands.add_parser("memory", help="a relay's resident memory on a backlog")
+    parser: argparse.ArgumentParser = commands.add_parser("memory", help="measure a relay's memory on a backlog")
     parser.add_argument("--database", choices=DATABASES, default="postgres")
     parser.add_argument("--broker", choices=BROKERS, default="null")
     parser.add_argument("--pending", type=int, default=100_000)
     parser.add_argument("--payload", type=int, default=300, metavar="BYTES")
-    parser.add_argument("--seconds", type=float, default=30, help="at most so long; less if all was sent before")
-    parser.add_argument("--source", choices=("polling", "log"), default="polling", help="log: all in one transaction")
-    parser.set_defaults(run=run, table=as_table)
+    parser.add_argument("--seconds", type=float, default=30, help="maximum duration")
+    parser.add_argument(
+        "--source", choices=("polling", "log"), default="polling", help="log writes the backlog in one transaction"
+    )
+    parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
-    """Memory at the start, and its peak while the relay works."""
+    """Return the relay's initial and peak memory."""
     with fresh_database(options.database) as url, fresh_broker(options.broker) as broker:
-        installed(url, options.source)
-        how = {"alone": True, "chunk": options.pending} if options.source == "log" else {}
-        bulk(url, Bulk(0, options.pending, broker.destination, options.payload, **how))
-        tell(f"{options.pending:,} events of {options.payload:,} bytes are pending")
-        told = broker.told(url) | {"batch": 2000}
-        with started("relay", told) as relay:
-            first = relay.ask("state")
+        install_tables(url, options.source)
+        cdc_options = {"log_only": True, "chunk": options.pending} if options.source == "log" else {}
+        bulk(url, BulkSpec(0, options.pending, broker.destination, options.payload, **cdc_options))
+        log_progress(f"{options.pending:,} events of {options.payload:,} bytes are pending")
+        config = broker.child_config(url) | {"batch": 2000}
+        with start_child("relay", config) as relay:
+            first = relay.request("state")
             deadline = time.monotonic() + options.seconds
-            while (state := relay.ask("state"))["confirmed"] < options.pending and time.monotonic() < deadline:
+            while (state := relay.request("state"))["confirmed"] < options.pending and time.monotonic() < deadline:
                 time.sleep(0.25)
             last = relay.end()
     return {
         "bench": "memory",
-        **servers_of(options.database, options.broker),
+        **describe_servers(options.database, options.broker),
         "source": options.source,
         "pending": options.pending,
         "payload_bytes": options.payload,
@@ -50,8 +59,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     }
 
 
-def as_table(summary: dict[str, Any]) -> str:
-    """For people."""
+def format_table(summary: dict[str, Any]) -> str:
     counts = f"{summary['pending']:,} pending of {summary['payload_bytes']:,} bytes, {summary['sent']:,} sent"
     return f"{summary['database']} -> {summary['broker']}, {counts}\n" + "\n".join(
         f"{name:12} {size:>7.1f} MiB" for name, size in summary["rss_mib"].items()

@@ -1,7 +1,7 @@
-"""A broker that goes away with events waiting: nothing dies, nothing is charged, and the full rate is back soon.
+"""Measure how fast a relay recovers from a broker outage, and count dead letters and used attempts.
 
-RabbitMQ behind a proxy that refuses connections for a while. Full rate is the rate of the same backlog without outage,
-in the same run; it is back in the first second in which 80 % of it were confirmed.
+A proxy in front of RabbitMQ refuses connections for a while. The full rate is measured first, on the same backlog
+without an outage. The relay has recovered in the first second in which it reaches 80% of that rate.
 """
 
 from __future__ import annotations
@@ -13,122 +13,128 @@ from typing import Any
 from sqlalchemy import create_engine, make_url, text
 
 from bench import machine
-from bench.bulk import Bulk, bulk, show
-from bench.commands.relays import until_confirmed, until_empty, until_shared
-from bench.processes.child import Child, started
-from bench.servers import DATABASES, Broker, fresh_broker, fresh_database, installed, servers_of, tell
+from bench.bulk import BulkSpec, bulk, make_ready
+from bench.commands.relays import wait_until_balanced, wait_until_confirmed, wait_until_empty
+from bench.processes.child import Child, start_child
+from bench.servers import (
+    DATABASES,
+    Broker,
+    describe_servers,
+    fresh_broker,
+    fresh_database,
+    install_tables,
+    log_progress,
+)
 from pillarbox.testing.proxy import FaultProxy
 
-FULL = 0.8
+RECOVERED_FRACTION = 0.8
 
 
 def add_parser(commands: Any) -> None:
-    """``python -m bench outage``."""
-    parser: argparse.ArgumentParser = commands.add_parser("outage", help="the broker goes away with events waiting")
+    parser: argparse.ArgumentParser = commands.add_parser("outage", help="measure recovery from a broker outage")
     parser.add_argument("--database", choices=DATABASES, default="postgres")
     parser.add_argument("--events", type=int, default=100_000)
-    parser.add_argument("--seconds", type=float, default=20, help="of the outage")
-    parser.set_defaults(run=run, table=as_table)
+    parser.add_argument("--seconds", type=float, default=20, help="duration of the outage")
+    parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
-    """Seconds from the broker's return to the first confirmation and to the full rate."""
-    normal = one_run(options, 0)
-    found = one_run(options, options.seconds)
-    full = FULL * normal["events_per_second"]
+    """Return the seconds from the end of the outage to the first confirmation and to the full rate."""
+    normal = run_with_outage(options, 0)
+    result = run_with_outage(options, options.seconds)
+    full = RECOVERED_FRACTION * normal["events_per_second"]
     return {
         "bench": "outage",
-        **servers_of(options.database, "rabbitmq"),
+        **describe_servers(options.database, "rabbitmq"),
         "events": options.events,
         "outage_seconds": options.seconds,
         "events_per_second_without_outage": normal["events_per_second"],
-        "first_confirmation_after_seconds": _when(found["progress"], lambda _before, now: now[1] > 0),
-        "full_rate_after_seconds": _when(
-            found["progress"], lambda before, now: (now[1] - before[1]) / max(0.001, now[0] - before[0]) >= full
+        "first_confirmation_after_seconds": _first_time(result["progress"], lambda _before, now: now[1] > 0),
+        "full_rate_after_seconds": _first_time(
+            result["progress"], lambda before, now: (now[1] - before[1]) / max(0.001, now[0] - before[0]) >= full
         ),
-        "dead": found["dead"],
-        "charged": found["charged"],
-        "duplicates": found["duplicates"],
-        "stats": found["stats"],
+        "dead": result["dead"],
+        "charged": result["charged"],
+        "duplicates": result["duplicates"],
+        "stats": result["stats"],
         "machine": machine.facts(),
     }
 
 
-def one_run(options: argparse.Namespace, outage: float) -> dict[str, Any]:
-    """The events appear while the broker is away; then it comes back."""
+def run_with_outage(options: argparse.Namespace, outage: float) -> dict[str, Any]:
+    """Make the events ready while the broker is unavailable, then end the outage and measure the drain."""
     with fresh_database(options.database) as url, fresh_broker("rabbitmq") as broker:
-        installed(url)
-        bulk(url, Bulk(0, options.events, broker.destination, shown=False))
-        place = make_url(broker.url)
-        with FaultProxy(place.host or "", place.port or 5672) as proxy:
-            own = place.set(port=proxy.port).render_as_string(hide_password=False)
-            return _run(url, Broker(own, broker.destination, broker.arrived), proxy, options.events, outage)
+        install_tables(url)
+        bulk(url, BulkSpec(0, options.events, broker.destination, ready=False))
+        address = make_url(broker.url)
+        with FaultProxy(address.host or "", address.port or 5672) as proxy:
+            proxied_url = address.set(port=proxy.port).render_as_string(hide_password=False)
+            return _run(url, Broker(proxied_url, broker.destination, broker.arrived), proxy, options.events, outage)
 
 
 def _run(url: str, broker: Broker, proxy: FaultProxy, events: int, outage: float) -> dict[str, Any]:
-    told = broker.told(url) | {"batch": 2000}
-    with started("relay", told) as relay:
-        until_shared(url, 1)
+    config = broker.child_config(url) | {"batch": 2000}
+    with start_child("relay", config) as relay:
+        wait_until_balanced(url, 1)
         if outage:
             proxy.refuse()
-        show(url)
+        make_ready(url)
         time.sleep(outage)
         proxy.heal()
         begin = time.monotonic()
-        progress = _follow(relay, begin, events)
-        until_confirmed([relay], events)
-        until_empty(url)
+        progress = _sample_progress(relay, begin, events)
+        wait_until_confirmed([relay], events)
+        wait_until_empty(url)
         seconds = time.monotonic() - begin
-        dead, charged = _casualties(url)
+        dead, attempted = _count_failures(url)
         last = relay.end()
-    tell(f"{events:,} events in {seconds:.1f} s after {outage:g} s without broker")
+    log_progress(f"{events:,} events in {seconds:.1f} s after an outage of {outage:g} s")
     return {
         "events_per_second": round(events / seconds),
         "progress": progress,
         "dead": dead,
-        "charged": charged,
+        "charged": attempted,
         "duplicates": last["confirmed"] - events,
         "stats": last["stats"],
     }
 
 
-def _follow(relay: Child, begin: float, events: int) -> list[tuple[float, int]]:
-    """(seconds since the return, events confirmed), about five times a second."""
+def _sample_progress(relay: Child, begin: float, events: int) -> list[tuple[float, int]]:
+    """Sample (seconds since the outage ended, confirmed events) about five times per second."""
     progress: list[tuple[float, int]] = [(0.0, 0)]
     while progress[-1][1] < events:
         time.sleep(0.2)
-        progress.append((time.monotonic() - begin, relay.ask("state")["confirmed"]))
+        progress.append((time.monotonic() - begin, relay.request("state")["confirmed"]))
         if progress[-1][0] > 300:
             raise RuntimeError(f"only {progress[-1][1]} of {events} events were confirmed in 300 s")
     return progress
 
 
-def _when(progress: list[tuple[float, int]], is_so: Any) -> float | None:
-    """The first moment that fulfils it, compared with the one about a second before."""
-    for place, now in enumerate(progress):
-        before = progress[max(0, place - 5)]
-        if place and is_so(before, now):
+def _first_time(progress: list[tuple[float, int]], condition: Any) -> float | None:
+    """Return the time of the first sample that meets ``condition(sample one second earlier, sample)``."""
+    for index, now in enumerate(progress):
+        before = progress[max(0, index - 5)]
+        if index and condition(before, now):
             return round(now[0], 1)
     return None
 
 
-def _casualties(url: str) -> tuple[int, int]:
+def _count_failures(url: str) -> tuple[int, int]:
     engine = create_engine(url)
     try:
         with engine.connect() as connection:
             dead = connection.execute(text("SELECT count(*) FROM outbox_parked WHERE state = 'DEAD'")).scalar_one()
-            charged = connection.execute(text("SELECT count(*) FROM outbox_parked WHERE attempts > 0")).scalar_one()
+            attempted = connection.execute(text("SELECT count(*) FROM outbox_parked WHERE attempts > 0")).scalar_one()
     finally:
         engine.dispose()
-    return int(dead), int(charged)
+    return int(dead), int(attempted)
 
 
-def as_table(summary: dict[str, Any]) -> str:
-    """For people."""
-    counts = f"{summary['events']:,} events, {summary['outage_seconds']:g} s without broker"
+def format_table(summary: dict[str, Any]) -> str:
+    counts = f"{summary['events']:,} events, outage of {summary['outage_seconds']:g} s"
     return (
         f"{summary['database']} -> rabbitmq, {counts}\n"
-        f"first confirmation {summary['first_confirmation_after_seconds']} s after its return, full rate"
-        f" {summary['full_rate_after_seconds']} s; {summary['dead']} dead, {summary['charged']} charged,"
-        f" {summary['duplicates']} twice"
+        f"first confirmation {summary['first_confirmation_after_seconds']} s after the outage, full rate after"
+        f" {summary['full_rate_after_seconds']} s; {summary['dead']} dead letters,"
+        f" {summary['charged']} events with failed attempts, {summary['duplicates']} duplicates"
     )

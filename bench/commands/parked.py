@@ -1,6 +1,6 @@
-"""Successors of a dead event: how fast they are parked, and how fast they go once it was replayed.
+"""Measure how fast events that follow a dead letter are parked, and how fast they are published after its replay.
 
-Against the normal rate of the same relay on the same number of events of one key, in the same run.
+The baseline is the relay's normal rate for the same number of events with one key.
 """
 
 from __future__ import annotations
@@ -11,10 +11,18 @@ from statistics import median
 from typing import Any
 
 from bench import machine
-from bench.bulk import Bulk, bulk, hold, show
-from bench.commands.relays import until_confirmed, until_empty, until_shared
-from bench.processes.child import started
-from bench.servers import BROKERS, DATABASES, fresh_broker, fresh_database, installed, servers_of, tell
+from bench.bulk import BulkSpec, bulk, insert_hold, make_ready
+from bench.commands.relays import wait_until_balanced, wait_until_confirmed, wait_until_empty
+from bench.processes.child import start_child
+from bench.servers import (
+    BROKERS,
+    DATABASES,
+    describe_servers,
+    fresh_broker,
+    fresh_database,
+    install_tables,
+    log_progress,
+)
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops import dead_letters
@@ -22,37 +30,36 @@ from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 
 
 def add_parser(commands: Any) -> None:
-    """``python -m bench parked``."""
-    parser: argparse.ArgumentParser = commands.add_parser("parked", help="events behind a dead one of their key")
+    parser: argparse.ArgumentParser = commands.add_parser("parked", help="measure events blocked by a dead letter")
     parser.add_argument("--database", choices=DATABASES, default="postgres")
     parser.add_argument("--broker", choices=BROKERS, default="null")
     parser.add_argument("--events", type=int, default=100_000)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.set_defaults(run=run, table=as_table)
+    parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
-    """Events per second: normal, parking, draining."""
+    """Return the events per second for normal publishing, for parking, and for draining after the replay."""
     rounds = []
     for number in range(options.rounds):
-        rounds.append(one_round(options))
-        tell(f"round {number + 1}: {rounds[-1]}")
-    rates = {name: round(median(one[name] for one in rounds)) for name in ("normal", "park", "drain")}
+        rounds.append(run_round(options))
+        log_progress(f"round {number + 1}: {rounds[-1]}")
+    rates = {name: round(median(result[name] for result in rounds)) for name in ("normal", "park", "drain")}
     return {
         "bench": "parked",
-        **servers_of(options.database, options.broker),
+        **describe_servers(options.database, options.broker),
         "events": options.events,
         "rounds": options.rounds,
         "events_per_second": rates,
-        "peak_rss_mib": max(one["peak_rss_mib"] for one in rounds),
+        "peak_rss_mib": max(result["peak_rss_mib"] for result in rounds),
         "every_round": rounds,
         "ratio": {name: round(rates[name] / rates["normal"], 3) for name in ("park", "drain")},
         "machine": machine.facts(),
     }
 
 
-def one_round(options: argparse.Namespace) -> dict[str, float]:
-    """Two databases: one without the dead head, and one with it."""
+def run_round(options: argparse.Namespace) -> dict[str, float]:
+    """Measure on two databases, one without the dead letter and one with it."""
     normal, _ = _timed(options, held=False)
     times, peak = _timed(options, held=True)
     rates = {"normal": normal[0], "park": times[0], "drain": times[1]}
@@ -60,44 +67,46 @@ def one_round(options: argparse.Namespace) -> dict[str, float]:
 
 
 def _timed(options: argparse.Namespace, *, held: bool) -> tuple[list[float], float]:
-    """Seconds until all has left the queue, and, when it was parked, from the replay until all was sent."""
+    """Return the durations and the peak memory.
+
+    The first duration ends when no ready rows remain. If ``held``, a second one covers the drain after the replay.
+    """
     with fresh_database(options.database) as url, fresh_broker(options.broker) as broker:
-        installed(url)
-        bulk(url, Bulk(1, options.events, broker.destination, keys=1, shown=False))
+        install_tables(url)
+        bulk(url, BulkSpec(1, options.events, broker.destination, keys=1, ready=False))
         if held:
-            hold(url, broker.destination)
-        told = broker.told(url) | {"batch": 2000}
-        with started("relay", told) as relay:
-            until_shared(url, 1)
-            show(url)
+            insert_hold(url, broker.destination)
+        config = broker.child_config(url) | {"batch": 2000}
+        with start_child("relay", config) as relay:
+            wait_until_balanced(url, 1)
+            make_ready(url)
             begin = time.monotonic()
             if not held:
-                until_confirmed([relay], options.events)
-            until_empty(url, patience=300)
+                wait_until_confirmed([relay], options.events)
+            wait_until_empty(url, timeout=300)
             times = [time.monotonic() - begin]
             if held:
                 begin = time.monotonic()
                 _replay(url)
-                until_confirmed([relay], options.events + 1)
-                until_empty(url, "outbox_parked")
+                wait_until_confirmed([relay], options.events + 1)
+                wait_until_empty(url, "outbox_parked")
                 times.append(time.monotonic() - begin)
             return times, relay.end()["peak_rss_mib"]
 
 
 def _replay(url: str) -> None:
-    """What ``pillarbox dead-letters replay`` does."""
+    """Replay the dead letter, as ``pillarbox dead-letters replay`` does."""
     engine = relay_engine(url)
     try:
         tables = Transactions(engine)
         letters = tables.read(lambda connection: dead_letters.take_snapshot(connection, RelayDeadLetterFilter()))
         if sum(dead_letters.replay(tables, letters, by="bench", reason="measuring")) != 1:
-            raise RuntimeError("there was not one dead letter")
+            raise RuntimeError("expected exactly one dead letter")
     finally:
         engine.dispose()
 
 
-def as_table(summary: dict[str, Any]) -> str:
-    """For people."""
-    head = f"{summary['database']} -> {summary['broker']}, {summary['events']:,} events behind a dead one"
+def format_table(summary: dict[str, Any]) -> str:
+    head = f"{summary['database']} -> {summary['broker']}, {summary['events']:,} events blocked by a dead letter"
     lines = [f"{name:8} {rate:>9,} events/s" for name, rate in summary["events_per_second"].items()]
     return "\n".join([head, *lines, "ratio " + ", ".join(f"{k} {v:.2f}" for k, v in summary["ratio"].items())])

@@ -1,4 +1,4 @@
-"""``python -m bench record``: runs what the documentation shows, and keeps each answer in a file of its own."""
+"""Run the benchmarks that the documentation shows, and save each result as a JSON file."""
 
 from __future__ import annotations
 
@@ -14,69 +14,69 @@ from typing import Any
 from bench import machine
 from bench.processes.child import CHECKOUT
 from bench.runs import RUNS, Run, Summary
-from bench.servers import tell
+from bench.servers import log_progress
 
 FIGURES = CHECKOUT / "docs" / "figures"
 
 
 def add_parser(commands: Any) -> None:
-    """``python -m bench record NAME…``."""
-    parser: argparse.ArgumentParser = commands.add_parser("record", help="run by name, and keep the answer in a file")
-    parser.add_argument("names", nargs="*", help="of runs, or the beginnings of names; none: list them")
-    parser.add_argument("--long", action="store_true", help="also those that take minutes")
+    parser: argparse.ArgumentParser = commands.add_parser("record", help="run named benchmarks and save the results")
+    parser.add_argument("names", nargs="*", help="names or name prefixes; omit to list the benchmarks")
+    parser.add_argument("--long", action="store_true", help="include benchmarks that take minutes")
     parser.add_argument(
-        "--below", type=float, metavar="SHARE", help="wait before each run until so small a share of the cores is used"
+        "--below", type=float, metavar="SHARE", help="before each run, wait for CPU utilization below this fraction"
     )
-    parser.set_defaults(run=run, table=as_table)
+    parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
-    """Each run in a process of its own; one that fails does not stop the others."""
-    chosen = [one for one in RUNS if any(one.name.startswith(name) for name in options.names)]
+    """Run each benchmark in a separate process. A failure does not stop the remaining ones."""
+    chosen = [benchmark for benchmark in RUNS if any(benchmark.name.startswith(name) for name in options.names)]
     failed = []
-    for one in chosen:
-        if one.long and not options.long and one.name not in options.names:
+    for benchmark in chosen:
+        if benchmark.long and not options.long and benchmark.name not in options.names:
             continue
         if options.below is not None:
-            wait_for_rest(options.below)
-        if not keep(one):
-            failed.append(one.name)
-    listed = [] if options.names else [[one.name, one.arguments, one.long] for one in RUNS]
+            wait_for_idle_cpu(options.below)
+        if not record_result(benchmark):
+            failed.append(benchmark.name)
+    listed = [] if options.names else [[benchmark.name, benchmark.arguments, benchmark.long] for benchmark in RUNS]
     return {"bench": "record", "failed": failed, "runs": listed}
 
 
-def wait_for_rest(share: float, patience: float = 900.0) -> None:
-    """Until less than this share of the cores is used; after ``patience`` seconds it is said, and goes on."""
-    deadline = time.monotonic() + patience
+def wait_for_idle_cpu(share: float, timeout: float = 900.0) -> None:
+    """Wait until CPU utilization is below ``share``. On timeout, print a warning and return."""
+    deadline = time.monotonic() + timeout
     while (now := machine.busy(3.0)) >= share:
         if time.monotonic() > deadline:
-            tell(f"{now:.0%} of the cores are still used: what follows was measured on a busy machine")
+            log_progress(f"CPU utilization is still {now:.0%}; the next result is measured on a busy machine")
             return
 
 
-def keep(one: Run) -> bool:
-    """Run it and write its answer to ``docs/figures``; False when it failed."""
-    tell(f"== {one.name}: {one.arguments}")
-    command = [sys.executable, "-m", "bench", *shlex.split(one.arguments), "--json"]
-    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False, cwd=CHECKOUT)
-    if done.returncode:
+def record_result(benchmark: Run) -> bool:
+    """Run a benchmark and write its result to ``docs/figures``. Return False if it fails."""
+    log_progress(f"== {benchmark.name}: {benchmark.arguments}")
+    command = [sys.executable, "-m", "bench", *shlex.split(benchmark.arguments), "--json"]
+    process = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False, cwd=CHECKOUT)
+    if process.returncode:
         return False
-    summary = json.loads(done.stdout)
+    summary = json.loads(process.stdout)
     FIGURES.mkdir(exist_ok=True)
-    (FIGURES / f"{one.name}.json").write_text(json.dumps(summary, indent=1) + "\n")
-    for bar in one.bars:
-        met = "met" if bar.holds(summary) else "MISSED"
-        tell(f"   {bar.what}: {bar.measured(summary):g} ({'>=' if bar.at_least else '<='} {bar.limit:g}) {met}")
+    (FIGURES / f"{benchmark.name}.json").write_text(json.dumps(summary, indent=1) + "\n")
+    for target in benchmark.targets:
+        sign = ">=" if target.at_least else "<="
+        met = "met" if target.is_met(summary) else "MISSED"
+        log_progress(f"   {target.metric}: {target.measured(summary):g} ({sign} {target.limit:g}) {met}")
     return True
 
 
-def kept(folder: Path = FIGURES) -> dict[str, Summary]:
-    """The answers by name of run, in the order of the runs."""
-    paths = ((one.name, folder / f"{one.name}.json") for one in RUNS)
+def load_results(folder: Path = FIGURES) -> dict[str, Summary]:
+    """Load the recorded results by name, in the order of ``RUNS``."""
+    paths = ((benchmark.name, folder / f"{benchmark.name}.json") for benchmark in RUNS)
     return {name: json.loads(path.read_text()) for name, path in paths if path.exists()}
 
 
-def as_table(summary: dict[str, Any]) -> str:
-    """The list of runs, and which failed."""
+def format_table(summary: dict[str, Any]) -> str:
+    """Format the list of benchmarks and the failures."""
     lines = [f"{name:26} {'long ' if long else '     '} {arguments}" for name, arguments, long in summary["runs"]]
     return "\n".join([*lines, *(f"failed: {name}" for name in summary["failed"])])

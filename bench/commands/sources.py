@@ -1,9 +1,9 @@
-"""The log reader, the polling relay, a raw loop and Debezium take turns: each drains a backlog, then follows writers.
+"""Compare the log reader, the polling relay, the raw loop and Debezium on a backlog and then at a steady rate.
 
-Rates leave out what each takes to start. On Kafka they are taken at the topic, by the brokers' clocks; on RabbitMQ from
+Rates exclude startup time. On Kafka they come from the brokers' record timestamps. On RabbitMQ they are measured from
 the first confirmation to the last.
 
-"No outbox" is the broker's share of the latency: each writer sends behind its commit.
+In the "no outbox" baseline, each writer publishes directly after its commit. It shows the broker's part of the latency.
 """
 
 from __future__ import annotations
@@ -16,12 +16,20 @@ from statistics import median
 from typing import Any, Final
 
 from bench import cpu, machine
-from bench.bulk import Bulk, bulk
-from bench.commands.latency import spread
-from bench.processes.child import Child, started
-from bench.senders import DEBEZIUM, WARM_UP_EVENTS, Sender, debezium, own_process, wait_for_count
-from bench.servers import TOPIC_PARTITIONS, Broker, fresh_broker, fresh_database, installed, servers_of, tell
-from bench.topic_rate import ends_now, passage
+from bench.bulk import BulkSpec, bulk
+from bench.commands.latency import latency_percentiles
+from bench.processes.child import Child, start_child
+from bench.senders import DEBEZIUM, WARM_UP_EVENTS, Sender, child_sender, debezium, wait_for_count
+from bench.servers import (
+    TOPIC_PARTITIONS,
+    Broker,
+    describe_servers,
+    fresh_broker,
+    fresh_database,
+    install_tables,
+    log_progress,
+)
+from bench.topic_rate import current_end_offsets, read_topic_stats
 from services.connect import VERSIONS
 from tests import servers
 from tests.kafka_connect import kafka_connect
@@ -37,130 +45,131 @@ SIDES: Final = {
 }
 POLLERS: Final = ("polling", "raw")
 COLUMNS: Final = ("events_per_second", "p50_ms", "p99_ms", "sender_cpu_us", "database_cpu_us", "broker_cpu_us")
-WRITERS: Final = 16  # enough to keep the rate where a commit takes 10 ms
-WARM_UP: Final = 0.5  # seconds of writing that do not count
+WRITERS: Final = 16  # Enough to sustain the rate when a commit takes 10 ms.
+WARM_UP: Final = 0.5  # Seconds of writing that are excluded from the results.
 
 Figures = dict[str, float]
 
 
 def add_parser(commands: Any) -> None:
-    """``python -m bench sources``."""
-    parser: argparse.ArgumentParser = commands.add_parser("sources", help="log reader, polling, raw loop and Debezium")
+    parser: argparse.ArgumentParser = commands.add_parser("sources", help="compare CDC, polling, raw loop and Debezium")
     parser.add_argument("--database", choices=servers.DATABASES, default="postgres")
     parser.add_argument("--broker", choices=servers.BROKERS, default="kafka")
-    parser.add_argument("--sides", nargs="+", choices=SIDES, default=[*SIDES], help="Debezium only with Kafka")
-    parser.add_argument("--events", type=int, default=200_000, help="of the backlog; untuned Debezium gets a quarter")
-    parser.add_argument("--per-transaction", type=int, default=1_000, help="events, in the backlog")
-    parser.add_argument("--rate", type=int, default=1_000, help="events per second behind it")
-    parser.add_argument("--seconds", type=float, default=3, help="for so long")
-    parser.add_argument("--partitions", type=int, default=TOPIC_PARTITIONS, help="of the Kafka topic")
+    parser.add_argument("--sides", nargs="+", choices=SIDES, default=[*SIDES], help="Debezium requires Kafka")
+    parser.add_argument("--events", type=int, default=200_000, help="backlog size (a quarter for untuned Debezium)")
+    parser.add_argument("--per-transaction", type=int, default=1_000, help="backlog events per transaction")
+    parser.add_argument("--rate", type=int, default=1_000, help="events per second in the steady phase")
+    parser.add_argument("--seconds", type=float, default=3, help="duration of the steady phase")
+    parser.add_argument("--partitions", type=int, default=TOPIC_PARTITIONS, help="partitions of the Kafka topic")
     parser.add_argument("--replicas", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.set_defaults(run=run, table=as_table)
+    parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
-    """Each round begins with another side. Debezium has one turn before them, since a cold JVM is slow."""
+    """Measure all sides, starting each round with a different one. Debezium runs once first to warm up the JVM."""
     sides = [side for side in options.sides if options.broker == "kafka" or side not in (*DEBEZIUM, "direct")]
     rounds: dict[str, list[Figures]] = {side: [] for side in sides}
-    where = servers_of(options.database, options.broker)
+    server_details = describe_servers(options.database, options.broker)
     with ExitStack() as stack:
         broker = stack.enter_context(fresh_broker(options.broker, options.partitions, options.replicas))
-        turns = Turns(options, broker)
+        runner = SideRunner(options, broker)
         if rounds.keys() & DEBEZIUM:
-            turns = Turns(options, broker, stack.enter_context(kafka_connect(broker.url)))
-            where["versions"] |= VERSIONS
-            turns.take("tuned")
+            runner = SideRunner(options, broker, stack.enter_context(kafka_connect(broker.url)))
+            server_details["versions"] |= VERSIONS
+            runner.measure("tuned")
         for number in range(options.rounds):
             for side in (sides * 2)[number % len(sides) :][: len(sides)]:
-                rounds[side].append(turns.take(side))
-                tell(f"{time.strftime('%X')} round {number + 1}, {side}: {rounds[side][-1]}")
-    asked = {
+                rounds[side].append(runner.measure(side))
+                log_progress(f"{time.strftime('%X')} round {number + 1}, {side}: {rounds[side][-1]}")
+    parameters = {
         name: getattr(options, name)
         for name in ("events", "rate", "seconds", "rounds", "partitions", "replicas", "per_transaction")
     }
-    return {"bench": "sources", **where, **asked, **summarise(rounds), "machine": machine.facts()}
+    return {"bench": "sources", **server_details, **parameters, **summarize(rounds), "machine": machine.facts()}
 
 
 @dataclass(frozen=True, slots=True)
-class Turns:
-    """All go to one destination; each has a database of its own."""
+class SideRunner:
+    """Measures one side at a time. All sides share the destination, and each gets a new database."""
 
     options: argparse.Namespace
     broker: Broker
     connect: str = ""
 
-    def take(self, side: str) -> Figures:
-        """RuntimeError unless every event of the backlog arrives exactly once."""
-        options, broker, alone = self.options, self.broker, side not in POLLERS
+    def measure(self, side: str) -> Figures:
+        """Measure one side. Raise RuntimeError unless every backlog event arrives exactly once."""
+        options, broker, log_only = self.options, self.broker, side not in POLLERS
         with fresh_database(options.database) as url, ExitStack() as stack:
-            installed(url, "log" if side == "log" else "polling")
-            pace = {"rate": options.rate, "seconds": options.seconds + WARM_UP, "alone": alone}
+            install_tables(url, "log" if side == "log" else "polling")
+            pace = {"rate": options.rate, "seconds": options.seconds + WARM_UP, "log_only": log_only}
             pace |= {"direct": side == "direct", "writers": WRITERS}
-            writers = Child("writers", broker.told(url) | pace)
+            writers = Child("writers", broker.child_config(url) | pace)
             stack.callback(writers.kill)
             if side == "direct":
-                writers.hear(60)
-                return self._follow(writers, url)
+                writers.receive(60)
+                return self._measure_latency(writers, url)
             if side in DEBEZIUM:
                 sender = stack.enter_context(debezium(self.connect, url, broker, side=side))
             else:
-                sender = stack.enter_context(own_process(side, url, broker))
-            how = {"alone": alone, "chunk": options.per_transaction, "after": WARM_UP_EVENTS}
+                sender = stack.enter_context(child_sender(side, url, broker))
+            backlog = {"log_only": log_only, "chunk": options.per_transaction, "after": WARM_UP_EVENTS}
             events = options.events // 4 if side == "untuned" else options.events
-            bulk(url, Bulk(0, events, broker.destination, **how))
-            writers.hear(60)
-            return self._drain(sender, url, events) | self._follow(writers, url)
+            bulk(url, BulkSpec(0, events, broker.destination, **backlog))
+            writers.receive(60)
+            return self._drain(sender, url, events) | self._measure_latency(writers, url)
 
     def _drain(self, sender: Sender, url: str, events: int) -> Figures:
         broker = self.broker
         assert broker.arrived is not None
         at_topic = self.options.broker == "kafka"
-        there, beginning = broker.arrived(), ends_now(broker) if at_topic else []
-        workers = {"sender": sender.pids, "database": cpu.servers_at(url), "broker": cpu.servers_at(broker.url)}
-        before = {name: cpu.seconds_of(pids) for name, pids in workers.items() if pids}
+        initial_count, beginning = broker.arrived(), current_end_offsets(broker) if at_topic else []
+        workers = {"sender": sender.pids, "database": cpu.server_pids(url), "broker": cpu.server_pids(broker.url)}
+        before = {name: cpu.cpu_seconds(pids) for name, pids in workers.items() if pids}
         sender.start()
-        wait_for_count(broker.arrived, there + events)
-        time.sleep(0.2)  # for the last settlement
-        spent = {name: cpu.seconds_of(workers[name]) - seconds for name, seconds in before.items()}
+        wait_for_count(broker.arrived, initial_count + events)
+        time.sleep(0.2)  # Wait for the last settlement.
+        spent = {name: cpu.cpu_seconds(workers[name]) - seconds for name, seconds in before.items()}
         if at_topic:
-            found = passage(broker, beginning)
-            rate, counts = found.rate, {found.records, found.events}
+            result = read_topic_stats(broker, beginning)
+            rate, counts = result.rate, {result.records, result.events}
         else:
             assert sender.confirmed_rate is not None
-            rate, counts = sender.confirmed_rate(), {broker.arrived() - there}
+            rate, counts = sender.confirmed_rate(), {broker.arrived() - initial_count}
         if counts != {events}:
-            raise RuntimeError(f"{events} events became {counts} messages")
+            raise RuntimeError(f"expected {events} messages, but counted {counts}")
         costs = {f"{name}_cpu_us": round(seconds / events * 1e6, 1) for name, seconds in spent.items()}
         return {"events_per_second": round(rate), **costs}
 
-    def _follow(self, writers: Child, url: str) -> Figures:
-        with started("consumer", self.broker.told(url)) as consumer:
-            commits = sorted(writers.ask("go", self.options.seconds + 120), key=lambda one: one[1])
-            wait_for_count(lambda: consumer.ask("state"), len(commits))
-            counted = commits[int(WARM_UP * self.options.rate) :]
-            found = spread(counted, consumer.end())
-        written = round(len(counted) / (counted[-1][1] - counted[0][1]) * 1e9)
-        return {"p50_ms": found["p50"], "p99_ms": found["p99"], "written_per_second": written}
+    def _measure_latency(self, writers: Child, url: str) -> Figures:
+        with start_child("consumer", self.broker.child_config(url)) as consumer:
+            commits = sorted(writers.request("go", self.options.seconds + 120), key=lambda commit: commit[1])
+            wait_for_count(lambda: consumer.request("state"), len(commits))
+            measured = commits[int(WARM_UP * self.options.rate) :]
+            result = latency_percentiles(measured, consumer.end())
+        written = round(len(measured) / (measured[-1][1] - measured[0][1]) * 1e9)
+        return {"p50_ms": result["p50"], "p99_ms": result["p99"], "written_per_second": written}
 
 
-def summarise(rounds: dict[str, list[Figures]]) -> dict[str, Any]:
-    """Medians by side; ``ratio`` is the log reader's over each other side's."""
-    middle = {side: {name: median(one[name] for one in all_) for name in all_[0]} for side, all_ in rounds.items()}
-    ratio = {
-        side: {name: round(middle["log"][name] / theirs[name], 3) for name in COLUMNS[:3] if name in theirs}
-        for side, theirs in middle.items()
-        if side != "log" and "log" in middle
+def summarize(rounds: dict[str, list[Figures]]) -> dict[str, Any]:
+    """Return each side's medians. ``ratio`` is the log reader's value divided by each other side's."""
+    medians = {
+        side: {name: median(result[name] for result in results) for name in results[0]}
+        for side, results in rounds.items()
     }
-    return {"median": middle, "ratio": ratio, "every_round": rounds}
+    ratio = {
+        side: {name: round(medians["log"][name] / other[name], 3) for name in COLUMNS[:3] if name in other}
+        for side, other in medians.items()
+        if side != "log" and "log" in medians
+    }
+    return {"median": medians, "ratio": ratio, "every_round": rounds}
 
 
-def cells(found: Figures) -> list[str]:
-    """In the order of the columns; what was not measured is a dash."""
-    return [f"{found[name]:,.{min(place, 1)}f}" if name in found else "-" for place, name in enumerate(COLUMNS)]
+def cells(result: Figures) -> list[str]:
+    """Format the values in column order, with a dash for those that were not measured."""
+    return [f"{result[name]:,.{min(index, 1)}f}" if name in result else "-" for index, name in enumerate(COLUMNS)]
 
 
-def as_table(summary: dict[str, Any]) -> str:
-    """For people."""
-    rows = [["", *COLUMNS], *([SIDES[side], *cells(found)] for side, found in summary["median"].items())]
+def format_table(summary: dict[str, Any]) -> str:
+    rows = [["", *COLUMNS], *([SIDES[side], *cells(result)] for side, result in summary["median"].items())]
     return "\n".join("".join(f"{cell:>19}" for cell in row) for row in rows)

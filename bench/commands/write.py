@@ -1,8 +1,8 @@
-"""What the outbox adds to a business transaction of five ordinary statements, written as an application writes it.
+"""Measure the time that the outbox adds to a typical business transaction of five statements.
 
-The transaction reads a customer and a stock level, inserts an order and two of its lines in two statements, and takes
-the stock down. The same with ``outbox.add``, and with one bare INSERT of a finished event row, which is the least that
-an outbox table can cost. They take turns on one connection, or on several at once.
+The transaction reads a customer and a stock level, inserts an order and its two lines, and reduces the stock. It runs
+without an event, with ``outbox.add``, and with a plain INSERT of a prepared event row, which is the minimum cost of any
+outbox table. The three kinds alternate on each writer's connection.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from sqlalchemy import (
 )
 
 from bench import machine
-from bench.servers import DATABASES, fresh_database, installed, server_of
+from bench.servers import DATABASES, find_server, fresh_database, install_tables
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.db.raw_sql import with_paramstyle
 from pillarbox.events.event import Event
@@ -62,36 +62,35 @@ line = Table(
 
 
 def add_parser(commands: Any) -> None:
-    """``python -m bench write``."""
     parser: argparse.ArgumentParser = commands.add_parser(
-        "write", help="a business transaction with and without outbox"
+        "write", help="compare a business transaction with and without the outbox"
     )
     parser.add_argument("--database", choices=DATABASES, default="postgres")
-    parser.add_argument("--transactions", type=int, default=2_000, help="of each kind and writer")
-    parser.add_argument("--writers", type=int, default=1, help="that work at the same time")
+    parser.add_argument("--transactions", type=int, default=2_000, help="transactions of each kind per writer")
+    parser.add_argument("--writers", type=int, default=1, help="number of concurrent writers")
     parser.add_argument("--payload", type=int, default=300, metavar="BYTES")
-    parser.add_argument("--rounds", type=int, default=1, help="the one with the median ratio counts")
-    parser.add_argument("--source", choices=("polling", "log"), default="polling", help="log: no ready row")
-    parser.set_defaults(run=run, table=as_table)
+    parser.add_argument("--rounds", type=int, default=1, help="the round with the median ratio is reported")
+    parser.add_argument("--source", choices=("polling", "log"), default="polling", help="log writes no ready row")
+    parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
-    """Microseconds of each kind, and how many times as long the one with outbox takes."""
-    rounds = sorted((one_round(options) for _ in range(options.rounds)), key=_ratio)
+    """Return the duration of each kind in microseconds, and the ratio with / without the outbox."""
+    rounds = sorted((run_round(options) for _ in range(options.rounds)), key=_ratio)
     seconds = rounds[len(rounds) // 2]
-    middle = {kind: median(found) * 1e6 for kind, found in seconds.items()}
+    medians = {kind: median(durations) * 1e6 for kind, durations in seconds.items()}
     return {
         "bench": "write",
         "database": options.database,
-        "version": server_of(options.database).version,
+        "version": find_server(options.database).version,
         "transactions": options.transactions,
         "source": options.source,
         "writers": options.writers,
         "payload_bytes": options.payload,
-        "p50_microseconds": {kind: round(value) for kind, value in middle.items()},
-        "p99_microseconds": {kind: round(quantiles(found, n=100)[98] * 1e6) for kind, found in seconds.items()},
+        "p50_microseconds": {kind: round(value) for kind, value in medians.items()},
+        "p99_microseconds": {kind: round(quantiles(durations, n=100)[98] * 1e6) for kind, durations in seconds.items()},
         "ratio": _ratio(seconds),
-        "ratios": [_ratio(one) for one in rounds],
+        "ratios": [_ratio(result) for result in rounds],
         "machine": machine.facts(),
     }
 
@@ -100,10 +99,10 @@ def _ratio(seconds: dict[str, list[float]]) -> float:
     return round(median(seconds["with"]) / median(seconds["without"]), 3)
 
 
-def one_round(options: argparse.Namespace) -> dict[str, list[float]]:
-    """On a database of its own."""
+def run_round(options: argparse.Namespace) -> dict[str, list[float]]:
+    """Measure one round on a new database."""
     with fresh_database(options.database) as url:
-        installed(url, options.source)
+        install_tables(url, options.source)
         sqlite = make_url(url).get_backend_name() == "sqlite"
         engine = sqlite_engine(url) if sqlite else create_engine(url, pool_size=options.writers)
         try:
@@ -114,7 +113,7 @@ def one_round(options: argparse.Namespace) -> dict[str, list[float]]:
 
 
 def measure(engine: Engine, options: argparse.Namespace) -> dict[str, list[float]]:
-    """Seconds of each transaction; the first tenth is warm-up."""
+    """Return the duration of each transaction in seconds. The first tenth is dropped as warm-up."""
     seconds: dict[str, list[float]] = {kind: [] for kind in KINDS}
     outbox = Outbox(bind=engine)
     threads = [
@@ -132,40 +131,54 @@ def _work(
     engine: Engine, outbox: Outbox, options: argparse.Namespace, writer: int, seconds: dict[str, list[float]]
 ) -> None:
     payload = {"text": "x" * max(0, options.payload - 11)}
-    turns = options.transactions * len(KINDS)
-    own: dict[str, list[float]] = {kind: [] for kind in KINDS}
-    bare = with_paramstyle(
+    transactions = options.transactions * len(KINDS)
+    writer_seconds: dict[str, list[float]] = {kind: [] for kind in KINDS}
+    plain_insert = with_paramstyle(
         f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES ({PLACEHOLDERS}, ?)", engine.dialect.paramstyle
     )
-    at, body = "2026-01-01 00:00:00", b"x" * options.payload
-    row = ("order.created", 1, "order", "1", "1", at, None, "application/json", body, "orders", None, None, at)
+    timestamp, body = "2026-01-01 00:00:00", b"x" * options.payload
+    row = (
+        "order.created",
+        1,
+        "order",
+        "1",
+        "1",
+        timestamp,
+        None,
+        "application/json",
+        body,
+        "orders",
+        None,
+        None,
+        timestamp,
+    )
     with engine.connect() as connection:
-        for turn in range(turns):
-            number = writer * turns + turn
+        for turn in range(transactions):
+            number = writer * transactions + turn
             kind = KINDS[turn % len(KINDS)]
             start = time.perf_counter()
             with connection.begin():
-                business(connection, number)
+                run_business_statements(connection, number)
                 if kind == "with":
                     outbox.add(
                         connection, Event(payload, type="order.created", aggregate=("order", number)), to="orders"
                     )
                 elif kind == "insert":
-                    connection.exec_driver_sql(bare, (f"{number:036d}", *row))
-            own[kind].append(time.perf_counter() - start)
-    for kind, found in own.items():
-        seconds[kind].extend(found[len(found) // 10 :])
+                    connection.exec_driver_sql(plain_insert, (f"{number:036d}", *row))
+            writer_seconds[kind].append(time.perf_counter() - start)
+    for kind, durations in writer_seconds.items():
+        seconds[kind].extend(durations[len(durations) // 10 :])
 
 
-def business(connection: Connection, number: int) -> None:
-    """Five ordinary statements."""
-    who = number % CUSTOMERS
-    connection.execute(select(customer.c.name).where(customer.c.id == who)).scalar_one()
-    connection.execute(select(stock.c.level).where(stock.c.id == who)).scalar_one()
-    connection.execute(insert(order).values(id=number, customer_id=who, total=19))
+def run_business_statements(connection: Connection, number: int) -> None:
+    """Execute the five business statements."""
+    customer_id = number % CUSTOMERS
+    connection.execute(select(customer.c.name).where(customer.c.id == customer_id)).scalar_one()
+    connection.execute(select(stock.c.level).where(stock.c.id == customer_id)).scalar_one()
+    connection.execute(insert(order).values(id=number, customer_id=customer_id, total=19))
     lines = [{"id": number * 2 + n, "order_id": number, "article": f"article {n}", "quantity": 1} for n in range(2)]
     connection.execute(insert(line).values(lines))
-    connection.execute(update(stock).where(stock.c.id == who).values(level=stock.c.level - 1))
+    connection.execute(update(stock).where(stock.c.id == customer_id).values(level=stock.c.level - 1))
 
 
 def _fill(engine: Engine) -> None:
@@ -175,8 +188,7 @@ def _fill(engine: Engine) -> None:
         connection.execute(insert(stock), [{"id": n, "level": 1_000_000} for n in range(CUSTOMERS)])
 
 
-def as_table(summary: dict[str, Any]) -> str:
-    """For people."""
+def format_table(summary: dict[str, Any]) -> str:
     head = f"five statements and a commit on {summary['database']}, {summary['writers']} writer(s)"
     p50, p99 = summary["p50_microseconds"], summary["p99_microseconds"]
     lines = [f"{kind:8} p50 {p50[kind]:>7,} us   p99 {p99[kind]:>7,} us" for kind in KINDS]

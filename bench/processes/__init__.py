@@ -1,1 +1,1 @@
-"""What runs in a process of its own, beside others: relay, writers, consumer, a web application and its clients."""
+"""The child processes of the benchmarks: relay, writers, consumer, and a web application with its clients."""

@@ -1,6 +1,6 @@
-"""The role of other writers: events at a steady rate, many in each transaction, so that they cost little themselves.
+"""A child process that writes events at a steady rate, in large transactions to keep its own cost low.
 
-It writes until it is told to end, and then says how many.
+It writes until its input is closed, and then reports the number of events.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import time
 
 from sqlalchemy import create_engine
 
-from bench.processes.child import Told, questions, say
+from bench.processes.child import ChildConfig, parent_requests, reply
 from pillarbox import Event, Outbox
 
 PER_TRANSACTION = 50
@@ -18,24 +18,24 @@ KEYS = 1000
 BODY = {"text": "x" * 280}
 
 
-def main(told: Told) -> None:
-    """``told``: database, destination, rate in events per second."""
+def main(config: ChildConfig) -> None:
+    """Run the writer. Config keys: database, destination, rate (events per second)."""
     stop, written = threading.Event(), [0]
-    thread = threading.Thread(target=feed, args=(told, stop, written))
-    say("ready")
-    for _ in questions():
+    thread = threading.Thread(target=feed, args=(config, stop, written))
+    reply("ready")
+    for _ in parent_requests():
         thread.start()
-        say("going")
+        reply("going")
     stop.set()
     thread.join(30)
-    say(written[0])
+    reply(written[0])
 
 
-def feed(told: Told, stop: threading.Event, written: list[int]) -> None:
-    """One transaction after the other, each when it is due; what is late is not made up for."""
-    engine = create_engine(told["database"])
+def feed(config: ChildConfig, stop: threading.Event, written: list[int]) -> None:
+    """Commit transactions on schedule. After a delay, skip the missed transactions instead of catching up."""
+    engine = create_engine(config["database"])
     outbox = Outbox(bind=engine)
-    interval = PER_TRANSACTION / told["rate"]
+    interval = PER_TRANSACTION / config["rate"]
     due = time.monotonic()
     while not stop.is_set():
         events = [
@@ -43,7 +43,7 @@ def feed(told: Told, stop: threading.Event, written: list[int]) -> None:
             for n in range(PER_TRANSACTION)
         ]
         with engine.begin() as connection:
-            outbox.add_all(connection, events, to=told["destination"])
+            outbox.add_all(connection, events, to=config["destination"])
         written[0] += PER_TRANSACTION
         due = max(due + interval, time.monotonic() - interval)
         stop.wait(max(0.0, due - time.monotonic()))

@@ -1,7 +1,8 @@
-"""Processes that work side by side: each is told what to do by one line of JSON, and answers in lines of JSON.
+"""Start child processes and exchange JSON lines with them.
 
-A child says a first line when it is ready, answers each further line that it gets, and ends when its standard input
-does, with one last line. What it is, is named by its role: a module of this folder with a function ``main(told)``.
+A child's role is the name of a module in this package that has a ``main(config)`` function. The child reads its config
+from the first line, writes a line when it is ready, and then replies to each request. When its standard input is
+closed, it writes a final line and exits.
 """
 
 from __future__ import annotations
@@ -18,63 +19,63 @@ from pathlib import Path
 from typing import Any
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-ENDING = 60.0
+EXIT_TIMEOUT = 60.0
 
-Told = dict[str, Any]
+ChildConfig = dict[str, Any]
 
 
 class Child:
-    """A running child, from its parent's side."""
+    """The parent's handle to a running child process."""
 
-    def __init__(self, role: str, told: Told) -> None:
+    def __init__(self, role: str, config: ChildConfig) -> None:
         self._role = role
         command = [sys.executable, "-m", "bench.processes.child", role]
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=CHECKOUT
         )
         self._lines: queue.Queue[str] = queue.Queue()
-        threading.Thread(target=self._listen, daemon=True).start()
-        self._say(told)
+        threading.Thread(target=self._read_lines, daemon=True).start()
+        self._send(config)
 
     @property
     def pid(self) -> int:
-        """Of its process."""
+        """The process ID."""
         return self._process.pid
 
-    def hear(self, seconds: float) -> Any:
-        """Its next line; RuntimeError when it died, or kept silent for so long."""
+    def receive(self, seconds: float) -> Any:
+        """Return the child's next line. Raise RuntimeError if it exits or does not reply in time."""
         try:
             line = self._lines.get(timeout=seconds)
         except queue.Empty:
-            raise RuntimeError(f"the {self._role} said nothing for {seconds:g} s") from None
+            raise RuntimeError(f"the {self._role} process did not reply within {seconds:g} s") from None
         if not line:
-            raise RuntimeError(f"the {self._role} died with {self._process.wait(ENDING)}")
+            raise RuntimeError(f"the {self._role} process exited with status {self._process.wait(EXIT_TIMEOUT)}")
         return json.loads(line)
 
-    def ask(self, question: str, seconds: float = 30.0) -> Any:
-        """Its answer."""
-        self._say(question)
-        return self.hear(seconds)
+    def request(self, request: str, seconds: float = 30.0) -> Any:
+        """Send a request and return the reply."""
+        self._send(request)
+        return self.receive(seconds)
 
-    def end(self, seconds: float = ENDING) -> Any:
-        """Its last line."""
+    def end(self, seconds: float = EXIT_TIMEOUT) -> Any:
+        """Close the child's input, wait for it to exit, and return its final line."""
         assert self._process.stdin
         self._process.stdin.close()
-        last = self.hear(seconds)
-        self._process.wait(ENDING)
+        last = self.receive(seconds)
+        self._process.wait(EXIT_TIMEOUT)
         return last
 
     def kill(self) -> None:
-        """At once, if it still runs."""
+        """Kill the child if it is still running."""
         self._process.kill()
-        self._process.wait(ENDING)
+        self._process.wait(EXIT_TIMEOUT)
 
-    def _say(self, something: object) -> None:
+    def _send(self, value: object) -> None:
         assert self._process.stdin
-        self._process.stdin.write(json.dumps(something) + "\n")
+        self._process.stdin.write(json.dumps(value) + "\n")
         self._process.stdin.flush()
 
-    def _listen(self) -> None:
+    def _read_lines(self) -> None:
         assert self._process.stdout
         for line in self._process.stdout:
             self._lines.put(line)
@@ -82,23 +83,23 @@ class Child:
 
 
 @contextmanager
-def started(role: str, told: Told, *, ready: float = 60.0) -> Iterator[Child]:
-    """A child that has said that it is ready, killed at the end if it has not ended by then."""
-    child = Child(role, told)
+def start_child(role: str, config: ChildConfig, *, ready: float = 60.0) -> Iterator[Child]:
+    """Start a child and wait until it is ready. Kill it on exit if it is still running."""
+    child = Child(role, config)
     try:
-        child.hear(ready)
+        child.receive(ready)
         yield child
     finally:
         child.kill()
 
 
-def say(something: object) -> None:
-    """One line to the parent."""
-    print(json.dumps(something), flush=True)
+def reply(value: object) -> None:
+    """Write one JSON line to the parent."""
+    print(json.dumps(value), flush=True)
 
 
-def questions() -> Iterator[str]:
-    """What the parent asks, until it has no more to say."""
+def parent_requests() -> Iterator[str]:
+    """Yield the parent's requests until it closes standard input."""
     for line in sys.stdin:
         yield json.loads(line)
 

@@ -1,7 +1,7 @@
-"""The peer of ``python -m bench inbox``: faststream-outbox on PostgreSQL, each event one handler with one insert.
+"""The faststream-outbox side of ``python -m bench inbox``: a handler that inserts one row per event on PostgreSQL.
 
-Run by an interpreter that has it, and nothing of ours: ``python peer_faststream_outbox.py URL EVENTS WORKERS`` prints
-the seconds from the first handler to the last event gone, the events handled, and the process's CPU seconds, as JSON.
+Run ``python peer_faststream_outbox.py URL EVENTS WORKERS`` in an interpreter that has faststream-outbox. It prints JSON
+with the number of handled events, the CPU seconds, and the seconds from the first handler call to an empty queue.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from faststream_outbox import OutboxBroker, make_outbox_table
 from sqlalchemy import MetaData, func, select, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
-PATIENCE = 600.0
+TIMEOUT = 600.0
 
 
 async def measure(url: str, events: int, workers: int) -> dict[str, float]:
@@ -41,14 +41,14 @@ async def measure(url: str, events: int, workers: int) -> dict[str, float]:
             await broker.publish_batch(*range(start, min(start + 500, events)), queue="orders", session=session)
     cpu = time.process_time()
     await broker.start()
-    until = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while True:
         async with engine.connect() as connection:
-            left = (await connection.execute(select(func.count()).select_from(table))).scalar_one()
-        if not left:
+            remaining = (await connection.execute(select(func.count()).select_from(table))).scalar_one()
+        if not remaining:
             break
-        if time.monotonic() > until:
-            raise TimeoutError(f"{left} events left after {PATIENCE:g} s")
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"{remaining} events left after {TIMEOUT:g} s")
         await asyncio.sleep(0.05)
     seconds, cpu = time.perf_counter() - began[0], time.process_time() - cpu
     async with engine.connect() as connection:

@@ -1,6 +1,7 @@
-"""The role of a relay: the product's or a raw loop, running until it is told to end.
+"""A child process that runs a Pillarbox relay or the raw loop until its input is closed.
 
-Asked anything, it says how much it has sent, its memory, and when each event was confirmed (if told to note that).
+It replies to any request with its counters and memory use. With ``record_times``, its final line also lists when each
+event was confirmed.
 """
 
 from __future__ import annotations
@@ -15,75 +16,79 @@ from typing import Any
 
 from bench import machine
 from bench.job import Stopwatch
-from bench.processes.child import Told, questions, say
+from bench.processes.child import ChildConfig, parent_requests, reply
 from bench.product import RELAY_ID, make_relay, open_publisher, watched
 from bench.raw import open_broker, open_database
-from bench.raw.loop import Position, RawBroker, Row, drain, follow
+from bench.raw.loop import Position, RawBroker, Row, drain, poll_until_stopped
 from pillarbox.brokers.publishing import Confirmed, Outcome
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.memory_limit import reduced_garbage_collection
 from pillarbox.relay import RelaySettings
 
-Notes = list[tuple[str, int]]
-"""Event ids, and when their confirmation was known, in nanoseconds of the machine's clock."""
+ConfirmationTimes = list[tuple[str, int]]
+"""Pairs of event ID and confirmation time (wall clock, in nanoseconds)."""
 
 
-def main(told: Told) -> None:
-    """``told``: database, broker, destination, and for some side, batch, poll, note, relay_id.
+def main(config: ChildConfig) -> None:
+    """Run the relay. Config keys: database, broker, destination; optionally side, batch, poll, record_times, relay_id.
 
-    With backlog it begins at the first question, and the raw loop drains before it follows.
+    With the ``backlog`` key, it starts at the first request, and the raw loop drains the backlog before it polls.
     """
     logging.basicConfig(level=logging.WARNING)
-    if told.get("backlog"):
-        open_publisher(told["broker"], 1.0)  # imports are not to be measured
-        relay_engine(told["database"])
-        say("waiting")
-        next(questions())
+    if config.get("backlog"):
+        open_publisher(config["broker"], 1.0)  # Import the client libraries before the measurement starts.
+        relay_engine(config["database"])
+        reply("waiting")
+        next(parent_requests())
     with reduced_garbage_collection():
-        (raw if told.get("side") == "raw" else product)(told)
+        (run_raw_loop if config.get("side") == "raw" else run_product)(config)
 
 
-def product(told: Told) -> None:
-    """The relay on a thread, with the publisher's confirmations noted."""
-    settings = RelaySettings(batch=told.get("batch", 1000))
-    confirmed = Confirmations(noted=told.get("note", False))
-    publisher = watched(open_publisher(told["broker"], settings.broker_deadline), see=confirmed.see)
-    relay = make_relay(told["database"], publisher, settings, relay_id=told.get("relay_id", RELAY_ID))
+def run_product(config: ChildConfig) -> None:
+    """Run a Pillarbox relay on a thread and count its confirmations."""
+    settings = RelaySettings(batch=config.get("batch", 1000))
+    confirmed = Confirmations(record_times=config.get("record_times", False))
+    publisher = watched(open_publisher(config["broker"], settings.broker_deadline), on_outcomes=confirmed.on_outcomes)
+    relay = make_relay(config["database"], publisher, settings, relay_id=config.get("relay_id", RELAY_ID))
     gc.freeze()
     thread = threading.Thread(target=relay.run, daemon=True)
     thread.start()
-    say("ready")
-    for _ in questions():
-        say(_state(relay.stats.sent, confirmed))
+    reply("ready")
+    for _ in parent_requests():
+        reply(_state(relay.stats.sent, confirmed))
     relay.stop()
     thread.join(30)
-    last = {"notes": confirmed.notes, "stats": relay.stats.as_dict()}
-    say(_state(relay.stats.sent, confirmed) | last)
+    last = {"confirmations": confirmed.times, "stats": relay.stats.as_dict()}
+    reply(_state(relay.stats.sent, confirmed) | last)
 
 
-def raw(told: Told) -> None:
-    """The raw loop that follows a trickle."""
-    batch = told.get("batch", 2000)
-    confirmed = Confirmations(noted=told.get("note", False))
-    if told.get("backlog"):
-        with closing(NotingBroker(open_broker(told["broker"], told["destination"], batch), confirmed)) as draining:
-            drain(open_database(told["database"]), draining, batch, Stopwatch())
-    database = open_database(told["database"], ahead=False)
-    broker = open_broker(told["broker"], told["destination"], batch, linger_ms=told.get("linger_ms", 0))
-    noting = NotingBroker(broker, confirmed)
+def run_raw_loop(config: ChildConfig) -> None:
+    """Run the raw polling loop on a thread and count its confirmations."""
+    batch = config.get("batch", 2000)
+    confirmed = Confirmations(record_times=config.get("record_times", False))
+    if config.get("backlog"):
+        with closing(
+            RecordingBroker(open_broker(config["broker"], config["destination"], batch), confirmed)
+        ) as draining:
+            drain(open_database(config["database"]), draining, batch, Stopwatch())
+    database = open_database(config["database"], ahead=False)
+    broker = open_broker(config["broker"], config["destination"], batch, linger_ms=config.get("linger_ms", 0))
+    recording = RecordingBroker(broker, confirmed)
     stop = threading.Event()
     sent: list[int] = []
     gc.freeze()
-    thread = threading.Thread(target=lambda: sent.append(follow(database, noting, batch, told["poll"], stop)))
+    thread = threading.Thread(
+        target=lambda: sent.append(poll_until_stopped(database, recording, batch, config["poll"], stop))
+    )
     thread.start()
-    say("ready")
-    for _ in questions():
-        say(_state(0, confirmed))
+    reply("ready")
+    for _ in parent_requests():
+        reply(_state(0, confirmed))
     stop.set()
     thread.join(30)
     broker.close()
-    say(_state(sum(sent), confirmed) | {"notes": confirmed.notes})
+    reply(_state(sum(sent), confirmed) | {"confirmations": confirmed.times})
 
 
 def _state(sent: int, confirmed: Confirmations) -> dict[str, Any]:
@@ -92,34 +97,34 @@ def _state(sent: int, confirmed: Confirmations) -> dict[str, Any]:
 
 
 class Confirmations:
-    """Counts what was confirmed, and notes when, if that is wanted."""
+    """Counts confirmations and optionally records their times."""
 
-    def __init__(self, *, noted: bool) -> None:
+    def __init__(self, *, record_times: bool) -> None:
         self.count = 0
-        self.rate = 0.0  # a second, of those behind the first batch
+        self.rate = 0.0  # Events per second, excluding the first batch.
         self._first: tuple[int, int] | None = None
-        self.notes: Notes = []
-        self._noted = noted
+        self.times: ConfirmationTimes = []
+        self._record_times = record_times
 
     def add(self, count: int, event_ids: Iterator[str]) -> None:
-        """They were confirmed now."""
+        """Record that these events have just been confirmed."""
         now = time.time_ns()
         self.count += count
         began, before = self._first = self._first or (now, self.count)
         self.rate = (self.count - before) * 1e9 / max(now - began, 1)
-        if self._noted:
-            self.notes += [(event_id, now) for event_id in event_ids]
+        if self._record_times:
+            self.times += [(event_id, now) for event_id in event_ids]
 
-    def see(self, messages: Sequence[Message], outcomes: Sequence[Outcome]) -> None:
-        """Those of a publisher."""
+    def on_outcomes(self, messages: Sequence[Message], outcomes: Sequence[Outcome]) -> None:
+        """Record the confirmations among a publisher's outcomes."""
         kinds = [*map(type, outcomes)]
         self.add(
             kinds.count(Confirmed), (m.event_id for m, kind in zip(messages, kinds, strict=True) if kind is Confirmed)
         )
 
 
-class NotingBroker:
-    """A raw loop's broker whose confirmations are noted."""
+class RecordingBroker:
+    """Wraps a raw broker and records its confirmations."""
 
     def __init__(self, broker: RawBroker, confirmed: Confirmations) -> None:
         self._broker = broker

@@ -1,7 +1,7 @@
-"""The role of an HTTP application: FastAPI under uvicorn, whose requests are business transactions with an event.
+"""A child process that serves a FastAPI application. Each request is a business transaction that adds an event.
 
-With ``embed`` it runs the relay in its own process, the way the documentation shows. It says its port when it is ready,
-and at the end its processor time and what its relay has done.
+With ``embed``, the relay runs in the same process, as shown in the documentation. The child reports its port when it
+is ready, and its CPU time and relay statistics when it exits.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from fastapi import FastAPI
 from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.orm import Session
 
-from bench.processes.child import Told, questions, say
+from bench.processes.child import ChildConfig, parent_requests, reply
 from pillarbox import Event, Outbox, relay_for
 
 ARTICLES = 1000
@@ -38,7 +38,7 @@ STATEMENTS = (
 
 
 def make_tables(engine: Engine) -> None:
-    """The application's own, filled."""
+    """Create and fill the application's tables."""
     with engine.begin() as connection:
         for table in TABLES:
             connection.execute(text(table))
@@ -46,39 +46,39 @@ def make_tables(engine: Engine) -> None:
         connection.execute(text("INSERT INTO bench_stock (article, amount) VALUES (:article, 1000000)"), rows)
 
 
-def main(told: Told) -> None:
-    """``told``: database, broker, destination, embed."""
+def main(config: ChildConfig) -> None:
+    """Run the server. Config keys: database, broker, destination, embed."""
     logging.basicConfig(level=logging.WARNING)
-    found: dict[str, Any] = {}
-    server = uvicorn.Server(uvicorn.Config(make_app(told, found), log_level="warning", access_log=False))
+    results: dict[str, Any] = {}
+    server = uvicorn.Server(uvicorn.Config(make_app(config, results), log_level="warning", access_log=False))
     listening = socket.create_server(("127.0.0.1", 0), backlog=256)
     thread = threading.Thread(target=server.run, kwargs={"sockets": [listening]})
     thread.start()
     while not server.started:
         time.sleep(0.01)
-    say({"port": listening.getsockname()[1]})
-    for _ in questions():
-        say({"cpu": time.process_time()})
+    reply({"port": listening.getsockname()[1]})
+    for _ in parent_requests():
+        reply({"cpu": time.process_time()})
     server.should_exit = True
     thread.join(40)
-    say({"cpu": time.process_time(), **found})
+    reply({"cpu": time.process_time(), **results})
 
 
-def make_app(told: Told, found: dict[str, Any]) -> FastAPI:
-    """One route. ``found`` takes the relay's counters when it has ended."""
-    engine = create_engine(told["database"], pool_size=10)
-    outbox = Outbox(bind=engine, routes={"order.created": told["destination"]})
+def make_app(config: ChildConfig, results: dict[str, Any]) -> FastAPI:
+    """Create the application. On shutdown, it stores the relay's statistics in ``results``."""
+    engine = create_engine(config["database"], pool_size=10)
+    outbox = Outbox(bind=engine, routes={"order.created": config["destination"]})
 
     @asynccontextmanager
     async def lifespan(_app: FastAPI) -> AsyncIterator[None]:
-        if not told["embed"]:
+        if not config["embed"]:
             yield
             return
-        relay = relay_for(told["database"], told["broker"])
+        relay = relay_for(config["database"], config["broker"])
         with relay.started():
             outbox.wake_on_commit(relay.wake)
             yield
-        found["relay"] = relay.stats.as_dict()
+        results["relay"] = relay.stats.as_dict()
 
     app = FastAPI(lifespan=lifespan)
 

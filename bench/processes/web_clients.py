@@ -1,7 +1,7 @@
-"""The role of an HTTP application's clients: requests at a steady rate, timed from the moment they were due.
+"""A child process that sends HTTP requests at a steady rate and reports each latency in milliseconds.
 
-A request that has to wait for a free connection counts from when it should have begun, so that a stall is seen by all
-requests that it held up, not by one. Told "go", it answers with the milliseconds of every request.
+Latency is measured from the time a request was scheduled, not from when a connection became free. This avoids
+coordinated omission: a stall counts against every request that it delayed.
 """
 
 from __future__ import annotations
@@ -11,24 +11,24 @@ import threading
 import time
 import uuid
 
-from bench.processes.child import Told, questions, say
+from bench.processes.child import ChildConfig, parent_requests, reply
 
 CLIENTS = 16
 
 
-def main(told: Told) -> None:
-    """``told``: port, rate (requests per second), seconds."""
-    say("ready")
-    for _ in questions():
-        say(measure(told["port"], told["rate"], told["seconds"]))
+def main(config: ChildConfig) -> None:
+    """Run a measurement for each request from the parent. Config keys: port, rate (per second), seconds."""
+    reply("ready")
+    for _ in parent_requests():
+        reply(measure(config["port"], config["rate"], config["seconds"]))
 
 
 def measure(port: int, rate: float, seconds: float) -> list[float]:
-    """Requests are numbered; each client takes the next one when it is due."""
+    """Send the requests on schedule from a pool of client threads, and return their latencies."""
     lock = threading.Lock()
     numbers = iter(range(int(rate * seconds)))
     start = time.monotonic() + 0.2
-    took: list[float] = []
+    latencies: list[float] = []
 
     def client() -> None:
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
@@ -40,11 +40,11 @@ def measure(port: int, rate: float, seconds: float) -> list[float]:
             due = start + number / rate
             time.sleep(max(0.0, due - time.monotonic()))
             connection.request("POST", f"/orders/{uuid.uuid4()}")
-            answer = connection.getresponse()
-            answer.read()
-            if answer.status != 200:
-                raise RuntimeError(f"the application answered {answer.status}")
-            took.append((time.monotonic() - due) * 1000)
+            response = connection.getresponse()
+            response.read()
+            if response.status != 200:
+                raise RuntimeError(f"the application returned status {response.status}")
+            latencies.append((time.monotonic() - due) * 1000)
         connection.close()
 
     threads = [threading.Thread(target=client) for _ in range(CLIENTS)]
@@ -52,6 +52,6 @@ def measure(port: int, rate: float, seconds: float) -> list[float]:
         thread.start()
     for thread in threads:
         thread.join()
-    if len(took) != int(rate * seconds):
-        raise RuntimeError(f"only {len(took)} requests were answered")
-    return took
+    if len(latencies) != int(rate * seconds):
+        raise RuntimeError(f"only {len(latencies)} requests were answered")
+    return latencies

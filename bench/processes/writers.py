@@ -1,6 +1,6 @@
-"""The role of an application: writes events at a steady pace, each in a transaction of its own, by the bare driver.
+"""A child process that writes events at a steady rate, one per transaction, directly through the driver.
 
-Its last line is the list of (event id, when its commit had returned), in nanoseconds of the machine's clock.
+Its final line lists (event ID, wall-clock time in nanoseconds at which the commit returned).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy import make_url
 
 from bench.fill import AGGREGATES, payload_of
-from bench.processes.child import Told, questions, say
+from bench.processes.child import ChildConfig, parent_requests, reply
 from pillarbox.events.partitions import hash_of, partition_of
 
 WRITERS = 4
@@ -33,21 +33,24 @@ PG_BOTH = f"WITH e AS ({PG_EVENT} RETURNING id) {READY}SELECT %s, id, 0, %s FROM
 Commits = list[tuple[str, int]]
 
 
-def main(told: Told) -> None:
-    """``told``: database, destination, rate (a second, in all), seconds; perhaps writers, payload, alone, direct."""
-    count = told.get("writers", WRITERS)
-    per_writer = told["rate"] / count
-    payload, alone = told.get("payload", 300), told.get("alone", False)
-    writers = [Writer(told["database"], told["destination"], payload, alone=alone) for _ in range(count)]
-    producer = _producer(told) if told.get("direct") else None
+def main(config: ChildConfig) -> None:
+    """Run the writers.
+
+    Config keys: database, destination, rate (total per second), seconds; optionally writers, payload, log_only, direct.
+    """
+    count = config.get("writers", WRITERS)
+    per_writer = config["rate"] / count
+    payload, log_only = config.get("payload", 300), config.get("log_only", False)
+    writers = [Writer(config["database"], config["destination"], payload, log_only=log_only) for _ in range(count)]
+    producer = _producer(config) if config.get("direct") else None
     for writer in writers:
         writer.producer = producer
-    say("ready")
-    next(questions())
+    reply("ready")
+    next(parent_requests())
     stop = threading.Event()
     start = time.monotonic() + 0.05
     threads = [
-        threading.Thread(target=writer.run, args=(start + n / told["rate"], 1 / per_writer, told["seconds"], stop))
+        threading.Thread(target=writer.run, args=(start + n / config["rate"], 1 / per_writer, config["seconds"], stop))
         for n, writer in enumerate(writers)
     ]
     for thread in threads:
@@ -56,25 +59,25 @@ def main(told: Told) -> None:
         thread.join()
     if producer is not None:
         producer.flush(30)
-    say([commit for writer in writers for commit in writer.commits])
+    reply([commit for writer in writers for commit in writer.commits])
 
 
 class Writer:
-    """One connection that writes one event at a time; ``alone``: without its ready row."""
+    """Writes one event at a time over one connection. With ``log_only``, it writes no ready row."""
 
-    def __init__(self, url: str, destination: str, payload: int, *, alone: bool = False) -> None:
-        self._alone = alone
+    def __init__(self, url: str, destination: str, payload: int, *, log_only: bool = False) -> None:
+        self._log_only = log_only
         self._postgres = make_url(url).get_backend_name() == "postgresql"
         self._connection = _connect(url)
         self._cursor: Any = self._connection.cursor()
         self._destination = destination
         self._payload = payload_of(payload)
         self._number = 0
-        self.producer: Any = None  # sends behind each commit
+        self.producer: Any = None  # If set, each event is also published directly after its commit.
         self.commits: Commits = []
 
     def run(self, start: float, interval: float, seconds: float, stop: threading.Event) -> None:
-        """At ``start`` and then every ``interval``; a writer that is late does not catch up by more than it missed."""
+        """Write an event at ``start`` and then every ``interval`` seconds, catching up after a delay."""
         due = start
         while due < start + seconds and not stop.is_set():
             time.sleep(max(0.0, due - time.monotonic()))
@@ -82,13 +85,13 @@ class Writer:
             due += interval
 
     def write(self) -> None:
-        """One event, committed and noted."""
+        """Commit one event and record the time."""
         self._number += 1
         event_id = str(uuid.uuid4())
         key = f"order-{hash((id(self), self._number)) % AGGREGATES:04d}"
         key_hash = hash_of(key)
-        event = (event_id, key, key, self._destination, self._payload, key_hash if self._alone else None)
-        if self._alone:
+        event = (event_id, key, key, self._destination, self._payload, key_hash if self._log_only else None)
+        if self._log_only:
             self._cursor.execute(PG_EVENT if self._postgres else MYSQL_EVENT, event)
         elif self._postgres:
             self._cursor.execute(PG_BOTH, (*event, partition_of(key_hash), key_hash), prepare=True)
@@ -101,25 +104,25 @@ class Writer:
             self.producer.produce(self._destination, self._payload, key, headers={"id": event_id})
 
 
-def _producer(told: Told) -> Any:
-    """With the relay's guarantees, connected."""
+def _producer(config: ChildConfig) -> Any:
+    """Return a connected Kafka producer that has the same guarantees as the relay's."""
     from confluent_kafka import Producer
 
     settings = {"enable.idempotence": True, "linger.ms": 0, "max.in.flight": 1}
-    producer = Producer({"bootstrap.servers": told["broker"].removeprefix("kafka://"), **settings})
+    producer = Producer({"bootstrap.servers": config["broker"].removeprefix("kafka://"), **settings})
     for number in range(100):
-        producer.produce(told["destination"], b"warm-up", str(number))
+        producer.produce(config["destination"], b"warm-up", str(number))
     producer.flush(30)
     return producer
 
 
 def _connect(url: str) -> Any:
-    """Not autocommit."""
-    place = make_url(url)
-    if place.get_backend_name() == "postgresql":
+    """Open a driver connection with autocommit off."""
+    address = make_url(url)
+    if address.get_backend_name() == "postgresql":
         import psycopg
 
-        plain = place.set(drivername="postgresql").render_as_string(hide_password=False)
+        plain = address.set(drivername="postgresql").render_as_string(hide_password=False)
         return psycopg.connect(plain, connect_timeout=5)
     from bench.raw.mysql import connect
 

@@ -1,4 +1,4 @@
-"""The raw side: what a good engineer writes by hand on bare drivers, and which of them belong to which URLs."""
+"""The baseline of the benchmarks: well-optimized, hand-written code that uses the drivers directly."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bench.raw.loop import OneAtATime, Position, RawBroker, RawDatabase, Row, dr
 
 
 def run(job: Job, watch: Stopwatch) -> None:
-    """Connect, then drain until nothing is left."""
+    """Connect and drain the outbox."""
     database = open_database(job.database)
     broker = open_broker(job.broker, job.destination, job.batch, one_at_a_time=job.one_at_a_time)
     drain(database, broker, job.batch, watch)
@@ -19,9 +19,9 @@ def run(job: Job, watch: Stopwatch) -> None:
 
 
 def open_database(url: str, *, ahead: bool = True) -> RawDatabase:
-    """Connected, nothing taken yet. Clients are imported where they are used, to keep a process small.
+    """Connect to the database. Only the required driver is imported, to keep the process small.
 
-    ``ahead``: a batch is taken while the one before it is not settled yet.
+    With ``ahead``, the next batch can be read before the previous one is settled.
     """
     match make_url(url).get_backend_name():
         case "postgresql":
@@ -41,7 +41,7 @@ def open_database(url: str, *, ahead: bool = True) -> RawDatabase:
 def open_broker(
     url: str, destination: str, batch: int, *, linger_ms: float = 5, one_at_a_time: bool = False
 ) -> RawBroker:
-    """Connected, nothing sent yet. ``one_at_a_time``: each message is confirmed before the next one is sent."""
+    """Connect to the broker. With ``one_at_a_time``, each message is confirmed before the next one is sent."""
     if one_at_a_time and not url.startswith("amqp"):
         return OneAtATime(open_broker(url, destination, batch, linger_ms=0))
     match url.split(":", 1)[0]:
@@ -62,7 +62,7 @@ def open_broker(
 
 
 class RawNull:
-    """No broker at all: confirms at once. What remains is the database's part."""
+    """Confirms every message immediately, so that only the database work is measured."""
 
     def __init__(self) -> None:
         self._rows: Sequence[Row] = ()
@@ -74,4 +74,4 @@ class RawNull:
         return [(0, row[1]) for row in self._rows]
 
     def close(self) -> None:
-        """Nothing to end."""
+        """Do nothing: there is no connection."""

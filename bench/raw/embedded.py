@@ -1,4 +1,4 @@
-"""The embedded log's file by sqlite3 alone: one transaction a batch."""
+"""Publish to the embedded log's file directly with sqlite3, one transaction per batch."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ PARTITIONS = "SELECT id, next_offset FROM topic_partition WHERE topic = ? ORDER 
 
 
 class RawEmbedded:
-    """The only writer, so that it knows each partition's next offset."""
+    """A publisher that assumes it is the only writer, and tracks each partition's next offset in memory."""
 
     def __init__(self, url: str, topic: str) -> None:
         self._rows: Sequence[Row] = ()
         path = parse_embedded_url(url).path
-        with EmbeddedLog(path) as log:  # makes the tables; the loop itself uses none of it
+        with EmbeddedLog(path) as log:  # Only used to create the tables and the topic.
             log.create_topic(topic)
         self._connection = sqlite3.connect(path, timeout=10, isolation_level=None)
         self._connection.execute("PRAGMA synchronous = FULL")

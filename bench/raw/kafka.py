@@ -1,6 +1,6 @@
-"""Kafka by confluent-kafka alone, with the product's durability: acks=all, idempotent, each report awaited.
+"""Publish directly with confluent-kafka, as durably as Pillarbox: acks=all, idempotence, every report awaited.
 
-The client's own time-out is off, as it must be where order counts: a message that expires is overtaken by later ones.
+The client's message timeout is disabled to preserve order: later messages would overtake an expired one.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from confluent_kafka import KafkaError, Message, Producer
 from bench.raw.loop import Position, Row
 
 DEADLINE = 20.0
-NOWHERE = (None, None)
+NO_POSITION = (None, None)
 
 
 class RawKafka:
-    """One producer. The callbacks are made once and used again for every batch: a closure per message costs."""
+    """A Kafka producer. Delivery callbacks are reused for every batch, because a closure per message is slow."""
 
     def __init__(self, bootstrap: str, batch: int, linger_ms: float = 5) -> None:
         self._producer = Producer(
@@ -32,13 +32,13 @@ class RawKafka:
             }
         )
         self._producer.list_topics(timeout=DEADLINE)
-        self._positions: list[Position] = [NOWHERE] * batch
+        self._positions: list[Position] = [NO_POSITION] * batch
         self._reports = [self._report_to(slot) for slot in range(batch)]
-        self._left = self._count = 0
+        self._unconfirmed = self._count = 0
 
     def start(self, rows: Sequence[Row]) -> None:
         produce = self._producer.produce
-        self._left = self._count = len(rows)
+        self._unconfirmed = self._count = len(rows)
         for report, row in zip(self._reports, rows, strict=False):
             (_, _, event_id, kind, version, a_type, a_id, key, occurred_at, _, content_type, payload, topic, *_) = row
             headers = [
@@ -54,8 +54,8 @@ class RawKafka:
 
     def finish(self) -> Sequence[Position]:
         self._producer.flush(DEADLINE)
-        if self._left:
-            raise RuntimeError(f"{self._left} of {self._count} messages were not confirmed")
+        if self._unconfirmed:
+            raise RuntimeError(f"{self._unconfirmed} of {self._count} messages were not confirmed")
         return self._positions[: self._count]
 
     def close(self) -> None:
@@ -67,6 +67,6 @@ class RawKafka:
         def report(error: KafkaError | None, message: Message) -> None:
             if error is None:
                 positions[slot] = (message.partition(), message.offset())
-                self._left -= 1
+                self._unconfirmed -= 1
 
         return report

@@ -1,13 +1,13 @@
-"""The raw loop: what a good engineer writes by hand for these tables, without a library.
+"""The raw loop: a well-optimized relay for the same tables, written by hand without Pillarbox.
 
-It does the same durable work as the product: what is taken is committed before anything is sent, every message's own
-acknowledgement is awaited, and one fenced transaction deletes the work rows and writes the receipts. While the broker
-works on one batch, the one before it is settled and the next one is read. It leaves out what makes a product: failures
-of single messages, retries, holds, several destinations, takeover, renewal. Any surprise ends it.
+It does the same durable work as Pillarbox. It reads only committed rows, waits for every acknowledgment, and uses one
+fenced transaction to delete the ready rows and write the receipts. While the broker processes a batch, the loop settles
+the previous one and reads the next. It does not support per-message failures, retries, holds, multiple destinations,
+takeover or lease renewal. Any unexpected result stops it.
 
-One owner has all partitions. A batch is of one partition as long as that has enough, and the next batch begins at the
-next one: fair, one range of one index for a read, and one partition row to fence. Rows are deleted by their exact keys,
-never by a range: a row whose transaction committed late may lie in between.
+One owner has all partitions. A batch comes from a single partition if that has enough rows, and the next batch starts
+at the next partition. This is fair, and needs only one index range scan and one fenced partition row. Rows are deleted
+by exact key, never by range, because a range could include a row whose transaction committed late.
 """
 
 from __future__ import annotations
@@ -32,40 +32,40 @@ Position = tuple[int | None, int | None]
 
 Row = tuple[Any, ...]
 """partition_no, id, event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key, occurred_at as text,
-headers, content_type, payload, destination, routing_key, and what else a server's settle needs: as the driver gives it.
+headers, content_type, payload, destination, routing_key, and any further columns that the database needs to settle.
 """
 
 
 class RawDatabase(Protocol):
-    """The statements of one server."""
+    """The database operations of the raw loop."""
 
     def take(self, limit: int) -> Sequence[Row]:
-        """Rows that are this loop's to send, committed, laid out as Row; none: there is nothing."""
+        """Return up to ``limit`` committed rows to publish, or an empty sequence if there are none."""
         ...
 
     def settle(self, rows: Sequence[Row], positions: Sequence[Position]) -> None:
-        """Delete the work rows if they are still held, write their receipts, commit; RuntimeError if one was lost."""
+        """Delete the ready rows, write the receipts and commit. Raise RuntimeError if another owner took over."""
         ...
 
 
 class RawBroker(Protocol):
-    """Pipelined sending to one broker. At most one batch is on its way."""
+    """A pipelined publisher with at most one batch in flight."""
 
     def start(self, rows: Sequence[Row]) -> None:
-        """Hand all over; the client sends them in the background."""
+        """Pass the rows to the client, which sends them in the background."""
         ...
 
     def finish(self) -> Sequence[Position]:
-        """Wait for all; RuntimeError unless every one was confirmed."""
+        """Wait for the batch. Raise RuntimeError unless every message was confirmed."""
         ...
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         ...
 
 
 class OneAtATime:
-    """Each message is confirmed before the next one is sent: how one orders a single key by hand."""
+    """Waits for each confirmation before the next send, which is the usual manual way to keep a key in order."""
 
     def __init__(self, broker: RawBroker) -> None:
         self._broker = broker
@@ -84,24 +84,25 @@ class OneAtATime:
 
 
 def drain(database: RawDatabase, broker: RawBroker, batch: int, watch: Stopwatch) -> None:
-    """Until nothing is left: send one batch, meanwhile settle the one before it and take the next."""
-    before: tuple[Sequence[Row], Sequence[Position]] | None = None
+    """Drain the outbox. While a batch is in flight, settle the previous one and read the next."""
+    previous: tuple[Sequence[Row], Sequence[Position]] | None = None
     rows = _take(database, batch, watch)
     while rows:
         with watch.measure("publish"):
             broker.start(rows)
-        _settle(database, before, watch)
-        following = _take(database, batch, watch)
+        _settle(database, previous, watch)
+        next_rows = _take(database, batch, watch)
         with watch.measure("publish"):
-            before = (rows, broker.finish())
-        rows = following
-    _settle(database, before, watch)
+            previous = (rows, broker.finish())
+        rows = next_rows
+    _settle(database, previous, watch)
 
 
-def follow(database: RawDatabase, broker: RawBroker, batch: int, poll: float, stop: threading.Event) -> int:
-    """Until ``stop``: take, send, settle at once, and wait ``poll`` seconds when there was nothing. Returns the events.
+def poll_until_stopped(database: RawDatabase, broker: RawBroker, batch: int, poll: float, stop: threading.Event) -> int:
+    """Poll, publish and settle until ``stop`` is set, and return the number of published events.
 
-    For a trickle: what one more event would gain by overlapping, the settlement of the one before would lose.
+    This loop is for low rates and does not overlap batches: the next event would gain only as much time as the previous
+    settlement would lose. It sleeps for ``poll`` seconds after an empty read.
     """
     sent = 0
     while not stop.is_set():
@@ -115,8 +116,8 @@ def follow(database: RawDatabase, broker: RawBroker, batch: int, poll: float, st
     return sent
 
 
-def all_or_nothing(changed: int, expected: int) -> None:
-    """The fence: fewer rows than taken means that another owner took some over."""
+def check_row_count(changed: int, expected: int) -> None:
+    """Raise RuntimeError if fewer rows changed than expected, which means that another owner took over."""
     if changed != expected:
         raise RuntimeError(f"{expected - changed} of {expected} rows were lost to another owner")
 
@@ -135,18 +136,18 @@ def _settle(database: RawDatabase, done: tuple[Sequence[Row], Sequence[Position]
 
 
 Read = Callable[[int, int, int], Sequence[Row]]
-"""Rows of a partition with ids above a mark, at most so many."""
+"""Takes (partition, after, limit) and returns the partition's rows with IDs greater than ``after``."""
 
 
 ReadAll = Callable[[int], Sequence[Row]]
-"""Rows of all partitions, at most so many."""
+"""Takes a limit and returns rows from all partitions."""
 
 
 class PartitionReader:
-    """Whose turn it is, and how far each partition was read.
+    """Reads the partitions in rotation and tracks the last ID read from each.
 
-    On a backlog, ``ahead`` of what is settled, a read begins behind the rows that are on their way. On a trickle
-    nothing is on its way when it reads, and one query from the start finds also what was committed late.
+    With ``ahead`` (for a backlog), a read starts after the rows that are in flight. Without it, nothing is in flight
+    during a read, so one query scans from the start and also finds rows that were committed late.
     """
 
     def __init__(self, read: Read, read_all: ReadAll, ahead: bool) -> None:
@@ -157,16 +158,16 @@ class PartitionReader:
         self._read_to = [0] * PARTITIONS
 
     def take(self, limit: int) -> Sequence[Row]:
-        """Up to ``limit`` rows: of one partition if it has as many, of further ones if not."""
+        """Return up to ``limit`` rows, moving on to further partitions if the current one has too few."""
         if not self._ahead:
             return self._read_all(limit)
         rows: list[Row] = []
         for _ in range(PARTITIONS):
             partition_no = self._order[0]
-            found = self._read(partition_no, self._read_to[partition_no], limit - len(rows))
-            if found:
-                self._read_to[partition_no] = found[-1][1]
-                rows += found
+            partition_rows = self._read(partition_no, self._read_to[partition_no], limit - len(rows))
+            if partition_rows:
+                self._read_to[partition_no] = partition_rows[-1][1]
+                rows += partition_rows
             self._order.rotate(-1)
             if len(rows) == limit:
                 break
@@ -174,10 +175,10 @@ class PartitionReader:
 
 
 def last_ids(rows: Sequence[Row]) -> dict[int, int]:
-    """The highest id of each partition, which is its last: rows are in order."""
+    """Return the highest ID in each partition. The rows must be in ID order."""
     return {row[0]: row[1] for row in rows}
 
 
-def owned(token: int, nonce: int) -> str:
-    """The rows of ``outbox_partition``, all of them this owner's."""
+def partition_values(token: int, nonce: int) -> str:
+    """Return the SQL VALUES that assign every row of ``outbox_partition`` to the raw loop."""
     return ", ".join(f"({no}, '{OWNER}', {token}, {nonce})" for no in range(PARTITIONS))

@@ -1,4 +1,4 @@
-"""MySQL and MariaDB by PyMySQL alone."""
+"""The raw loop's statements for MySQL and MariaDB, using PyMySQL."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from bench.raw.loop import (
     PartitionReader,
     Position,
     Row,
-    all_or_nothing,
+    check_row_count,
     last_ids,
-    owned,
+    partition_values,
 )
 
 RECEIPTS = (
@@ -27,7 +27,7 @@ RECEIPTS = (
 
 
 class RawMySQL:
-    """READ COMMITTED: one query per partition of a batch, one transaction to settle it."""
+    """Reads a batch with one query per partition and settles it in one READ COMMITTED transaction."""
 
     def __init__(self, url: str, *, ahead: bool = True) -> None:
         self._connection = connect(url)
@@ -36,7 +36,7 @@ class RawMySQL:
         self._reader = PartitionReader(self._read, self._read_all, ahead)
         self._cursor.execute(
             "INSERT INTO outbox_partition (partition_no, owner, token, nonce)"
-            f" VALUES {owned(self._token, self._nonce)}"
+            f" VALUES {partition_values(self._token, self._nonce)}"
             " ON DUPLICATE KEY UPDATE owner = VALUES(owner), token = VALUES(token), nonce = VALUES(nonce)"
         )
 
@@ -49,10 +49,10 @@ class RawMySQL:
     def _read_all(self, limit: int) -> Sequence[Row]:
         return self._select(f"ORDER BY r.partition_no, r.id LIMIT {limit}")
 
-    def _select(self, which: str) -> Sequence[Row]:
+    def _select(self, clauses: str) -> Sequence[Row]:
         self._cursor.execute(
             f"SELECT STRAIGHT_JOIN r.partition_no, r.id, {EVENT}, CONCAT(e.occurred_at, '+00:00'), {REST}"
-            f" FROM outbox_ready r JOIN outbox_event e ON e.id = r.id {which}"
+            f" FROM outbox_ready r JOIN outbox_event e ON e.id = r.id {clauses}"
         )
         return self._cursor.fetchall()
 
@@ -62,14 +62,10 @@ class RawMySQL:
             ids.setdefault(row[0], []).append(str(row[1]))
         execute = self._cursor.execute
         execute("BEGIN")
-        all_or_nothing(execute(self._fence(last_ids(rows))), len(ids))
-        gone = sum(
-            execute(
-                f"DELETE FROM outbox_ready WHERE partition_no = {no} AND destination_no = 0 AND id IN ({','.join(some)})"
-            )
-            for no, some in ids.items()
-        )
-        all_or_nothing(gone, len(rows))
+        check_row_count(execute(self._fence(last_ids(rows))), len(ids))
+        delete = "DELETE FROM outbox_ready WHERE partition_no = {} AND destination_no = 0 AND id IN ({})"
+        deleted = sum(execute(delete.format(no, ",".join(row_ids))) for no, row_ids in ids.items())
+        check_row_count(deleted, len(rows))
         execute(receipts(rows, positions, self._token))
         self._connection.commit()
 
@@ -83,14 +79,14 @@ class RawMySQL:
 
 
 def connect(url: str) -> pymysql.Connection[pymysql.cursors.Cursor]:
-    """READ COMMITTED, autocommit unless BEGIN is said."""
-    place = make_url(url)
+    """Open an autocommit connection with READ COMMITTED isolation."""
+    address = make_url(url)
     return pymysql.connect(
-        host=place.host,
-        port=place.port or 3306,
-        user=place.username,
-        password=place.password or "",
-        database=place.database,
+        host=address.host,
+        port=address.port or 3306,
+        user=address.username,
+        password=address.password or "",
+        database=address.database,
         autocommit=True,
         connect_timeout=5,
         read_timeout=60,
@@ -99,10 +95,10 @@ def connect(url: str) -> pymysql.Connection[pymysql.cursors.Cursor]:
 
 
 def receipts(rows: Sequence[Row], positions: Sequence[Position], token: int) -> str:
-    """One INSERT of a receipt for each row."""
+    """Return a single INSERT statement with a receipt for each row."""
     shared = f"0,UTC_TIMESTAMP(6),'{OWNER}',{token}"
     values = [
-        f"({row[1]},{shared},{'NULL' if at is None else at},{'NULL' if offset is None else offset})"
-        for row, (at, offset) in zip(rows, positions, strict=True)
+        f"({row[1]},{shared},{'NULL' if partition is None else partition},{'NULL' if offset is None else offset})"
+        for row, (partition, offset) in zip(rows, positions, strict=True)
     ]
     return RECEIPTS + ",".join(values)

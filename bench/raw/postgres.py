@@ -1,4 +1,4 @@
-"""PostgreSQL by psycopg alone: one query reads a batch, one statement settles it."""
+"""The raw loop's statements for PostgreSQL, using psycopg."""
 
 from __future__ import annotations
 
@@ -16,18 +16,23 @@ from bench.raw.loop import (
     PartitionReader,
     Position,
     Row,
-    all_or_nothing,
+    check_row_count,
     last_ids,
-    owned,
+    partition_values,
 )
 
-PINS = ("SET enable_seqscan = off", "SET enable_hashjoin = off", "SET enable_mergejoin = off", "SET timezone = 'UTC'")
+SESSION_SETTINGS = (
+    "SET enable_seqscan = off",
+    "SET enable_hashjoin = off",
+    "SET enable_mergejoin = off",
+    "SET timezone = 'UTC'",
+)
 
 
 class RawPostgres:
-    """PostgreSQL by psycopg: a settlement is one statement, in which a lost row or partition divides by zero.
+    """Settles a batch in one statement, which fails with a division by zero if a row or a partition was lost.
 
-    Rows are found by their address (ctid) and checked by their id, which costs less than a search for each key.
+    Rows are located by ctid and verified by ID, which is cheaper than an index lookup for each key.
     """
 
     READ = (
@@ -55,7 +60,7 @@ class RawPostgres:
         self._reader = PartitionReader(self._read, self._read_all, ahead)
         self._cursor.execute(
             "INSERT INTO outbox_partition (partition_no, owner, token, nonce)"
-            f" VALUES {owned(self._token, self._nonce)}"
+            f" VALUES {partition_values(self._token, self._nonce)}"
             " ON CONFLICT (partition_no) DO UPDATE"
             " SET owner = excluded.owner, token = excluded.token, nonce = excluded.nonce"
         )
@@ -71,33 +76,33 @@ class RawPostgres:
 
     def settle(self, rows: Sequence[Row], positions: Sequence[Position]) -> None:
         last = last_ids(rows)
-        ids, *where = facts(rows, positions)
+        ids, *position_arrays = receipt_arrays(rows, positions)
         fence = (array(last), array(last.values()), self._token, self._nonce)
         counts = (len(rows), len(last))
-        parameters = (*fence, addresses(rows), ids, self._token, ids, *where, *counts)
+        parameters = (*fence, ctid_array(rows), ids, self._token, ids, *position_arrays, *counts)
         self._cursor.execute(self.SETTLE, parameters, prepare=True)
-        all_or_nothing(self._cursor.rowcount, len(rows))
+        check_row_count(self._cursor.rowcount, len(rows))
 
 
 def connect(url: str) -> psycopg.Connection:
-    """Autocommit, plans pinned."""
+    """Open an autocommit connection with planner settings that force index scans."""
     plain = make_url(url).set(drivername="postgresql").render_as_string(hide_password=False)
     connection = psycopg.connect(plain, autocommit=True, connect_timeout=5)
-    for pin in PINS:
-        connection.execute(pin)
+    for statement in SESSION_SETTINGS:
+        connection.execute(statement)
     return connection
 
 
-def addresses(rows: Sequence[Row]) -> str:
-    """Where the work rows lie (ctid), as an array."""
+def ctid_array(rows: Sequence[Row]) -> str:
+    """Return the ctids of the ready rows as an array literal."""
     return '{"' + '","'.join([row[-1] for row in rows]) + '"}'
 
 
-def facts(rows: Sequence[Row], positions: Sequence[Position]) -> tuple[str, str, str]:
-    """Ids, broker partitions and offsets, each as an array."""
+def receipt_arrays(rows: Sequence[Row], positions: Sequence[Position]) -> tuple[str, str, str]:
+    """Return the IDs, broker partitions and offsets as three array literals."""
     return array(row[1] for row in rows), array(p[0] for p in positions), array(p[1] for p in positions)
 
 
 def array(values: Iterable[int | None]) -> str:
-    """As PostgreSQL writes it; the driver would look at every element of a list."""
+    """Format an array literal. This is faster than passing a list, whose elements the driver adapts one by one."""
     return "{" + ",".join(["NULL" if value is None else str(value) for value in values]) + "}"

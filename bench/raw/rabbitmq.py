@@ -1,4 +1,4 @@
-"""RabbitMQ by pika's SelectConnection alone: persistent, mandatory, confirms pipelined, on a thread of its own."""
+"""Publish directly with pika's SelectConnection: persistent, mandatory messages with pipelined confirms."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from bench.raw.loop import Position, Row
 
 DEADLINE = 20.0
 MESSAGES_PER_TURN = 100
-NOWHERE: Position = (None, None)
+NO_POSITION: Position = (None, None)
 
 
 class RawRabbitMQ:
-    """The loop of the connection runs on its thread; what is sent is handed to it."""
+    """A publisher that runs the connection's I/O loop on a background thread and passes batches to it."""
 
     def __init__(self, url: str, *, one_at_a_time: bool = False) -> None:
-        """``one_at_a_time``: the answer to a message sends the next one, on the loop's own thread."""
+        """Connect. With ``one_at_a_time``, each confirmation triggers the next send on the I/O thread."""
         self._per_turn = 1 if one_at_a_time else MESSAGES_PER_TURN
-        self._waiting: Iterator[Row] | None = None  # what is sent once the message on its way is confirmed
+        self._waiting: Iterator[Row] | None = None  # Rows to send after the in-flight message is confirmed.
         self._one_at_a_time = one_at_a_time
         self._channel: Any = None
-        self._awaited: set[int] = set()  # delivery tags without an answer
+        self._awaited: set[int] = set()  # Unconfirmed delivery tags.
         self._next_tag = self._lowest_awaited = 1
         self._count = 0
-        self._broken = ""
+        self._error = ""
         self._done = threading.Event()
         self._connection = pika.SelectConnection(pika.URLParameters(url), self._opened, self._closed, self._closed)
         self._thread = threading.Thread(target=self._connection.ioloop.start, name="raw-rabbitmq", daemon=True)
@@ -49,10 +49,10 @@ class RawRabbitMQ:
 
     def finish(self) -> Sequence[Position]:
         self._wait()
-        return [NOWHERE] * self._count
+        return [NO_POSITION] * self._count
 
     def _send_some(self, rows: Iterator[Row]) -> None:
-        """A part, then the rest after the loop had its turn: the broker works on one part while the next is encoded."""
+        """Send some rows and yield to the I/O loop, so that the broker works on them while the next are encoded."""
         part = tuple(islice(rows, self._per_turn))
         if not part:
             return
@@ -83,32 +83,32 @@ class RawRabbitMQ:
         self._thread.join(DEADLINE)
 
     def _join_frames(self) -> None:
-        """pika sends each frame by itself, three a message. Joined, they go in large pieces; pika has no public way."""
+        """Merge pika's buffered frames (three per message) into one write. pika has no public API for this."""
         buffers = self._connection._transport._tx_buffers
         joined = b"".join(buffers)
         buffers.clear()
         buffers.append(joined)
 
     def _wait(self) -> None:
-        """Until everything awaited has come, or the deadline."""
+        """Wait for the pending confirmations. Raise RuntimeError on timeout or failure."""
         if not self._done.wait(DEADLINE + (0.05 * self._count if self._one_at_a_time else 0)):
-            raise RuntimeError("the deadline is over")
-        if self._broken:
-            raise RuntimeError(self._broken)
+            raise RuntimeError("timed out waiting for RabbitMQ")
+        if self._error:
+            raise RuntimeError(self._error)
 
     def _opened(self, connection: pika.SelectConnection) -> None:
         connection.channel(on_open_callback=self._channel_opened)
 
     def _channel_opened(self, channel: Any) -> None:
         self._channel = channel
-        channel.add_on_close_callback(lambda _channel, reason: self._break(str(reason)))
-        channel.add_on_return_callback(lambda *_: self._break("a message was returned as unroutable"))
-        channel.confirm_delivery(self._answered, callback=lambda _: self._done.set())
+        channel.add_on_close_callback(lambda _channel, reason: self._fail(str(reason)))
+        channel.add_on_return_callback(lambda *_: self._fail("a message was returned as unroutable"))
+        channel.confirm_delivery(self._on_confirmation, callback=lambda _: self._done.set())
 
-    def _answered(self, frame: Method) -> None:
-        """Confirms come in any order; `multiple` covers every awaited tag up to this one."""
+    def _on_confirmation(self, frame: Method) -> None:
+        """Handle a confirmation. They arrive in any order, and `multiple` covers all tags up to this one."""
         if isinstance(frame.method, Basic.Nack):
-            self._break("a message was refused")
+            self._fail("a message was refused")
             return
         tag = frame.method.delivery_tag
         if frame.method.multiple:
@@ -122,9 +122,9 @@ class RawRabbitMQ:
             self._send_some(self._waiting)
 
     def _closed(self, _connection: object, reason: object) -> None:
-        self._break(str(reason))
+        self._fail(str(reason))
         self._connection.ioloop.stop()
 
-    def _break(self, reason: str) -> None:
-        self._broken = reason
+    def _fail(self, reason: str) -> None:
+        self._error = reason
         self._done.set()

@@ -1,4 +1,4 @@
-"""SQLite by sqlite3 alone."""
+"""The raw loop's statements for SQLite, using sqlite3."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from bench.raw.loop import (
     PartitionReader,
     Position,
     Row,
-    all_or_nothing,
+    check_row_count,
     last_ids,
-    owned,
+    partition_values,
 )
 
 RECEIPT = f"INSERT INTO outbox_receipt VALUES (?, 0, strftime('%Y-%m-%d %H:%M:%f', 'now'), '{OWNER}', ?, ?, ?)"
 
 
 class RawSQLite:
-    """Explicit transactions; the journal mode is the file's (WAL, as it was filled). Reading needs no transaction."""
+    """Reads without a transaction and settles in an explicit one. The file's journal mode (WAL) is unchanged."""
 
     def __init__(self, url: str, *, ahead: bool = True) -> None:
         self._connection = connect(url)
@@ -33,7 +33,7 @@ class RawSQLite:
         self._reader = PartitionReader(self._read, self._read_all, ahead)
         self._connection.execute(
             "INSERT OR REPLACE INTO outbox_partition (partition_no, owner, token, nonce)"
-            f" VALUES {owned(self._token, self._nonce)}"
+            f" VALUES {partition_values(self._token, self._nonce)}"
         )
 
     def take(self, limit: int) -> Sequence[Row]:
@@ -45,15 +45,15 @@ class RawSQLite:
     def _read_all(self, limit: int) -> Sequence[Row]:
         return self._select("ORDER BY r.partition_no, r.id", limit)
 
-    def _select(self, which: str, *parameters: int) -> Sequence[Row]:
+    def _select(self, clauses: str, *parameters: int) -> Sequence[Row]:
         sql = (
             f"SELECT r.partition_no, r.id, {EVENT}, replace(e.occurred_at, ' ', 'T') || 'Z', {REST}"
-            f" FROM outbox_ready r CROSS JOIN outbox_event e ON e.id = r.id {which} LIMIT ?"
+            f" FROM outbox_ready r CROSS JOIN outbox_event e ON e.id = r.id {clauses} LIMIT ?"
         )
         return self._connection.execute(sql, parameters).fetchall()
 
     def settle(self, rows: Sequence[Row], positions: Sequence[Position]) -> None:
-        many = self._connection.executemany
+        execute_many = self._connection.executemany
         fence = (
             "UPDATE outbox_partition"
             f" SET leased_until = strftime('%Y-%m-%d %H:%M:%f', 'now', '+{LEASE_SECONDS} seconds'),"
@@ -61,17 +61,17 @@ class RawSQLite:
         )
         last = last_ids(rows)
         self._connection.execute("BEGIN IMMEDIATE")
-        owned = many(fence, [(number, no, self._token, self._nonce) for no, number in last.items()]).rowcount
-        all_or_nothing(owned, len(last))
+        fenced = execute_many(fence, [(number, no, self._token, self._nonce) for no, number in last.items()]).rowcount
+        check_row_count(fenced, len(last))
         delete = "DELETE FROM outbox_ready WHERE partition_no = ? AND id = ? AND destination_no = 0"
-        all_or_nothing(many(delete, [row[:2] for row in rows]).rowcount, len(rows))
+        check_row_count(execute_many(delete, [row[:2] for row in rows]).rowcount, len(rows))
         pairs = zip(rows, positions, strict=True)
-        many(RECEIPT, [(row[1], self._token, *position) for row, position in pairs])
+        execute_many(RECEIPT, [(row[1], self._token, *position) for row, position in pairs])
         self._connection.execute("COMMIT")
 
 
 def connect(url: str) -> sqlite3.Connection:
-    """Durable at each commit; transactions begin when they are told to."""
+    """Open a connection that syncs at every commit and starts no implicit transactions."""
     database = make_url(url).database
     assert database
     connection = sqlite3.connect(database, timeout=10, isolation_level=None)
