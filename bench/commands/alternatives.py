@@ -4,41 +4,33 @@ The lab's strategies run in turn on one thread, without injected faults.
 """
 
 from __future__ import annotations
-from bench import machine
-from bench.servers import NoServerError
-from bench.servers import describe_servers
-from bench.servers import find_server
-from collections.abc import Callable
-from collections.abc import Iterator
-from confluent_kafka import TopicPartition
-from contextlib import ExitStack
-from contextlib import closing
-from functools import partial
-from pillarbox import Inbox
-from pillarbox import Outbox
-from pillarbox.cdc.switching import use_log
-from pillarbox.db.engines import relay_engine
-from pillarbox.events.destination import Topic
-from pillarbox_lab.alarms import Alarm
-from pillarbox_lab.alarms import lab_alarm
-from pillarbox_lab.alarms import plain_engine
-from pillarbox_lab.clients import open_sender
-from pillarbox_lab.clients.kafka import processor
-from pillarbox_lab.sandboxes import DatabaseSandbox
-from pillarbox_lab.sandboxes import broker_sandbox
-from pillarbox_lab.sandboxes import database_sandbox
-from pillarbox_lab.strategies import STRATEGY_BY_ID
-from pillarbox_lab.strategies.strategy import Shop
-from sqlalchemy import Engine
-from sqlalchemy import insert
-from sqlalchemy.orm import Session
-from tests.servers import PREFIX
-from tests.servers import read_settings
-from typing import Any
-from uuid import uuid4
+
 import argparse
 import statistics
 import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from functools import partial
+from typing import Any
+from uuid import uuid4
+
+from confluent_kafka import TopicPartition
+from sqlalchemy import Engine, insert
+from sqlalchemy.orm import Session
+
+from bench import machine
+from bench.servers import NoServerError, describe_servers, find_server
+from pillarbox import Inbox, Outbox
+from pillarbox.cdc.switching import use_log
+from pillarbox.db.engines import relay_engine
+from pillarbox.events.destination import Topic
+from pillarbox_lab.alarms import Alarm, lab_alarm, plain_engine
+from pillarbox_lab.clients import open_sender
+from pillarbox_lab.clients.kafka import processor
+from pillarbox_lab.sandboxes import DatabaseSandbox, broker_sandbox, database_sandbox
+from pillarbox_lab.strategies import STRATEGY_BY_ID
+from pillarbox_lab.strategies.strategy import Shop
+from tests.servers import PREFIX, read_settings
 
 Programs = Iterator[tuple[str, Callable[[Alarm], object]]]
 WARM_UP = 30

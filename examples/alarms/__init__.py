@@ -1,1 +1,1 @@
-"""The alarm that must not get lost, and the readings that have no business in an outbox. See README.md."""
+"""Device alarms that go through an outbox, and routine readings that bypass it. See README.md."""

@@ -1,7 +1,7 @@
-"""Readings from MQTT into Kafka, unread: ``python -m examples.alarms.bridge``.
+"""Forward readings from MQTT to Kafka without parsing them: ``python -m examples.alarms.bridge``.
 
-No database is written here, so there is no second write to keep in step, and no use for an outbox. What the bridge
-holds when it dies, or misses while it is dead, is lost.
+The bridge does not write to a database, so there is no dual write and no need for an outbox. Readings are lost if they
+are buffered when the bridge crashes, or if they arrive while it is down.
 """
 
 import logging
@@ -22,18 +22,18 @@ def main() -> None:
     topic = settings.named("readings")
     mqtt = Mqtt(topic, properties=False)
     tuning = {"linger.ms": 50, "compression.type": "lz4", "delivery.report.only.error": True}
-    producer = Producer({**settings.kafka_config(), **tuning, "on_delivery": _lost})
+    producer = Producer({**settings.kafka_config(), **tuning, "on_delivery": _log_delivery_error})
     while True:
         for message in mqtt.receive(BATCH):
             producer.produce(topic, bytes(message.payload))
         producer.poll(0)
         while len(producer) > MAX_UNSENT:
-            log.warning("Kafka is behind: %d readings wait", producer.flush(1))
+            log.warning("Kafka is falling behind: %d readings are unsent", producer.flush(1))
         time.sleep(LINGER_SECONDS)
 
 
-def _lost(error: object, _message: object) -> None:
-    log.warning("a reading is lost: %s", error)
+def _log_delivery_error(error: object, _message: object) -> None:
+    log.warning("a reading was lost: %s", error)
 
 
 if __name__ == "__main__":

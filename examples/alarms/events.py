@@ -1,4 +1,4 @@
-"""What the services tell each other."""
+"""The events that the services exchange."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -11,7 +11,7 @@ State = Literal["raised", "recovered"]
 @event_type("alarm.changed", version=1)
 @dataclass(frozen=True, slots=True)
 class AlarmChanged:
-    """A device became too hot, or cool again. The event's id is the one that the device gave its report."""
+    """A device overheated or cooled down. The event ID is the ID of the device's report."""
 
     device: int
     state: State
@@ -30,7 +30,7 @@ class AlarmEscalated:
 @event_type("sms.requested", version=1)
 @dataclass(frozen=True, slots=True)
 class SmsRequested:
-    """One text for the person on call, and the ids of the events that it is about."""
+    """A text for the person on call. ``about`` lists the IDs of the events that it reports."""
 
     text: str
     about: list[str]

@@ -1,4 +1,4 @@
-"""What devices send, as JSON. Nothing in it is taken on trust."""
+"""The JSON messages that devices send. They are untrusted input and are validated."""
 
 from typing import Annotated
 from uuid import UUID
@@ -10,7 +10,7 @@ Celsius = Annotated[float, Meta(ge=-273, le=2_000)]
 
 
 class Report(Struct, frozen=True):
-    """A threshold was crossed. The device makes ``id`` once, and repeats the report until it is answered."""
+    """A threshold was crossed. The device generates ``id`` once and resends the report until it gets a reply."""
 
     id: UUID
     device: DeviceId
@@ -19,7 +19,7 @@ class Report(Struct, frozen=True):
 
 
 class Reading(Struct, frozen=True):
-    """A routine measurement. Sent once and never answered: the next one is on its way."""
+    """A routine measurement. It is sent once and gets no reply, because the next reading soon replaces it."""
 
     device: DeviceId
     at: float
@@ -29,5 +29,5 @@ class Reading(Struct, frozen=True):
 
 
 def checked_time(claimed: float, arrived: float) -> float:
-    """The device's time, unless it is over a day old or a minute ahead; all times are Unix seconds."""
+    """Return the device's time, or the arrival time if it is over a day behind or a minute ahead (Unix seconds)."""
     return claimed if arrived - 86_400 <= claimed <= arrived + 60 else arrived

@@ -1,6 +1,7 @@
-"""An MQTT 5 connection that comes back by itself, and hands out what arrived in batches.
+"""An MQTT 5 connection that reconnects automatically and returns received messages in batches.
 
-All at QoS 0. A PUBACK would only say that Mosquitto has a report; the device waits to hear that the database has it.
+All messages use QoS 0. A PUBACK would only confirm that Mosquitto has a report, but the device needs to know that the
+database has it, so the service sends its own reply.
 """
 
 import logging
@@ -18,29 +19,29 @@ log = logging.getLogger(__name__)
 
 
 class Mqtt:
-    """Subscribed to one topic filter. Without ``properties`` it speaks MQTT 3.1.1, which paho reads much faster."""
+    """A client for one topic filter. Without ``properties`` it uses MQTT 3.1.1, which paho parses much faster."""
 
     def __init__(self, subscription: str, *, properties: bool = True) -> None:
-        self._arrived: Queue[MQTTMessage] = Queue(20_000)  # when it is full, the rest waits at the broker
+        self._arrived: Queue[MQTTMessage] = Queue(20_000)  # When this is full, messages wait at the broker.
         self._client = client = Client(CallbackAPIVersion.VERSION2, protocol=MQTTv5 if properties else MQTTv311)
         client.on_connect = lambda *_: self._subscribe(subscription)
-        client.on_connect_fail = lambda *_: log.warning("the MQTT broker does not answer; trying again")
+        client.on_connect_fail = lambda *_: log.warning("cannot connect to the MQTT broker; retrying")
         client.on_message = lambda _client, _data, message: self._arrived.put(message)
         client.reconnect_delay_set(1, 2)
         url = urlsplit(settings.mqtt())
         client.connect_async(url.hostname or "", url.port or 1883, keepalive=30)
         client.loop_start()
 
-    def receive(self, most: int, wait: float = 1.0) -> list[MQTTMessage]:
-        """What has arrived; waits ``wait`` seconds for the first, and not at all for more."""
+    def receive(self, limit: int, wait: float = 1.0) -> list[MQTTMessage]:
+        """Return up to ``limit`` messages, waiting at most ``wait`` seconds for the first one."""
         try:
             first = self._arrived.get(timeout=wait)
         except Empty:
             return []
-        return [first, *(self._arrived.get() for _ in range(min(most - 1, self._arrived.qsize())))]
+        return [first, *(self._arrived.get() for _ in range(min(limit - 1, self._arrived.qsize())))]
 
     def send(self, topic: str, body: bytes, correlation: bytes = b"") -> bool:
-        """False while there is no connection. ``correlation`` ties an answer to its report."""
+        """Publish a message, or return False if disconnected. ``correlation`` links a reply to its report."""
         properties = None
         if correlation:
             properties = Properties(PacketTypes.PUBLISH)  # type: ignore[no-untyped-call]
@@ -54,5 +55,5 @@ class Mqtt:
 
 
 def correlation_of(message: MQTTMessage) -> bytes:
-    """It travels beside the body, so a report that cannot be read can still be answered."""
+    """Return the correlation data. It is outside the body, so even an unreadable report can get a reply."""
     return bytes(getattr(message.properties, "CorrelationData", b""))

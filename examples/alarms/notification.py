@@ -1,8 +1,8 @@
-"""Tells the person on call: once, and in a storm by one text for hundreds of alarms.
+"""Notify the person on call once per alarm, grouping up to hundreds of alarms into one text.
 
-``python -m examples.alarms.notification``. There are two steps, because a batch is cut differently when it is
-delivered again: an idempotency key made from it would change, and the phone would ring twice. So the group is first
-committed as an event of its own, and that event's id is the key.
+Run it with ``python -m examples.alarms.notification``. Grouping and sending are separate steps because batch boundaries
+change on redelivery. An idempotency key derived from a batch would change too, and the text would be sent twice. The
+group is therefore committed as an event first, and that event's ID is the idempotency key.
 """
 
 from urllib.request import Request, urlopen
@@ -15,8 +15,8 @@ from pillarbox import Consumer, ConsumerSettings, Event, FailurePolicy, Outbox, 
 from . import settings
 from .events import AlarmChanged, AlarmEscalated, SmsRequested
 
-SPELLED_OUT = 2
-"""Alarms that a text names; it only counts the others."""
+MAX_LISTED = 2
+"""The number of alarms that a text lists by name. The others are only counted."""
 
 engine = settings.engine()
 outbox = Outbox(bind=engine, table_prefix="sms_", routes={SmsRequested: settings.named("sms")})
@@ -41,25 +41,25 @@ sender = Consumer(
 
 @grouper.on_batch(AlarmChanged)
 def group_alarms(events: list[Received[AlarmChanged]], session: Session) -> None:
-    """What arrives together is told together; a lone alarm waits for nothing."""
-    _request(session, {one.id: f"device {one.payload.device} {one.payload.state}" for one in events})
+    """Request one text for the alarms in this batch. A single alarm does not wait for others."""
+    _request_text(session, {event.id: f"device {event.payload.device} {event.payload.state}" for event in events})
 
 
 @grouper.on_batch(AlarmEscalated)
 def group_escalations(events: list[Received[AlarmEscalated]], session: Session) -> None:
-    """Escalations get a text of their own."""
-    _request(session, {one.id: f"device {one.payload.device} ESCALATED" for one in events})
+    """Request a separate text for escalations."""
+    _request_text(session, {event.id: f"device {event.payload.device} ESCALATED" for event in events})
 
 
-def _request(session: Session, lines: dict[str, str]) -> None:
-    more = f" and {len(lines) - SPELLED_OUT} more" if len(lines) > SPELLED_OUT else ""
-    text = ", ".join(list(lines.values())[:SPELLED_OUT]) + more
-    outbox.add(session, Event(SmsRequested(text, about=list(lines)), key="on-call"))  # one key: texts stay in order
+def _request_text(session: Session, lines: dict[str, str]) -> None:
+    more = f" and {len(lines) - MAX_LISTED} more" if len(lines) > MAX_LISTED else ""
+    text = ", ".join(list(lines.values())[:MAX_LISTED]) + more
+    outbox.add(session, Event(SmsRequested(text, about=list(lines)), key="on-call"))  # One key keeps texts in order.
 
 
 @sender.on(SmsRequested)
 def send(event: Received[SmsRequested]) -> None:
-    """No rollback takes a text back. After a crash the call is made again, and the gateway knows its key."""
+    """Send a text. This cannot be rolled back, so the gateway uses the key to ignore a repeated call after a crash."""
     headers = {"Idempotency-Key": event.id, "Content-Type": "application/json"}
     urlopen(Request(settings.sms(), msgspec.json.encode(event.payload), headers), timeout=5).close()
 
@@ -67,8 +67,8 @@ def send(event: Received[SmsRequested]) -> None:
 def main() -> None:
     """Run until SIGTERM."""
     relay = relay_for(engine, settings.kafka(), settings.RELAY, table_prefix="sms_")
-    outbox.wake_on_commit(relay.wake)  # each commit wakes the relay
-    with relay.started(), grouper.start(timeout=0):  # both run on threads
+    outbox.wake_on_commit(relay.wake)
+    with relay.started(), grouper.start(timeout=0):  # Both run on background threads.
         sender.run()
 
 

@@ -1,4 +1,4 @@
-"""What has to be there before the services start: tables, three outboxes, the inbox, devices and topics."""
+"""Create what the services need before they start: tables, three outboxes, the inbox, devices and topics."""
 
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
@@ -13,17 +13,19 @@ PARTITIONS = {"alarms": 3, "escalations": 1, "sms": 1, "readings": 3}
 MAX_TEMPERATURE = 60.0
 
 
-def prepare_database(engine: Engine, fleet: int) -> None:
-    """In an empty database; ``fleet`` devices are registered, numbered from 0."""
+def prepare_database(engine: Engine, device_count: int) -> None:
+    """Set up an empty database and register ``device_count`` devices, numbered from 0."""
     metadata.create_all(engine)
     for prefix in OUTBOXES:
         install(engine, table_prefix=prefix)
     with engine.begin() as connection:
-        connection.execute(insert(devices), [{"id": one, "max_temperature": MAX_TEMPERATURE} for one in range(fleet)])
+        connection.execute(
+            insert(devices), [{"id": number, "max_temperature": MAX_TEMPERATURE} for number in range(device_count)]
+        )
 
 
 def prepare_topics(admin: AdminClient, name: str) -> None:
-    """With the cluster's own replication factor."""
+    """Create the topics with the cluster's default replication factor."""
     topics = [NewTopic(f"{name}.{topic}", partitions) for topic, partitions in PARTITIONS.items()]
-    for made in admin.create_topics(topics, operation_timeout=30).values():
-        made.result(60)
+    for future in admin.create_topics(topics, operation_timeout=30).values():
+        future.result(60)

@@ -1,6 +1,6 @@
-"""Readings from Kafka into their table, thousands to a transaction: ``python -m examples.alarms.recorder``.
+"""Store readings from Kafka, thousands per transaction: ``python -m examples.alarms.recorder``.
 
-No inbox: time and device are the table's key, so a reading that comes again changes nothing.
+No inbox is needed. The table's primary key is (time, device), so a redelivered reading changes nothing.
 """
 
 import logging
@@ -25,10 +25,10 @@ INSERT = (
 
 
 def record(connection: Connection, arrivals: Sequence[tuple[bytes, float]]) -> None:
-    """Store bodies. Each comes with its time in Kafka, by which the device's clock is judged."""
+    """Store (body, Kafka timestamp) pairs. The timestamp is used to check the device's clock."""
     known = set(connection.scalars(select(devices.c.id)))
     checked = [_check(body, arrived, known) for body, arrived in arrivals]
-    if rows := [msgspec.structs.astuple(one) for one in checked if isinstance(one, Reading)]:
+    if rows := [msgspec.structs.astuple(item) for item in checked if isinstance(item, Reading)]:
         connection.exec_driver_sql(INSERT, rows)
     count_rejections(connection, checked)
 

@@ -1,4 +1,4 @@
-"""Bad input is counted by reason, with its latest example. It never stops what came with it."""
+"""Count invalid input by reason and keep the latest example, without failing the rest of the batch."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -11,16 +11,18 @@ from .tables import rejections
 
 
 class Rejection(NamedTuple):
-    """``reason`` is one of a few; ``detail`` says what to mend."""
+    """An invalid message. ``reason`` comes from a small fixed set, and ``detail`` explains what to fix."""
 
     reason: str
     detail: str
 
 
 def count_rejections(connection: Connection, outcomes: Iterable[object]) -> None:
-    """Count those of the outcomes that are rejections, in the caller's transaction."""
-    rejected = [one for one in outcomes if isinstance(one, Rejection)]
+    """Record the rejections among ``outcomes`` in the caller's transaction."""
+    rejected = [outcome for outcome in outcomes if isinstance(outcome, Rejection)]
     latest = dict(rejected)
-    for reason, times in sorted(Counter(one.reason for one in rejected).items()):
-        new = insert(rejections).values(reason=reason, times=times, latest=latest[reason][:500])
-        connection.execute(new.on_duplicate_key_update(times=rejections.c.times + times, latest=new.inserted.latest))
+    for reason, times in sorted(Counter(outcome.reason for outcome in rejected).items()):
+        statement = insert(rejections).values(reason=reason, times=times, latest=latest[reason][:500])
+        connection.execute(
+            statement.on_duplicate_key_update(times=rejections.c.times + times, latest=statement.inserted.latest)
+        )

@@ -1,6 +1,6 @@
-"""The rule engine: a second alarm of one device within a minute escalates, through an outbox of its own.
+"""The rule engine: escalate, through its own outbox, when a device raises a second alarm within a minute.
 
-``python -m examples.alarms.rules``. Without the inbox, an alarm delivered twice would be its own second alarm.
+Run it with ``python -m examples.alarms.rules``. Without the inbox, a redelivered alarm would count as a second alarm.
 """
 
 from uuid import UUID, uuid5
@@ -30,19 +30,22 @@ consumer = Consumer(
 
 @consumer.on_batch(AlarmChanged)
 def escalate(events: list[Received[AlarmChanged]], session: Session) -> None:
-    """Inbox marks, decisions and escalations commit together. The alarms' times count, so a backlog changes nothing."""
-    raised = {one.id: one.payload for one in events if one.payload.state == "raised"}
+    """Commit inbox records, decisions and escalations together.
+
+    The rule uses the alarms' own timestamps, so a backlog does not change the result.
+    """
+    raised = {event.id: event.payload for event in events if event.payload.state == "raised"}
     if not raised:
         return
     last = _last_raised(session, {alarm.device for alarm in raised.values()})
     rows, escalations = [], []
     for key, alarm in raised.items():
-        again = alarm.at - last.get(alarm.device, 0) <= WINDOW_SECONDS
+        is_repeat = alarm.at - last.get(alarm.device, 0) <= WINDOW_SECONDS
         last[alarm.device] = alarm.at
-        rows.append({"alarm": key, "device": alarm.device, "at": alarm.at, "escalated": again})
-        if again:
-            derived = uuid5(UUID(key), "escalated")
-            escalations.append(Event(AlarmEscalated(alarm.device), id=derived, aggregate=("device", alarm.device)))
+        rows.append({"alarm": key, "device": alarm.device, "at": alarm.at, "escalated": is_repeat})
+        if is_repeat:
+            event_id = uuid5(UUID(key), "escalated")
+            escalations.append(Event(AlarmEscalated(alarm.device), id=event_id, aggregate=("device", alarm.device)))
     session.execute(insert(decisions), rows)
     if escalations:
         outbox.add_all(session, escalations)
@@ -56,7 +59,7 @@ def _last_raised(session: Session, devices: set[int]) -> dict[int, float]:
 def main() -> None:
     """Run until SIGTERM."""
     with relay_for(engine, settings.kafka(), settings.RELAY, table_prefix="rules_").started() as relay:
-        outbox.wake_on_commit(relay.wake)  # each commit wakes the relay
+        outbox.wake_on_commit(relay.wake)
         consumer.run()
 
 

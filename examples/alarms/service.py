@@ -1,6 +1,7 @@
-"""The alarm service: hears reports, decides, commits each alarm with its event, and only then answers.
+"""The alarm service: receive reports, commit each alarm with its event, and then reply to the device.
 
-``python -m examples.alarms.service``. It may die at any line: what it has not answered, the device sends again.
+Run it with ``python -m examples.alarms.service``. It can safely crash at any point, because a device resends every
+report that has no reply.
 """
 
 from collections.abc import Sequence
@@ -19,34 +20,34 @@ from .rejections import Rejection, count_rejections
 from .tables import alarms, devices
 
 BATCH = 500
-"""Reports in one transaction, at most: a storm is many short transactions, not one huge one."""
+"""The maximum number of reports per transaction. It keeps transactions short during an alarm storm."""
 
 
 def decide(report: Report, limit: float, now: float) -> AlarmChanged:
-    """What a report means. A wrong clock is no reason to ignore a fire."""
+    """Turn a report into an alarm. A report is accepted even if the device's clock is wrong."""
     state: State = "raised" if report.temperature > limit else "recovered"
     return AlarmChanged(report.device, state, report.temperature, checked_time(report.at, now))
 
 
-def take(connection: Connection, outbox: Outbox, bodies: Sequence[bytes]) -> list[str]:
-    """Store the reports that are new. Returns an answer for each body, to be sent after the commit."""
+def store_reports(connection: Connection, outbox: Outbox, bodies: Sequence[bytes]) -> list[str]:
+    """Store the new reports. Return a reply for each body, which the caller sends after the commit."""
     parsed = [_parse(body) for body in bodies]
-    limits = _lock_devices(connection, {one.device for one in parsed if isinstance(one, Report)})
+    limits = _lock_devices(connection, {item.device for item in parsed if isinstance(item, Report)})
     checked = [
-        Rejection("report from an unknown device", f"add {one.device} to the table devices")
-        if isinstance(one, Report) and one.device not in limits
-        else one
-        for one in parsed
+        Rejection("report from an unknown device", f"add {item.device} to the table devices")
+        if isinstance(item, Report) and item.device not in limits
+        else item
+        for item in parsed
     ]
     count_rejections(connection, checked)
-    if new := _new(connection, [one for one in checked if isinstance(one, Report)]):
+    if new := _new_reports(connection, [report for report in checked if isinstance(report, Report)]):
         now = float(connection.execute(select(func.unix_timestamp(func.now(6)))).scalar_one())
-        _store(connection, outbox, {one: decide(one, limits[one.device], now) for one in new})
-    return ["stored" if isinstance(one, Report) else f"{one.reason}: {one.detail}" for one in checked]
+        _store(connection, outbox, {report: decide(report, limits[report.device], now) for report in new})
+    return ["stored" if isinstance(item, Report) else f"{item.reason}: {item.detail}" for item in checked]
 
 
 def _store(connection: Connection, outbox: Outbox, decided: dict[Report, AlarmChanged]) -> None:
-    """Rows and events, in one transaction. The device is the ordering key: "recovered" never overtakes "raised"."""
+    """Write the alarms and their events. The device is the ordering key, so "recovered" never overtakes "raised"."""
     rows = [{"id": str(report.id), "device_clock": report.at, **asdict(alarm)} for report, alarm in decided.items()]
     events = [Event(alarm, id=report.id, aggregate=("device", alarm.device)) for report, alarm in decided.items()]
     connection.execute(insert(alarms), rows)
@@ -61,30 +62,33 @@ def _parse(body: bytes) -> Report | Rejection:
 
 
 def _lock_devices(connection: Connection, ids: set[int]) -> dict[int, float]:
-    """Their limits. A second service with a report of the same device waits here."""
-    found = connection.execute(select(devices).where(devices.c.id.in_(ids)).order_by(devices.c.id).with_for_update())
-    return {row.id: row.max_temperature for row in found}
+    """Lock the devices and return their temperature limits. Another service instance blocks here for these devices."""
+    rows = connection.execute(select(devices).where(devices.c.id.in_(ids)).order_by(devices.c.id).with_for_update())
+    return {row.id: row.max_temperature for row in rows}
 
 
-def _new(connection: Connection, reports: Sequence[Report]) -> list[Report]:
-    """Looking before inserting is safe only because the devices are locked; the unique key has the last word."""
-    by_id = {str(one.id): one for one in reports}
+def _new_reports(connection: Connection, reports: Sequence[Report]) -> list[Report]:
+    """Return the reports that are not stored yet.
+
+    Checking before the insert is safe only because the devices are locked. The unique key is the final safeguard.
+    """
+    by_id = {str(report.id): report for report in reports}
     known = set(connection.scalars(select(alarms.c.id).where(alarms.c.id.in_(by_id))))
     return [report for key, report in by_id.items() if key not in known]
 
 
 def main() -> None:
-    """Run until killed. A database error ends it, too: its supervisor starts it again."""
+    """Run until killed. A database error also ends the process, and its supervisor restarts it."""
     engine = settings.engine()
     outbox = Outbox(bind=engine, routes={AlarmChanged: settings.named("alarms")})
     mqtt = Mqtt(settings.named("reports/+"))
     while True:
         if messages := mqtt.receive(BATCH):
             with engine.begin() as connection:
-                answers = take(connection, outbox, [bytes(one.payload) for one in messages])
-            for message, answer in zip(messages, answers, strict=True):
+                replies = store_reports(connection, outbox, [bytes(message.payload) for message in messages])
+            for message, reply in zip(messages, replies, strict=True):
                 gateway = message.topic.rpartition("/")[2]
-                mqtt.send(settings.named(f"answers/{gateway}"), answer.encode(), correlation_of(message))
+                mqtt.send(settings.named(f"answers/{gateway}"), reply.encode(), correlation_of(message))
 
 
 if __name__ == "__main__":

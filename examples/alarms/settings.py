@@ -1,4 +1,4 @@
-"""Where the services find the database and the brokers, from the environment."""
+"""Settings shared by the services. The URLs come from the environment."""
 
 import os
 from typing import Any, Final
@@ -8,22 +8,22 @@ from sqlalchemy import Engine, create_engine
 from pillarbox import RelaySettings, RetryPolicy
 
 PATIENT: Final = RetryPolicy(base=0.5, cap=3, max_attempts=2_000)
-"""Nearly an hour of attempts before anything becomes a dead letter."""
+"""Retry for nearly an hour before an event becomes a dead letter."""
 
 RELAY: Final = RelaySettings(lease=6, broker_deadline=2.5, poll_min=0.02, poll_max=0.1, retry=PATIENT)
-"""A short lease, so that what a killed relay held is free again after six seconds."""
+"""A short lease, so that a killed relay's partitions can be taken over after six seconds."""
 
 MEMBER: Final = {"instance_id": os.environ.get("ALARMS_INSTANCE", "1")}
-"""A static member has its partitions back as soon as it restarts. A second process needs another id."""
+"""Static group membership returns a consumer's partitions as soon as it restarts. Each instance needs its own ID."""
 
 
-def named(what: str) -> str:
-    """A topic or consumer group of this installation."""
-    return f"{os.environ['ALARMS_NAME']}.{what}"
+def named(name: str) -> str:
+    """Return a topic or consumer group name with this installation's prefix."""
+    return f"{os.environ['ALARMS_NAME']}.{name}"
 
 
 def engine(url: str | None = None) -> Engine:
-    """MySQL or MariaDB."""
+    """Create an engine for MySQL or MariaDB."""
     return create_engine(
         url or os.environ["ALARMS_DATABASE"],
         isolation_level="READ COMMITTED",
@@ -33,20 +33,20 @@ def engine(url: str | None = None) -> Engine:
 
 
 def kafka() -> str:
-    """``kafka://host:port,host:port``."""
+    """Return the Kafka URL, in the form ``kafka://host:port,host:port``."""
     return os.environ["ALARMS_KAFKA"]
 
 
 def kafka_config(url: str | None = None) -> dict[str, Any]:
-    """The same for Kafka's own client."""
+    """Return the bootstrap configuration for confluent-kafka."""
     return {"bootstrap.servers": (url or kafka()).removeprefix("kafka://")}
 
 
 def mqtt() -> str:
-    """``mqtt://host:port``."""
+    """Return the MQTT URL, in the form ``mqtt://host:port``."""
     return os.environ["ALARMS_MQTT"]
 
 
 def sms() -> str:
-    """``http://host:port`` of the SMS gateway."""
+    """Return the SMS gateway's URL, in the form ``http://host:port``."""
     return os.environ["ALARMS_SMS"]

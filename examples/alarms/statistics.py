@@ -1,4 +1,4 @@
-"""Counts alarms by device, in batches: ``pillarbox consume examples.alarms.statistics:consumer``."""
+"""Count alarms by device, in batches: ``pillarbox consume examples.alarms.statistics:consumer``."""
 
 from collections import Counter
 
@@ -23,7 +23,7 @@ consumer = Consumer(
 
 @consumer.on_batch(AlarmChanged)
 def count(events: list[Received[AlarmChanged]], session: Session) -> None:
-    """Adding is not idempotent. It need not be: the inbox has taken out of the batch what was counted before."""
-    counted = Counter((one.payload.device, one.payload.state) for one in events)
-    new = insert(totals).values([(device, state, times) for (device, state), times in sorted(counted.items())])
-    session.execute(new.on_duplicate_key_update(times=totals.c.times + new.inserted.times))
+    """Increment the totals. This need not be idempotent, because the inbox removes duplicates from the batch."""
+    counted = Counter((event.payload.device, event.payload.state) for event in events)
+    statement = insert(totals).values([(device, state, times) for (device, state), times in sorted(counted.items())])
+    session.execute(statement.on_duplicate_key_update(times=totals.c.times + statement.inserted.times))

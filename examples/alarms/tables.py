@@ -20,10 +20,10 @@ alarms = Table(
     Column("state", String(9), nullable=False),
     Column("temperature", Float, nullable=False),
     Column("at", Double, nullable=False),
-    Column("device_clock", Double, nullable=False),  # differs from `at` where it was not believed
+    Column("device_clock", Double, nullable=False),  # Differs from `at` if the device's clock was implausible.
 )
 
-# No unique key on `alarm`, on purpose: only the inbox keeps a second delivery out.
+# `alarm` deliberately has no unique key, to show that the inbox alone prevents duplicates.
 decisions = Table(
     "decisions",
     metadata,
@@ -42,7 +42,7 @@ totals = Table(
     Column("times", Integer, nullable=False),
 )
 
-# Narrow, and no index but its key. Time comes first: new rows go to the end, old ones can be deleted by range.
+# Time comes first in the only index, so new rows are appended and old rows can be deleted by range.
 readings = Table(
     "readings",
     metadata,
@@ -53,7 +53,7 @@ readings = Table(
     Column("charge", Float, nullable=False),
 )
 
-# A row for each reason, so that a device gone mad cannot fill the disk.
+# There is one row per reason, so a faulty device cannot fill the disk.
 rejections = Table(
     "rejections",
     metadata,

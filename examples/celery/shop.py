@@ -1,4 +1,4 @@
-"""An order and the task that bills it commit together; the bill is written once."""
+"""Commit an order together with its billing task, and write the bill exactly once."""
 
 import os
 

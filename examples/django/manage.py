@@ -1,4 +1,4 @@
-"""A shop in Django; docs/frameworks/django.md goes through it."""
+"""An example shop in Django, explained in docs/frameworks/django.md."""
 
 import os
 

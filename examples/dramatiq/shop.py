@@ -1,4 +1,4 @@
-"""An order and the message that bills it commit together; the bill is written once."""
+"""Commit an order together with its billing message, and write the bill exactly once."""
 
 import os
 

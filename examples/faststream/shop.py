@@ -1,4 +1,4 @@
-"""An order and its event commit together; the bill is written once."""
+"""Commit an order together with its event, and write the bill exactly once."""
 
 import os
 

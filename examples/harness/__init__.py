@@ -1,1 +1,1 @@
-"""What the examples share in order to be run, killed and checked. An application needs none of it."""
+"""Shared code that runs, kills and checks the examples. A real application does not need it."""

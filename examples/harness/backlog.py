@@ -1,4 +1,4 @@
-"""The backlog over time: what waits where, and when something was killed."""
+"""Record the backlog over time, and the times at which processes were killed."""
 
 import threading
 import time
@@ -15,14 +15,14 @@ MAX_SAMPLES = 10_000
 
 
 def waiting(engine: Engine, prefix: str = "") -> int:
-    """Events in this outbox that are not sent yet."""
+    """Count the unpublished events in the outbox with this table prefix."""
     sql = f"SELECT (SELECT COUNT(*) FROM {prefix}outbox_ready) + (SELECT COUNT(*) FROM {prefix}outbox_parked)"
     with engine.connect() as connection:
         return int(connection.execute(text(sql)).scalar_one())
 
 
 class Watch:
-    """Reads the gauges ``every`` so many seconds inside the block. ``kills`` are the moments noted, by service."""
+    """A context manager that samples gauges once per ``every`` seconds. ``kills`` lists (time, service name)."""
 
     def __init__(self, gauges: Mapping[str, Callable[[], int]], every: float = 0.1) -> None:
         self.kills: list[tuple[float, str]] = []
@@ -41,23 +41,25 @@ class Watch:
         self._thread.join(10)
 
     def note_kill(self, name: str) -> None:
-        """A service was killed just now."""
+        """Record that a service has just been killed."""
         self.kills.append((self.seconds, name))
 
     @property
     def seconds(self) -> float:
-        """Since the start."""
+        """The seconds since the start."""
         return time.monotonic() - self._start
 
     def peak(self, gauge: str) -> int:
-        """The most that it showed."""
+        """Return the highest sampled value of a gauge."""
         return int(max((value for _, value in list(self._samples[gauge])), default=0))
 
     def plot(self, last: float = float("inf")) -> str:
-        """SVG of the ``last`` seconds, with a mark for each kill."""
+        """Return an SVG plot of the ``last`` seconds, with a marker for each kill."""
         since = self.seconds - last
-        curves = {name: [one for one in list(samples) if one[0] >= since] for name, samples in self._samples.items()}
-        return plot(curves, "seconds", "backlog", [one for one in self.kills if one[0] >= since])
+        curves = {
+            name: [point for point in list(samples) if point[0] >= since] for name, samples in self._samples.items()
+        }
+        return plot(curves, "seconds", "backlog", [kill for kill in self.kills if kill[0] >= since])
 
     def _run(self) -> None:
         while not self._end.wait(self._every):
@@ -65,4 +67,4 @@ class Watch:
                 for name, gauge in self._gauges.items():
                     self._samples[name].append((self.seconds, gauge()))
             except SQLAlchemyError as error:
-                print(f"no sample: {error}", flush=True)
+                print(f"could not sample the backlog: {error}", flush=True)

@@ -1,4 +1,4 @@
-"""The services' processes, which come back whenever they die, as systemd or Kubernetes would bring them back."""
+"""Run the services and restart them when they exit, as systemd or Kubernetes would."""
 
 import os
 import signal
@@ -14,14 +14,14 @@ PAUSE_SECONDS = 0.5
 
 
 def listens(port: int) -> bool:
-    """Whether a server accepts connections there."""
+    """Return whether a local server accepts connections on the port."""
     with socket.socket() as probe:
         probe.settimeout(1)
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 class Service:
-    """One service's process, and the thread that starts it again. ``starts`` counts."""
+    """A service's process and the thread that restarts it. ``starts`` is the number of times it was started."""
 
     def __init__(self, name: str, command: Sequence[str], log: Path, environment: Mapping[str, str]) -> None:
         self.name = name
@@ -32,20 +32,20 @@ class Service:
         self._process: subprocess.Popen[bytes] | None = None
         self._ending = threading.Event()
         self._lock = threading.Lock()
-        self._thread = threading.Thread(target=self._keep, name=f"keep-{name}", daemon=True)
+        self._thread = threading.Thread(target=self._supervise, name=f"supervise-{name}", daemon=True)
 
     @property
     def pid(self) -> int | None:
-        """None while it is dead."""
+        """The process ID, or None while the service is not running."""
         process = self._process
         return process.pid if process is not None and process.returncode is None else None
 
     def start(self) -> None:
-        """Start it, and keep it running."""
+        """Start the service and keep it running."""
         self._thread.start()
 
     def kill(self) -> bool:
-        """SIGKILL: no farewell, no last write. False when it was not running just now."""
+        """Send SIGKILL, which allows no cleanup. Return False if the service is not running."""
         with self._lock:
             if self._process is None or self._process.poll() is not None:
                 return False
@@ -53,7 +53,7 @@ class Service:
             return True
 
     def end(self, seconds: float = 20) -> None:
-        """SIGTERM, and after ``seconds`` SIGKILL; it does not come back."""
+        """Stop the service permanently: send SIGTERM, and SIGKILL after ``seconds``."""
         self._ending.set()
         with self._lock:
             if self._process is not None and self._process.poll() is None:
@@ -62,7 +62,7 @@ class Service:
         self.kill()
         self._thread.join(5)
 
-    def _keep(self) -> None:
+    def _supervise(self) -> None:
         while not self._ending.is_set():
             with self._lock, self._log.open("ab") as log:
                 self._process = subprocess.Popen(self._command, stdout=log, stderr=log, env=self._environment)
@@ -72,7 +72,7 @@ class Service:
 
 
 class Processes:
-    """All processes, from entering the block to leaving it; each logs to a file of its name in ``folder``."""
+    """A context manager that runs all services. Each one logs to ``<name>.log`` in ``folder``."""
 
     def __init__(
         self, commands: Mapping[str, Sequence[str]], folder: Path, environment: Mapping[str, str] | None = None

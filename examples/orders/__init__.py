@@ -1,1 +1,1 @@
-"""Orders and stock: two services, two databases, RabbitMQ between them. Start with README.md."""
+"""Orders and stock: two services with separate databases that communicate through RabbitMQ. See README.md."""

@@ -1,4 +1,4 @@
-"""``python -m examples.orders``: all processes under load and under fire, and then the balance."""
+"""Run the order and stock services under load, kill their processes, and then compare their databases."""
 
 import argparse
 import itertools
@@ -23,46 +23,48 @@ WAITING = "events waiting in the outboxes"
 
 
 def main() -> int:
-    """Returns 0 when the balance holds."""
+    """Run the example. Return exit status 0 if the audit passes."""
     options = _options()
     make_environment()
-    # The services read their URLs when they are imported, so these come first.
+    # The services read their URLs at import time, so the environment must be set first.
     from . import orders, stock
     from .prepare import prepare
 
-    pieces = options.orders  # lamps for everybody; unicorns there are none
-    prepare({"lamp": pieces, "unicorn": 0})
-    wanted = list(wishes(options.orders, short=options.short, refused=options.refused))
+    initial_stock = options.orders  # There are enough lamps for every order, but no unicorns.
+    prepare({"lamp": initial_stock, "unicorn": 0})
+    requests = list(wishes(options.orders, short=options.short, refused=options.refused))
     folder = Path(options.out or tempfile.mkdtemp(prefix="pillarbox-orders-"))
     folder.mkdir(parents=True, exist_ok=True)
     port = free_port()
     gauges = {
         WAITING: lambda: waiting(orders.engine) + waiting(stock.engine),
-        "orders without an answer": lambda: undecided(orders.engine),
+        "undecided orders": lambda: undecided(orders.engine),
     }
     with Processes(_commands(port), folder) as processes, Watch(gauges) as watch:
         wait_until(lambda: listens(port), 60, "the order service", log=folder / "orders.log")
         begun = watch.seconds
         done = threading.Event()
-        striker = threading.Thread(target=_strike, args=(processes, watch, done, options.kills, options.kill_every))
-        striker.start()
-        answers = send(port, wanted, customers=8, per_second=options.rate)
+        killer = threading.Thread(
+            target=_kill_processes, args=(processes, watch, done, options.kills, options.kill_every)
+        )
+        killer.start()
+        responses = send(port, requests, customers=8, per_second=options.rate)
         sent_after = watch.seconds - begun
         done.set()
-        striker.join()
+        killer.join()
         deadline = time.monotonic() + SETTLE_SECONDS
         while undecided(orders.engine) and time.monotonic() < deadline:
             time.sleep(0.05)
         drained_after = watch.seconds - begun - sent_after
-    found = balance(orders.engine, stock.engine, pieces)
+    result = balance(orders.engine, stock.engine, initial_stock)
     (folder / "backlog.svg").write_text(watch.plot())
-    kills = {name: sum(one == name for _, one in watch.kills) for name in processes.services}
-    _tell(found, answers, kills, watch.peak(WAITING), sent_after, drained_after, folder)
-    return 0 if found.holds else 1
+    kills = {name: sum(killed == name for _, killed in watch.kills) for name in processes.services}
+    _print_result(result, responses, kills, watch.peak(WAITING), sent_after, drained_after, folder)
+    return 0 if result.holds else 1
 
 
 def _commands(port: int) -> dict[str, list[str]]:
-    """What a person would type, by service."""
+    """Return the command line of each service."""
     uvicorn = ["uvicorn", "examples.orders.orders:app", "--port", str(port), "--log-level", "warning"]
     return {
         "orders": [sys.executable, "-m", *uvicorn, "--timeout-graceful-shutdown", "10"],
@@ -73,46 +75,47 @@ def _commands(port: int) -> dict[str, list[str]]:
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m examples.orders", description=__doc__)
-    parser.add_argument("--orders", type=int, default=1_000, help="how many (default: %(default)s)")
-    parser.add_argument("--rate", type=float, default=100.0, help="orders per second (default: %(default)g)")
-    parser.add_argument("--short", type=float, default=0.2, help="share that stock must refuse (default: %(default)g)")
-    parser.add_argument("--refused", type=float, default=0.1, help="share with a used voucher (default: %(default)g)")
-    parser.add_argument("--kills", type=int, default=6, help="how often a process is killed (default: %(default)s)")
-    parser.add_argument("--kill-every", type=float, default=2.5, help="seconds between kills (default: %(default)g)")
-    parser.add_argument("--out", help="folder for the logs and the plot (default: a new temporary one)")
+    add = parser.add_argument
+    add("--orders", type=int, default=1_000, help="number of orders (default: %(default)s)")
+    add("--rate", type=float, default=100.0, help="orders per second (default: %(default)g)")
+    add("--short", type=float, default=0.2, help="fraction of orders that are out of stock (default: %(default)g)")
+    add("--refused", type=float, default=0.1, help="fraction of orders that reuse a voucher (default: %(default)g)")
+    add("--kills", type=int, default=6, help="number of kills (default: %(default)s)")
+    add("--kill-every", type=float, default=2.5, help="seconds between kills (default: %(default)g)")
+    add("--out", help="folder for the logs and the plot (default: a new temporary folder)")
     return parser.parse_args()
 
 
-def _strike(processes: Processes, watch: Watch, done: threading.Event, kills: int, every: float) -> None:
-    """Kill the processes in turn until enough, or until all orders are sent."""
-    left = kills
+def _kill_processes(processes: Processes, watch: Watch, done: threading.Event, kills: int, every: float) -> None:
+    """Kill the processes in rotation, ``kills`` times or until all orders are sent."""
+    remaining = kills
     for service in itertools.cycle(processes.services.values()):
-        if left == 0 or done.wait(every):
+        if remaining == 0 or done.wait(every):
             return
         if service.kill():
             watch.note_kill(service.name)
-            left -= 1
+            remaining -= 1
 
 
-def _tell(
-    found: Balance, answers: Answers, kills: dict[str, int], peak: int, sent: float, drained: float, folder: Path
+def _print_result(
+    result: Balance, responses: Answers, kills: dict[str, int], peak: int, sent: float, drained: float, folder: Path
 ) -> None:
     rows = {
-        "orders accepted": found.orders,
-        "refused by their own transaction (voucher)": answers.refused,
-        "requests sent again, answer unknown": answers.again,
-        "confirmed": found.confirmed,
-        "cancelled, no stock": found.cancelled,
+        "orders accepted": result.orders,
+        "refused by their own transaction (voucher)": responses.refused,
+        "requests retried, outcome unknown": responses.retries,
+        "confirmed": result.confirmed,
+        "cancelled, no stock": result.cancelled,
         **{f"kill -9 of {name}": count for name, count in kills.items()},
-        "ghosts": found.ghosts,
-        "lost": found.lost,
-        "reserved twice": found.twice,
-        "wrong in another way": found.wrong,
+        "ghosts": result.ghosts,
+        "lost": result.lost,
+        "reserved twice": result.twice,
+        "wrong in another way": result.wrong,
         "longest backlog, events": peak,
         "all orders sent after, s": round(sent, 1),
         "all decided after, s more": round(drained, 1),
     }
-    print_account("orders", {"stock": found.account}, kills, rows, folder)
+    print_account("orders", {"stock": result.tally}, kills, rows, folder)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The balance, from what is in both databases: nothing that the services say of themselves is believed."""
+"""Audit the run by comparing the two databases, without relying on anything that the services report."""
 
 from typing import NamedTuple
 
@@ -8,11 +8,14 @@ from pillarbox_lab.verdict import Tally, tally
 
 
 class Balance(NamedTuple):
-    """Counts of orders. All of ``ghosts``, ``lost``, ``twice`` and ``wrong`` must be 0.
+    """Counts of orders. ``ghosts``, ``lost``, ``twice`` and ``wrong`` must all be 0.
 
-    ``ghosts``: the stock service heard of an order that does not exist. ``lost``: an order whose fate is not known when
-    all is drained. ``twice``: reserved more than once. ``wrong``: confirmed without goods, cancelled with goods, or
-    pieces that are neither on the shelf nor reserved. ``account``: the stock service's answers, by event id.
+    Attributes:
+        ghosts: Orders that the stock service received but that do not exist.
+        lost: Orders that are still undecided after the system has drained.
+        twice: Duplicate reservations.
+        wrong: Orders confirmed without a reservation or cancelled with one, plus items that are unaccounted for.
+        tally: The stock service's decisions, compared by event ID.
     """
 
     orders: int
@@ -22,35 +25,37 @@ class Balance(NamedTuple):
     lost: int
     twice: int
     wrong: int
-    account: Tally
+    tally: Tally
 
     @property
     def holds(self) -> bool:
-        """Whether nothing is amiss."""
-        return self.account.balanced and not (self.ghosts or self.lost or self.twice or self.wrong)
+        """Whether the audit found no problem."""
+        return self.tally.balanced and not (self.ghosts or self.lost or self.twice or self.wrong)
 
 
 def undecided(orders: Engine) -> int:
-    """Orders whose fate is not known yet."""
+    """Count the orders that are neither confirmed nor cancelled."""
     with orders.connect() as connection:
         return _number(connection, "SELECT COUNT(*) FROM orders WHERE state = 'placed'")
 
 
-def balance(orders: Engine, stock: Engine, pieces: int) -> Balance:
-    """Compare both databases; ``pieces``: how many there were on all shelves at the beginning."""
-    with orders.connect() as ours:
-        states = _pairs(ours, "SELECT number, state FROM orders")
-        events = _pairs(ours, "SELECT aggregate_id, event_id FROM outbox_event")
-    with stock.connect() as theirs:
-        heard = list(theirs.execute(text("SELECT event_id FROM inbox_event WHERE consumer = 'stock'")).scalars())
-        reserved = list(theirs.execute(text("SELECT number FROM reservations")).scalars())
-        answered = list(theirs.execute(text("SELECT aggregate_id FROM outbox_event")).scalars())
-        on_shelves = _number(theirs, "SELECT SUM(free) FROM shelves")
+def balance(orders: Engine, stock: Engine, initial_stock: int) -> Balance:
+    """Compare the two databases. ``initial_stock`` is the total number of items at the start."""
+    with orders.connect() as orders_db:
+        states = _pairs(orders_db, "SELECT number, state FROM orders")
+        events = _pairs(orders_db, "SELECT aggregate_id, event_id FROM outbox_event")
+    with stock.connect() as stock_db:
+        received = list(stock_db.execute(text("SELECT event_id FROM inbox_event WHERE consumer = 'stock'")).scalars())
+        reserved = list(stock_db.execute(text("SELECT number FROM reservations")).scalars())
+        answered = list(stock_db.execute(text("SELECT aggregate_id FROM outbox_event")).scalars())
+        on_shelves = _number(stock_db, "SELECT SUM(free) FROM shelves")
     placed, applied = ([events.get(number, number) for number in numbers] for numbers in (states, answered))
-    account = tally(placed, len(events), heard, applied, None)
+    decisions = tally(placed, len(events), received, applied, None)
     with_goods = set(reserved)
-    ghosts = account.ghosts + len(with_goods - states.keys())
-    amiss = [n for n, state in states.items() if state != "placed" and (state == "confirmed") != (n in with_goods)]
+    ghosts = decisions.ghosts + len(with_goods - states.keys())
+    inconsistent = [
+        n for n, state in states.items() if state != "placed" and (state == "confirmed") != (n in with_goods)
+    ]
     return Balance(
         orders=len(states),
         confirmed=_count(states, "confirmed"),
@@ -58,17 +63,17 @@ def balance(orders: Engine, stock: Engine, pieces: int) -> Balance:
         ghosts=ghosts,
         lost=_count(states, "placed"),
         twice=len(reserved) - len(with_goods),
-        wrong=len(amiss) + abs(pieces - on_shelves - len(reserved)),
-        account=account,
+        wrong=len(inconsistent) + abs(initial_stock - on_shelves - len(reserved)),
+        tally=decisions,
     )
 
 
 def _count(states: dict[str, str], state: str) -> int:
-    return sum(one == state for one in states.values())
+    return sum(value == state for value in states.values())
 
 
 def _pairs(connection: Connection, sql: str) -> dict[str, str]:
-    return {str(one): str(other) for one, other in connection.execute(text(sql))}
+    return {str(key): str(value) for key, value in connection.execute(text(sql))}
 
 
 def _number(connection: Connection, sql: str) -> int:

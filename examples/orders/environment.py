@@ -1,4 +1,4 @@
-"""A database for each service and a virtual host of their own, on the servers that ``make services`` has started."""
+"""Create a database for each service and a RabbitMQ virtual host, on the servers started by ``make services``."""
 
 import os
 import urllib.error
@@ -14,7 +14,7 @@ NAME = "pillarbox_example"
 
 
 def make_environment() -> None:
-    """Set the three URLs of :mod:`.settings`, unless they are set; what an earlier run left there is dropped."""
+    """Set the URLs that `settings` reads, unless they are already set. Data from earlier runs is dropped."""
     if {"ORDERS_DATABASE", "STOCK_DATABASE", "ORDERS_BROKER"} <= os.environ.keys():
         return
     servers = control.urls()
@@ -29,7 +29,7 @@ def make_environment() -> None:
 
 
 def fresh_virtual_host(management: str) -> None:
-    """An empty virtual host, through RabbitMQ's management API."""
+    """Recreate the example's virtual host through RabbitMQ's management API."""
     url = make_url(management)
     login = b64encode(f"{url.username}:{url.password}".encode()).decode()
     for method in ("DELETE", "PUT"):

@@ -1,4 +1,4 @@
-"""What the two services tell each other: the contract, and nothing else that they share."""
+"""The events that the two services exchange. They are the only contract between them."""
 
 from dataclasses import dataclass
 
@@ -8,7 +8,7 @@ from pillarbox import event_type
 @event_type("order.placed", version=1)
 @dataclass(frozen=True, slots=True)
 class OrderPlaced:
-    """An order was accepted; its goods are wanted."""
+    """An order was accepted and needs its goods reserved."""
 
     number: str
     item: str
@@ -18,7 +18,7 @@ class OrderPlaced:
 @event_type("stock.reserved", version=1)
 @dataclass(frozen=True, slots=True)
 class StockReserved:
-    """The goods of this order are set apart."""
+    """The goods for an order were reserved."""
 
     number: str
 
@@ -26,7 +26,7 @@ class StockReserved:
 @event_type("stock.refused", version=1)
 @dataclass(frozen=True, slots=True)
 class StockRefused:
-    """There are not enough goods: the order has to be undone."""
+    """There is not enough stock, so the order must be cancelled."""
 
     number: str
     reason: str

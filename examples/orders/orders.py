@@ -1,7 +1,8 @@
-"""The order service: takes orders over HTTP, tells of them, and hears what became of their goods.
+"""The order service: accept orders over HTTP, publish them, and apply the stock service's decisions.
 
-Two processes: ``uvicorn examples.orders.orders:app`` is the API with a relay inside, and
-``pillarbox consume examples.orders.orders:consumer`` hears the answers. Orders are taken while the broker is away.
+It has two processes. ``uvicorn examples.orders.orders:app`` runs the API with an embedded relay, and
+``pillarbox consume examples.orders.orders:consumer`` consumes the decisions. The API keeps accepting orders while the
+broker is unavailable.
 """
 
 from collections.abc import AsyncIterator
@@ -25,7 +26,7 @@ class Base(DeclarativeBase):
 
 
 class Order(Base):
-    """One order. ``state``: placed, then confirmed or cancelled."""
+    """An order. Its ``state`` starts as placed and becomes confirmed or cancelled."""
 
     __tablename__ = "orders"
     number: Mapped[str] = mapped_column(String(40), primary_key=True)
@@ -36,14 +37,14 @@ class Order(Base):
 
 
 class Voucher(Base):
-    """A voucher that was used. Its primary key refuses a second order with it, when that order is almost done."""
+    """A redeemed voucher. The primary key makes a second order with the same voucher fail late in its transaction."""
 
     __tablename__ = "vouchers"
     code: Mapped[str] = mapped_column(String(40), primary_key=True)
     number: Mapped[str] = mapped_column(String(40))
 
 
-class Wanted(BaseModel):
+class OrderRequest(BaseModel):
     """The body of a request."""
 
     item: str = Field(max_length=40)
@@ -54,33 +55,33 @@ class Wanted(BaseModel):
 engine = create_engine(settings.orders_database(), pool_pre_ping=True)
 outbox = Outbox(bind=engine, routes={"order.placed": "orders"})
 
-# What the stock service answers --------------------------------------------------------------------------------------
+# Consumer of the stock service's decisions
 
 consumer = Consumer("orders", database=engine, broker=settings.broker(), sources=[settings.DECIDED_QUEUE])
 
 
 @consumer.on(StockReserved)
 def confirm(event: Received[StockReserved], session: Session) -> None:
-    """The goods are there."""
+    """Confirm the order."""
     session.execute(update(Order).where(Order.number == event.payload.number).values(state="confirmed"))
 
 
 @consumer.on(StockRefused)
 def cancel(event: Received[StockRefused], session: Session) -> None:
-    """The compensation: the order is undone, and its voucher may be used again."""
-    decided = event.payload
+    """Compensate for the failed reservation: cancel the order and release its voucher."""
+    decision = event.payload
     session.execute(
-        update(Order).where(Order.number == decided.number).values(state="cancelled", reason=decided.reason)
+        update(Order).where(Order.number == decision.number).values(state="cancelled", reason=decision.reason)
     )
-    session.query(Voucher).filter_by(number=decided.number).delete()
+    session.query(Voucher).filter_by(number=decision.number).delete()
 
 
-# The API ------------------------------------------------------------------------------------------------------------
+# HTTP API
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    """The relay lives as long as the server, and finishes what it has in flight when that is told to end."""
+    """Run the relay while the server runs. On shutdown, the relay finishes its in-flight batches."""
     with relay_for(settings.orders_database(), settings.broker(), settings.RELAY).started() as relay:
         outbox.wake_on_commit(relay.wake)
         yield
@@ -90,33 +91,33 @@ app = FastAPI(lifespan=lifespan)
 
 
 @app.put("/orders/{number}", status_code=201)
-def place(number: str, wanted: Wanted) -> dict[str, str]:
-    """Take an order. The caller chooses the number, so that a request whose answer was lost can simply be sent again.
+def place(number: str, request: OrderRequest) -> dict[str, str]:
+    """Place an order. The client chooses the number, so it can safely repeat a request whose response was lost.
 
-    The event is written before the voucher is checked, on purpose: were it sent to the broker there and then, a refused
-    voucher would leave a message about an order that does not exist.
+    The event is deliberately written before the voucher is checked. Without an outbox, a refused voucher would leave a
+    message about an order that does not exist.
     """
     with Session(engine) as session:
-        known = session.get(Order, number)
-        if known is not None:
-            return {"number": number, "state": known.state}
+        existing = session.get(Order, number)
+        if existing is not None:
+            return {"number": number, "state": existing.state}
         try:
-            session.add(Order(number=number, item=wanted.item, quantity=wanted.quantity, state="placed"))
+            session.add(Order(number=number, item=request.item, quantity=request.quantity, state="placed"))
             session.flush()
-            placed = OrderPlaced(number, wanted.item, wanted.quantity)
+            placed = OrderPlaced(number, request.item, request.quantity)
             outbox.add(session, Event(placed, aggregate=("order", number)))
-            if wanted.voucher is not None:
-                session.add(Voucher(code=wanted.voucher, number=number))
+            if request.voucher is not None:
+                session.add(Voucher(code=request.voucher, number=number))
             session.commit()
         except IntegrityError as error:
             session.rollback()
-            raise HTTPException(409, "this voucher, or this number, is taken") from error
+            raise HTTPException(409, "this voucher or order number was already used") from error
     return {"number": number, "state": "placed"}
 
 
 @app.get("/orders/{number}")
 def show(number: str) -> dict[str, str]:
-    """How an order stands."""
+    """Return the state of an order."""
     with Session(engine) as session:
         order = session.get(Order, number)
     if order is None:

@@ -1,4 +1,4 @@
-"""Everything that has to be there before the services start: tables, outboxes, inboxes, exchanges and queues."""
+"""Create what the services need before they start: tables, outboxes, inboxes, exchanges and queues."""
 
 import pika
 from sqlalchemy.orm import Session
@@ -11,8 +11,8 @@ EXCHANGES = {"orders": settings.PLACED_QUEUE, "stock": settings.DECIDED_QUEUE}
 
 
 def prepare(shelves: dict[str, int]) -> None:
-    """Make tables and topology where they are missing, and fill the shelves. Safe to run again."""
-    from . import orders, stock  # they read the environment when they are imported
+    """Create any missing tables, exchanges and queues, and add the initial stock. It is safe to call this again."""
+    from . import orders, stock  # These modules read the environment at import time.
 
     for service in (orders, stock):
         service.Base.metadata.create_all(service.engine)
@@ -25,7 +25,7 @@ def prepare(shelves: dict[str, int]) -> None:
     channel = connection.channel()
     for exchange, queue in EXCHANGES.items():
         channel.exchange_declare(exchange, "topic", durable=True)
-        # Quorum: the queue is on most nodes of a cluster before the broker confirms. One node is enough for a try.
+        # A quorum queue confirms a message once a majority of nodes has it. It also works on a single node.
         channel.queue_declare(queue, durable=True, arguments={"x-queue-type": "quorum"})
         channel.queue_bind(queue, exchange, "#")
     connection.close()

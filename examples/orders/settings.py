@@ -1,4 +1,4 @@
-"""Where the services find their databases and the broker, from the environment."""
+"""Settings shared by the services. The URLs come from the environment."""
 
 import os
 from typing import Final
@@ -9,19 +9,19 @@ PLACED_QUEUE: Final = "stock.order-placed"
 DECIDED_QUEUE: Final = "orders.stock-decided"
 
 RELAY: Final = RelaySettings(lease=5, broker_deadline=2)
-"""A short lease, so that what a killed relay held is free again after five seconds."""
+"""A short lease, so that a killed relay's partitions can be taken over after five seconds."""
 
 
 def orders_database() -> str:
-    """The order service's own database: MySQL or MariaDB here, any other works."""
+    """Return the URL of the order service's database. The example uses MySQL, but any supported database works."""
     return os.environ["ORDERS_DATABASE"]
 
 
 def stock_database() -> str:
-    """The stock service's own database: PostgreSQL here, any other works."""
+    """Return the URL of the stock service's database. The example uses PostgreSQL, but any supported database works."""
     return os.environ["STOCK_DATABASE"]
 
 
 def broker() -> str:
-    """RabbitMQ."""
+    """Return the RabbitMQ URL."""
     return os.environ["ORDERS_BROKER"]

@@ -1,4 +1,4 @@
-"""The stock service: hears of orders, sets goods apart or refuses, and tells of it. No API; one process.
+"""The stock service: consume orders, reserve the goods or refuse, and publish the decision.
 
 ``python -m examples.orders.stock`` runs a relay and a consumer.
 """
@@ -17,7 +17,7 @@ class Base(DeclarativeBase):
 
 
 class Shelf(Base):
-    """How many pieces of an item are free."""
+    """The unreserved quantity of an item."""
 
     __tablename__ = "shelves"
     item: Mapped[str] = mapped_column(String(40), primary_key=True)
@@ -25,7 +25,7 @@ class Shelf(Base):
 
 
 class Reservation(Base):
-    """Goods set apart. The id is a plain counter: nothing here but the inbox keeps a second one from being made."""
+    """Goods reserved for an order. ``number`` is not unique, so only the inbox prevents a duplicate reservation."""
 
     __tablename__ = "reservations"
     id: Mapped[int] = mapped_column(primary_key=True)
@@ -41,17 +41,17 @@ consumer = Consumer("stock", database=engine, broker=settings.broker(), sources=
 
 @consumer.on(OrderPlaced)
 def reserve(event: Received[OrderPlaced], session: Session) -> None:
-    """Inbox mark, goods, reservation and the answer's event commit together, or not at all."""
+    """Commit the inbox record, the stock change, the reservation and the decision event in one transaction."""
     order = event.payload
     enough = (Shelf.item == order.item) & (Shelf.free >= order.quantity)
     taken = session.connection().execute(update(Shelf).where(enough).values(free=Shelf.free - order.quantity)).rowcount
-    answer: StockReserved | StockRefused
+    decision: StockReserved | StockRefused
     if taken:
         session.add(Reservation(number=order.number, item=order.item, quantity=order.quantity))
-        answer = StockReserved(order.number)
+        decision = StockReserved(order.number)
     else:
-        answer = StockRefused(order.number, f"not enough of {order.item}")
-    outbox.add(session, Event(answer, aggregate=("order", order.number)))
+        decision = StockRefused(order.number, f"not enough of {order.item}")
+    outbox.add(session, Event(decision, aggregate=("order", order.number)))
 
 
 def main() -> None:

@@ -1,1 +1,1 @@
-"""The world around the services: devices, an SMS gateway, kills, the picture, the account, the measurements."""
+"""The simulation around the services: devices, SMS gateway, fault injection, live view, audit and measurements."""

@@ -1,4 +1,4 @@
-"""The account by event id, from the devices' flash, the database, Kafka and the phone. No service is asked."""
+"""Audit every alarm by comparing event IDs in the devices' flash memory, the database, Kafka and the SMS gateway."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,50 +15,55 @@ from .system import System
 
 
 @dataclass(frozen=True, slots=True)
-class Account:
-    """``out_of_order``: alarms that reached the phone after a later one of their device."""
+class AuditResult:
+    """The audit result. ``out_of_order`` counts alarms that were notified after a later alarm of the same device."""
 
     tallies: Mapping[str, Tally]
     out_of_order: int
 
     @property
     def holds(self) -> bool:
-        """Whether nothing is amiss."""
-        return all(one.balanced for one in self.tallies.values()) and not self.out_of_order
+        """Whether no alarm was lost, duplicated, invented or out of order."""
+        return all(stage.balanced for stage in self.tallies.values()) and not self.out_of_order
 
 
-def account(system: System) -> Account:
-    """Of a system that is drained. A consumer's deliveries are the records in its topic: it was handed no fewer."""
+def account(system: System) -> AuditResult:
+    """Audit a drained system. The records in a consumer's topic are a lower bound for its deliveries."""
     reports = system.world("SELECT id, device FROM reports, controls WHERE device < devices ORDER BY number")
     alarms = system.rows("SELECT id, device, state, at FROM alarms ORDER BY number")
-    stored, recovered = [one.id for one in alarms], {one.id for one in alarms if one.state == "recovered"}
+    stored, recovered = [alarm.id for alarm in alarms], {alarm.id for alarm in alarms if alarm.state == "recovered"}
     events = {key for (key,) in system.rows("SELECT event_id FROM outbox_event")}
     escalations = {key for (key,) in system.rows("SELECT event_id FROM rules_outbox_event")}
     decided = [key for (key,) in system.rows("SELECT alarm FROM decisions")]
     phone = [key for (key,) in system.world("SELECT id FROM notified ORDER BY number")]
-    published, escalated = _topic(system, "alarms"), _topic(system, "escalations")
+    published, escalated = _event_ids_in_topic(system, "alarms"), _event_ids_in_topic(system, "escalations")
     raised = [key for key in published if key not in recovered]
-    told, urged = [key for key in phone if key not in escalations], [key for key in phone if key in escalations]
+    notified_alarms, notified_escalations = (
+        [key for key in phone if key not in escalations],
+        [key for key in phone if key in escalations],
+    )
     tallies = {
         "service": tally([key for key, _ in reports], len(events), published, stored, None),
-        "notification": tally(stored, len(events), published, told, len(published)),
-        "statistics": tally(stored, len(events), published, _counted(system, alarms), len(published)),
+        "notification": tally(stored, len(events), published, notified_alarms, len(published)),
+        "statistics": tally(stored, len(events), published, _counted_ids(system, alarms), len(published)),
         "rules": tally(set(stored) - recovered, len(events - recovered), raised, decided, len(raised)),
-        "escalations": tally(_due_escalations(alarms), len(escalations), escalated, urged, len(escalated)),
+        "escalations": tally(
+            _expected_escalations(alarms), len(escalations), escalated, notified_escalations, len(escalated)
+        ),
     }
-    return Account(tallies, _out_of_order(reports, told))
+    return AuditResult(tallies, _out_of_order(reports, notified_alarms))
 
 
-def _topic(system: System, topic: str) -> list[str]:
+def _event_ids_in_topic(system: System, topic: str) -> list[str]:
     config = settings.kafka_config(system.servers.kafka)
-    return [str(one.event_id) for one in read_committed(config, f"{system.name}.{topic}")]
+    return [str(record.event_id) for record in read_committed(config, f"{system.name}.{topic}")]
 
 
-def _counted(system: System, alarms: Iterable[Any]) -> list[str]:
-    """Totals have no ids, so they are dealt out to their alarms: one too many names an alarm twice."""
+def _counted_ids(system: System, alarms: Iterable[Any]) -> list[str]:
+    """Map the totals, which have no IDs, back to alarm IDs. A total that is too high repeats an ID."""
     ids = defaultdict(list)
-    for one in alarms:
-        ids[one.device, one.state].append(one.id)
+    for alarm in alarms:
+        ids[alarm.device, alarm.state].append(alarm.id)
     return [
         key
         for device, state, times in system.rows("SELECT device, state, times FROM totals")
@@ -66,21 +71,21 @@ def _counted(system: System, alarms: Iterable[Any]) -> list[str]:
     ]
 
 
-def _due_escalations(alarms: Iterable[Any]) -> list[str]:
-    """The rule, worked out again from the alarms alone."""
-    due, last = [], dict[int, float]()
-    for one in alarms:
-        if one.state == "raised":
-            if one.device in last and one.at - last[one.device] <= 60:
-                due.append(str(uuid5(UUID(one.id), "escalated")))
-            last[one.device] = one.at
-    return due
+def _expected_escalations(alarms: Iterable[Any]) -> list[str]:
+    """Compute the expected escalation IDs from the alarms, independently of the rule engine."""
+    expected, last = [], dict[int, float]()
+    for alarm in alarms:
+        if alarm.state == "raised":
+            if alarm.device in last and alarm.at - last[alarm.device] <= 60:
+                expected.append(str(uuid5(UUID(alarm.id), "escalated")))
+            last[alarm.device] = alarm.at
+    return expected
 
 
-def _out_of_order(reports: Sequence[tuple[str, int]], told: Iterable[str]) -> int:
-    places = {key: (device, place) for place, (key, device) in enumerate(reports)}
+def _out_of_order(reports: Sequence[tuple[str, int]], notified_alarms: Iterable[str]) -> int:
+    positions = {key: (device, position) for position, (key, device) in enumerate(reports)}
     late, latest = 0, defaultdict[int, int](int)
-    for device, place in (places[key] for key in told if key in places):
-        late += place < latest[device]
-        latest[device] = max(place, latest[device])
+    for device, position in (positions[key] for key in notified_alarms if key in positions):
+        late += position < latest[device]
+        latest[device] = max(position, latest[device])
     return late

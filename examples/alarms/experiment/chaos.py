@@ -1,4 +1,4 @@
-"""kill -9 at random: every process, Mosquitto, and one Kafka broker at a time."""
+"""Kill random processes with SIGKILL: the services, Mosquitto, and one Kafka broker at a time."""
 
 import os
 import random
@@ -14,8 +14,8 @@ SERVERS = {"mosquitto": ["mosquitto"], "kafka": ["kafka1", "kafka2", "kafka3"]}
 
 
 def strike(system: System, watch: Watch, stop: threading.Event, every: float) -> None:
-    """Until ``stop``, about ``every`` so many seconds; in shuffled rounds, so that nobody is spared by luck."""
-    victims = [*system.processes, *filter(_is_ours, SERVERS)]
+    """Kill a process about once per ``every`` seconds until ``stop`` is set. Each round kills every process once."""
+    victims = [*system.processes, *filter(_may_kill, SERVERS)]
     while True:
         for name in random.sample(victims, len(victims)):
             if stop.wait(every * random.uniform(0.5, 1.5)):
@@ -28,7 +28,7 @@ def strike(system: System, watch: Watch, stop: threading.Event, every: float) ->
                 watch.note_kill(name)
 
 
-def _is_ours(server: str) -> bool:
-    if given := f"PILLARBOX_TEST_{server.upper()}" in os.environ:
-        print(f"{server} is yours, and will not be killed", flush=True)
-    return not given
+def _may_kill(server: str) -> bool:
+    if external := f"PILLARBOX_TEST_{server.upper()}" in os.environ:
+        print(f"{server} was configured through the environment and will not be killed", flush=True)
+    return not external

@@ -1,4 +1,4 @@
-"""What the installation has used up so far, by the counters of MySQL and of the kernel."""
+"""Read the system's resource usage from the counters of MySQL and the kernel."""
 
 import os
 from collections.abc import Iterable
@@ -17,7 +17,7 @@ ROWS_WRITTEN = (
 
 
 class Costs(NamedTuple):
-    """Counters. Log bytes and the servers' CPU seconds include whoever else uses those servers."""
+    """Cumulative usage. Log bytes and server CPU seconds include any other clients of the servers."""
 
     sent: float
     handled: float
@@ -28,37 +28,37 @@ class Costs(NamedTuple):
     server_cpu: float
 
     def since(self, before: "Costs") -> "Costs":
-        """What came on top."""
+        """Return the increase since ``before``."""
         return Costs(*(now - then for now, then in zip(self, before, strict=True)))
 
 
 def sent(system: System) -> int:
-    """Readings that devices have sent."""
+    """Return the number of readings that the devices have sent."""
     return int(system.world("SELECT readings FROM counters")[0][0])
 
 
 def handled(system: System) -> int:
-    """Readings that the recorder has stored or rejected; not by COUNT(*), whose cost would be measured, too."""
+    """Return the number of stored or rejected readings. COUNT(*) is avoided because it would add to the cost."""
     rejected = system.number("SELECT SUM(times) FROM rejections WHERE reason LIKE '%reading%'")
     return rejected + system.number(f"{ROWS_WRITTEN} AND object_name = 'readings'")
 
 
 def costs(system: System) -> Costs:
-    """Now. The servers' CPU time is NaN unless this checkout has started them."""
-    used = [one for one in servers(Place.of_checkout()) if one.name in ("mysql", "kafka", "mosquitto")]
+    """Return the current usage. The servers' CPU time is NaN unless this checkout started them."""
+    used = [server for server in servers(Place.of_checkout()) if server.name in ("mysql", "kafka", "mosquitto")]
     return Costs(
         sent=sent(system),
         handled=handled(system),
         rows=system.number(ROWS_WRITTEN),
         binlog=sum(row[1] for row in system.rows("SHOW BINARY LOGS")),
         redo=int(system.rows("SHOW GLOBAL STATUS LIKE 'Innodb_os_log_written'")[0][1]),
-        python_cpu=_cpu(one.pid for name, one in system.processes.items() if name not in SIMULATED),
-        server_cpu=_cpu(part.pid() for one in used for part in one.parts().values()),
+        python_cpu=_cpu(process.pid for name, process in system.processes.items() if name not in SIMULATED),
+        server_cpu=_cpu(part.pid() for server in used for part in server.parts().values()),
     )
 
 
 def _cpu(pids: Iterable[int | None]) -> float:
-    """User and system seconds: fields 14 and 15 of proc_pid_stat(5)."""
+    """Return the user and system CPU seconds, from fields 14 and 15 of proc_pid_stat(5)."""
     ticks = 0
     for pid in pids:
         if pid is None:

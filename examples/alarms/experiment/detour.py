@@ -1,6 +1,7 @@
-"""What not to do: a bridge that sends readings through the alarms' outbox, to the same topic and the same recorder.
+"""A bridge that sends readings through the alarms' outbox, to measure the cost. Do not copy this design.
 
-It is given every advantage: up to a thousand readings to a transaction, no ordering key, no inbox at the other end.
+It uses the same topic and recorder as the normal bridge. To keep the comparison fair, it writes up to a thousand
+readings per transaction and uses no ordering key and no inbox.
 """
 
 import time
@@ -12,7 +13,7 @@ from ..bridge import LINGER_SECONDS
 from ..mqtt import Mqtt
 
 BATCH = 1_000
-UNREAD = "application/octet-stream"
+BINARY = "application/octet-stream"
 
 
 def main() -> None:
@@ -21,7 +22,7 @@ def main() -> None:
     outbox = Outbox(bind=engine, routes={"reading": settings.named("readings")})
     while True:
         if messages := mqtt.receive(BATCH):
-            events = [Event(one.payload, type="reading", content_type=UNREAD) for one in messages]
+            events = [Event(message.payload, type="reading", content_type=BINARY) for message in messages]
             with engine.begin() as connection:
                 outbox.add_all(connection, events)
         if len(messages) < BATCH:

@@ -1,4 +1,4 @@
-"""One simulated battery pack: a clock that is a little off, a charge that runs down, and a mood."""
+"""A simulated battery pack with a slightly inaccurate clock, a decreasing charge, and optional faults."""
 
 import random
 from dataclasses import dataclass
@@ -9,42 +9,42 @@ from msgspec.json import encode
 
 from ..messages import Reading, Report
 
-Mood = Literal["calm", "feverish", "amnesiac", "broken"]
-"""Feverish: overheats often. Amnesiac: so does this one, and it thinks it is 1970. Broken: sends NaN and garbage."""
+Profile = Literal["normal", "overheating", "wrong_clock", "broken"]
+"""``overheating`` gets hot often, ``wrong_clock`` has its clock set to 1970, and ``broken`` sends NaN and garbage."""
 
-MOODS: dict[int, Mood] = {7: "feverish", 31: "feverish", 58: "amnesiac", 83: "broken"}
-"""By the device's number modulo 97."""
+PROFILES: dict[int, Profile] = {7: "overheating", 31: "overheating", 58: "wrong_clock", 83: "broken"}
+"""The faulty devices, by device number modulo 97. All of them overheat more often than normal devices."""
 
 DISCHARGE_SECONDS = 600
 
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """All that it is follows from its number, so it is the same after a restart. ``now`` is the true time."""
+    """A device whose behavior depends only on its number, so it survives restarts. ``now`` is always the real time."""
 
     number: int
 
     @property
-    def mood(self) -> Mood:
-        return MOODS.get(self.number % 97, "calm")
+    def profile(self) -> Mood:
+        return PROFILES.get(self.number % 97, "normal")
 
     def clock(self, now: float) -> float:
-        """What time it thinks it is."""
-        return now % 86_400 if self.mood == "amnesiac" else now + self.number % 9 - 4
+        """Return the time that the device's clock shows."""
+        return now % 86_400 if self.profile == "wrong_clock" else now + self.number % 9 - 4
 
     def reading(self, now: float, hot: bool) -> bytes:
-        """A routine measurement."""
-        if self.mood == "broken" and random.random() < 0.1:
-            return self.nonsense()
+        """Return an encoded routine measurement."""
+        if self.profile == "broken" and random.random() < 0.1:
+            return self.corrupt_message()
         charge = round(100 - (100 * now / DISCHARGE_SECONDS + self.number) % 100, 1)
         return encode(Reading(self.number, self.clock(now), round(42 + 0.12 * charge, 2), _temperature(hot), charge))
 
     def report(self, key: UUID, now: float, hot: bool) -> bytes:
-        """It has become hot, or cool again."""
+        """Return an encoded report that the device has overheated or cooled down."""
         return encode(Report(key, self.number, self.clock(now), _temperature(hot)))
 
-    def nonsense(self) -> bytes:
-        """What a dead sensor or a loose wire makes of a message."""
+    def corrupt_message(self) -> bytes:
+        """Return a corrupt message, as a failed sensor or a loose wire would produce."""
         return random.choice([b'{"device":%d,"temperature":NaN}' % self.number, random.randbytes(24)])
 
 

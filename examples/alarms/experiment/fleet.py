@@ -1,7 +1,7 @@
-"""All devices in one process, behind two MQTT gateways.
+"""Simulate all devices in one process, behind two MQTT gateways.
 
-A report is written to flash before it is sent, and repeated until it is answered. A device sends its next report only
-then, so its reports reach the database in order, whatever the network does.
+A device writes a report to flash memory before sending it, and resends it until it gets a reply. Only then does it send
+its next report, so its reports reach the database in order even if the network loses or reorders messages.
 """
 
 import itertools
@@ -17,50 +17,50 @@ from ..mqtt import Mqtt, correlation_of
 from . import world
 from .device import Device
 
-TICK_SECONDS, MAX_PATIENCE_SECONDS = 0.02, 8.0
+TICK_SECONDS, MAX_RETRY_SECONDS = 0.02, 8.0
 
 
 @dataclass(slots=True)
-class Unanswered:
-    """A report, and when it is sent (again)."""
+class PendingReport:
+    """A report that has no reply yet. ``due`` is the time of its next send."""
 
     id: str
     body: bytes
     due: float = 0.0
-    patience: float = 2.0
+    retry_delay: float = 2.0
 
 
 class Fleet:
-    """Picks up from the flash where a killed one left off."""
+    """All devices. After a crash, they resume from the state in flash memory."""
 
     def __init__(self, flash: sqlite3.Connection) -> None:
         self._flash = flash
         self._gateways = [Mqtt(settings.named(f"answers/{number}")) for number in range(2)]
         (size,) = flash.execute("SELECT devices FROM controls").fetchone()
-        self._devices = [Device(number) for number in range(size + 1)]  # the last one is not registered
-        self._moody = [one for one in self._devices[:-1] if one.mood != "calm"] + self._devices[-1:]
-        self._in_turn = itertools.cycle(self._devices)
+        self._devices = [Device(number) for number in range(size + 1)]  # The last device is not registered.
+        self._faulty = [device for device in self._devices[:-1] if device.profile != "normal"] + self._devices[-1:]
+        self._rotation = itertools.cycle(self._devices)
         latest = flash.execute("SELECT device, hot, max(number) FROM reports GROUP BY device")
         self._hot_until = {device: time.time() + random.uniform(0, 5) for device, hot, _ in latest if hot}
-        self._queues: dict[int, deque[Unanswered]] = {}
+        self._queues: dict[int, deque[PendingReport]] = {}
         for row in flash.execute("SELECT * FROM reports WHERE answer IS NULL ORDER BY number"):
-            self._queues.setdefault(row["device"], deque()).append(Unanswered(row["id"], row["body"]))
+            self._queues.setdefault(row["device"], deque()).append(PendingReport(row["id"], row["body"]))
         self._readings = self._repeats = 0
 
     def tick(self, seconds: float) -> None:
-        """Live through so many seconds."""
+        """Advance the simulation by ``seconds``."""
         (controls,) = self._flash.execute("SELECT * FROM controls")
         with self._flash:
-            self._hear_answers()
+            self._receive_replies()
             if not controls["quiet"]:
-                self._heat_and_cool(_about(controls["alarms"] * seconds), controls["storm"])
+                self._heat_and_cool(_round_randomly(controls["alarms"] * seconds), controls["storm"])
             self._save_counters(controls["quiet"])
         self._send_reports(controls["twice"])
         if not controls["quiet"]:
-            self._send_readings(_about(controls["readings"] * seconds), controls["route"], controls["twice"])
+            self._send_readings(_round_randomly(controls["readings"] * seconds), controls["route"], controls["twice"])
 
-    def _hear_answers(self) -> None:
-        for message in (one for gateway in self._gateways for one in gateway.receive(5_000, wait=0)):
+    def _receive_replies(self) -> None:
+        for message in (received for gateway in self._gateways for received in gateway.receive(5_000, wait=0)):
             sql = "UPDATE reports SET answer = ? WHERE id = ? AND answer IS NULL RETURNING device"
             for (device,) in self._flash.execute(sql, (message.payload.decode(), correlation_of(message).decode())):
                 self._queues[device].popleft()
@@ -74,15 +74,15 @@ class Fleet:
             self._report(self._devices[number], now, hot=False)
         if storm:
             self._flash.execute("UPDATE controls SET storm = 0")
-        unlucky = (random.choice(self._moody if random.random() < 0.3 else self._devices) for _ in range(alarms))
-        for device in self._devices if storm else unlucky:
+        overheating = (random.choice(self._faulty if random.random() < 0.3 else self._devices) for _ in range(alarms))
+        for device in self._devices if storm else overheating:
             if device.number not in self._hot_until:
                 self._hot_until[device.number] = now + (20 if storm else random.uniform(2, 10))
                 self._report(device, now, hot=True)
 
     def _report(self, device: Device, now: float, *, hot: bool) -> None:
         key = uuid4()
-        report = Unanswered(str(key), device.report(key, now, hot))
+        report = PendingReport(str(key), device.report(key, now, hot))
         sql = "INSERT INTO reports (id, device, hot, body, at) VALUES (?, ?, ?, ?, ?)"
         self._flash.execute(sql, (report.id, device.number, hot, report.body, now))
         self._queues.setdefault(device.number, deque()).append(report)
@@ -93,21 +93,21 @@ class Fleet:
             if report.due > now:
                 continue
             device = self._devices[number]
-            for way in (0, 1) if twice else (number % 2,):
-                topic = settings.named(f"reports/{way}")
-                if device.mood == "broken":
-                    self._gateways[way].send(topic, device.nonsense())
-                self._gateways[way].send(topic, report.body, report.id.encode())
+            for gateway in (0, 1) if twice else (number % 2,):
+                topic = settings.named(f"reports/{gateway}")
+                if device.profile == "broken":
+                    self._gateways[gateway].send(topic, device.corrupt_message())
+                self._gateways[gateway].send(topic, report.body, report.id.encode())
             self._repeats += bool(report.due) + twice
-            report.due = time.monotonic() + report.patience
-            report.patience = min(2 * report.patience, MAX_PATIENCE_SECONDS)
+            report.due = time.monotonic() + report.retry_delay
+            report.retry_delay = min(2 * report.retry_delay, MAX_RETRY_SECONDS)
 
     def _send_readings(self, count: int, route: str, twice: bool) -> None:
         topic = settings.named(route)
-        for device in itertools.islice(self._in_turn, count):
+        for device in itertools.islice(self._rotation, count):
             body = device.reading(time.time(), device.number in self._hot_until)
-            for way in (0, 1) if twice else (device.number % 2,):
-                self._gateways[way].send(topic, body)
+            for gateway in (0, 1) if twice else (device.number % 2,):
+                self._gateways[gateway].send(topic, body)
         self._readings += count
 
     def _save_counters(self, quiet: bool) -> None:
@@ -116,12 +116,12 @@ class Fleet:
         self._readings = self._repeats = 0
 
 
-def _about(mean: float) -> int:
+def _round_randomly(mean: float) -> int:
     return int(mean + random.random())
 
 
 def main() -> None:
-    """Run until killed. A fleet that cannot keep up sends less, rather than ever later."""
+    """Run until killed. If the simulation cannot keep up, it sends less instead of falling behind."""
     fleet, last = Fleet(world.connect()), time.monotonic()
     while True:
         time.sleep(TICK_SECONDS)

@@ -13,7 +13,7 @@ from . import world
 
 
 def duplicate_on_request(publisher: Any) -> None:
-    """Make a publisher do on request what a relay does by accident when it crashes between publishing and settling."""
+    """Publish each batch twice while the switch is on, as a relay does if it crashes before settling a batch."""
     begin_batch = publisher.begin
 
     def begin(messages: Sequence[Message], unordered: Collection[int] = ()) -> Callable[[float], list[Outcome] | None]:

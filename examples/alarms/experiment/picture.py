@@ -1,4 +1,4 @@
-"""The live picture: one page, the state that it asks for every second, and its buttons. For this machine only."""
+"""The live view: an HTML page, the state that it polls every second, and its buttons. It serves only localhost."""
 
 import threading
 import time
@@ -26,7 +26,7 @@ FROM (SELECT device, id, hot, max(number) FROM reports GROUP BY device), control
 
 
 def state(system: System, watch: Watch) -> dict[str, Any]:
-    """All that the page shows."""
+    """Return the data that the page displays."""
     ((devices, twice),) = system.world("SELECT devices, twice FROM controls")
     ((readings, repeats),) = system.world("SELECT readings, repeats FROM counters")
     recent = "SELECT COUNT(*) / 5 FROM readings WHERE at BETWEEN UNIX_TIMESTAMP() - 12 AND UNIX_TIMESTAMP() - 7"
@@ -39,8 +39,8 @@ def state(system: System, watch: Watch) -> dict[str, Any]:
             for device, key, notified in system.world(LATEST)
         },
         "processes": {
-            name: {**progress[name]._asdict(), "up": one.pid is not None, "restarts": one.starts - 1}
-            for name, one in system.processes.items()
+            name: {**progress[name]._asdict(), "up": process.pid is not None, "restarts": process.starts - 1}
+            for name, process in system.processes.items()
         },
         "latency": latency(system, time.time() - 30)._asdict(),
         "unnotified": unnotified(system),
@@ -53,12 +53,12 @@ def state(system: System, watch: Watch) -> dict[str, Any]:
     }
 
 
-def _from_our_page(x_alarms: Annotated[str, Header()]) -> None:
-    """Another site's page cannot send a header of its own to us, so it cannot press a button."""
+def _require_custom_header(x_alarms: Annotated[str, Header()]) -> None:
+    """Require a custom header to prevent CSRF. Browsers do not let other sites send it."""
 
 
 def _app(system: System, watch: Watch) -> FastAPI:
-    app, buttons = FastAPI(openapi_url=None), APIRouter(dependencies=[Depends(_from_our_page)])
+    app, buttons = FastAPI(openapi_url=None), APIRouter(dependencies=[Depends(_require_custom_header)])
     app.add_middleware(TrustedHostMiddleware, allowed_hosts=["127.0.0.1", "localhost"])
     app.get("/")(lambda: FileResponse(Path(__file__).with_suffix(".html")))
     app.get("/state")(lambda: state(system, watch))
@@ -66,7 +66,7 @@ def _app(system: System, watch: Watch) -> FastAPI:
     @buttons.post("/kill/{name}")
     def kill(name: str) -> None:
         if name not in system.processes:
-            raise HTTPException(404, f"no such process; there are {', '.join(system.processes)}")
+            raise HTTPException(404, f"unknown process; choose one of {', '.join(system.processes)}")
         if system.kill(name):
             watch.note_kill(name)
 
@@ -80,10 +80,10 @@ def _app(system: System, watch: Watch) -> FastAPI:
 
 @contextmanager
 def served(system: System, watch: Watch, port: int | None = None) -> Iterator[str]:
-    """Serve it inside the block; gives its URL."""
+    """Serve the live view for the duration of the block, and yield its URL."""
     port = port or free_port()
     server = uvicorn.Server(uvicorn.Config(_app(system, watch), port=port, log_config=None, ws="none"))
-    thread = threading.Thread(target=server.run, name="picture", daemon=True)
+    thread = threading.Thread(target=server.run, name="live-view", daemon=True)
     thread.start()
     try:
         wait_until(lambda: server.started, 30, f"the picture on port {port}", still=thread.is_alive)

@@ -1,4 +1,4 @@
-"""How far each stage has come, and how long alarms take."""
+"""Measure the progress of each stage and the latency of alarms."""
 
 import math
 import time
@@ -12,14 +12,14 @@ ACCEPTED = "coalesce(answer, 'stored') = 'stored'"
 
 
 class Stage(NamedTuple):
-    """What a process has done, and what is on its way to it."""
+    """The numbers of items that a process has finished and that are waiting for it."""
 
     done: int
     waiting: int
 
 
 class Latency(NamedTuple):
-    """From the reading on the device to the text at the gateway, in milliseconds."""
+    """The time from the measurement on the device to the text at the gateway, in milliseconds."""
 
     samples: int
     p50: int
@@ -27,7 +27,10 @@ class Latency(NamedTuple):
 
 
 def stages(system: System) -> dict[str, Stage]:
-    """By process. Earlier stages are read first, so when devices are quiet, "nothing waits" is final."""
+    """Return each process's progress.
+
+    Earlier stages are read first. Once the devices are quiet, a result with nothing waiting is therefore final.
+    """
     ((reports, unanswered),) = system.world("SELECT count(*), count(*) - count(answer) FROM reports")
     ((alarms, raised),) = system.rows("SELECT COUNT(*), COUNT(NULLIF(state, 'recovered')) FROM alarms")
     unsent = waiting(system.engine)
@@ -47,24 +50,24 @@ def stages(system: System) -> dict[str, Stage]:
 
 
 def unnotified(system: System) -> int:
-    """Reports that were not rejected and have not reached the phone."""
+    """Count the reports that were not rejected and have not reached the phone."""
     sql = f"SELECT count(*) FROM reports WHERE {ACCEPTED} AND id NOT IN (SELECT id FROM notified)"
     return int(system.world(sql)[0][0])
 
 
 def latency(system: System, since: float = 0, until: float = math.inf) -> Latency:
-    """Of reports made between two Unix times. One that is still on its way counts with its age."""
-    found = system.world(
+    """Return the latency of the reports made between two Unix times. A pending report counts with its current age."""
+    rows = system.world(
         "SELECT 1000 * (coalesce(notified.at, ?) - reports.at) FROM reports LEFT JOIN notified USING (id)"
         f" WHERE {ACCEPTED} AND reports.at BETWEEN ? AND ? ORDER BY 1",
         *(time.time(), since, until),
     )
-    p50, p99 = (round(found[math.ceil(share * len(found)) - 1][0]) if found else 0 for share in (0.5, 0.99))
-    return Latency(len(found), p50, p99)
+    p50, p99 = (round(rows[math.ceil(share * len(rows)) - 1][0]) if rows else 0 for share in (0.5, 0.99))
+    return Latency(len(rows), p50, p99)
 
 
 def warm_up(system: System, seconds: float = 90) -> None:
-    """Send a trickle until it has come through every stage; raises TimeoutError."""
+    """Send at a low rate until every stage has processed something. Raise TimeoutError otherwise."""
 
     def idle() -> list[str]:
         recorder = [] if system.rows("SELECT 1 FROM readings LIMIT 1") else ["recorder"]
@@ -73,12 +76,12 @@ def warm_up(system: System, seconds: float = 90) -> None:
     system.steer(alarms=2, readings=20)
     if not within(seconds, lambda: not idle()):
         raise TimeoutError(
-            f"Nothing came through {', '.join(idle())} in {seconds:g} s: see the logs in {system.folder}"
+            f"{', '.join(idle())} processed nothing within {seconds:g} s. See the logs in {system.folder}"
         )
 
 
 def drain(system: System, seconds: float = 120) -> bool:
-    """Let devices measure nothing new, and wait until no alarm is on its way; False if time ran out."""
+    """Stop new measurements and wait until no alarm is pending. Return False on timeout."""
 
     def drained() -> bool:
         ((quiet,),) = system.world("SELECT quiet FROM counters")

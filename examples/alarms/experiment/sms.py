@@ -1,4 +1,4 @@
-"""An SMS gateway as providers have them: one text for each idempotency key. It knows nothing of alarms."""
+"""A simulated SMS gateway that, like a real provider, sends one text per idempotency key."""
 
 import sqlite3
 import time
@@ -15,7 +15,7 @@ from . import world
 
 
 def deliver(phone: sqlite3.Connection, key: str, body: bytes) -> HTTPStatus:
-    """Ring, unless the key is known. A known key with another body is the caller's mistake."""
+    """Deliver the text unless the key was seen before. Reject a known key that has a different body."""
     sms, now = msgspec.json.decode(body, type=SmsRequested), time.time()
     with phone:
         ((calls, first),) = phone.execute(
@@ -25,12 +25,14 @@ def deliver(phone: sqlite3.Connection, key: str, body: bytes) -> HTTPStatus:
         )
         if calls > 1:
             return HTTPStatus.OK if first == body else HTTPStatus.UNPROCESSABLE_ENTITY
-        phone.executemany("INSERT INTO notified (id, key, at) VALUES (?, ?, ?)", [(one, key, now) for one in sms.about])
+        phone.executemany(
+            "INSERT INTO notified (id, key, at) VALUES (?, ?, ?)", [(event_id, key, now) for event_id in sms.about]
+        )
     return HTTPStatus.CREATED
 
 
 class Gateway(BaseHTTPRequestHandler):
-    """``POST /`` with the header ``Idempotency-Key``."""
+    """Handles ``POST /`` with an ``Idempotency-Key`` header."""
 
     timeout = 5
 

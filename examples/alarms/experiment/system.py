@@ -1,4 +1,4 @@
-"""The whole installation for one run: a database and topics of its own, all processes, and the means to steer them."""
+"""Start and control one run of the example, with its own database, topics and processes."""
 
 import secrets
 import sys
@@ -33,12 +33,12 @@ MODULES = {
     "bridge": "examples.alarms.bridge",
     "recorder": "examples.alarms.recorder",
 }
-"""What follows ``python -m``, by the name of the process."""
+"""The arguments to ``python -m`` for each process."""
 
 
 @dataclass(frozen=True, slots=True)
 class Servers:
-    """URLs."""
+    """The URLs of the servers."""
 
     mysql: str
     kafka: str
@@ -46,7 +46,7 @@ class Servers:
 
     @classmethod
     def find(cls) -> Self:
-        """Those of this checkout, or of the environment; exits if one is missing."""
+        """Read the URLs from this checkout or the environment. Exit if one is missing."""
         urls = services.urls()
         try:
             return cls(*(urls[f"PILLARBOX_TEST_{name}"] for name in ("MYSQL", "KAFKA", "MOSQUITTO")))
@@ -56,7 +56,7 @@ class Servers:
 
 @dataclass(frozen=True, slots=True)
 class System:
-    """A running installation."""
+    """A running instance of the example."""
 
     name: str
     servers: Servers
@@ -65,35 +65,35 @@ class System:
     processes: Mapping[str, Service]
 
     def rows(self, sql: str) -> list[Any]:
-        """Ask the services' database."""
+        """Query the services' database."""
         with self.engine.connect() as connection:
             return list(connection.execute(text(sql)))
 
     def number(self, sql: str) -> int:
-        """Ask it for one number."""
+        """Query the services' database for a single number."""
         return int(self.rows(sql)[0][0] or 0)
 
     def world(self, sql: str, *values: object) -> list[Any]:
-        """Ask, or change, the world outside."""
+        """Execute a statement on the simulation's SQLite database."""
         with closing(world.connect(self.folder / f"{self.name}.db")) as connection, connection:
             return connection.execute(sql, values).fetchall()
 
     def steer(self, **controls: object) -> None:
-        """``alarms`` and ``readings`` a second, the readings' ``route``; ``twice``, ``storm``, ``quiet``."""
+        """Set the controls: ``alarms`` and ``readings`` (per second), ``route``, ``twice``, ``storm`` and ``quiet``."""
         self.world(f"UPDATE controls SET {', '.join(f'{name} = ?' for name in controls)}", *controls.values())
 
     def in_outboxes(self) -> int:
-        """Events that wait for a relay."""
+        """Count the unpublished events in all outboxes."""
         return sum(waiting(self.engine, prefix) for prefix in OUTBOXES)
 
     def kill(self, name: str) -> bool:
-        """kill -9, after which it comes back; False if it is dead just now."""
+        """Kill a process, which then restarts. Return False if it is not running."""
         return self.processes[name].kill()
 
 
 @contextmanager
 def running(servers: Servers, folder: Path, devices: int, modules: Mapping[str, str] = MODULES) -> Iterator[System]:
-    """The devices are silent until steered. Database and topics are removed afterwards; the logs stay in ``folder``."""
+    """Start the system with idle devices. On exit, remove the database and topics but keep the logs in ``folder``."""
     name = f"alarms_{secrets.token_hex(4)}"
     admin = AdminClient({**settings.kafka_config(servers.kafka), "log_level": 0})
     folder.mkdir(parents=True, exist_ok=True)
@@ -105,8 +105,8 @@ def running(servers: Servers, folder: Path, devices: int, modules: Mapping[str, 
         engine = settings.engine(database)
         stack.callback(engine.dispose)
         prepare_database(engine, devices)
-        outside = stack.enter_context(closing(world.connect(folder / f"{name}.db")))
-        outside.executescript(f"{world.SCHEMA} INSERT INTO controls (devices) VALUES ({devices});")
+        simulation_db = stack.enter_context(closing(world.connect(folder / f"{name}.db")))
+        simulation_db.executescript(f"{world.SCHEMA} INSERT INTO controls (devices) VALUES ({devices});")
         environment = {
             "ALARMS_NAME": name,
             "ALARMS_DATABASE": database,
@@ -121,7 +121,7 @@ def running(servers: Servers, folder: Path, devices: int, modules: Mapping[str, 
 
 
 def within(seconds: float, condition: Callable[[], object]) -> bool:
-    """Wait for the condition; False if time ran out. It is asked seldom, since asking costs the database."""
+    """Wait for the condition, and return False on timeout. Polling is slow to limit the load on the database."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
@@ -131,7 +131,7 @@ def within(seconds: float, condition: Callable[[], object]) -> bool:
 
 
 def _delete_topics(admin: AdminClient, name: str) -> None:
-    """The consumers' retry and dead-letter topics, too."""
-    ours = [topic for topic in admin.list_topics(timeout=30).topics if topic.startswith(f"{name}.")]
-    for deleted in admin.delete_topics(ours, operation_timeout=30).values():
+    """Delete the run's topics, including the consumers' retry and dead-letter topics."""
+    topics = [topic for topic in admin.list_topics(timeout=30).topics if topic.startswith(f"{name}.")]
+    for deleted in admin.delete_topics(topics, operation_timeout=30).values():
         deleted.result(60)

@@ -1,4 +1,4 @@
-"""The same readings past the outbox and through it, at rising rates, while alarms go on. Rewrites a page's figures."""
+"""Measure readings with and without the outbox at rising rates while alarms continue, and update a docs page."""
 
 import argparse
 import math
@@ -17,14 +17,14 @@ from .costs import Costs, costs, handled, sent
 from .progress import Latency, drain, latency, warm_up
 from .system import MODULES, Servers, System, running, within
 
-ROUTES = {"readings": "past the outbox", "detour": "through the outbox"}
-DEVICES, ALARMS_A_SECOND, SECONDS_TO_CATCH_UP = 2_000, 5, 35
+ROUTES = {"readings": "without the outbox", "detour": "through the outbox"}
+DEVICES, ALARMS_PER_SECOND, SECONDS_TO_CATCH_UP = 2_000, 5, 35
 BEGIN, END = "<!-- measured: begin -->", "<!-- measured: end -->"
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One rate on one route. Readings were sent for ``sending`` seconds, and the last was in after ``seconds``."""
+    """One rate on one route. Readings were sent for ``sending`` seconds, and the last arrived after ``seconds``."""
 
     route: str
     rate: int
@@ -36,23 +36,23 @@ class Step:
 
 
 def measure(system: System, rates: Sequence[int], seconds: float) -> Iterator[Step]:
-    """First without readings. It ends early when the steps together have fallen too far behind."""
+    """Measure a baseline without readings, then each rate and route. Skip steps if the run falls too far behind."""
     plan = [("readings", 0), *((route, rate) for rate in rates for route in ROUTES)]
     deadline = time.time() + len(plan) * seconds + SECONDS_TO_CATCH_UP
-    starts = {name: one.starts for name, one in system.processes.items()}
+    starts = {name: process.starts for name, process in system.processes.items()}
     for route, rate in plan:
         if time.time() + seconds > deadline:
-            print(f"No time left for {rate:,} a second {ROUTES[route]}: the machine is too far behind.")
+            print(f"Skipping {rate:,} per second {ROUTES[route]}: the machine is too far behind.")
             continue
-        print(f"{rate:,} a second {ROUTES[route]} ...", flush=True)
+        print(f"{rate:,} per second {ROUTES[route]} ...", flush=True)
         yield _step(system, route, rate, seconds, deadline)
-        if died := [name for name, one in system.processes.items() if one.starts > starts[name]]:
-            sys.exit(f"The figures are void: {', '.join(died)} died meanwhile. See the logs in {system.folder}")
+        if died := [name for name, process in system.processes.items() if process.starts > starts[name]]:
+            sys.exit(f"The results are invalid because {', '.join(died)} crashed. See the logs in {system.folder}")
 
 
 def _step(system: System, route: str, rate: int, seconds: float, deadline: float) -> Step:
     before, began = costs(system), time.time()
-    system.steer(route=route, readings=rate, alarms=ALARMS_A_SECOND, quiet=False)
+    system.steer(route=route, readings=rate, alarms=ALARMS_PER_SECOND, quiet=False)
     time.sleep(seconds)
     system.steer(readings=0)
     stopped = time.time()
@@ -65,7 +65,7 @@ def _step(system: System, route: str, rate: int, seconds: float, deadline: float
 def _cells(step: Step) -> dict[str, str]:
     used = step.used
 
-    def each(total: float, digits: int = 0) -> str:
+    def per_reading(total: float, digits: int = 0) -> str:
         return f"{total / used.handled:,.{digits}f}" if step.rate and used.handled and not math.isnan(total) else "-"
 
     return {
@@ -73,11 +73,11 @@ def _cells(step: Step) -> dict[str, str]:
         "sent/s": f"{used.sent / step.sending:,.0f}",
         "last one in after, s": f"{step.seconds - step.sending:.1f}",
         "missing": f"{max(0, used.sent - used.handled):,.0f}",
-        "rows": each(used.rows, 1),
-        "binlog, B": each(used.binlog),
-        "redo, B": each(used.redo),
-        "Python CPU, µs": each(1e6 * used.python_cpu),
-        "server CPU, µs": each(1e6 * used.server_cpu),
+        "rows": per_reading(used.rows, 1),
+        "binlog, B": per_reading(used.binlog),
+        "redo, B": per_reading(used.redo),
+        "Python CPU, µs": per_reading(1e6 * used.python_cpu),
+        "server CPU, µs": per_reading(1e6 * used.server_cpu),
         "cores": f"{(used.python_cpu + used.server_cpu) / step.seconds:.2f}".replace("nan", "-"),
         "alarm p50 / p99, ms (n)": f"{step.alarms.p50:,} / {step.alarms.p99:,} ({step.alarms.samples})",
         "load": f"{step.load:.1f}",
@@ -85,14 +85,14 @@ def _cells(step: Step) -> dict[str, str]:
 
 
 def table(steps: Sequence[Step]) -> str:
-    """Markdown."""
+    """Format the steps as a Markdown table."""
     rows = [_cells(step) for step in steps]
     lines = [list(rows[0]), ["---"] * len(rows[0]), *(list(row.values()) for row in rows)]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def write_page(page: Path, steps: Sequence[Step], machine: str) -> None:
-    """Replace what is between the page's two marks, and the plots in ``figures/`` beside it."""
+    """Replace the text between the page's two markers, and write the plots to ``figures/`` next to the page."""
     figures: dict[str, tuple[str, Callable[[Step], float]]] = {
         "latency": ("alarm to SMS, p99, ms", lambda step: step.alarms.p99),
         "log": ("binlog and redo, MB in a step", lambda step: (step.used.binlog + step.used.redo) / 1e6),
@@ -101,7 +101,9 @@ def write_page(page: Path, steps: Sequence[Step], machine: str) -> None:
     parts = [machine]
     for name, (title, value) in figures.items():
         curves = {
-            label: [(one.used.sent / one.sending, value(one)) for one in steps if one.route == route or not one.rate]
+            label: [
+                (step.used.sent / step.sending, value(step)) for step in steps if step.route == route or not step.rate
+            ]
             for route, label in ROUTES.items()
         }
         (page.parent / f"figures/telemetry-{name}.svg").write_text(plot(curves, "readings sent a second", title))
@@ -111,10 +113,10 @@ def write_page(page: Path, steps: Sequence[Step], machine: str) -> None:
 
 
 def main() -> None:
-    """Under two minutes with the defaults."""
+    """Run the measurement, which takes less than two minutes with the defaults."""
     parser = argparse.ArgumentParser(prog="python -m examples.alarms.experiment.telemetry", description=__doc__)
     parser.add_argument("--rates", type=int, nargs="+", default=[1_000, 2_500, 5_000], help="default: %(default)s")
-    parser.add_argument("--seconds", type=float, default=8, help="of each step (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, default=8, help="duration of each step (default: %(default)s)")
     parser.add_argument("--page", type=Path, default=Path("docs/telemetry.md"), help="default: %(default)s")
     options = parser.parse_args()
     machine = f"{os.cpu_count()} cores for everything, {busy(1):.0%} busy before the run"
@@ -125,7 +127,7 @@ def main() -> None:
         steps = list(measure(system, sorted(options.rates), options.seconds))
     setting = f"Measured on {time.strftime('%Y-%m-%d')}: {machine}; MySQL {version}; steps of {options.seconds:g} s."
     write_page(options.page, steps, setting)
-    print(f"\n{setting}\n\n{table(steps)}\n\n{options.page} has the curves; logs are in {folder}")
+    print(f"\n{setting}\n\n{table(steps)}\n\nThe plots are in {options.page}, and the logs are in {folder}")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""What the simulated world remembers, in a SQLite file: the devices' flash memory, the phone, and the controls.
+"""The simulation's SQLite database: the devices' flash memory, the delivered texts, and the controls.
 
-The services never see it. That makes it a witness: it knows what was measured and what rang, by one clock.
+The services never access it, so it is an independent record of what was measured and delivered, on a single clock.
 """
 
 import os
@@ -21,8 +21,8 @@ CREATE INDEX notified_id ON notified (id);
 
 
 def connect(path: Path | None = None) -> sqlite3.Connection:
-    """Without fsync: processes are killed here, not the machine."""
-    world = sqlite3.connect(path or os.environ["ALARMS_WORLD"], timeout=30)
-    world.row_factory = sqlite3.Row
-    world.execute("PRAGMA synchronous = OFF")
-    return world
+    """Connect without fsync, which is safe because the example kills processes but not the machine."""
+    connection = sqlite3.connect(path or os.environ["ALARMS_WORLD"], timeout=30)
+    connection.row_factory = sqlite3.Row
+    connection.execute("PRAGMA synchronous = OFF")
+    return connection
