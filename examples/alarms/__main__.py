@@ -10,12 +10,12 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from examples.harness.backlog import Watch
-from examples.harness.report import print_account
+from examples.harness.backlog import BacklogMonitor
+from examples.harness.report import print_report
 
-from .experiment.account import account
-from .experiment.chaos import strike
-from .experiment.picture import served
+from .experiment.audit import audit
+from .experiment.chaos import kill_randomly
+from .experiment.live_view import serve_live_view
 from .experiment.progress import drain, latency, unnotified, warm_up
 from .experiment.system import Servers, System, running
 
@@ -32,22 +32,22 @@ def main() -> int:
         warm_up(system)
         began = time.time()
         gauges = {WAITING: system.in_outboxes, "reports not yet on the phone": lambda: unnotified(system)}
-        with Watch(gauges, every=0.5) as watch, served(system, watch, options.port) as url:
+        with BacklogMonitor(gauges, every=0.5) as monitor, serve_live_view(system, monitor, options.port) as url:
             print(f"\nOpen {url}   (for {options.seconds:g} s, or until Ctrl-C)\n", flush=True)
-            _simulate(system, watch, options)
+            _simulate(system, monitor, options)
             print("Waiting for pending alarms ...", flush=True)
             if not drain(system):
                 print("Timed out. Alarms that have not arrived are counted as lost.")
-        result, kills = account(system), Counter(name for _, name in watch.kills)
+        result, kills = audit(system), Counter(name for _, name in monitor.kills)
         facts = {
             "notified out of order": result.out_of_order,
             **_statistics(system, began),
-            "longest backlog, events": watch.peak(WAITING),
+            "longest backlog, events": monitor.peak(WAITING),
             **{f"kill -9 of {name}": times for name, times in sorted(kills.items())},
         }
-        (folder / "backlog.svg").write_text(watch.plot())
-        print_account("expected", result.tallies, kills, facts, folder)
-    return 0 if result.holds else 1
+        (folder / "backlog.svg").write_text(monitor.plot())
+        print_report("expected", result.tallies, kills, facts, folder)
+    return 0 if result.passed else 1
 
 
 def _options() -> argparse.Namespace:
@@ -68,16 +68,16 @@ def _options() -> argparse.Namespace:
     return options
 
 
-def _simulate(system: System, watch: Watch, options: argparse.Namespace) -> None:
+def _simulate(system: System, monitor: BacklogMonitor, options: argparse.Namespace) -> None:
     """Simulate until the time is up or Ctrl-C is pressed. Killed servers are restarted before this returns."""
     stop = threading.Event()
     timer = threading.Timer(options.seconds, stop.set)
     previous_handler = signal.signal(signal.SIGINT, lambda *_: stop.set())
     timer.start()
     try:
-        system.steer(alarms=options.alarms, readings=options.readings, twice=options.twice, storm=options.storm)
+        system.set_controls(alarms=options.alarms, readings=options.readings, twice=options.twice, storm=options.storm)
         if options.kill:
-            strike(system, watch, stop, options.kill)
+            kill_randomly(system, monitor, stop, options.kill)
         stop.wait()
     finally:
         timer.cancel()
@@ -85,8 +85,8 @@ def _simulate(system: System, watch: Watch, options: argparse.Namespace) -> None
 
 
 def _statistics(system: System, began: float) -> dict[str, object]:
-    ((readings, repeats),) = system.world("SELECT readings, repeats FROM counters")
-    ((texts, calls),) = system.world("SELECT count(*), sum(calls) FROM texts")
+    ((readings, repeats),) = system.simulation_rows("SELECT readings, repeats FROM counters")
+    ((texts, calls),) = system.simulation_rows("SELECT count(*), sum(calls) FROM texts")
     delay = latency(system, began)
     return {
         "reports sent again": repeats,

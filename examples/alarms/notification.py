@@ -25,7 +25,7 @@ grouper = Consumer(
     database=engine,
     broker=settings.kafka(),
     sources=[settings.named("alarms"), settings.named("escalations")],
-    broker_options=settings.MEMBER,
+    broker_options=settings.STATIC_MEMBER,
     settings=ConsumerSettings(batch=500),
 )
 sender = Consumer(
@@ -33,9 +33,9 @@ sender = Consumer(
     database=engine,
     broker=settings.kafka(),
     sources=[settings.named("sms")],
-    broker_options=settings.MEMBER,
+    broker_options=settings.STATIC_MEMBER,
     settings=ConsumerSettings(batch=20),
-    failures=FailurePolicy(retry=settings.PATIENT),
+    failures=FailurePolicy(retry=settings.LONG_RETRY),
 )
 
 

@@ -48,7 +48,7 @@ def _check(body: bytes, arrived: float, known: Container[int]) -> Reading | Reje
 def main() -> None:
     """Run until killed. Offsets are committed after the rows."""
     engine = settings.engine()
-    group = {"group.id": settings.named("recorder"), "group.instance.id": settings.MEMBER["instance_id"]}
+    group = {"group.id": settings.named("recorder"), "group.instance.id": settings.STATIC_MEMBER["instance_id"]}
     offsets = {"auto.offset.reset": "earliest", "enable.auto.commit": False}
     consumer = Consumer({**settings.kafka_config(), **group, **offsets})
     consumer.subscribe([settings.named("readings")])

@@ -23,7 +23,7 @@ consumer = Consumer(
     database=engine,
     broker=settings.kafka(),
     sources=[settings.named("alarms")],
-    broker_options=settings.MEMBER,
+    broker_options=settings.STATIC_MEMBER,
     settings=ConsumerSettings(batch=500),
 )
 

@@ -16,7 +16,7 @@ consumer = Consumer(
     database=settings.engine(),
     broker=settings.kafka(),
     sources=[settings.named("alarms")],
-    broker_options=settings.MEMBER,
+    broker_options=settings.STATIC_MEMBER,
     settings=ConsumerSettings(batch=500),
 )
 

@@ -21,7 +21,7 @@ def waiting(engine: Engine, prefix: str = "") -> int:
         return int(connection.execute(text(sql)).scalar_one())
 
 
-class Watch:
+class BacklogMonitor:
     """A context manager that samples gauges once per ``every`` seconds. ``kills`` lists (time, service name)."""
 
     def __init__(self, gauges: Mapping[str, Callable[[], int]], every: float = 0.1) -> None:
@@ -40,7 +40,7 @@ class Watch:
         self._end.set()
         self._thread.join(10)
 
-    def note_kill(self, name: str) -> None:
+    def record_kill(self, name: str) -> None:
         """Record that a service has just been killed."""
         self.kills.append((self.seconds, name))
 

@@ -13,7 +13,7 @@ from typing import Self
 PAUSE_SECONDS = 0.5
 
 
-def listens(port: int) -> bool:
+def is_listening(port: int) -> bool:
     """Return whether a local server accepts connections on the port."""
     with socket.socket() as probe:
         probe.settimeout(1)

@@ -7,7 +7,7 @@ from pillarbox_lab.demo.screen import console, report
 from pillarbox_lab.verdict import Tally
 
 
-def print_account(
+def print_report(
     of: str, tallies: Mapping[str, Tally], kills: Mapping[str, int], facts: Mapping[str, object], folder: Path
 ) -> None:
     """Print the two tables of ``pillarbox demo`` with a row per consumer, followed by the example's own statistics."""

@@ -30,7 +30,7 @@ class ItemCreated:
 
 alchemy = SQLAlchemyAsyncConfig(
     connection_string=os.getenv("DATABASE_URL", "sqlite+aiosqlite:///shop.db"),
-    before_send_handler="autocommit",  # commits row and event when the answer is a success
+    before_send_handler="autocommit",  # commits the row and the event if the response is successful
     create_all=True,
 )
 broker = os.getenv("BROKER_URL", "embedded:log.db")

@@ -7,7 +7,7 @@ def test_a_new_item_is_indexed(pillarbox_outbox, tmp_path):
     alchemy.engine_instance = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/test.db")
     alchemy.session_maker = None
     with TestClient(app) as client:
-        answer = client.post("/items?name=lamp")
+        response = client.post("/items?name=lamp")
 
-    assert pillarbox_outbox.one(ItemCreated).payload.id == answer.json()["id"]
+    assert pillarbox_outbox.one(ItemCreated).payload.id == response.json()["id"]
     assert pillarbox_outbox.deliver_to(search).applied == 1

@@ -8,14 +8,14 @@ import threading
 import time
 from pathlib import Path
 
-from examples.harness.backlog import Watch, waiting
-from examples.harness.processes import Processes, listens
-from examples.harness.report import print_account
+from examples.harness.backlog import BacklogMonitor, waiting
+from examples.harness.processes import Processes, is_listening
+from examples.harness.report import print_report
 from pillarbox_lab.ports import free_port
 from services.process import wait_until
 
-from .balance import Balance, balance, undecided
-from .customers import Answers, send, wishes
+from .audit import AuditResult, audit, undecided
+from .customers import ResponseCounts, generate_orders, send
 from .environment import make_environment
 
 SETTLE_SECONDS = 60.0
@@ -32,7 +32,7 @@ def main() -> int:
 
     initial_stock = options.orders  # There are enough lamps for every order, but no unicorns.
     prepare({"lamp": initial_stock, "unicorn": 0})
-    requests = list(wishes(options.orders, short=options.short, refused=options.refused))
+    requests = list(generate_orders(options.orders, short=options.short, refused=options.refused))
     folder = Path(options.out or tempfile.mkdtemp(prefix="pillarbox-orders-"))
     folder.mkdir(parents=True, exist_ok=True)
     port = free_port()
@@ -40,27 +40,27 @@ def main() -> int:
         WAITING: lambda: waiting(orders.engine) + waiting(stock.engine),
         "undecided orders": lambda: undecided(orders.engine),
     }
-    with Processes(_commands(port), folder) as processes, Watch(gauges) as watch:
-        wait_until(lambda: listens(port), 60, "the order service", log=folder / "orders.log")
-        begun = watch.seconds
+    with Processes(_commands(port), folder) as processes, BacklogMonitor(gauges) as monitor:
+        wait_until(lambda: is_listening(port), 60, "the order service", log=folder / "orders.log")
+        begun = monitor.seconds
         done = threading.Event()
         killer = threading.Thread(
-            target=_kill_processes, args=(processes, watch, done, options.kills, options.kill_every)
+            target=_kill_processes, args=(processes, monitor, done, options.kills, options.kill_every)
         )
         killer.start()
         responses = send(port, requests, customers=8, per_second=options.rate)
-        sent_after = watch.seconds - begun
+        sent_after = monitor.seconds - begun
         done.set()
         killer.join()
         deadline = time.monotonic() + SETTLE_SECONDS
         while undecided(orders.engine) and time.monotonic() < deadline:
             time.sleep(0.05)
-        drained_after = watch.seconds - begun - sent_after
-    result = balance(orders.engine, stock.engine, initial_stock)
-    (folder / "backlog.svg").write_text(watch.plot())
-    kills = {name: sum(killed == name for _, killed in watch.kills) for name in processes.services}
-    _print_result(result, responses, kills, watch.peak(WAITING), sent_after, drained_after, folder)
-    return 0 if result.holds else 1
+        drained_after = monitor.seconds - begun - sent_after
+    result = audit(orders.engine, stock.engine, initial_stock)
+    (folder / "backlog.svg").write_text(monitor.plot())
+    kills = {name: sum(killed == name for _, killed in monitor.kills) for name in processes.services}
+    _print_result(result, responses, kills, monitor.peak(WAITING), sent_after, drained_after, folder)
+    return 0 if result.passed else 1
 
 
 def _commands(port: int) -> dict[str, list[str]]:
@@ -86,19 +86,27 @@ def _options() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def _kill_processes(processes: Processes, watch: Watch, done: threading.Event, kills: int, every: float) -> None:
+def _kill_processes(
+    processes: Processes, monitor: BacklogMonitor, done: threading.Event, kills: int, every: float
+) -> None:
     """Kill the processes in rotation, ``kills`` times or until all orders are sent."""
     remaining = kills
     for service in itertools.cycle(processes.services.values()):
         if remaining == 0 or done.wait(every):
             return
         if service.kill():
-            watch.note_kill(service.name)
+            monitor.record_kill(service.name)
             remaining -= 1
 
 
 def _print_result(
-    result: Balance, responses: Answers, kills: dict[str, int], peak: int, sent: float, drained: float, folder: Path
+    result: AuditResult,
+    responses: ResponseCounts,
+    kills: dict[str, int],
+    peak: int,
+    sent: float,
+    drained: float,
+    folder: Path,
 ) -> None:
     rows = {
         "orders accepted": result.orders,
@@ -115,7 +123,7 @@ def _print_result(
         "all orders sent after, s": round(sent, 1),
         "all decided after, s more": round(drained, 1),
     }
-    print_account("orders", {"stock": result.tally}, kills, rows, folder)
+    print_report("orders", {"stock": result.tally}, kills, rows, folder)
 
 
 if __name__ == "__main__":

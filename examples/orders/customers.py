@@ -19,7 +19,7 @@ class OrderRequest(NamedTuple):
     voucher: str | None = None
 
 
-def wishes(count: int, *, short: float, refused: float) -> Iterator[OrderRequest]:
+def generate_orders(count: int, *, short: float, refused: float) -> Iterator[OrderRequest]:
     """Yield ``count`` orders. The fraction ``short`` is out of stock, and the fraction ``refused`` shares a voucher.
 
     >>> [order.item for order in generate_orders(4, short=0.5, refused=0.0)]
@@ -36,7 +36,7 @@ def _is_selected(index: int, fraction: float) -> bool:
     return int((index + 1) * fraction) > int(index * fraction)
 
 
-class Answers(NamedTuple):
+class ResponseCounts(NamedTuple):
     """The numbers of accepted orders, refused orders, and retried requests."""
 
     placed: int
@@ -44,7 +44,7 @@ class Answers(NamedTuple):
     retries: int
 
 
-def send(port: int, orders: Sequence[OrderRequest], *, customers: int, per_second: float) -> Answers:
+def send(port: int, orders: Sequence[OrderRequest], *, customers: int, per_second: float) -> ResponseCounts:
     """Send the orders from ``customers`` threads at a limited rate. Raise TimeoutError if the service stays down."""
     pace, start = threading.Lock(), time.monotonic()
     sent = iter(range(len(orders)))
@@ -58,7 +58,7 @@ def send(port: int, orders: Sequence[OrderRequest], *, customers: int, per_secon
     with ThreadPoolExecutor(max_workers=customers) as pool:
         results = list(pool.map(send_order, orders))
     statuses = [status for status, _ in results]
-    return Answers(statuses.count(201), statuses.count(409), sum(tries - 1 for _, tries in results))
+    return ResponseCounts(statuses.count(201), statuses.count(409), sum(tries - 1 for _, tries in results))
 
 
 def _send_with_retries(port: int, order: OrderRequest) -> tuple[int, int]:

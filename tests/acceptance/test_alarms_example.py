@@ -8,11 +8,11 @@ from pathlib import Path
 import httpx
 import pytest
 
-from examples.alarms.experiment.account import account
-from examples.alarms.experiment.picture import served
+from examples.alarms.experiment.audit import audit
+from examples.alarms.experiment.live_view import serve_live_view
 from examples.alarms.experiment.progress import drain, warm_up
 from examples.alarms.experiment.system import MODULES, Servers, System, running, within
-from examples.harness.backlog import Watch
+from examples.harness.backlog import BacklogMonitor
 from tests.docs.test_documentation import ROOT
 
 
@@ -32,22 +32,22 @@ def run(module: str, *arguments: str | Path) -> str:
 def test_every_alarm_is_notified_once_and_in_order_while_processes_are_killed(servers: Servers, tmp_path: Path) -> None:
     with (
         running(servers, tmp_path, devices=100) as system,
-        served(system, Watch({})) as url,
+        serve_live_view(system, BacklogMonitor({})) as url,
         httpx.Client(base_url=url, headers={"X-Alarms": "1"}, timeout=60, trust_env=False) as page,
     ):
         assert "<canvas" in page.get("/").text
         assert httpx.post(f"{url}/kill/relay", timeout=60, trust_env=False).is_client_error  # a cross-site request
         page.post("/switch/twice").raise_for_status()
         warm_up(system)
-        system.steer(alarms=100)
+        system.set_controls(alarms=100)
         for name in ("service", "notification", "devices"):
             _wait_for_more_alarms(system)
             page.post(f"/kill/{name}").raise_for_status()
         assert within(60, lambda: system.number("SELECT SUM(escalated) FROM decisions"))
         assert drain(system)
 
-        totals, state = account(system), page.get("/state").json()
-        assert totals.holds, totals
+        totals, state = audit(system), page.get("/state").json()
+        assert totals.passed, totals
         assert totals.tallies["notification"].duplicates_delivered
         assert totals.tallies["escalations"].applied
         assert state["processes"]["service"]["done"] == totals.tallies["service"].applied
@@ -63,11 +63,11 @@ def _wait_for_more_alarms(system: System) -> None:
 def _assert_tampering_is_detected(system: System) -> None:
     ((device,),) = system.rows("SELECT device FROM decisions WHERE escalated LIMIT 1")
     (first,), (second,) = system.rows(f"SELECT id FROM alarms WHERE device = {device} ORDER BY number LIMIT 2")
-    system.world("INSERT INTO notified (id) VALUES (?)", first)
-    system.world("UPDATE notified SET id = 'no alarm' WHERE id = ?", second)
+    system.simulation_rows("INSERT INTO notified (id) VALUES (?)", first)
+    system.simulation_rows("UPDATE notified SET id = 'no alarm' WHERE id = ?", second)
     with system.engine.begin() as connection:
         connection.exec_driver_sql("UPDATE totals SET times = times + 1 ORDER BY device, state LIMIT 1")
-    totals = account(system)
+    totals = audit(system)
     notifications = totals.tallies["notification"]
     assert (notifications.ghosts, notifications.losses, notifications.applied_twice, totals.out_of_order) == (
         1,
@@ -83,13 +83,13 @@ def _assert_tampering_is_detected(system: System) -> None:
 def test_storm_of_ten_thousand_alarms_is_notified_completely_in_groups(servers: Servers, tmp_path: Path) -> None:
     with running(servers, tmp_path, devices=10_000) as system:
         warm_up(system)
-        system.steer(storm=True)
-        assert within(60, lambda: system.world("SELECT 1 FROM controls WHERE NOT storm"))
+        system.set_controls(storm=True)
+        assert within(60, lambda: system.simulation_rows("SELECT 1 FROM controls WHERE NOT storm"))
         assert drain(system)
-        totals = account(system)
-        assert totals.holds, totals
+        totals = audit(system)
+        assert totals.passed, totals
         assert totals.tallies["rules"].applied >= 10_000
-        assert len(system.world("SELECT key FROM texts")) < 1_000
+        assert len(system.simulation_rows("SELECT key FROM texts")) < 1_000
 
 
 @pytest.mark.long

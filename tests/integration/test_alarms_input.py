@@ -12,7 +12,7 @@ from sqlalchemy import Engine, insert, text
 
 from examples.alarms import settings
 from examples.alarms.recorder import record
-from examples.alarms.service import take
+from examples.alarms.service import store_reports
 from examples.alarms.tables import devices, metadata
 from pillarbox import Outbox, install
 
@@ -38,7 +38,7 @@ def message(**changes: object) -> bytes:
 
 def hear(engine: Engine, *bodies: bytes) -> list[str]:
     with engine.begin() as connection:
-        return take(connection, Outbox(bind=engine, routes={"alarm.changed": "alarms"}), bodies)
+        return store_reports(connection, Outbox(bind=engine, routes={"alarm.changed": "alarms"}), bodies)
 
 
 def rows(engine: Engine, sql: str) -> list[Any]:

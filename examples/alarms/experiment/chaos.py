@@ -6,14 +6,14 @@ import threading
 import time
 
 import services
-from examples.harness.backlog import Watch
+from examples.harness.backlog import BacklogMonitor
 
 from .system import System
 
 SERVERS = {"mosquitto": ["mosquitto"], "kafka": ["kafka1", "kafka2", "kafka3"]}
 
 
-def strike(system: System, watch: Watch, stop: threading.Event, every: float) -> None:
+def kill_randomly(system: System, monitor: BacklogMonitor, stop: threading.Event, every: float) -> None:
     """Kill a process about once per ``every`` seconds until ``stop`` is set. Each round kills every process once."""
     victims = [*system.processes, *filter(_may_kill, SERVERS)]
     while True:
@@ -22,10 +22,10 @@ def strike(system: System, watch: Watch, stop: threading.Event, every: float) ->
                 return
             if name in SERVERS:
                 with services.killed(random.choice(SERVERS[name])):
-                    watch.note_kill(name)
+                    monitor.record_kill(name)
                     time.sleep(1)
             elif system.kill(name):
-                watch.note_kill(name)
+                monitor.record_kill(name)
 
 
 def _may_kill(server: str) -> bool:

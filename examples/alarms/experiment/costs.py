@@ -34,7 +34,7 @@ class Costs(NamedTuple):
 
 def sent(system: System) -> int:
     """Return the number of readings that the devices have sent."""
-    return int(system.world("SELECT readings FROM counters")[0][0])
+    return int(system.simulation_rows("SELECT readings FROM counters")[0][0])
 
 
 def handled(system: System) -> int:

@@ -25,7 +25,7 @@ class Device:
     number: int
 
     @property
-    def profile(self) -> Mood:
+    def profile(self) -> Profile:
         return PROFILES.get(self.number % 97, "normal")
 
     def clock(self, now: float) -> float:

@@ -14,7 +14,7 @@ from uuid import uuid4
 
 from .. import settings
 from ..mqtt import Mqtt, correlation_of
-from . import world
+from . import simulation
 from .device import Device
 
 TICK_SECONDS, MAX_RETRY_SECONDS = 0.02, 8.0
@@ -122,7 +122,7 @@ def _round_randomly(mean: float) -> int:
 
 def main() -> None:
     """Run until killed. If the simulation cannot keep up, it sends less instead of falling behind."""
-    fleet, last = Fleet(world.connect()), time.monotonic()
+    fleet, last = Fleet(simulation.connect()), time.monotonic()
     while True:
         time.sleep(TICK_SECONDS)
         now = time.monotonic()

@@ -31,13 +31,13 @@ def stages(system: System) -> dict[str, Stage]:
 
     Earlier stages are read first. Once the devices are quiet, a result with nothing waiting is therefore final.
     """
-    ((reports, unanswered),) = system.world("SELECT count(*), count(*) - count(answer) FROM reports")
+    ((reports, unanswered),) = system.simulation_rows("SELECT count(*), count(*) - count(answer) FROM reports")
     ((alarms, raised),) = system.rows("SELECT COUNT(*), COUNT(NULLIF(state, 'recovered')) FROM alarms")
     unsent = waiting(system.engine)
     ((decided, escalated),) = system.rows("SELECT COUNT(*), COUNT(NULLIF(escalated, 0)) FROM decisions")
     counted = system.number("SELECT SUM(times) FROM totals")
     requested = system.number("SELECT COUNT(*) FROM sms_outbox_event")
-    ((notified, texts),) = system.world("SELECT count(*), count(DISTINCT key) FROM notified")
+    ((notified, texts),) = system.simulation_rows("SELECT count(*), count(DISTINCT key) FROM notified")
     return {
         "devices": Stage(reports, 0),
         "service": Stage(alarms, unanswered),
@@ -52,12 +52,12 @@ def stages(system: System) -> dict[str, Stage]:
 def unnotified(system: System) -> int:
     """Count the reports that were not rejected and have not reached the phone."""
     sql = f"SELECT count(*) FROM reports WHERE {ACCEPTED} AND id NOT IN (SELECT id FROM notified)"
-    return int(system.world(sql)[0][0])
+    return int(system.simulation_rows(sql)[0][0])
 
 
 def latency(system: System, since: float = 0, until: float = math.inf) -> Latency:
     """Return the latency of the reports made between two Unix times. A pending report counts with its current age."""
-    rows = system.world(
+    rows = system.simulation_rows(
         "SELECT 1000 * (coalesce(notified.at, ?) - reports.at) FROM reports LEFT JOIN notified USING (id)"
         f" WHERE {ACCEPTED} AND reports.at BETWEEN ? AND ? ORDER BY 1",
         *(time.time(), since, until),
@@ -73,7 +73,7 @@ def warm_up(system: System, seconds: float = 90) -> None:
         recorder = [] if system.rows("SELECT 1 FROM readings LIMIT 1") else ["recorder"]
         return [name for name, stage in stages(system).items() if not stage.done] + recorder
 
-    system.steer(alarms=2, readings=20)
+    system.set_controls(alarms=2, readings=20)
     if not within(seconds, lambda: not idle()):
         raise TimeoutError(
             f"{', '.join(idle())} processed nothing within {seconds:g} s. See the logs in {system.folder}"
@@ -84,8 +84,8 @@ def drain(system: System, seconds: float = 120) -> bool:
     """Stop new measurements and wait until no alarm is pending. Return False on timeout."""
 
     def drained() -> bool:
-        ((quiet,),) = system.world("SELECT quiet FROM counters")
+        ((quiet,),) = system.simulation_rows("SELECT quiet FROM counters")
         return bool(quiet) and not any(stage.waiting for stage in stages(system).values())
 
-    system.steer(quiet=True)
+    system.set_controls(quiet=True)
     return within(seconds, drained)

@@ -11,7 +11,7 @@ import msgspec
 
 from .. import settings
 from ..events import SmsRequested
-from . import world
+from . import simulation
 
 
 def deliver(phone: sqlite3.Connection, key: str, body: bytes) -> HTTPStatus:
@@ -38,7 +38,7 @@ class Gateway(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
-        with closing(world.connect()) as phone:
+        with closing(simulation.connect()) as phone:
             self.send_response(deliver(phone, self.headers["Idempotency-Key"], body))
         self.end_headers()
 

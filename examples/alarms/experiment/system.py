@@ -20,12 +20,12 @@ from pillarbox_lab.ports import free_port
 
 from .. import settings
 from ..prepare import OUTBOXES, prepare_database, prepare_topics
-from . import world
+from . import simulation
 
 MODULES = {
     "devices": "examples.alarms.experiment.fleet",
     "service": "examples.alarms.service",
-    "relay": "examples.alarms.experiment.liar",
+    "relay": "examples.alarms.experiment.duplicating_relay",
     "notification": "examples.alarms.notification",
     "rules": "examples.alarms.rules",
     "statistics": "pillarbox consume examples.alarms.statistics:consumer",
@@ -73,14 +73,14 @@ class System:
         """Query the services' database for a single number."""
         return int(self.rows(sql)[0][0] or 0)
 
-    def world(self, sql: str, *values: object) -> list[Any]:
+    def simulation_rows(self, sql: str, *values: object) -> list[Any]:
         """Execute a statement on the simulation's SQLite database."""
-        with closing(world.connect(self.folder / f"{self.name}.db")) as connection, connection:
+        with closing(simulation.connect(self.folder / f"{self.name}.db")) as connection, connection:
             return connection.execute(sql, values).fetchall()
 
-    def steer(self, **controls: object) -> None:
+    def set_controls(self, **controls: object) -> None:
         """Set the controls: ``alarms`` and ``readings`` (per second), ``route``, ``twice``, ``storm`` and ``quiet``."""
-        self.world(f"UPDATE controls SET {', '.join(f'{name} = ?' for name in controls)}", *controls.values())
+        self.simulation_rows(f"UPDATE controls SET {', '.join(f'{name} = ?' for name in controls)}", *controls.values())
 
     def in_outboxes(self) -> int:
         """Count the unpublished events in all outboxes."""
@@ -105,15 +105,15 @@ def running(servers: Servers, folder: Path, devices: int, modules: Mapping[str, 
         engine = settings.engine(database)
         stack.callback(engine.dispose)
         prepare_database(engine, devices)
-        simulation_db = stack.enter_context(closing(world.connect(folder / f"{name}.db")))
-        simulation_db.executescript(f"{world.SCHEMA} INSERT INTO controls (devices) VALUES ({devices});")
+        simulation_db = stack.enter_context(closing(simulation.connect(folder / f"{name}.db")))
+        simulation_db.executescript(f"{simulation.SCHEMA} INSERT INTO controls (devices) VALUES ({devices});")
         environment = {
             "ALARMS_NAME": name,
             "ALARMS_DATABASE": database,
             "ALARMS_KAFKA": servers.kafka,
             "ALARMS_MQTT": servers.mosquitto,
             "ALARMS_SMS": f"http://127.0.0.1:{free_port()}",
-            "ALARMS_WORLD": str(folder / f"{name}.db"),
+            "ALARMS_SIMULATION_DB": str(folder / f"{name}.db"),
         }
         commands = {process: [sys.executable, "-m", *line.split()] for process, line in modules.items()}
         processes = stack.enter_context(Processes(commands, folder, environment))

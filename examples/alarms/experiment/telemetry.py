@@ -17,7 +17,7 @@ from .costs import Costs, costs, handled, sent
 from .progress import Latency, drain, latency, warm_up
 from .system import MODULES, Servers, System, running, within
 
-ROUTES = {"readings": "without the outbox", "detour": "through the outbox"}
+ROUTES = {"readings": "without the outbox", "outbox_bridge": "through the outbox"}
 DEVICES, ALARMS_PER_SECOND, SECONDS_TO_CATCH_UP = 2_000, 5, 35
 BEGIN, END = "<!-- measured: begin -->", "<!-- measured: end -->"
 
@@ -52,9 +52,9 @@ def measure(system: System, rates: Sequence[int], seconds: float) -> Iterator[St
 
 def _step(system: System, route: str, rate: int, seconds: float, deadline: float) -> Step:
     before, began = costs(system), time.time()
-    system.steer(route=route, readings=rate, alarms=ALARMS_PER_SECOND, quiet=False)
+    system.set_controls(route=route, readings=rate, alarms=ALARMS_PER_SECOND, quiet=False)
     time.sleep(seconds)
-    system.steer(readings=0)
+    system.set_controls(readings=0)
     stopped = time.time()
     within(deadline - stopped, lambda: handled(system) - before.handled >= sent(system) - before.sent)
     used, ended = costs(system).since(before), time.time()
@@ -121,7 +121,9 @@ def main() -> None:
     options = parser.parse_args()
     machine = f"{os.cpu_count()} cores for everything, {busy(1):.0%} busy before the run"
     folder = Path(tempfile.mkdtemp(prefix="pillarbox-telemetry-"))
-    with running(Servers.find(), folder, DEVICES, MODULES | {"detour": "examples.alarms.experiment.detour"}) as system:
+    with running(
+        Servers.find(), folder, DEVICES, MODULES | {"outbox_bridge": "examples.alarms.experiment.outbox_bridge"}
+    ) as system:
         warm_up(system)
         ((version,),) = system.rows("SELECT VERSION()")
         steps = list(measure(system, sorted(options.rates), options.seconds))

@@ -14,5 +14,5 @@ class OrderTests(TestCase):
         assert events.one(OrderPlaced).payload.total == 20
 
         events.deliver_to(stock)
-        events.deliver_to(stock, again=True)  # as a broker may
+        events.deliver_to(stock, again=True)  # simulate a redelivery
         assert Reservation.objects.count() == 1

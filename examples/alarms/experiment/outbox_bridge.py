@@ -18,7 +18,7 @@ BINARY = "application/octet-stream"
 
 def main() -> None:
     """Run until killed."""
-    engine, mqtt = settings.engine(), Mqtt(settings.named("detour"), properties=False)
+    engine, mqtt = settings.engine(), Mqtt(settings.named("outbox_bridge"), properties=False)
     outbox = Outbox(bind=engine, routes={"reading": settings.named("readings")})
     while True:
         if messages := mqtt.receive(BATCH):

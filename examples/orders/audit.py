@@ -7,7 +7,7 @@ from sqlalchemy import Connection, Engine, text
 from pillarbox_lab.verdict import Tally, tally
 
 
-class Balance(NamedTuple):
+class AuditResult(NamedTuple):
     """Counts of orders. ``ghosts``, ``lost``, ``twice`` and ``wrong`` must all be 0.
 
     Attributes:
@@ -28,7 +28,7 @@ class Balance(NamedTuple):
     tally: Tally
 
     @property
-    def holds(self) -> bool:
+    def passed(self) -> bool:
         """Whether the audit found no problem."""
         return self.tally.balanced and not (self.ghosts or self.lost or self.twice or self.wrong)
 
@@ -39,7 +39,7 @@ def undecided(orders: Engine) -> int:
         return _number(connection, "SELECT COUNT(*) FROM orders WHERE state = 'placed'")
 
 
-def balance(orders: Engine, stock: Engine, initial_stock: int) -> Balance:
+def audit(orders: Engine, stock: Engine, initial_stock: int) -> AuditResult:
     """Compare the two databases. ``initial_stock`` is the total number of items at the start."""
     with orders.connect() as orders_db:
         states = _pairs(orders_db, "SELECT number, state FROM orders")
@@ -56,7 +56,7 @@ def balance(orders: Engine, stock: Engine, initial_stock: int) -> Balance:
     inconsistent = [
         n for n, state in states.items() if state != "placed" and (state == "confirmed") != (n in with_goods)
     ]
-    return Balance(
+    return AuditResult(
         orders=len(states),
         confirmed=_count(states, "confirmed"),
         cancelled=_count(states, "cancelled"),

@@ -22,20 +22,20 @@ class AuditResult:
     out_of_order: int
 
     @property
-    def holds(self) -> bool:
+    def passed(self) -> bool:
         """Whether no alarm was lost, duplicated, invented or out of order."""
         return all(stage.balanced for stage in self.tallies.values()) and not self.out_of_order
 
 
-def account(system: System) -> AuditResult:
+def audit(system: System) -> AuditResult:
     """Audit a drained system. The records in a consumer's topic are a lower bound for its deliveries."""
-    reports = system.world("SELECT id, device FROM reports, controls WHERE device < devices ORDER BY number")
+    reports = system.simulation_rows("SELECT id, device FROM reports, controls WHERE device < devices ORDER BY number")
     alarms = system.rows("SELECT id, device, state, at FROM alarms ORDER BY number")
     stored, recovered = [alarm.id for alarm in alarms], {alarm.id for alarm in alarms if alarm.state == "recovered"}
     events = {key for (key,) in system.rows("SELECT event_id FROM outbox_event")}
     escalations = {key for (key,) in system.rows("SELECT event_id FROM rules_outbox_event")}
     decided = [key for (key,) in system.rows("SELECT alarm FROM decisions")]
-    phone = [key for (key,) in system.world("SELECT id FROM notified ORDER BY number")]
+    phone = [key for (key,) in system.simulation_rows("SELECT id FROM notified ORDER BY number")]
     published, escalated = _event_ids_in_topic(system, "alarms"), _event_ids_in_topic(system, "escalations")
     raised = [key for key in published if key not in recovered]
     notified_alarms, notified_escalations = (

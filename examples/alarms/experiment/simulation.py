@@ -22,7 +22,7 @@ CREATE INDEX notified_id ON notified (id);
 
 def connect(path: Path | None = None) -> sqlite3.Connection:
     """Connect without fsync, which is safe because the example kills processes but not the machine."""
-    connection = sqlite3.connect(path or os.environ["ALARMS_WORLD"], timeout=30)
+    connection = sqlite3.connect(path or os.environ["ALARMS_SIMULATION_DB"], timeout=30)
     connection.row_factory = sqlite3.Row
     connection.execute("PRAGMA synchronous = OFF")
     return connection

@@ -9,7 +9,7 @@ from pillarbox import Pillarbox, relay_for
 from pillarbox.brokers import Message, Outcome
 
 from .. import settings
-from . import world
+from . import simulation
 
 
 def duplicate_on_request(publisher: Any) -> None:
@@ -17,7 +17,7 @@ def duplicate_on_request(publisher: Any) -> None:
     begin_batch = publisher.begin
 
     def begin(messages: Sequence[Message], unordered: Collection[int] = ()) -> Callable[[float], list[Outcome] | None]:
-        with closing(world.connect()) as controls:
+        with closing(simulation.connect()) as controls:
             (twice,) = controls.execute("SELECT twice FROM controls").fetchone()
         wait = begin_batch([*messages, *messages] if twice else messages, unordered)
         return lambda seconds: None if (outcomes := wait(seconds)) is None else outcomes[: len(messages)]
