@@ -1,4 +1,4 @@
-"""The embedded log on a real file: groups, processes, kills, and files that cannot be used."""
+"""The embedded log on a real file: consumer groups, concurrent processes, crashes and unusable files."""
 
 import itertools
 import os
@@ -22,8 +22,8 @@ from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import message, messages
 
 
-class Now:
-    """A clock that is moved by hand."""
+class FakeClock:
+    """A clock that the test advances manually."""
 
     def __init__(self) -> None:
         self.seconds = 1_000.0
@@ -41,14 +41,14 @@ def fill(log: EmbeddedLog, count: int, topic: str = "t", keys: int = 20) -> None
     log.append([NewRecord(topic, f"k-{n % keys}", [("n", str(n))], str(n).encode()) for n in range(count)])
 
 
-def places(records: list[Record]) -> set[tuple[int, int]]:
+def positions(records: list[Record]) -> set[tuple[int, int]]:
     return {(record.partition, record.offset) for record in records}
 
 
 # Topics and positions -----------------------------------------------------------------------------------------------
 
 
-def test_a_batch_is_appended_whole_or_not_at_all(path: Path) -> None:
+def test_batch_is_appended_atomically(path: Path) -> None:
     with EmbeddedLog(path) as log:
         fill(log, 10)
         bad = NewRecord("t", "k", [], "no bytes")  # type: ignore[arg-type]
@@ -58,7 +58,7 @@ def test_a_batch_is_appended_whole_or_not_at_all(path: Path) -> None:
         assert len(log.records("t")) == 10
 
 
-def test_a_key_keeps_its_partition_and_order_and_keyless_records_spread(path: Path) -> None:
+def test_key_keeps_its_partition_and_order_and_keyless_records_are_spread(path: Path) -> None:
     with EmbeddedLog(path, partitions=4) as log:
         fill(log, 200)
         log.append([NewRecord("free", None, [], b"") for _ in range(8)])
@@ -71,19 +71,19 @@ def test_a_key_keeps_its_partition_and_order_and_keyless_records_spread(path: Pa
 
 
 @pytest.mark.parametrize("step", range(4))
-def test_a_new_log_may_be_made_by_another_process_while_this_one_looks_at_it(
+def test_another_process_can_create_the_log_while_it_is_being_opened(
     path: Path, step: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps = itertools.count()
 
-    class Overtaken(sqlite3.Connection):
+    class RacingConnection(sqlite3.Connection):
         def execute(self, *arguments: Any) -> sqlite3.Cursor:
             if not self.in_transaction and next(steps) == step:
                 with EmbeddedLog(path) as other:
                     fill(other, 1)
             return super().execute(*arguments)
 
-    monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=Overtaken))
+    monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=RacingConnection))
     with EmbeddedLog(path) as log:
         fill(log, 1)
         assert len(log.records("t")) == 2
@@ -108,27 +108,27 @@ def test_offsets_have_no_gaps_with_several_writers(path: Path) -> None:
 # Groups -------------------------------------------------------------------------------------------------------------
 
 
-def test_each_group_reads_everything_once_and_goes_on_after_its_commit(path: Path) -> None:
+def test_each_group_reads_every_record_once_and_resumes_after_its_commit(path: Path) -> None:
     with EmbeddedLog(path) as log:
         fill(log, 50)
         first = log.read("a", ["t"], 30)
         log.commit("a", first)
-        assert len(places(first)) == 30
+        assert len(positions(first)) == 30
         assert len(log.read("b", ["t"], 100)) == 50
         assert sum(log.lag("a").values()) == 20
     with EmbeddedLog(path) as log:
         rest = log.read("a", ["t"], 100)
         assert len(rest) == 20
-        assert not places(first) & places(rest)
+        assert not positions(first) & positions(rest)
 
 
-def test_what_was_read_and_not_committed_comes_again_after_a_restart(path: Path) -> None:
+def test_uncommitted_records_are_redelivered_after_a_restart(path: Path) -> None:
     with EmbeddedLog(path) as log:
         fill(log, 10)
         first = log.read("g", ["t"], 10)
-        assert log.read("g", ["t"], 10) == []  # in flight: not handed out twice
+        assert log.read("g", ["t"], 10) == []  # In-flight records are not delivered again.
     with EmbeddedLog(path) as log:
-        assert places(log.read("g", ["t"], 10)) == places(first)
+        assert positions(log.read("g", ["t"], 10)) == positions(first)
 
 
 def test_the_position_moves_only_up_to_the_first_unfinished_record(path: Path) -> None:
@@ -144,34 +144,38 @@ def test_the_position_moves_only_up_to_the_first_unfinished_record(path: Path) -
 
 
 def test_members_share_the_partitions_and_a_dead_one_is_replaced_after_its_lease(path: Path) -> None:
-    now = Now()
-    with EmbeddedLog(path, now=now, lease=10) as one, EmbeddedLog(path, now=now, lease=10) as two:
-        fill(one, 100)
-        one.commit("g", one.read("g", ["t"], 1_000))
-        assert two.read("g", ["t"], 10) == []
+    now = FakeClock()
+    with EmbeddedLog(path, now=now, lease=10) as first, EmbeddedLog(path, now=now, lease=10) as second:
+        fill(first, 100)
+        first.commit("g", first.read("g", ["t"], 1_000))
+        assert second.read("g", ["t"], 10) == []
         now.seconds += 2
-        one.read("g", ["t"], 1)  # sees the newcomer and gives up half
+        first.read("g", ["t"], 1)  # Detects the new member and releases half of the partitions.
         now.seconds += 2
-        two.read("g", ["t"], 1)  # takes it
-        fill(one, 100)
-        mine, its = one.read("g", ["t"], 1_000), two.read("g", ["t"], 1_000)
-        assert len(mine) + len(its) == 100
-        assert len({record.partition for record in mine}) == len({record.partition for record in its}) == 2
+        second.read("g", ["t"], 1)  # Acquires them.
+        fill(first, 100)
+        first_records, second_records = first.read("g", ["t"], 1_000), second.read("g", ["t"], 1_000)
+        assert len(first_records) + len(second_records) == 100
+        assert (
+            len({record.partition for record in first_records})
+            == len({record.partition for record in second_records})
+            == 2
+        )
         now.seconds += 9
-        assert one.read("g", ["t"], 1_000) == [], "the other one's lease has not ended"
+        assert first.read("g", ["t"], 1_000) == [], "the second member's lease has not expired yet"
         now.seconds += 9
-        assert places(one.read("g", ["t"], 1_000)) == places(its)
-        assert two.commit("g", its) == 2, "it was replaced: its commit is refused"
-        assert sum(one.lag("g").values()) == 100
+        assert positions(first.read("g", ["t"], 1_000)) == positions(second_records)
+        assert second.commit("g", second_records) == 2, "a replaced member must not be able to commit"
+        assert sum(first.lag("g").values()) == 100
 
 
-def test_a_clock_that_is_set_back_blocks_nobody(path: Path) -> None:
-    now = Now()
-    with EmbeddedLog(path, now=now, lease=10) as one, EmbeddedLog(path, now=now, lease=10) as two:
-        fill(one, 10)
-        one.read("g", ["t"], 10)
+def test_clock_that_jumps_back_does_not_block_other_members(path: Path) -> None:
+    now = FakeClock()
+    with EmbeddedLog(path, now=now, lease=10) as first, EmbeddedLog(path, now=now, lease=10) as second:
+        fill(first, 10)
+        first.read("g", ["t"], 10)
         now.seconds -= 500
-        assert len(two.read("g", ["t"], 10)) == 10
+        assert len(second.read("g", ["t"], 10)) == 10
 
 
 def test_a_reader_waits_for_another_process_to_write(path: Path) -> None:
@@ -206,7 +210,7 @@ def test_processes_of_one_group_never_hold_one_partition_at_once(path: Path) -> 
 # Kills --------------------------------------------------------------------------------------------------------------
 
 
-def test_what_was_confirmed_survives_kill_9(path: Path) -> None:
+def test_confirmed_records_survive_sigkill(path: Path) -> None:
     code = (
         "import sys; from pillarbox.brokers.embedded.log import EmbeddedLog, NewRecord\n"
         "log = EmbeddedLog(sys.argv[1])\n"
@@ -222,8 +226,8 @@ def test_what_was_confirmed_survives_kill_9(path: Path) -> None:
     lines += writer.communicate(timeout=30)[0].splitlines(keepends=True)
     confirmed = {tuple(map(int, line.split())) for line in lines if line.endswith("\n")}
     with EmbeddedLog(path) as log:
-        assert confirmed <= places(log.records("t"))
-        fill(log, 10)  # and it goes on
+        assert confirmed <= positions(log.records("t"))
+        fill(log, 10)  # The log is still writable.
     with sqlite3.connect(path) as connection:
         assert connection.execute("PRAGMA integrity_check").fetchone() == ("ok",)
 
@@ -231,24 +235,24 @@ def test_what_was_confirmed_survives_kill_9(path: Path) -> None:
 # Files that cannot be used --------------------------------------------------------------------------------------------
 
 
-def test_a_bad_path_is_named_with_its_fix(tmp_path: Path) -> None:
+def test_invalid_path_error_names_the_path_and_the_fix(tmp_path: Path) -> None:
     garbage = tmp_path / "garbage"
     garbage.write_bytes(b"this is no database at all" * 100)
     foreign = tmp_path / "app.db"
     with sqlite3.connect(foreign) as connection:
         connection.execute("CREATE TABLE orders (id INTEGER)")
     connection.close()
-    for where, word in (
+    for bad_path, word in (
         (tmp_path, "directory"),
         (tmp_path / "no" / "such" / "folder.log", "mkdir -p"),
         (garbage, "not a Pillarbox log"),
         (foreign, "a separate file"),
     ):
         with pytest.raises(InvalidUrlError) as caught:
-            open_publisher(f"embedded://{where}")
+            open_publisher(f"embedded://{bad_path}")
         assert word in str(caught.value)
-        assert str(where.parent) in str(caught.value)
-    assert sqlite3.connect(foreign).execute("PRAGMA journal_mode").fetchone() == ("delete",), "left as it was"
+        assert str(bad_path.parent) in str(caught.value)
+    assert sqlite3.connect(foreign).execute("PRAGMA journal_mode").fetchone() == ("delete",), "must be unchanged"
 
 
 def test_a_log_of_a_newer_release_is_refused(path: Path) -> None:
@@ -260,7 +264,7 @@ def test_a_log_of_a_newer_release_is_refused(path: Path) -> None:
         EmbeddedLog(path).open()
 
 
-def test_a_file_that_may_only_be_read_is_access_refused(path: Path) -> None:
+def test_read_only_file_raises_access_denied(path: Path) -> None:
     with EmbeddedLog(path):
         pass
     read_only = sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)
@@ -270,20 +274,20 @@ def test_a_file_that_may_only_be_read_is_access_refused(path: Path) -> None:
     assert isinstance(translate_error(caught.value, path), AccessDeniedError)
 
 
-def test_a_full_disk_holds_events_back_and_loses_none(path: Path) -> None:
+def test_full_disk_is_reported_as_unavailable_and_loses_nothing(path: Path) -> None:
     log = EmbeddedLog(path)
     publisher = EmbeddedPublisher(log)
     publisher.open()
-    there = Topic("t")
-    assert isinstance(publisher.publish([message(there)])[0], Confirmed)
+    destination = Topic("t")
+    assert isinstance(publisher.publish([message(destination)])[0], Confirmed)
     (pages,) = log._file.query("PRAGMA page_count")[0]
     log._file.query(f"PRAGMA max_page_count = {pages + 2}")
-    outcomes = publisher.publish(messages(there, 200))
+    outcomes = publisher.publish(messages(destination, 200))
     assert {type(outcome) for outcome in outcomes} == {Unavailable}
     assert "disk is full" in outcomes[0].reason
     assert log.topics() == {"t": 1}
     log._file.query("PRAGMA max_page_count = 1000000")
-    assert all(isinstance(outcome, Confirmed) for outcome in publisher.publish(messages(there, 200)))
+    assert all(isinstance(outcome, Confirmed) for outcome in publisher.publish(messages(destination, 200)))
     publisher.close()
 
 

@@ -1,4 +1,4 @@
-"""A relay inside an application that gevent has patched: requests go on whatever is away."""
+"""A relay in a gevent application must not block requests while the broker is unavailable."""
 
 import subprocess
 import sys
@@ -38,13 +38,13 @@ APPLICATION = """
         outbox.add(session, Event({}, type="order.created"), to="orders")
     relay = relay_for("sqlite:///shop.db", "kafka://127.0.0.1:1")
     with relay.started():
-        while relay.stats.outages == 0 or relay.stats.claimed == 0:  # connecting failed, and a probe is on its way
+        while relay.stats.outages == 0 or relay.stats.claimed == 0:  # wait for a failed connect and a probe
             gevent.sleep(0.05)
     print(sorted(name for name, on_event_loop in calls if on_event_loop), bool(calls))
 """
 
 
-def test_a_broker_that_is_away_freezes_no_request_under_gevent(tmp_path: Path) -> None:
+def test_unavailable_broker_does_not_block_the_gevent_loop(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(APPLICATION)],
         cwd=tmp_path,

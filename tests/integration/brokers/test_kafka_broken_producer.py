@@ -1,4 +1,4 @@
-"""An idempotent producer breaks for good when the broker has lost what it had confirmed: the next one goes on."""
+"""An idempotent producer fails permanently if the broker loses confirmed records. The publisher must replace it."""
 
 import os
 import time
@@ -19,28 +19,28 @@ pytestmark = pytest.mark.services
 
 
 @pytest.mark.timeout(240)
-def test_a_broken_producer_is_replaced_and_what_it_had_is_sent_again_in_order(lone_kafka: KafkaBroker) -> None:
-    """The broker dies and its disk has lost the tail of the log: OUT_OF_ORDER_SEQUENCE_NUMBER, a fatal error.
+def test_failed_producer_is_replaced_and_its_messages_are_resent_in_order(lone_kafka: KafkaBroker) -> None:
+    """The broker crashes and loses the end of its log, which causes the fatal OUT_OF_ORDER_SEQUENCE_NUMBER error.
 
-    It takes a restart of the broker, most of the time that this test needs.
+    Most of this test's run time is the broker's restart.
     """
-    there = Topic(lone_kafka.topic(unique("t")))
+    destination = Topic(lone_kafka.topic(unique("t")))
     with closing(KafkaPublisher.from_url(lone_kafka.url, deadline=10)) as publisher:
         for _ in range(20):
-            assert set(map(type, publisher.publish(messages(there, 10)))) == {Confirmed}
-        lose_the_tail(lone_kafka, there.name)
+            assert set(map(type, publisher.publish(messages(destination, 10)))) == {Confirmed}
+        truncate_log(lone_kafka, destination.name)
         before = publisher._client.producer("gapless")
-        sent = messages(there, 300, keys=3)
+        sent = messages(destination, 300, keys=3)
         resend(publisher.publish, sent)
         assert publisher._client.producer("gapless") is not before
-    ids = {one.event_id for one in sent}
-    arrived = [one for one in records(lone_kafka, there.name) if one.headers["id"] in ids]
+    ids = {item.event_id for item in sent}
+    arrived = [item for item in records(lone_kafka, destination.name) if item.headers["id"] in ids]
     assert_delivered_in_order(sent, arrived)
-    assert len(arrived) == 300, "nothing twice"
+    assert len(arrived) == 300, "there must be no duplicates"
 
 
-def lose_the_tail(broker: KafkaBroker, *topics: str) -> None:
-    """As after a power cut under a disk that lied about what it had written."""
+def truncate_log(broker: KafkaBroker, *topics: str) -> None:
+    """Simulate a power failure on a disk that acknowledged writes before persisting them."""
     broker.proxy.refuse()
     broker.kill()
     for topic in topics:
@@ -52,14 +52,14 @@ def lose_the_tail(broker: KafkaBroker, *topics: str) -> None:
 
 
 def records(broker: KafkaBroker, topic: str) -> list[Arrived]:
-    """All in the topic's only partition."""
+    """Read all records from the topic's only partition."""
     with closing(Consumer({"bootstrap.servers": broker.direct, "group.id": "reader", "log_level": 0})) as consumer:
         end = consumer.get_watermark_offsets(TopicPartition(topic, 0), timeout=10)[1]
         consumer.assign([TopicPartition(topic, 0, 0)])
-        found: list[Arrived] = []
+        results: list[Arrived] = []
         deadline = time.monotonic() + 20
-        while len(found) < end and time.monotonic() < deadline:
-            for one in consumer.consume(1_000, timeout=0.2):
-                headers = {name: value.decode() for name, value in one.headers()}
-                found.append(Arrived(headers, one.value(), one.key().decode()))
-        return found
+        while len(results) < end and time.monotonic() < deadline:
+            for record in consumer.consume(1_000, timeout=0.2):
+                headers = {name: value.decode() for name, value in record.headers()}
+                results.append(Arrived(headers, record.value(), record.key().decode()))
+        return results

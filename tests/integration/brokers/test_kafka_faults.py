@@ -1,4 +1,4 @@
-"""A Kafka broker behind a network that breaks, and one that refuses: each outcome says what is really known."""
+"""Kafka publish outcomes during network faults and broker rejections."""
 
 import threading
 import time
@@ -32,63 +32,63 @@ pytestmark = pytest.mark.services
 # The network --------------------------------------------------------------------------------------------------------
 
 
-def test_C055_a_report_that_is_lost_leaves_the_outcome_unknown_although_the_broker_has_it(broker: KafkaBroker) -> None:
-    """C055: what was sent and not reported is Unknown; even what the client calls 'purged in queue' may be there."""
-    there = Topic(broker.topic(unique("t")))
+def test_lost_delivery_report_makes_the_outcome_unknown(broker: KafkaBroker) -> None:
+    """A message without a delivery report is Unknown. It may be stored even if the client says 'purged in queue'."""
+    destination = Topic(broker.topic(unique("t")))
     with closing(open_publisher(broker.url, deadline=5)) as publisher:
-        assert confirmed(publisher.publish([message(there, payload=b"before")])) == 1
+        assert confirmed(publisher.publish([message(destination, payload=b"before")])) == 1
         broker.proxy.drop_responses()
-        outcomes = publisher.publish(messages(there, 10))
+        outcomes = publisher.publish(messages(destination, 10))
         assert [type(outcome) for outcome in outcomes] == [Unknown] * 10
         assert not any(outcome.destination_healthy for outcome in outcomes if isinstance(outcome, Unknown))
-        assert len(records(broker, there.name)) == 11
+        assert len(records(broker, destination.name)) == 11
         broker.proxy.heal()
-        wait_until(lambda: confirmed(publisher.publish([message(there)])) == 1)
+        wait_until(lambda: confirmed(publisher.publish([message(destination)])) == 1)
 
 
-def test_C058_publishing_resumes_by_itself_after_a_lost_connection(broker: KafkaBroker) -> None:
-    """C058: no restart, and nothing is given back when the broker is there again at once."""
-    there = Topic(broker.topic(unique("t")))
+def test_publishing_resumes_after_a_lost_connection(broker: KafkaBroker) -> None:
+    """No restart is needed, and no message fails if the broker is immediately reachable again."""
+    destination = Topic(broker.topic(unique("t")))
     with closing(open_publisher(broker.url, deadline=10)) as publisher:
         for _ in range(3):
-            assert confirmed(publisher.publish(messages(there, 10))) == 10
+            assert confirmed(publisher.publish(messages(destination, 10))) == 10
             broker.proxy.cut()
-        assert confirmed(publisher.publish(messages(there, 10))) == 10
+        assert confirmed(publisher.publish(messages(destination, 10))) == 10
 
 
-def test_an_outage_is_reported_before_the_deadline_and_nothing_of_it_is_sent_later(broker: KafkaBroker) -> None:
-    there = Topic(broker.topic(unique("t")))
+def test_outage_is_reported_before_the_deadline_and_its_messages_are_not_sent_later(broker: KafkaBroker) -> None:
+    destination = Topic(broker.topic(unique("t")))
     with closing(open_publisher(broker.url, deadline=FOREVER)) as publisher:
-        publisher.publish([message(there, payload=b"before")])
+        publisher.publish([message(destination, payload=b"before")])
         broker.proxy.refuse()
-        first = publisher.publish(messages(there, 50))  # this batch meets the outage
+        first = publisher.publish(messages(destination, 50))  # This batch discovers the outage.
         assert not any(isinstance(outcome, (Confirmed, Rejected)) for outcome in first)
-        second = publisher.publish(messages(there, 50))  # this one knows of it beforehand
+        second = publisher.publish(messages(destination, 50))  # The outage is already known for this batch.
         assert {type(outcome) for outcome in second} == {Unavailable}
         broker.proxy.heal()
-        wait_until(lambda: confirmed(publisher.publish([message(there, payload=b"after")])) == 1)
-    assert set(records(broker, there.name)) == {b"before", b"after"}
+        wait_until(lambda: confirmed(publisher.publish([message(destination, payload=b"after")])) == 1)
+    assert set(records(broker, destination.name)) == {b"before", b"after"}
 
 
 def test_a_frozen_broker_does_not_block_publish(broker: KafkaBroker) -> None:
-    there = Topic(broker.topic(unique("t")))
+    destination = Topic(broker.topic(unique("t")))
     with closing(open_publisher(broker.url, deadline=4)) as publisher:
-        publisher.publish([message(there)])
+        publisher.publish([message(destination)])
         broker.proxy.freeze()
-        outcomes = publisher.publish(messages(there, 10))
+        outcomes = publisher.publish(messages(destination, 10))
         assert not any(isinstance(outcome, (Confirmed, Rejected)) for outcome in outcomes)
-        assert all("not confirmed in time" in one.reason for one in outcomes), outcomes
+        assert all("not confirmed in time" in outcome.reason for outcome in outcomes), outcomes
         broker.proxy.heal()
-        wait_until(lambda: confirmed(publisher.publish([message(there)])) == 1)
+        wait_until(lambda: confirmed(publisher.publish([message(destination)])) == 1)
 
 
 @pytest.mark.long
-def test_a_quota_of_the_cluster_is_nobodys_fault(broker: KafkaBroker, caplog: pytest.LogCaptureFixture) -> None:
-    """The broker answers, and then reads nothing more from the client for half a minute."""
-    there, client = Topic(broker.topic(unique("t"))), unique("c")
+def test_quota_throttling_does_not_count_as_an_attempt(broker: KafkaBroker, caplog: pytest.LogCaptureFixture) -> None:
+    """The broker responds and then stops reading from the client for half a minute."""
+    destination, client = Topic(broker.topic(unique("t"))), unique("c")
     java_quota(broker.direct, client, 20_000)
     with closing(open_publisher(f"{broker.url}?client.id={client}", deadline=5)) as publisher:
-        large = [message(there, payload=b"x" * 10_000) for _ in range(80)]
+        large = [message(destination, payload=b"x" * 10_000) for _ in range(80)]
         assert confirmed(publisher.publish(large)) == 80
         outcomes = publisher.publish(large)
     late = [outcome for outcome in outcomes if isinstance(outcome, Unknown)]
@@ -98,73 +98,75 @@ def test_a_quota_of_the_cluster_is_nobodys_fault(broker: KafkaBroker, caplog: py
     assert f"a quota is throttling client '{client}'" in caplog.text
 
 
-def test_C079_a_small_client_queue_is_back_pressure_and_only_a_report_confirms(broker: KafkaBroker) -> None:
-    """C079: far more messages than the client's queue holds, and the broker goes away in the middle."""
-    there = Topic(broker.topic(unique("t"), 2))
+def test_only_reported_messages_are_confirmed_when_the_client_queue_is_full(broker: KafkaBroker) -> None:
+    """The batch is much larger than the client's queue, and the broker becomes unavailable in the middle of it."""
+    destination = Topic(broker.topic(unique("t"), 2))
     url = f"{broker.url}?queue.buffering.max.messages=1000&linger.ms=1"
-    batch = messages(there, 20_000)
+    batch = messages(destination, 20_000)
     with closing(open_publisher(url, deadline=5)) as publisher:
-        answers = in_background(publisher, batch)
-        wait_until(lambda: sum(ends(broker, there.name)) > 2_000)
+        wait_for_outcomes = in_background(publisher, batch)
+        wait_until(lambda: sum(end_offsets(broker, destination.name)) > 2_000)
         broker.proxy.refuse()
-        outcomes = answers()
+        outcomes = wait_for_outcomes()
     assert len(outcomes) == 20_000
     broker.proxy.heal()
-    there_now = records(broker, there.name)
-    sure = [one for one, outcome in zip(batch, outcomes, strict=True) if isinstance(outcome, Confirmed)]
-    assert 0 < len(sure) < 20_000
-    assert {one.payload for one in sure} <= set(there_now)
+    stored = records(broker, destination.name)
+    confirmed_messages = [
+        outgoing for outgoing, outcome in zip(batch, outcomes, strict=True) if isinstance(outcome, Confirmed)
+    ]
+    assert 0 < len(confirmed_messages) < 20_000
+    assert {outgoing.payload for outgoing in confirmed_messages} <= set(stored)
     assert not any(isinstance(outcome, Rejected) for outcome in outcomes)
 
 
 def test_a_small_client_queue_loses_nothing(broker: KafkaBroker) -> None:
-    there = Topic(broker.topic(unique("t"), 2))
+    destination = Topic(broker.topic(unique("t"), 2))
     url = f"{broker.url}?queue.buffering.max.messages=500"
     with closing(open_publisher(url, deadline=20)) as publisher:
-        assert confirmed(publisher.publish(messages(there, 5_000))) == 5_000
-    assert len(set(records(broker, there.name))) == 5_000
+        assert confirmed(publisher.publish(messages(destination, 5_000))) == 5_000
+    assert len(set(records(broker, destination.name))) == 5_000
 
 
-def test_what_found_no_room_in_the_clients_queue_is_unavailable_and_was_never_sent(broker: KafkaBroker) -> None:
-    """The queue takes 100, and the broker answers nothing: those may be there, the others cannot be."""
-    there = Topic(broker.topic(unique("t")))
+def test_messages_that_do_not_fit_in_the_client_queue_are_unavailable_and_unsent(broker: KafkaBroker) -> None:
+    """The queue holds 100 messages and no responses arrive. Those 100 may be stored, but the others cannot be."""
+    destination = Topic(broker.topic(unique("t")))
     with closing(open_publisher(f"{broker.url}?queue.buffering.max.messages=100", deadline=3)) as publisher:
-        assert confirmed(publisher.publish([message(there)])) == 1
+        assert confirmed(publisher.publish([message(destination)])) == 1
         broker.proxy.drop_responses()
-        outcomes = publisher.publish(messages(there, 300, keys=300))
+        outcomes = publisher.publish(messages(destination, 300, keys=300))
         kinds = [type(outcome) for outcome in outcomes]
         assert kinds == [Unknown] * 100 + [Unavailable] * 200
         assert "not sent" in outcomes[-1].reason
-        assert sum(ends(broker, there.name)) <= 101
+        assert sum(end_offsets(broker, destination.name)) <= 101
         broker.proxy.heal()
 
 
 # The broker's refusals ----------------------------------------------------------------------------------------------
 
 
-def test_a_topic_that_is_deleted_meanwhile_is_missing_and_retryable(broker: KafkaBroker) -> None:
-    gone = Topic(broker.topic(unique("t")))
+def test_deleted_topic_causes_a_retryable_rejection(broker: KafkaBroker) -> None:
+    deleted = Topic(broker.topic(unique("t")))
     with closing(open_publisher(broker.url, deadline=10)) as publisher:
-        assert confirmed(publisher.publish([message(gone)])) == 1
+        assert confirmed(publisher.publish([message(deleted)])) == 1
         admin = broker.admin()
-        admin.delete_topics([gone.name])[gone.name].result(10)
-        (outcome,) = publisher.publish([message(gone)])
+        admin.delete_topics([deleted.name])[deleted.name].result(10)
+        (outcome,) = publisher.publish([message(deleted)])
     assert isinstance(outcome, Rejected)
     assert not outcome.permanent
 
 
-def test_a_topic_that_may_not_be_written_is_told_and_its_neighbours_are_sent(broker: KafkaBroker) -> None:
-    mine, secret = Topic(broker.topic(unique("t"))), Topic(broker.topic(unique("t")))
-    broker.allow_alice(mine.name)
+def test_unauthorized_topic_is_rejected_without_affecting_other_topics(broker: KafkaBroker) -> None:
+    allowed, secret = Topic(broker.topic(unique("t"))), Topic(broker.topic(unique("t")))
+    broker.allow_alice(allowed.name)
     with closing(open_publisher(alice(broker, "wonderland"), deadline=10)) as publisher:
-        outcomes = publisher.publish([message(mine), message(secret), message(mine)])
+        outcomes = publisher.publish([message(allowed), message(secret), message(allowed)])
     assert confirmed([outcomes[0], outcomes[2]]) == 2
     assert isinstance(outcomes[1], Rejected)
     assert outcomes[1].destination_wide
     assert "not authorized" in outcomes[1].reason
 
 
-def test_an_impossible_topic_name_is_refused_for_good(broker: KafkaBroker) -> None:
+def test_invalid_topic_name_is_rejected_permanently(broker: KafkaBroker) -> None:
     with closing(open_publisher(broker.url, deadline=10)) as publisher:
         for name in ("no spaces allowed", "x" * 255, "☃"):
             (outcome,) = publisher.publish([message(Topic(name))])
@@ -181,21 +183,21 @@ def test_PB_008_a_wrong_password_is_refused_before_the_deadline(broker: KafkaBro
     assert "s3cret" not in str(caught.value)
 
 
-def test_PB_005_a_broker_that_is_away_or_frozen_at_start_is_named(broker: KafkaBroker) -> None:
-    for trouble in (broker.proxy.refuse, broker.proxy.freeze):
-        trouble()
+def test_PB_005_startup_error_names_the_unreachable_or_frozen_broker(broker: KafkaBroker) -> None:
+    for fault in (broker.proxy.refuse, broker.proxy.freeze):
+        fault()
         with pytest.raises(BrokerUnavailableError) as caught:
             open_publisher(broker.url, deadline=3)
         assert f"127.0.0.1:{broker.proxy.port}" in str(caught.value)
         broker.proxy.heal()
 
 
-def test_PB_005_TLS_spoken_to_a_plain_port_says_so(broker: KafkaBroker) -> None:
+def test_PB_005_tls_to_a_plaintext_port_is_reported(broker: KafkaBroker) -> None:
     with pytest.raises(BrokerUnavailableError, match="TLS"):
         open_publisher(f"{broker.url}?security.protocol=SSL", deadline=5)
 
 
-def test_PB_002_an_option_that_the_client_does_not_know_is_a_bad_URL(broker: KafkaBroker) -> None:
+def test_PB_002_unknown_client_option_is_an_invalid_url(broker: KafkaBroker) -> None:
     with pytest.raises(InvalidUrlError, match=r"no\.such\.option"):
         open_publisher(f"{broker.url}?no.such.option=1", deadline=5)
 
@@ -211,31 +213,31 @@ def confirmed(outcomes: list[Outcome]) -> int:
     return sum(isinstance(outcome, Confirmed) for outcome in outcomes)
 
 
-def ends(broker: KafkaBroker, topic: str) -> list[int]:
+def end_offsets(broker: KafkaBroker, topic: str) -> list[int]:
     with closing(Consumer({"bootstrap.servers": broker.direct, "group.id": "reader", "log_level": 0})) as consumer:
         partitions = consumer.list_topics(topic, timeout=10).topics[topic].partitions
         return [consumer.get_watermark_offsets(TopicPartition(topic, n), timeout=10)[1] for n in partitions]
 
 
 def records(broker: KafkaBroker, topic: str) -> list[bytes]:
-    """All bodies in the topic, read past the proxy."""
+    """Read all message bodies from the topic, bypassing the proxy."""
     with closing(Consumer({"bootstrap.servers": broker.direct, "group.id": "reader", "log_level": 0})) as consumer:
-        consumer.assign([TopicPartition(topic, n, 0) for n in range(len(ends(broker, topic)))])
-        found: list[bytes] = []
+        consumer.assign([TopicPartition(topic, n, 0) for n in range(len(end_offsets(broker, topic)))])
+        results: list[bytes] = []
         deadline = time.monotonic() + 15
-        while len(found) < sum(ends(broker, topic)) and time.monotonic() < deadline:
-            found.extend(one.value() for one in consumer.consume(1_000, timeout=0.2))
-        return found
+        while len(results) < sum(end_offsets(broker, topic)) and time.monotonic() < deadline:
+            results.extend(record.value() for record in consumer.consume(1_000, timeout=0.2))
+        return results
 
 
 def in_background(publisher: Publisher, batch: list[Message]) -> Callable[[], list[Outcome]]:
-    """Publish on another thread; the result waits for it."""
-    found: list[Outcome] = []
-    thread = threading.Thread(target=lambda: found.extend(publisher.publish(batch)))
+    """Publish on another thread. Return a function that waits for the outcomes."""
+    results: list[Outcome] = []
+    thread = threading.Thread(target=lambda: results.extend(publisher.publish(batch)))
     thread.start()
 
     def result() -> list[Outcome]:
         thread.join(60)
-        return found
+        return results
 
     return result

@@ -1,4 +1,4 @@
-"""A key lands on the partition that Kafka's Java client picks: relays, Debezium and Java services may share a topic."""
+"""Keys map to the same partitions as in Kafka's Java client, so relays, Debezium and Java code can share a topic."""
 
 from collections.abc import Callable
 from contextlib import closing
@@ -34,33 +34,34 @@ KEYS = [
 ]
 
 
-def test_a_key_lands_on_the_partition_that_javas_partitioner_picks(
-    kafka_url: str, make_topic: Callable[..., str]
-) -> None:
+def test_key_goes_to_the_same_partition_as_in_the_java_client(kafka_url: str, make_topic: Callable[..., str]) -> None:
     name = make_topic(PARTITIONS)
     java_produce(bootstrap_of(kafka_url), name, dict.fromkeys(KEYS, "from Java"))
-    javas = places(kafka_url, name)
-    assert javas.keys() == set(KEYS)
-    assert len(set(javas.values())) == PARTITIONS
+    expected = partitions_by_key(kafka_url, name)
+    assert expected.keys() == set(KEYS)
+    assert len(set(expected.values())) == PARTITIONS
     batch = [message(Topic(name), key=key) for key in KEYS]
     with closing(open_publisher(kafka_url, deadline=15)) as publisher:
         outcomes = publisher.publish(batch)
     assert all(isinstance(outcome, Confirmed) for outcome in outcomes)
-    assert {one.key: getattr(outcome, "partition", None) for one, outcome in zip(batch, outcomes, strict=True)} == javas
-    assert {key: partition_of_key(key, PARTITIONS) for key in KEYS} == javas, "what priming and the embedded log assume"
+    assert {
+        outgoing.key: getattr(outcome, "partition", None) for outgoing, outcome in zip(batch, outcomes, strict=True)
+    } == expected
+    # Producer priming and the embedded log rely on this function.
+    assert {key: partition_of_key(key, PARTITIONS) for key in KEYS} == expected
 
 
-def places(url: str, topic: str) -> dict[str, int]:
-    """The partition of each key in the topic."""
+def partitions_by_key(url: str, topic: str) -> dict[str, int]:
+    """Return the partition of each key in the topic."""
     settings = {"bootstrap.servers": bootstrap_of(url), "group.id": "reader", "log_level": 0}
     with closing(Consumer(settings)) as consumer:
         ends = {n: consumer.get_watermark_offsets(TopicPartition(topic, n), timeout=10)[1] for n in range(PARTITIONS)}
         consumer.assign([TopicPartition(topic, n, 0) for n in range(PARTITIONS)])
-        found: dict[str, int] = {}
-        left = sum(ends.values())
-        while left:
-            records = consumer.consume(min(1_000, left), timeout=10)  # waits for that many
-            assert records, f"{left} records did not come"
-            left -= len(records)
-            found |= {one.key().decode(): one.partition() for one in records}
-        return found
+        results: dict[str, int] = {}
+        remaining = sum(ends.values())
+        while remaining:
+            records = consumer.consume(min(1_000, remaining), timeout=10)  # waits for that many
+            assert records, f"{remaining} records are missing"
+            remaining -= len(records)
+            results |= {record.key().decode(): record.partition() for record in records}
+        return results

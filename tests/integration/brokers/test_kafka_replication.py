@@ -1,4 +1,4 @@
-"""What the cluster says of the topics that events go to: replicas, how many must have an event, how many keep up."""
+"""Inspection of a topic's replication: the replication factor, min.insync.replicas and the in-sync replicas."""
 
 import logging
 from collections.abc import Callable, Iterator
@@ -26,29 +26,31 @@ LOG = "pillarbox.brokers.kafka"
 
 
 @pytest.fixture
-def lonely_topic(kafka_admin: AdminClient) -> Iterator[str]:
-    """Of one replica."""
+def unreplicated_topic(kafka_admin: AdminClient) -> Iterator[str]:
+    """A topic with a single replica."""
     name = create_topic(kafka_admin, 2, 1, {})
     yield name
     kafka_admin.delete_topics([name], operation_timeout=20)[name].result(30)
 
 
-def test_replicas_what_they_must_be_and_what_they_are_is_known_of_each_topic(
-    kafka_url: str, make_topic: Callable[..., str], lonely_topic: str
+def test_replication_is_reported_for_each_topic(
+    kafka_url: str, make_topic: Callable[..., str], unreplicated_topic: str
 ) -> None:
     safe, weak = make_topic(3), make_topic(3, min_insync_replicas="1")
-    found = {one.topic: one for one in observe_topics(kafka_url, [safe, weak, lonely_topic, unique("missing")])}
-    assert found.keys() == {safe, weak, lonely_topic}
-    assert (found[safe].replication_factor, found[safe].min_in_sync, found[safe].fewest_in_sync) == (3, 2, 3)
-    assert [set(found[safe].in_sync[number]) for number in range(3)] == [{1, 2, 3}] * 3
-    assert found[safe].warning() is None
-    assert (found[weak].replication_factor, found[weak].min_in_sync, found[weak].acknowledged_by) == (3, 1, 1)
-    assert "alone would acknowledge" in (found[weak].warning() or "")
-    assert (found[lonely_topic].replication_factor, found[lonely_topic].acknowledged_by) == (1, 1)
-    assert "single replica" in (found[lonely_topic].warning() or "")
+    topics = {
+        info.topic: info for info in observe_topics(kafka_url, [safe, weak, unreplicated_topic, unique("missing")])
+    }
+    assert topics.keys() == {safe, weak, unreplicated_topic}
+    assert (topics[safe].replication_factor, topics[safe].min_in_sync, topics[safe].fewest_in_sync) == (3, 2, 3)
+    assert [set(topics[safe].in_sync[number]) for number in range(3)] == [{1, 2, 3}] * 3
+    assert topics[safe].warning() is None
+    assert (topics[weak].replication_factor, topics[weak].min_in_sync, topics[weak].acknowledged_by) == (3, 1, 1)
+    assert "alone would acknowledge" in (topics[weak].warning() or "")
+    assert (topics[unreplicated_topic].replication_factor, topics[unreplicated_topic].acknowledged_by) == (1, 1)
+    assert "single replica" in (topics[unreplicated_topic].warning() or "")
 
 
-def test_a_publisher_warns_once_of_a_topic_where_one_replica_alone_would_acknowledge(
+def test_publisher_warns_once_if_a_single_replica_can_acknowledge(
     kafka_url: str, make_topic: Callable[..., str], caplog: pytest.LogCaptureFixture
 ) -> None:
     safe, weak = make_topic(3), make_topic(3, min_insync_replicas="1")
@@ -57,14 +59,14 @@ def test_a_publisher_warns_once_of_a_topic_where_one_replica_alone_would_acknowl
         for _ in range(3):
             outcomes = publisher.publish([message(Topic(safe)), message(Topic(weak))])
             assert all(isinstance(outcome, Confirmed) for outcome in outcomes)
-        wait_until(lambda: len([one for one in caplog.messages if "in sync now" in one]) == 2)
-        seen = {one.topic: one for one in publisher.replication()}
+        wait_until(lambda: len([line for line in caplog.messages if "in sync now" in line]) == 2)
+        seen = {info.topic: info for info in publisher.replication()}
     assert seen.keys() == {safe, weak}
-    warnings = [one.getMessage() for one in caplog.records if one.levelno == logging.WARNING]
+    warnings = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
     assert warnings == [seen[weak].warning()]
 
 
-def test_a_relay_tells_of_it_and_writes_topic_partition_and_offset_into_the_receipt(
+def test_relay_logs_the_warning_and_records_partition_and_offset_in_the_receipt(
     kafka_url: str, make_topic: Callable[..., str], sqlite_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     weak, other = make_topic(3, min_insync_replicas="1"), make_topic(1)
@@ -81,20 +83,20 @@ def test_a_relay_tells_of_it_and_writes_topic_partition_and_offset_into_the_rece
     columns = "event_id, destination, broker_partition, broker_offset"
     with engine.connect() as connection:
         rows = connection.execute(text(f"SELECT {columns} FROM outbox_status WHERE status = 'SENT'")).all()
-    told = {(topic, place, offset): event_id for event_id, topic, place, offset in rows}
-    assert len(told) == 30
-    assert told == ids_in(kafka_url, weak, other)
+    receipts = {(topic, partition, offset): event_id for event_id, topic, partition, offset in rows}
+    assert len(receipts) == 30
+    assert receipts == ids_in(kafka_url, weak, other)
     engine.dispose()
 
 
-def test_who_may_not_ask_for_the_configuration_still_learns_the_rest(lone_kafka: KafkaBroker) -> None:
+def test_replicas_are_reported_without_permission_to_read_the_configuration(lone_kafka: KafkaBroker) -> None:
     topic = lone_kafka.topic(unique("t"), 2)
     lone_kafka.allow_alice(topic)
     url = f"kafka://alice:wonderland@{lone_kafka.sasl_address}?security.protocol=SASL_PLAINTEXT"
     assert observe_topics(url, [topic]) == (TopicReplication(topic, {0: (1,), 1: (1,)}, {0: (1,), 1: (1,)}, None),)
 
 
-def test_PB_005_a_cluster_that_is_away_is_named(lone_kafka: KafkaBroker) -> None:
+def test_PB_005_error_names_the_unreachable_cluster(lone_kafka: KafkaBroker) -> None:
     lone_kafka.proxy.refuse()
     with pytest.raises(BrokerUnavailableError, match=str(lone_kafka.proxy.port)):
         observe_topics(lone_kafka.url, ["t"], deadline=1)
@@ -104,7 +106,9 @@ def test_PB_005_a_cluster_that_is_away_is_named(lone_kafka: KafkaBroker) -> None
     ("replicas", "needed", "acknowledged_by"),
     [(3, 2, 2), (3, 1, 1), (3, 5, 3), (2, 2, 2), (1, 2, 1), (1, None, 1), (3, None, None)],
 )
-def test_one_replica_alone_is_what_is_warned_of(replicas: int, needed: int | None, acknowledged_by: int | None) -> None:
+def test_warning_is_given_only_if_a_single_replica_can_acknowledge(
+    replicas: int, needed: int | None, acknowledged_by: int | None
+) -> None:
     brokers = tuple(range(replicas))
     seen = TopicReplication("t", {0: brokers}, {0: brokers[:1]}, needed)
     assert seen.acknowledged_by == acknowledged_by
@@ -112,21 +116,22 @@ def test_one_replica_alone_is_what_is_warned_of(replicas: int, needed: int | Non
 
 
 def ids_in(url: str, *topics: str) -> dict[tuple[str, int, int], str]:
-    """The event id of each record, by topic, partition and offset."""
+    """Return the event ID of each record by (topic, partition, offset)."""
     settings = {"bootstrap.servers": bootstrap_of(url), "group.id": "reader", "log_level": 0}
     with closing(Consumer(settings)) as consumer:
-        places = [
+        partitions = [
             TopicPartition(topic, number, 0)
             for topic in topics
             for number in consumer.list_topics(topic, timeout=10).topics[topic].partitions
         ]
-        left = sum(consumer.get_watermark_offsets(place, timeout=10)[1] for place in places)
-        consumer.assign(places)
-        found: dict[tuple[str, int, int], str] = {}
-        while left > len(found):
-            records = consumer.consume(left, timeout=10)
-            assert records, f"{left - len(found)} records did not come"
-            found |= {
-                (one.topic(), one.partition(), one.offset()): dict(one.headers())["id"].decode() for one in records
+        remaining = sum(consumer.get_watermark_offsets(partition, timeout=10)[1] for partition in partitions)
+        consumer.assign(partitions)
+        results: dict[tuple[str, int, int], str] = {}
+        while remaining > len(results):
+            records = consumer.consume(remaining, timeout=10)
+            assert records, f"{remaining - len(results)} records are missing"
+            results |= {
+                (record.topic(), record.partition(), record.offset()): dict(record.headers())["id"].decode()
+                for record in records
             }
-        return found
+        return results

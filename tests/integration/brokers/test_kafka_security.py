@@ -1,4 +1,4 @@
-"""TLS, SASL and access control on a real broker: settings go through, and a refusal says what to correct."""
+"""TLS, SASL and ACLs on a real Kafka broker: the settings take effect, and errors explain what to correct."""
 
 import base64
 import json
@@ -33,70 +33,68 @@ def broker(lone_kafka: KafkaBroker) -> KafkaBroker:
 # TLS ----------------------------------------------------------------------------------------------------------------
 
 
-def test_events_go_over_TLS_to_a_broker_whose_authority_is_trusted(broker: KafkaBroker) -> None:
+def test_publishing_over_tls_with_a_trusted_ca(broker: KafkaBroker) -> None:
     publish_one(broker, tls(broker.tls_address, broker.authority.ca))
 
 
-def test_PB_005_a_certificate_of_an_unknown_authority_is_refused_in_plain_words(
-    broker: KafkaBroker, tmp_path: Path
-) -> None:
+def test_PB_005_untrusted_certificate_is_refused_with_a_clear_error(broker: KafkaBroker, tmp_path: Path) -> None:
     other = Authority(tmp_path / "other").ca
-    refused_by_tls(tls(broker.tls_address, other), "certificate verify failed")
-    refused_by_tls(f"kafka://{broker.tls_address}?security.protocol=SSL", "certificate verify failed")
+    assert_tls_failure(tls(broker.tls_address, other), "certificate verify failed")
+    assert_tls_failure(f"kafka://{broker.tls_address}?security.protocol=SSL", "certificate verify failed")
 
 
-def test_PB_005_a_certificate_for_another_name_is_refused_unless_told_otherwise(broker: KafkaBroker) -> None:
+def test_PB_005_certificate_for_another_host_is_refused_unless_verification_is_off(broker: KafkaBroker) -> None:
     address = broker.tls_address.replace("localhost", "127.0.0.1")
     url = tls(address, broker.authority.ca)
-    refused_by_tls(url, "certificate verify failed")
+    assert_tls_failure(url, "certificate verify failed")
     with closing(open_publisher(f"{url}&ssl.endpoint.identification.algorithm=none", deadline=10)):
         pass
 
 
-def test_PB_005_a_broker_that_asks_for_a_certificate_wants_one_it_trusts(broker: KafkaBroker, tmp_path: Path) -> None:
+def test_PB_005_mutual_tls_requires_a_trusted_client_certificate(broker: KafkaBroker, tmp_path: Path) -> None:
     url = tls(broker.mutual_address, broker.authority.ca)
-    refused_by_tls(url, "TLS")
+    assert_tls_failure(url, "TLS")
     for authority in (Authority(tmp_path / "strange"), broker.authority):
         authority.issue("client", "shop")
-    refused_by_tls(with_certificate(url, tmp_path / "strange"), "TLS")
+    assert_tls_failure(with_certificate(url, tmp_path / "strange"), "TLS")
     publish_one(broker, with_certificate(url, broker.authority.ca.parent))
 
 
 def test_certificates_renewed_on_disk_are_used_without_a_restart(
     broker: KafkaBroker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By publisher and consumer. A strange one shows it: only who reads the files again is refused with it."""
+    """Temporarily install an untrusted certificate. A client is rejected only if it has reloaded the files."""
     monkeypatch.setattr(source, "RENEW_SECONDS", 0.2)
-    there = Topic(broker.topic(unique("t")))
-    strange, mine = Authority(tmp_path / "strange"), tmp_path / "mine"
-    for authority in (strange, broker.authority):
+    destination = Topic(broker.topic(unique("t")))
+    untrusted, certificates = Authority(tmp_path / "strange"), tmp_path / "mine"
+    for authority in (untrusted, broker.authority):
         authority.issue("client", "shop")
-    renew(mine, broker.authority)
-    url = with_certificate(tls(broker.mutual_address, broker.authority.ca), mine)
+    renew(certificates, broker.authority)
+    url = with_certificate(tls(broker.mutual_address, broker.authority.ca), certificates)
     with (
         closing(open_publisher(url, deadline=8)) as publisher,
-        closing(KafkaSource(url, "c", [there.name])) as consumer,
+        closing(KafkaSource(url, "c", [destination.name])) as consumer,
     ):
         consumer.open()
-        assert isinstance(publisher.publish([message(there, payload=b"1")])[0], Confirmed)
+        assert isinstance(publisher.publish([message(destination, payload=b"1")])[0], Confirmed)
         assert next_body(consumer) == b"1"
-        renew(mine, strange)
-        assert isinstance(publisher.publish([message(there, payload=b"2")])[0], (Unavailable, Unknown))
-        renew(mine, broker.authority)
-        assert isinstance(publisher.publish([message(there, payload=b"3")])[0], Confirmed)
+        renew(certificates, untrusted)
+        assert isinstance(publisher.publish([message(destination, payload=b"2")])[0], (Unavailable, Unknown))
+        renew(certificates, broker.authority)
+        assert isinstance(publisher.publish([message(destination, payload=b"3")])[0], Confirmed)
         while next_body(consumer) != b"3":
-            pass  # what was not acknowledged comes again
+            pass  # Unacknowledged messages are redelivered.
 
 
-def test_a_password_is_read_from_its_file_again_when_that_changes(broker: KafkaBroker, tmp_path: Path) -> None:
-    there, file = Topic(broker.topic(unique("t"))), tmp_path / "password"
-    broker.allow_alice(there.name)
+def test_password_file_is_reloaded_when_it_changes(broker: KafkaBroker, tmp_path: Path) -> None:
+    destination, file = Topic(broker.topic(unique("t"))), tmp_path / "password"
+    broker.allow_alice(destination.name)
     file.write_text(f"{PASSWORD}\n")
     url = f"kafka://alice@{broker.sasl_address}?security.protocol=SASL_PLAINTEXT&password_file={file}"
     with closing(open_publisher(url, deadline=8)) as publisher:
         for password, outcome in ((PASSWORD, Confirmed), ("no longer", (Unavailable, Unknown)), (PASSWORD, Confirmed)):
             file.write_text(password)
-            assert isinstance(publisher.publish([message(there)])[0], outcome)  # type: ignore[arg-type]
+            assert isinstance(publisher.publish([message(destination)])[0], outcome)  # type: ignore[arg-type]
 
 
 # Passwords ----------------------------------------------------------------------------------------------------------
@@ -104,7 +102,7 @@ def test_a_password_is_read_from_its_file_again_when_that_changes(broker: KafkaB
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256"])
 @pytest.mark.parametrize("over_tls", [True, False])
-def test_PB_008_a_password_opens_and_a_wrong_one_is_refused_before_the_deadline(
+def test_PB_008_correct_password_is_accepted_and_a_wrong_one_fails_before_the_deadline(
     broker: KafkaBroker, mechanism: str, over_tls: bool
 ) -> None:
     address = broker.sasl_tls_address if over_tls else broker.sasl_address
@@ -120,14 +118,14 @@ def test_PB_008_a_password_opens_and_a_wrong_one_is_refused_before_the_deadline(
     assert "s3cret" not in str(caught.value)
 
 
-def test_relay_and_consumer_ask_the_applications_function_for_a_token(broker: KafkaBroker, tmp_path: Path) -> None:
-    asked: list[str] = []
+def test_relay_and_consumer_use_the_oauth_callback(broker: KafkaBroker, tmp_path: Path) -> None:
+    token_requests: list[str] = []
 
     def token(_config: str) -> tuple[str, float]:
-        asked.append("for a token")
+        token_requests.append("for a token")
         until = time.time() + 300
         parts = ({"alg": "none"}, {"sub": "ANONYMOUS", "iat": time.time(), "exp": until})
-        coded = [base64.urlsafe_b64encode(json.dumps(one).encode()).decode().rstrip("=") for one in parts]
+        coded = [base64.urlsafe_b64encode(json.dumps(part).encode()).decode().rstrip("=") for part in parts]
         return ".".join([*coded, ""]), until
 
     options = {"config": {"oauth_cb": token}}
@@ -138,8 +136,8 @@ def test_relay_and_consumer_ask_the_applications_function_for_a_token(broker: Ka
         Outbox(bind=engine).add(connection, Event({}, type="order.created"), to=topic)
     relay = relay_for(engine, url, options=options)
     relay.run(until_empty=True, broker_timeout=20)
-    assert (relay.stats.sent, bool(asked)) == (1, True)
-    asked.clear()
+    assert (relay.stats.sent, bool(token_requests)) == (1, True)
+    token_requests.clear()
     consumer = Consumer("stock", database=engine, broker=url, sources=[topic], broker_options=options)
 
     @consumer.on("order.created")
@@ -147,18 +145,18 @@ def test_relay_and_consumer_ask_the_applications_function_for_a_token(broker: Ka
 
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied == 1, 30)
-    assert asked
+    assert token_requests
 
 
-# Rights -------------------------------------------------------------------------------------------------------------
+# Permissions --------------------------------------------------------------------------------------------------------
 
 
-def test_a_topic_that_may_be_seen_but_not_written_is_told_apart_from_its_neighbours(broker: KafkaBroker) -> None:
-    """The broker says so only to the record itself: the metadata shows the topic."""
-    mine, secret = Topic(broker.topic(unique("t"))), Topic(broker.topic(unique("t")))
-    broker.allow_alice(mine.name)
+def test_visible_but_unwritable_topic_is_rejected_without_affecting_others(broker: KafkaBroker) -> None:
+    """The topic appears in the metadata, so the missing permission only shows up when a record is sent."""
+    allowed, secret = Topic(broker.topic(unique("t"))), Topic(broker.topic(unique("t")))
+    broker.allow_alice(allowed.name)
     broker.allow_alice(secret.name, write=False)
-    sent = [message(mine), message(secret), message(mine), message(secret)]
+    sent = [message(allowed), message(secret), message(allowed), message(secret)]
     with closing(open_publisher(alice(broker), deadline=10)) as publisher:
         outcomes = publisher.publish(sent)
     assert kinds(outcomes[::2]) == [Confirmed] * 2
@@ -168,23 +166,23 @@ def test_a_topic_that_may_be_seen_but_not_written_is_told_apart_from_its_neighbo
     assert isinstance(outcomes[3], (Rejected, Withheld))
 
 
-def test_a_user_who_may_write_nowhere_gets_no_producer_and_one_as_soon_as_he_may(
+def test_publishing_recovers_once_the_user_is_granted_write_access(
     broker: KafkaBroker,
 ) -> None:
-    """A fatal error: the broker gives no producer id. The producer is thrown away, and the next one asks anew."""
-    there = Topic(broker.topic(unique("t")))
+    """The broker refuses a producer ID, which is fatal. The producer is discarded, and the next one requests an ID."""
+    destination = Topic(broker.topic(unique("t")))
     broker.allow_nothing()
-    broker.allow_alice(there.name, write=False)
+    broker.allow_alice(destination.name, write=False)
     with closing(open_publisher(alice(broker), deadline=5)) as publisher:
-        for _ in range(3):  # the first one meets the error, or a producer that has met it already
-            outcomes = publisher.publish(messages(there, 10, keys=1))
+        for _ in range(3):  # The error can occur during the first publish or before it.
+            outcomes = publisher.publish(messages(destination, 10, keys=1))
             assert set(kinds(outcomes[1:])) <= {Unavailable, Unknown, Withheld}
             assert isinstance(outcomes[0], (Unavailable, Unknown))
             assert "Cluster authorization failed" in outcomes[0].reason
-            assert not getattr(outcomes[0], "destination_healthy", False), "nobody is charged"
-        broker.allow_alice(there.name)
+            assert not getattr(outcomes[0], "destination_healthy", False), "this must not count as an attempt"
+        broker.allow_alice(destination.name)
         deadline = time.monotonic() + 20
-        while kinds(publisher.publish(messages(there, 10, keys=1))) != [Confirmed] * 10:
+        while kinds(publisher.publish(messages(destination, 10, keys=1))) != [Confirmed] * 10:
             assert time.monotonic() < deadline
 
 
@@ -200,7 +198,7 @@ def with_certificate(url: str, folder: Path) -> str:
 
 
 def renew(folder: Path, authority: Authority) -> None:
-    """As a mounted secret is: new files take the places of the old ones."""
+    """Replace the files atomically, as an update of a mounted secret does."""
     folder.mkdir(exist_ok=True)
     for name in ("client.key", "client.pem"):
         shutil.copy(authority.ca.parent / name, folder / f"{name}.new")
@@ -209,9 +207,9 @@ def renew(folder: Path, authority: Authority) -> None:
 
 def next_body(consumer: KafkaSource) -> bytes:
     deadline = time.monotonic() + 60
-    while not (found := consumer.poll(0.1, 1)):
+    while not (polled := consumer.poll(0.1, 1)):
         assert time.monotonic() < deadline
-    return found[0].body
+    return polled[0].body
 
 
 def alice(broker: KafkaBroker) -> str:
@@ -219,12 +217,12 @@ def alice(broker: KafkaBroker) -> str:
 
 
 def publish_one(broker: KafkaBroker, url: str) -> None:
-    there = Topic(broker.topic(unique("t")))
+    destination = Topic(broker.topic(unique("t")))
     with closing(open_publisher(url, deadline=10)) as publisher:
-        assert kinds(publisher.publish([message(there)])) == [Confirmed]
+        assert kinds(publisher.publish([message(destination)])) == [Confirmed]
 
 
-def refused_by_tls(url: str, text: str) -> None:
+def assert_tls_failure(url: str, text: str) -> None:
     with pytest.raises(BrokerUnavailableError) as caught:
         open_publisher(url, deadline=4)
     assert "TLS" in str(caught.value)

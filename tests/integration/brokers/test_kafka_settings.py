@@ -1,4 +1,4 @@
-"""Options of the URL reach the client: compression, sizes, and what the client says to nonsense."""
+"""URL options are passed to the Kafka client, and invalid values are reported."""
 
 from contextlib import closing
 
@@ -19,34 +19,34 @@ BODY = b'{"sku":"4711","text":"the same again and again"}' * 20
 
 
 @pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])
-def test_what_is_compressed_lies_small_on_the_broker_and_is_read_as_it_was(lone_kafka: KafkaBroker, codec: str) -> None:
+def test_compression_shrinks_the_log_and_preserves_the_payloads(lone_kafka: KafkaBroker, codec: str) -> None:
     sizes = []
     for chosen in ("none", codec):
-        there = Topic(lone_kafka.topic(unique("t")))
-        sent = [message(there, payload=BODY) for _ in range(200)]
+        destination = Topic(lone_kafka.topic(unique("t")))
+        sent = [message(destination, payload=BODY) for _ in range(200)]
         url = f"{lone_kafka.url}?compression.type={chosen}"
         with closing(open_publisher(url, deadline=10)) as publisher:
             assert {type(outcome) for outcome in publisher.publish(sent)} == {Confirmed}
-        sizes.append(lone_kafka.log_of(there.name).stat().st_size)
-        assert bodies(lone_kafka, there.name) == [BODY] * 200
+        sizes.append(lone_kafka.log_of(destination.name).stat().st_size)
+        assert bodies(lone_kafka, destination.name) == [BODY] * 200
     plain, compressed = sizes
     assert plain > 200 * len(BODY)
     assert compressed < plain / 5
 
 
-def test_PB_002_a_codec_that_does_not_exist_is_a_bad_URL(lone_kafka: KafkaBroker) -> None:
+def test_PB_002_unknown_codec_is_an_invalid_url(lone_kafka: KafkaBroker) -> None:
     with pytest.raises(InvalidUrlError, match="zip"):
         open_publisher(f"{lone_kafka.url}?compression.type=zip", deadline=5)
 
 
 def bodies(broker: KafkaBroker, topic: str) -> list[bytes]:
-    """All in the topic's only partition."""
+    """Read all message bodies from the topic's only partition."""
     with closing(Consumer({"bootstrap.servers": broker.direct, "group.id": "reader", "log_level": 0})) as consumer:
         end = consumer.get_watermark_offsets(TopicPartition(topic, 0), timeout=10)[1]
         consumer.assign([TopicPartition(topic, 0, 0)])
-        found: list[bytes] = []
-        while len(found) < end:
+        results: list[bytes] = []
+        while len(results) < end:
             records = consumer.consume(end, timeout=10)
-            assert records, f"{end - len(found)} records did not come"
-            found += [one.value() for one in records]
-        return found
+            assert records, f"{end - len(results)} records are missing"
+            results += [record.value() for record in records]
+        return results

@@ -1,4 +1,4 @@
-"""Large messages pass through bounded memory: the clients' queues are back-pressure, not a second store."""
+"""Publishing large messages uses bounded memory, because the clients' queues apply backpressure."""
 
 import subprocess
 import sys
@@ -13,19 +13,19 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox_lab.conformance.publisher_harness import messages
 
 url, name = sys.argv[1:]
-there = Exchange("", name) if url.startswith("amqp") else Topic(name)
+destination = Exchange("", name) if url.startswith("amqp") else Topic(name)
 publisher = open_publisher(url, deadline=60)
-publisher.publish(messages(there, 100))
+publisher.publish(messages(destination, 100))
 before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-payload = bytes(1024 * 1024)  # one object for all: what grows is the publisher's own
-outcomes = publisher.publish([one._replace(payload=payload) for one in messages(there, 300)])
-assert {type(one).__name__ for one in outcomes} == {"Confirmed"}, outcomes[:3]
+payload = bytes(1024 * 1024)  # All messages share this object, so any growth comes from the publisher.
+outcomes = publisher.publish([message._replace(payload=payload) for message in messages(destination, 300)])
+assert {type(outcome).__name__ for outcome in outcomes} == {"Confirmed"}, outcomes[:3]
 print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) // 1024)
 publisher.close()
 """
 
 
-def test_300_messages_of_a_MiB_take_a_third_of_it_at_most(
+def test_publishing_300_mib_uses_less_than_100_mib(
     request: pytest.FixtureRequest, broker_name: str, broker_url: str
 ) -> None:
     if broker_name == "kafka":
@@ -39,7 +39,7 @@ def test_300_messages_of_a_MiB_take_a_third_of_it_at_most(
 
 
 def small_queue(url: str) -> str:
-    """A queue that keeps the last 20 messages only."""
+    """Declare a queue that keeps only the last 20 messages."""
     with pika.BlockingConnection(pika.URLParameters(url)) as connection:
         connection.channel().queue_declare("events", durable=True, arguments={"x-max-length": 20})
     return "events"

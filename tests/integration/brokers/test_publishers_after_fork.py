@@ -25,17 +25,15 @@ REFUSED, WORKED, OTHER = 0, 1, 2
 
 
 def test_the_embedded_log_is_not_used_across_a_fork(tmp_path: Path) -> None:
-    check(open_publisher(f"embedded://{tmp_path}/events.log"), Topic("t"))
+    assert_refused_after_fork(open_publisher(f"embedded://{tmp_path}/events.log"), Topic("t"))
 
 
 def test_a_kafka_client_is_not_used_across_a_fork(kafka_url: str, make_topic: Callable[..., str]) -> None:
-    check(open_publisher(kafka_url, deadline=10), Topic(make_topic(1)))
+    assert_refused_after_fork(open_publisher(kafka_url, deadline=10), Topic(make_topic(1)))
 
 
-def test_a_child_of_a_process_that_publishes_to_kafka_ends_as_any_other(
-    kafka_url: str, make_topic: Callable[..., str]
-) -> None:
-    """The interpreter takes apart what the child inherited; a client of Kafka's for questions would crash there."""
+def test_forked_child_of_a_kafka_publisher_exits_normally(kafka_url: str, make_topic: Callable[..., str]) -> None:
+    """The child finalizes inherited objects at exit, and an inherited Kafka admin client would crash there."""
     script = f"""
 import os, sys, threading, time
 from pillarbox.events.destination import Topic
@@ -44,7 +42,7 @@ from pillarbox_lab.conformance.publisher_harness import message
 publisher = open_publisher({kafka_url!r}, deadline=10)
 publisher.publish([message(Topic({make_topic(1)!r}))])
 deadline = time.monotonic() + 20
-while any("replication" in one.name for one in threading.enumerate()) and time.monotonic() < deadline:
+while any("replication" in thread.name for thread in threading.enumerate()) and time.monotonic() < deadline:
     time.sleep(0.01)
 child = os.fork()
 if child == 0:
@@ -58,21 +56,21 @@ sys.exit(code)
 
 
 def test_a_rabbitmq_connection_is_not_used_across_a_fork(rabbitmq_url: str) -> None:
-    check(open_publisher(rabbitmq_url, deadline=5), Exchange("amq.fanout", ""), confirmed=False)
+    assert_refused_after_fork(open_publisher(rabbitmq_url, deadline=5), Exchange("amq.fanout", ""), confirmed=False)
 
 
 def test_a_nats_connection_is_not_used_across_a_fork(nats_url: str) -> None:
     with closing(Streams(nats_url)) as streams:
-        check(open_publisher(nats_url, deadline=5), Topic(streams.make()))
+        assert_refused_after_fork(open_publisher(nats_url, deadline=5), Topic(streams.make()))
 
 
-def check(publisher: Publisher, there: Destination, *, confirmed: bool = True) -> None:
-    publisher.publish([message(there)])
+def assert_refused_after_fork(publisher: Publisher, destination: Destination, *, confirmed: bool = True) -> None:
+    publisher.publish([message(destination)])
     child = os.fork()
     if child == 0:
         status = OTHER
         try:
-            publisher.publish([message(there)])
+            publisher.publish([message(destination)])
             status = WORKED
         except UsedAfterForkError:
             publisher.close()  # must neither hang nor harm the parent's connection
@@ -80,6 +78,6 @@ def check(publisher: Publisher, there: Destination, *, confirmed: bool = True) -
         finally:
             os._exit(status)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == REFUSED
-    (outcome,) = publisher.publish([message(there)])
+    (outcome,) = publisher.publish([message(destination)])
     assert isinstance(outcome, Confirmed) or not confirmed
     publisher.close()

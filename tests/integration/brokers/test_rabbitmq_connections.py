@@ -1,4 +1,4 @@
-"""RabbitMQ's connections: hosts that are down or frozen, and a peer that is silent."""
+"""RabbitMQ connections to hosts that are down, frozen or stop sending heartbeats."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ def broker(rabbitmq_url: str) -> Iterator[RabbitBroker]:
 
 
 @pytest.fixture
-def mute() -> Iterator[int]:
-    """The port of a host that takes connections and never says a word."""
+def silent_port() -> Iterator[int]:
+    """A port that accepts connections but never responds."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         yield listening.getsockname()[1]
 
 
 @pytest.fixture
-def deaf() -> Iterator[int]:
-    """The port of a host that does not even take connections: its queue of them is full, and Linux drops what comes."""
+def unreachable_port() -> Iterator[int]:
+    """A port on which connecting times out, because its backlog is full and Linux drops further attempts."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as listening, ExitStack() as waiting:
         port = listening.getsockname()[1]
         with suppress(TimeoutError):
@@ -39,19 +39,19 @@ def deaf() -> Iterator[int]:
         yield port
 
 
-def test_a_frozen_host_of_a_list_is_passed_over_within_the_deadline(broker: RabbitBroker, mute: int) -> None:
-    url = broker.url.replace("@", f"@127.0.0.1:{mute},127.0.0.1:1,")
+def test_frozen_host_is_skipped_within_the_deadline(broker: RabbitBroker, silent_port: int) -> None:
+    url = broker.url.replace("@", f"@127.0.0.1:{silent_port},127.0.0.1:1,")
     with closing(open_publisher(url, deadline=6)) as publisher:
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
-        broker.proxy.cut()  # the next one in the list is the frozen one again
+        broker.proxy.cut()  # Reconnecting starts with the frozen host again.
         wait_until(lambda: publisher.publish([message(QUEUE)]) == [Confirmed()])
 
 
-def test_a_connection_that_opens_after_its_batch_was_given_up_serves_the_next_one(
-    broker: RabbitBroker, deaf: int, monkeypatch: pytest.MonkeyPatch
+def test_connection_that_opens_after_the_deadline_is_used_for_the_next_batch(
+    broker: RabbitBroker, unreachable_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A name with several addresses: each has its own timeout, and together they outlast the batch."""
-    ports = (deaf, deaf, broker.proxy.port)
+    """The host name has several addresses, and their connect timeouts add up to more than the batch's deadline."""
+    ports = (unreachable_port, unreachable_port, broker.proxy.port)
     addresses = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)) for port in ports]
     resolve = socket.getaddrinfo
     monkeypatch.setattr(
@@ -67,16 +67,11 @@ def test_a_connection_that_opens_after_its_batch_was_given_up_serves_the_next_on
     assert len(broker.bodies()) == 1
 
 
-def test_a_peer_that_sends_no_heartbeats_is_given_up_while_nothing_is_published(
-    broker: RabbitBroker, caplog: pytest.LogCaptureFixture
-) -> None:
-    """It takes pika twice (heartbeat + 5) seconds at most; else the next publish would cost its whole deadline."""
+def test_missing_heartbeats_close_an_idle_connection(broker: RabbitBroker, caplog: pytest.LogCaptureFixture) -> None:
+    """pika detects this within 2 * (heartbeat + 5) seconds. Otherwise the next publish would wait for its deadline."""
     with closing(open_publisher(f"{broker.url}?heartbeat=1", deadline=10)) as publisher:
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
         broker.proxy.freeze()
         wait_until(lambda: "the connection was lost: AMQPHeartbeatTimeout" in caplog.text)
         broker.proxy.heal()
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
-
-
-# Helpers ------------------------------------------------------------------------------------------------------------

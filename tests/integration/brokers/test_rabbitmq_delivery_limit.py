@@ -1,4 +1,7 @@
-"""RabbitMQ 4 drops from quorum queues what came back 20 times: our queues do not, and others are refused."""
+"""RabbitMQ 4 drops a message from a quorum queue after 20 redeliveries by default.
+
+Queues declared by Pillarbox have no delivery limit, and consumers refuse other queues that have one.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ def channel(rabbitmq4_url: str) -> Iterator[BlockingChannel]:
 
 
 @pytest.mark.parametrize(("destination", "queue"), [(Topic("shop"), "shop"), (Exchange("", "tasks"), "tasks")])
-def test_a_queue_that_the_relay_declares_keeps_an_event_however_often_it_comes_back(
+def test_queue_declared_by_the_relay_has_no_delivery_limit(
     rabbitmq4_url: str, channel: BlockingChannel, destination: Topic | Exchange, queue: str
 ) -> None:
     with closing(open_publisher(f"{rabbitmq4_url}?declare=quorum", deadline=20)) as publisher:
@@ -38,7 +41,7 @@ def test_a_queue_that_the_relay_declares_keeps_an_event_however_often_it_comes_b
         method, _, _ = channel.basic_get(queue)
         assert method is not None
         channel.basic_nack(method.delivery_tag, requeue=True)
-        channel.queue_declare(queue, passive=True)  # it is back
+        channel.queue_declare(queue, passive=True)  # Wait until the message has been requeued.
     assert channel.basic_get(queue)[0] is not None
 
 

@@ -1,4 +1,4 @@
-"""RabbitMQ behind a network that breaks, and a broker that refuses: each outcome says what is really known."""
+"""RabbitMQ publish outcomes during network faults and broker rejections."""
 
 import re
 import threading
@@ -36,26 +36,24 @@ def management(rabbitmq_url: str) -> Management:
 # The network --------------------------------------------------------------------------------------------------------
 
 
-def test_C055_a_link_cut_between_write_and_confirm_leaves_the_outcome_unknown(broker: RabbitBroker) -> None:
-    """C055: without its confirm nothing counts as delivered, although the broker has it."""
+def test_connection_lost_before_the_confirm_makes_the_outcome_unknown(broker: RabbitBroker) -> None:
+    """A message is not confirmed without the broker's confirm, even though the broker has stored it."""
     with closing(broker.publisher()) as publisher:
         assert publisher.publish([message(QUEUE, payload=b"before")]) == [Confirmed()]
         broker.proxy.drop_responses()
         before = broker.proxy.sent
-        answers = in_background(publisher, messages(QUEUE, 20, keys=20))
+        wait_for_outcomes = in_background(publisher, messages(QUEUE, 20, keys=20))
         wait_until(lambda: broker.proxy.sent > before + 2_000)
         wait_until(lambda: broker.channel.queue_declare("events", passive=True).method.message_count == 21)
         broker.proxy.cut()
-        for outcome in answers():
+        for outcome in wait_for_outcomes():
             assert isinstance(outcome, Unknown)
             assert not outcome.destination_healthy
     assert len(broker.bodies()) == 21
 
 
-def test_C058_publishing_resumes_by_itself_after_a_lost_connection(
-    broker: RabbitBroker, management: Management
-) -> None:
-    """C058: closed by the broker, then reset by the network: each time the next publish reconnects."""
+def test_publishing_resumes_after_a_lost_connection(broker: RabbitBroker, management: Management) -> None:
+    """The broker closes the connection, and then the network resets it. Each time, the next publish reconnects."""
     with closing(broker.publisher()) as publisher:
         publisher.publish([message(QUEUE)])
         assert management.close_connections(but=broker.connection) >= 1
@@ -64,11 +62,11 @@ def test_C058_publishing_resumes_by_itself_after_a_lost_connection(
         wait_until(lambda: publisher.publish([message(QUEUE)]) == [Confirmed()])
 
 
-def test_a_broker_that_is_away_is_reported_before_the_deadline_and_found_again(broker: RabbitBroker) -> None:
+def test_outage_is_reported_before_the_deadline_and_publishing_recovers(broker: RabbitBroker) -> None:
     with closing(broker.publisher(deadline=FOREVER)) as publisher:
         publisher.publish([message(QUEUE)])
         broker.proxy.refuse()
-        publisher.publish([message(QUEUE)])  # this one may still have met the old connection
+        publisher.publish([message(QUEUE)])  # This call may still use the old connection.
         (outcome,) = publisher.publish([message(QUEUE)])
         assert isinstance(outcome, Unavailable)
         broker.proxy.heal()
@@ -83,19 +81,19 @@ def test_a_frozen_node_blocks_publish_only_until_the_deadline(broker: RabbitBrok
         assert {type(outcome) for outcome in outcomes} == {Unknown}
         assert all(re.search("within 1.9 s|in time", outcome.reason) for outcome in outcomes), outcomes
         assert not any(outcome.destination_healthy for outcome in outcomes if isinstance(outcome, Unknown))
-        (outcome,) = publisher.publish([message(QUEUE)])  # now it cannot even connect
+        (outcome,) = publisher.publish([message(QUEUE)])  # This time it cannot even connect.
         assert isinstance(outcome, Unavailable)
         broker.proxy.heal()
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
 
 
-def test_a_confirm_that_comes_too_late_is_never_given_to_another_message(broker: RabbitBroker) -> None:
+def test_late_confirm_is_not_attributed_to_another_message(broker: RabbitBroker) -> None:
     with closing(broker.publisher(deadline=2)) as publisher:
         publisher.publish([message(QUEUE)])
         broker.proxy.freeze()
         publisher.publish(messages(QUEUE, 5))
         broker.proxy.thaw()
-        # Were the late confirms of tags 2 to 6 still listened to, these would count as confirmed.
+        # If the late confirms for tags 2 to 6 were still processed, these messages would count as confirmed.
         missing = Exchange(f"missing-{uuid.uuid4().hex[:8]}", "x")
         outcomes = publisher.publish(messages(missing, 5))
         assert {type(outcome) for outcome in outcomes} == {Rejected}
@@ -128,14 +126,14 @@ def test_a_connection_thread_that_dies_is_replaced(broker: RabbitBroker) -> None
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
 
 
-# A broker that wants no messages ------------------------------------------------------------------------------------
+# Blocked connections ------------------------------------------------------------------------------------------------
 
 # Connection.Blocked("low on memory") and Connection.Unblocked, as frames of channel 0 (AMQP 0-9-1, RabbitMQ extension).
 BLOCKED = b"\x01\0\0" + (4 + 14).to_bytes(4, "big") + b"\0\x0a\0\x3c" + b"\x0dlow on memory" + b"\xce"
 UNBLOCKED = b"\x01\0\0" + (4).to_bytes(4, "big") + b"\0\x0a\0\x3d" + b"\xce"
 
 
-def test_a_blocked_connection_gets_nothing_and_goes_on_when_unblocked(
+def test_nothing_is_sent_while_blocked_and_publishing_resumes_when_unblocked(
     broker: RabbitBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
     with closing(broker.publisher(deadline=4)) as publisher:
@@ -150,24 +148,24 @@ def test_a_blocked_connection_gets_nothing_and_goes_on_when_unblocked(
     assert len(broker.bodies()) == 11
 
 
-def test_a_short_blockade_is_waited_for(broker: RabbitBroker) -> None:
+def test_publisher_waits_out_a_short_block(broker: RabbitBroker) -> None:
     with closing(broker.publisher(deadline=8)) as publisher:
         publisher.publish([message(QUEUE)])
         broker.proxy.inject(BLOCKED)
-        answers = in_background(publisher, messages(QUEUE, 10))
+        wait_for_outcomes = in_background(publisher, messages(QUEUE, 10))
         broker.proxy.inject(UNBLOCKED)
-        assert answers() == [Confirmed()] * 10
+        assert wait_for_outcomes() == [Confirmed()] * 10
 
 
-def test_what_was_sent_before_the_blockade_is_unknown_and_the_rest_unavailable(broker: RabbitBroker) -> None:
+def test_messages_sent_before_a_block_are_unknown_and_the_rest_unavailable(broker: RabbitBroker) -> None:
     batch = messages(QUEUE, 1_500, keys=1_500)  # more than the window of one channel
     with closing(broker.publisher(deadline=4)) as publisher:
         publisher.publish([message(QUEUE)])
         broker.proxy.drop_responses()
-        answers = in_background(publisher, batch)
+        wait_for_outcomes = in_background(publisher, batch)
         wait_until(lambda: broker.channel.queue_declare("events", passive=True).method.message_count > 500)
         broker.proxy.inject(BLOCKED)
-        outcomes = answers()
+        outcomes = wait_for_outcomes()
         assert {type(outcome) for outcome in outcomes} == {Unknown, Unavailable}
         assert not any(outcome.destination_healthy for outcome in outcomes if isinstance(outcome, Unknown))
         broker.proxy.heal()
@@ -177,16 +175,19 @@ def test_what_was_sent_before_the_blockade_is_unknown_and_the_rest_unavailable(b
 # The broker's refusals ----------------------------------------------------------------------------------------------
 
 
-def test_C056_an_unroutable_message_is_told_and_its_neighbours_are_sent(broker: RabbitBroker) -> None:
-    """C056: an exchange that leads nowhere acknowledges and drops; mandatory and the return before the ack tell."""
+def test_unroutable_message_is_rejected_and_the_others_are_published(broker: RabbitBroker) -> None:
+    """An exchange acknowledges and drops an unroutable message. The mandatory flag makes it return it first."""
     broker.channel.exchange_declare("shop", "topic")
     broker.channel.queue_bind("events", "shop", "order.*")
     sent = messages(Topic("shop"), 6)
-    sent = [one._replace(event_type="order.created" if at % 2 else "nobody.listens") for at, one in enumerate(sent)]
+    sent = [
+        outgoing._replace(event_type="order.created" if index % 2 else "nobody.listens")
+        for index, outgoing in enumerate(sent)
+    ]
     with closing(broker.publisher()) as publisher:
         outcomes = publisher.publish(sent)
-    for at, outcome in enumerate(outcomes):
-        if at % 2:
+    for index, outcome in enumerate(outcomes):
+        if index % 2:
             assert outcome == Confirmed()
         else:
             assert isinstance(outcome, Rejected)
@@ -196,8 +197,8 @@ def test_C056_an_unroutable_message_is_told_and_its_neighbours_are_sent(broker: 
     assert broker.bodies() == [b"1", b"3", b"5"]
 
 
-def test_C056_a_queue_deleted_while_publishing_makes_the_rest_unroutable(broker: RabbitBroker) -> None:
-    """C056: nothing that went to the deleted queue is said to be confirmed after the deletion."""
+def test_messages_for_a_deleted_queue_are_unroutable(broker: RabbitBroker) -> None:
+    """No message for the queue is reported as confirmed after the queue was deleted."""
     with closing(broker.publisher()) as publisher:
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
         broker.channel.queue_delete("events")
@@ -209,9 +210,9 @@ def test_C056_a_queue_deleted_while_publishing_makes_the_rest_unroutable(broker:
 def test_the_same_event_returned_for_one_routing_key_is_confirmed_for_the_other(broker: RabbitBroker) -> None:
     broker.channel.exchange_declare("shop", "direct")
     broker.channel.queue_bind("events", "shop", "there")
-    one = message(Exchange("shop", "nowhere"), key=None)
+    outgoing = message(Exchange("shop", "nowhere"), key=None)
     with closing(broker.publisher()) as publisher:
-        outcomes = publisher.publish([one, one._replace(routing_key="there")])
+        outcomes = publisher.publish([outgoing, outgoing._replace(routing_key="there")])
     assert isinstance(outcomes[0], Rejected)
     assert outcomes[1] == Confirmed()
 
@@ -227,8 +228,8 @@ def test_a_full_queue_is_retryable(broker: RabbitBroker) -> None:
     assert not any(outcome.permanent for outcome in refused)
 
 
-def test_after_a_refusal_the_next_attempt_goes_by_a_new_channel_and_else_by_the_same(broker: RabbitBroker) -> None:
-    """A channel that took a dead node for a quorum queue's leader is refused until that node is back."""
+def test_channel_is_replaced_only_after_a_rejection(broker: RabbitBroker) -> None:
+    """A channel that treats a dead node as a quorum queue's leader gets rejections until that node is back."""
     limited = {"x-max-length": 1, "x-overflow": "reject-publish"}
     broker.channel.queue_declare("full", durable=True, arguments=limited)
     with closing(RabbitPublisher.from_url(broker.url, deadline=5)) as publisher:
@@ -247,9 +248,9 @@ def test_after_a_refusal_the_next_attempt_goes_by_a_new_channel_and_else_by_the_
         assert len(broker.bodies("full")) == 1
 
 
-def test_a_missing_exchange_spoils_no_neighbour_in_a_large_batch(broker: RabbitBroker) -> None:
+def test_missing_exchange_does_not_affect_other_messages_in_a_large_batch(broker: RabbitBroker) -> None:
     good, bad = messages(QUEUE, 900), messages(Exchange("missing", "x"), 900, keys=900)
-    mixed = [one for pair in zip(good, bad, strict=True) for one in pair]
+    mixed = [outgoing for pair in zip(good, bad, strict=True) for outgoing in pair]
     with closing(broker.publisher()) as publisher:
         outcomes = publisher.publish(mixed)
     assert outcomes[::2] == [Confirmed()] * 900
@@ -257,7 +258,7 @@ def test_a_missing_exchange_spoils_no_neighbour_in_a_large_batch(broker: RabbitB
     assert len(broker.bodies()) == 900
 
 
-def test_a_message_that_may_not_be_written_is_told_from_its_neighbours(
+def test_unauthorized_message_is_rejected_and_the_others_are_published(
     broker: RabbitBroker, management: Management
 ) -> None:
     broker.channel.exchange_declare("shop", "topic")
@@ -271,10 +272,10 @@ def test_a_message_that_may_not_be_written_is_told_from_its_neighbours(
     assert isinstance(outcomes[4], Rejected)
     assert (outcomes[4].permanent, outcomes[4].route_wide) == (False, True)
     assert "ACCESS_REFUSED" in outcomes[4].reason
-    assert [outcome for at, outcome in enumerate(outcomes) if at != 4] == [Confirmed()] * 9
+    assert [outcome for index, outcome in enumerate(outcomes) if index != 4] == [Confirmed()] * 9
 
 
-def test_a_name_too_long_for_AMQP_is_refused_alone(broker: RabbitBroker) -> None:
+def test_overlong_header_name_rejects_only_its_own_message(broker: RabbitBroker) -> None:
     sent = messages(QUEUE, 3)
     sent[1] = sent[1]._replace(headers='{"%s":"x"}' % ("☃" * 200))
     with closing(broker.publisher()) as publisher:
@@ -287,7 +288,7 @@ def test_a_name_too_long_for_AMQP_is_refused_alone(broker: RabbitBroker) -> None
 # At start -----------------------------------------------------------------------------------------------------------
 
 
-def test_PB_005_a_broker_that_is_away_at_start_is_named_without_the_password(broker: RabbitBroker) -> None:
+def test_PB_005_startup_error_names_the_unreachable_broker_without_the_password(broker: RabbitBroker) -> None:
     broker.proxy.refuse()
     with pytest.raises(BrokerUnavailableError) as caught:
         broker.publisher(deadline=2)
@@ -303,7 +304,7 @@ def test_PB_005_a_frozen_broker_at_start_is_reported_as_unavailable(broker: Rabb
         broker.publisher(deadline=2)
 
 
-def test_PB_008_a_wrong_password_and_a_foreign_virtual_host_are_refused(broker: RabbitBroker) -> None:
+def test_PB_008_wrong_password_and_unknown_virtual_host_are_refused(broker: RabbitBroker) -> None:
     url = make_url(broker.direct)
     for wrong in (url.set(password="s3cret"), url.set(database="no-such-vhost")):
         with pytest.raises(AccessDeniedError) as caught:
@@ -326,13 +327,13 @@ def test_a_publisher_need_not_be_opened_first(broker: RabbitBroker) -> None:
 
 
 def in_background(publisher: Publisher, batch: list[Message]) -> Callable[[], list[Outcome]]:
-    """Publish on another thread; the result waits for it."""
-    found: list[Outcome] = []
-    thread = threading.Thread(target=lambda: found.extend(publisher.publish(batch)))
+    """Publish on another thread. Return a function that waits for the outcomes."""
+    results: list[Outcome] = []
+    thread = threading.Thread(target=lambda: results.extend(publisher.publish(batch)))
     thread.start()
 
     def result() -> list[Outcome]:
         thread.join(30)
-        return found
+        return results
 
     return result

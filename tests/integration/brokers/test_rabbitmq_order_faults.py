@@ -1,4 +1,4 @@
-"""Order per key on RabbitMQ while queues reject, exchanges vanish and the network breaks."""
+"""Per-key order on RabbitMQ during queue rejections, exchange deletions and network faults."""
 
 import re
 from collections import Counter
@@ -30,30 +30,34 @@ def broker(rabbitmq_url: str) -> Iterator[RabbitBroker]:
 
 
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_a_queue_that_rejects_in_the_middle_of_a_key_lets_nothing_of_it_overtake(
-    broker: RabbitBroker, kind: str
-) -> None:
+def test_queue_rejection_does_not_reorder_a_key(broker: RabbitBroker, kind: str) -> None:
     limited = {"x-queue-type": kind, "x-max-length": 25, "x-overflow": "reject-publish"}
     broker.channel.queue_declare("full", durable=True, arguments=limited)
     sent = messages(Exchange("", "full"), 100, keys=4)
-    taken: list[bytes] = []
+    received: list[bytes] = []
     with closing(broker.publisher()) as publisher:
         outcomes = publisher.publish(sent)
         for key in ("k-0", "k-1", "k-2", "k-3"):
-            assert stops_once(sent, outcomes, key) == Rejected
+            assert first_failure(sent, outcomes, key) == Rejected
         assert not any(outcome.permanent for outcome in outcomes if isinstance(outcome, Rejected))
-        left = [one for one, answer in zip(sent, outcomes, strict=True) if not isinstance(answer, Confirmed)]
-        while left:
-            taken += broker.bodies("full")
-            outcomes = publisher.publish(left)
-            left = [one for one, answer in zip(left, outcomes, strict=True) if not isinstance(answer, Confirmed)]
-    taken += broker.bodies("full")
-    assert len(taken) == 100
+        remaining = [
+            outgoing for outgoing, outcome in zip(sent, outcomes, strict=True) if not isinstance(outcome, Confirmed)
+        ]
+        while remaining:
+            received += broker.bodies("full")
+            outcomes = publisher.publish(remaining)
+            remaining = [
+                outgoing
+                for outgoing, outcome in zip(remaining, outcomes, strict=True)
+                if not isinstance(outcome, Confirmed)
+            ]
+    received += broker.bodies("full")
+    assert len(received) == 100
     for key in range(4):
-        assert [int(body) for body in taken if int(body) % 4 == key] == list(range(key, 100, 4))
+        assert [int(body) for body in received if int(body) % 4 == key] == list(range(key, 100, 4))
 
 
-def test_an_unroutable_message_stops_its_key_and_no_other(broker: RabbitBroker) -> None:
+def test_unroutable_message_blocks_only_its_own_key(broker: RabbitBroker) -> None:
     broker.channel.exchange_declare("shop", "topic")
     broker.channel.queue_bind("events", "shop", "thing.*")
     sent = messages(Topic("shop"), 60, keys=3)
@@ -64,7 +68,7 @@ def test_an_unroutable_message_stops_its_key_and_no_other(broker: RabbitBroker) 
     assert len(broker.bodies()) == 60 - 17
 
 
-def test_a_message_that_closes_the_channel_stops_its_key_and_no_other(broker: RabbitBroker) -> None:
+def test_message_that_closes_the_channel_blocks_only_its_own_key(broker: RabbitBroker) -> None:
     broker.channel.exchange_declare("shop", "topic")
     broker.channel.queue_bind("events", "shop", "#")
     sent = messages(Exchange("shop", "order.created"), 200, keys=20)
@@ -74,17 +78,17 @@ def test_a_message_that_closes_the_channel_stops_its_key_and_no_other(broker: Ra
         with closing(open_publisher(url, deadline=10)) as publisher:
             outcomes = publisher.publish(sent)
             assert_stopped_at(sent, outcomes, 43)
-            rest = [one for one, outcome in zip(sent, outcomes, strict=True) if isinstance(outcome, Withheld)]
+            rest = [outgoing for outgoing, outcome in zip(sent, outcomes, strict=True) if isinstance(outcome, Withheld)]
             assert publisher.publish(rest) == [Confirmed()] * 7
     assert_delivered_in_order(sent[:43] + sent[44:], broker.arrived())
 
 
-def test_an_exchange_deleted_in_between_stops_its_keys_and_no_other_exchange(broker: RabbitBroker) -> None:
+def test_deleted_exchange_blocks_only_its_own_keys(broker: RabbitBroker) -> None:
     broker.channel.exchange_declare("shop", "topic")
     broker.channel.queue_bind("events", "shop", "#")
     broker.channel.queue_declare("others", durable=True)
     shop, others = messages(Topic("shop"), 600, keys=3), messages(Exchange("", "others"), 600, keys=3)
-    mixed = [one for pair in zip(shop, others, strict=True) for one in pair]
+    mixed = [outgoing for pair in zip(shop, others, strict=True) for outgoing in pair]
     with closing(broker.publisher()) as publisher:
         assert set(publisher.publish(mixed[:600])) == {Confirmed()}
         broker.channel.exchange_delete("shop")
@@ -92,7 +96,7 @@ def test_an_exchange_deleted_in_between_stops_its_keys_and_no_other_exchange(bro
         assert set(outcomes[1::2]) == {Confirmed()}
         assert not any(isinstance(outcome, Confirmed) for outcome in outcomes[::2])
         for key in ("k-0", "k-1", "k-2"):
-            assert stops_once(mixed[600::2], outcomes[::2], key) in (Rejected, Unknown)
+            assert first_failure(mixed[600::2], outcomes[::2], key) in (Rejected, Unknown)
         (head, *_rest) = publisher.publish(shop[300:])
         assert isinstance(head, Rejected)
         assert head.destination_wide
@@ -102,21 +106,21 @@ def test_an_exchange_deleted_in_between_stops_its_keys_and_no_other_exchange(bro
     assert_delivered_in_order(shop, broker.arrived())
 
 
-def test_a_broker_that_wants_no_messages_leaves_all_keys_as_they_are(broker: RabbitBroker) -> None:
-    low = b"\x01\0\0" + (4 + 14).to_bytes(4, "big") + b"\0\x0a\0\x3c" + b"\x0dlow on memory" + b"\xce"
+def test_blocked_connection_fails_the_first_message_of_each_key_and_withholds_the_rest(broker: RabbitBroker) -> None:
+    blocked_frame = b"\x01\0\0" + (4 + 14).to_bytes(4, "big") + b"\0\x0a\0\x3c" + b"\x0dlow on memory" + b"\xce"
     with closing(broker.publisher(deadline=3)) as publisher:
         publisher.publish([message(QUEUE)])
-        broker.proxy.inject(low)
+        broker.proxy.inject(blocked_frame)
         sent = messages(QUEUE, 40, keys=4)
         outcomes = publisher.publish(sent)
-        while any(isinstance(outcome, Confirmed) for outcome in outcomes):  # it had not been told yet
+        while any(isinstance(outcome, Confirmed) for outcome in outcomes):  # The Blocked frame has not arrived yet.
             outcomes = publisher.publish(sent)
     assert Counter(map(type, outcomes)) == {Unavailable: 4, Withheld: 36}
 
 
-def test_a_key_with_more_than_the_deadline_allows_goes_on_with_the_next_call(broker: RabbitBroker) -> None:
-    """Nobody is charged, and no connection given up, because a long queue takes its time."""
-    hot = [one._replace(key="hot") for one in messages(QUEUE, 20_000)]
+def test_key_that_exceeds_the_deadline_continues_in_the_next_call(broker: RabbitBroker) -> None:
+    """Running out of time on a long key must not count as an attempt or close the connection."""
+    hot = [outgoing._replace(key="hot") for outgoing in messages(QUEUE, 20_000)]
     sent = [*hot, *messages(QUEUE, 50, keys=50)]
     with closing(broker.publisher(deadline=2)) as publisher:
         first = publisher.publish(sent)
@@ -134,13 +138,11 @@ def test_a_key_with_more_than_the_deadline_allows_goes_on_with_the_next_call(bro
 
 @pytest.mark.parametrize("trouble", ["cut", "drop_responses", "refuse", "freeze"])
 @in_rounds(1, long=3)
-def test_C055_no_key_is_overtaken_or_lost_however_the_network_breaks(
-    broker: RabbitBroker, trouble: str, rounds: int
-) -> None:
-    """C055: what was sent without a confirm is sent again, before all that stands behind it."""
+def test_network_faults_neither_lose_nor_reorder_messages(broker: RabbitBroker, fault: str, rounds: int) -> None:
+    """A message without a confirm is sent again before the later messages of its key."""
     with closing(broker.publisher(deadline=2)) as publisher, OrderedPump(publisher, QUEUE) as pump:
         for _ in range(rounds):
-            pump.wait_for_trouble(make=getattr(broker.proxy, trouble))  # a cut between two batches troubles nobody
+            pump.wait_for_trouble(make=getattr(broker.proxy, fault))  # A cut between batches causes no failure.
             broker.proxy.heal()
             pump.wait_for_confirms(400)
     assert not any(isinstance(outcome, Rejected) for outcome in pump.odd)
@@ -159,8 +161,8 @@ def test_a_lost_connection_leaves_one_message_of_each_key_unknown(broker: Rabbit
     assert sorted(broker.bodies())[:4] == [b"0", b"1", b"2", b"3"]
 
 
-def test_of_one_key_one_message_is_in_flight_and_of_unordered_ones_as_many_as_there_are(broker: RabbitBroker) -> None:
-    """The broker's answers are lost, so that what has arrived is what was sent without waiting for one."""
+def test_ordered_key_has_one_message_in_flight_and_unordered_messages_have_no_such_limit(broker: RabbitBroker) -> None:
+    """The responses are dropped, so only the messages that were sent without waiting for a confirm arrive."""
     for unordered, kinds in ([], {Unknown: 1, Withheld: 299}), (range(300), {Unknown: 300}):
         with closing(broker.publisher(deadline=2)) as publisher:
             publisher.publish([message(QUEUE)])
@@ -175,9 +177,9 @@ def test_of_one_key_one_message_is_in_flight_and_of_unordered_ones_as_many_as_th
 # Helpers ------------------------------------------------------------------------------------------------------------
 
 
-def stops_once(sent: list[Message], outcomes: list[Outcome], key: str) -> type[Outcome]:
-    """A key's outcomes are: confirmed ones, the one that stopped it, withheld ones. Returns that one's kind."""
-    kinds = [type(outcome) for one, outcome in zip(sent, outcomes, strict=True) if one.key == key]
-    at = next(place for place, kind in enumerate(kinds) if kind is not Confirmed)
-    assert set(kinds[at + 1 :]) <= {Withheld}, kinds
-    return kinds[at]
+def first_failure(sent: list[Message], outcomes: list[Outcome], key: str) -> type[Outcome]:
+    """Assert that a key has confirmed messages, one failure, and then withheld messages. Return the failure's type."""
+    kinds = [type(outcome) for outgoing, outcome in zip(sent, outcomes, strict=True) if outgoing.key == key]
+    index = next(position for position, kind in enumerate(kinds) if kind is not Confirmed)
+    assert set(kinds[index + 1 :]) <= {Withheld}, kinds
+    return kinds[index]

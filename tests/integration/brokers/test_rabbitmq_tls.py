@@ -1,4 +1,4 @@
-"""RabbitMQ over TLS, with a node and an authority of its own: whom it trusts, and what it says of whom it does not."""
+"""RabbitMQ over TLS, with a dedicated node and CA: certificate verification and its error messages."""
 
 from __future__ import annotations
 
@@ -49,98 +49,96 @@ def ca(node: OwnRabbitMQ) -> Path:
     return node.certificates / "ca.pem"
 
 
-def test_publishing_over_TLS_confirms_what_then_is_in_the_queue(node: OwnRabbitMQ, ca: Path) -> None:
-    """More than one window of a channel, and one message larger than a TLS record."""
+def test_messages_confirmed_over_tls_are_in_the_queue(node: OwnRabbitMQ, ca: Path) -> None:
+    """The batch exceeds a channel's window, and one message is larger than a TLS record."""
     sent = [message(QUEUE, payload=b"x" * 200_000), *messages(QUEUE, 2_500)]
     with closing(open_publisher(node.tls(ca=ca), deadline=15)) as publisher:
         assert publisher.publish(sent) == [Confirmed()] * 2_501
         assert publisher.publish(messages(QUEUE, 200, keys=5)) == [Confirmed()] * 200
-    assert len(taken(node)) == 2_701
+    assert len(consume_all(node)) == 2_701
 
 
-def test_PB_005_an_authority_that_is_not_trusted_is_named(node: OwnRabbitMQ, tmp_path: Path) -> None:
-    foreign = Authority(tmp_path / "foreign", "another authority").ca
-    for url in (node.tls(ca=foreign), node.tls()):
-        refused(url, "certificate verify failed", "ca=FILE")
+def test_PB_005_untrusted_ca_is_reported(node: OwnRabbitMQ, tmp_path: Path) -> None:
+    untrusted = Authority(tmp_path / "foreign", "another authority").ca
+    for url in (node.tls(ca=untrusted), node.tls()):
+        assert_connection_fails(url, "certificate verify failed", "ca=FILE")
 
 
 def test_PB_005_a_certificate_for_another_host_is_refused(node: OwnRabbitMQ, ca: Path) -> None:
-    refused(node.tls("127.0.0.1", ca=ca), "127.0.0.1", "certificate")
+    assert_connection_fails(node.tls("127.0.0.1", ca=ca), "127.0.0.1", "certificate")
     with closing(open_publisher(node.tls("127.0.0.1") + "verify=no", deadline=10)) as publisher:
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
 
 
-def test_PB_005_TLS_at_a_port_without_and_none_at_a_port_with_it_end_quickly(node: OwnRabbitMQ, ca: Path) -> None:
+def test_PB_005_tls_mismatch_between_url_and_port_fails_quickly(node: OwnRabbitMQ, ca: Path) -> None:
     plain_port, tls_port = node.url.split(":")[-1].strip("/"), node.tls().split(":")[-1].split("/")[0]
-    refused(node.tls(ca=ca).replace(tls_port, plain_port), "TLS", "5671")
-    refused(node.url.replace(plain_port, tls_port), "amqps://")
+    assert_connection_fails(node.tls(ca=ca).replace(tls_port, plain_port), "TLS", "5671")
+    assert_connection_fails(node.url.replace(plain_port, tls_port), "amqps://")
 
 
-def test_the_client_shows_its_certificate(node: OwnRabbitMQ, ca: Path, tmp_path: Path) -> None:
+def test_client_presents_its_certificate(node: OwnRabbitMQ, ca: Path, tmp_path: Path) -> None:
     folder = node.certificates
     url = node.tls(ca=ca, cert=folder / "client.pem", key=folder / "client.key")
     with closing(open_publisher(url, deadline=10)):
         wait_until(lambda: "CN=relay.example" in subjects(node), interval=0.1)
-    foreign = Authority(tmp_path / "foreign", "another authority")
-    foreign.issue("client", "relay.example")
+    untrusted = Authority(tmp_path / "foreign", "another authority")
+    untrusted.issue("client", "relay.example")
     folder = tmp_path / "foreign"
-    refused(node.tls(ca=ca, cert=folder / "client.pem", key=folder / "client.key"), "RabbitMQ")
+    assert_connection_fails(node.tls(ca=ca, cert=folder / "client.pem", key=folder / "client.key"), "RabbitMQ")
 
 
-def test_certificates_renewed_on_disk_count_for_the_next_connection(
-    node: OwnRabbitMQ, ca: Path, tmp_path: Path
-) -> None:
-    mine, foreign = tmp_path / "ca.pem", Authority(tmp_path / "foreign", "another authority").ca
-    shutil.copy(ca, mine)
-    with closing(open_publisher(node.tls(ca=mine), deadline=8)) as publisher:
-        for authority, outcome in ((ca, Confirmed), (foreign, Unavailable), (ca, Confirmed)):
-            shutil.copy(authority, mine)
-            publisher.close()  # it connects anew for the next event
+def test_renewed_certificates_are_used_for_the_next_connection(node: OwnRabbitMQ, ca: Path, tmp_path: Path) -> None:
+    ca_copy, untrusted = tmp_path / "ca.pem", Authority(tmp_path / "foreign", "another authority").ca
+    shutil.copy(ca, ca_copy)
+    with closing(open_publisher(node.tls(ca=ca_copy), deadline=8)) as publisher:
+        for authority, outcome in ((ca, Confirmed), (untrusted, Unavailable), (ca, Confirmed)):
+            shutil.copy(authority, ca_copy)
+            publisher.close()  # The next publish reconnects.
             assert isinstance(publisher.publish([message(QUEUE)])[0], outcome)
-        mine.write_text("half written")
+        ca_copy.write_text("half written")
         publisher.close()
-        assert isinstance(publisher.publish([message(QUEUE)])[0], Confirmed), "with what was read last"
+        assert isinstance(publisher.publish([message(QUEUE)])[0], Confirmed), "the last valid CA must be reused"
 
 
 @pytest.mark.long
-def test_a_node_that_restarts_in_order_under_load_costs_waiting_and_nothing_else(node: OwnRabbitMQ, ca: Path) -> None:
-    """As a package upgrade does: it says goodbye to its clients (320), and is away for some seconds."""
+def test_graceful_restart_under_load_only_delays_messages(node: OwnRabbitMQ, ca: Path) -> None:
+    """As in a package upgrade, the node closes its connections with code 320 and is unavailable for some seconds."""
     publisher = open_publisher(node.tls(ca=ca), deadline=4)
     with closing(publisher), OrderedPump(publisher, QUEUE) as pump:
         node.restart()
         pump.wait_for_confirms(500)
     assert pump.odd
     assert not any(isinstance(outcome, Rejected) for outcome in pump.odd)
-    assert_delivered_in_order(pump.sent, taken(node))
+    assert_delivered_in_order(pump.sent, consume_all(node))
 
 
 # Helpers ------------------------------------------------------------------------------------------------------------
 
 
-def refused(url: str, *says: str) -> None:
+def assert_connection_fails(url: str, *expected_texts: str) -> None:
     """The connection fails without waiting for the deadline. The error contains these words and no password."""
     with pytest.raises(BrokerUnavailableError) as caught:
         open_publisher(url, deadline=FOREVER)
-    for part in says:
+    for part in expected_texts:
         assert part in str(caught.value)
     assert "guest" not in str(caught.value)
 
 
 def subjects(node: OwnRabbitMQ) -> set[str]:
-    """Of the certificates that clients have shown."""
+    """Return the subjects of the connected clients' certificates."""
     login = b64encode(b"guest:guest").decode()
     request = urllib.request.Request(f"{node.management}/api/connections", headers={"Authorization": f"Basic {login}"})
     with urllib.request.urlopen(request, timeout=10) as response:
-        return {one.get("peer_cert_subject", "") for one in json.load(response)}
+        return {connection.get("peer_cert_subject", "") for connection in json.load(response)}
 
 
-def taken(node: OwnRabbitMQ) -> list[Arrived]:
-    found = []
+def consume_all(node: OwnRabbitMQ) -> list[Arrived]:
+    results = []
     with closing(pika.BlockingConnection(pika.URLParameters(node.url))) as connection:
         channel = connection.channel()
         for _, properties, body in channel.consume("events", auto_ack=True, inactivity_timeout=1):
             if body is None:
                 break
             headers = dict(properties.headers)
-            found.append(Arrived(headers, body, headers.pop("key", None)))
-    return found
+            results.append(Arrived(headers, body, headers.pop("key", None)))
+    return results

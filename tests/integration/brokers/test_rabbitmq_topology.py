@@ -1,4 +1,4 @@
-"""What must be there before an event is sent to RabbitMQ: looked at by default, declared where the URL asks for it."""
+"""RabbitMQ exchanges and queues: checked before publishing by default, and declared if the URL requests it."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ def broker(rabbitmq_url: str) -> Iterator[RabbitBroker]:
         yield broker
 
 
-# Looking ------------------------------------------------------------------------------------------------------------
+# Checking -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_missing_exchange_is_told_before_anything_is_sent_to_it_and_is_not_made(broker: RabbitBroker) -> None:
+def test_missing_exchange_is_detected_before_sending_and_is_not_declared(broker: RabbitBroker) -> None:
     with closing(broker.publisher()) as publisher:
         publisher.publish([message(QUEUE)])
         before = broker.proxy.sent
@@ -45,8 +45,8 @@ def test_a_missing_exchange_is_told_before_anything_is_sent_to_it_and_is_not_mad
         assert publisher.publish([message(Topic("shop"))]) == [Confirmed()]
 
 
-def test_who_may_only_send_may_send(broker: RabbitBroker) -> None:
-    """To look needs no permission but that for the virtual host; to declare would need `configure`."""
+def test_write_permission_is_enough_to_publish(broker: RabbitBroker) -> None:
+    """Checking requires only access to the virtual host. Declaring would require the `configure` permission."""
     broker.channel.exchange_declare("shop", "fanout")
     broker.channel.queue_bind("events", "shop")
     management = Management.of(broker.direct)
@@ -54,14 +54,14 @@ def test_who_may_only_send_may_send(broker: RabbitBroker) -> None:
         for options, missing in (("", "no exchange"), ("?declare=quorum", "ACCESS_REFUSED")):
             url = make_url(broker.url).set(username=user, password=password).render_as_string(hide_password=False)
             with closing(open_publisher(url + options, deadline=5)) as publisher:
-                there, not_there = publisher.publish([message(Topic("shop")), message(Topic("nowhere"))])
-            assert there == Confirmed()
-            assert isinstance(not_there, Rejected)
-            assert not not_there.permanent
-            assert missing in not_there.reason
+                existing, absent = publisher.publish([message(Topic("shop")), message(Topic("nowhere"))])
+            assert existing == Confirmed()
+            assert isinstance(absent, Rejected)
+            assert not absent.permanent
+            assert missing in absent.reason
 
 
-def test_a_connection_lost_while_the_exchange_is_looked_for_leaves_nothing_unknown(broker: RabbitBroker) -> None:
+def test_connection_lost_during_the_exchange_check_makes_messages_unavailable(broker: RabbitBroker) -> None:
     broker.channel.exchange_declare("shop", "fanout")
     with closing(broker.publisher(deadline=3)) as publisher:
         publisher.publish([message(QUEUE)])
@@ -77,29 +77,29 @@ def test_a_connection_lost_while_the_exchange_is_looked_for_leaves_nothing_unkno
 
 
 @pytest.mark.parametrize("kind", ["quorum", "classic"])
-def test_what_is_missing_is_declared_where_the_URL_says_so(broker: RabbitBroker, kind: str) -> None:
+def test_declare_option_creates_missing_exchanges_and_queues(broker: RabbitBroker, kind: str) -> None:
     with closing(open_publisher(f"{broker.url}?declare={kind}", deadline=10)) as publisher:
         sent = [*messages(Topic("shop"), 3), *messages(Exchange("", "tasks"), 3), *messages(Topic("other"), 3)]
         assert publisher.publish(sent) == [Confirmed()] * 9
         assert publisher.publish(messages(Topic("shop"), 4, keys=2)) == [Confirmed()] * 4
-    shop, tasks = facts(broker, Topic("shop"), Exchange("", "tasks"))
+    shop, tasks = inspect_destinations(broker, Topic("shop"), Exchange("", "tasks"))
     assert [(queue.name, queue.type, queue.durable) for queue in shop.queues] == [("shop", kind, True)]
     assert [(queue.name, queue.type, queue.durable) for queue in tasks.queues] == [("tasks", kind, True)]
     assert len(broker.bodies("shop")) == 7
 
 
-def test_what_is_there_is_left_as_it_is(broker: RabbitBroker) -> None:
+def test_existing_exchanges_and_queues_are_not_changed(broker: RabbitBroker) -> None:
     broker.channel.exchange_declare("shop", "direct")  # neither durable nor of type topic
     broker.channel.queue_bind("events", "shop", "thing.happened")
-    one = message(Exchange("shop", "thing.happened"))
+    outgoing = message(Exchange("shop", "thing.happened"))
     with closing(open_publisher(f"{broker.url}?declare=quorum", deadline=10)) as publisher:
-        assert publisher.publish([one, message(QUEUE)]) == [Confirmed()] * 2
-    (shop, events) = facts(broker, Topic("shop"), QUEUE)
+        assert publisher.publish([outgoing, message(QUEUE)]) == [Confirmed()] * 2
+    (shop, events) = inspect_destinations(broker, Topic("shop"), QUEUE)
     assert [queue.name for queue in shop.queues] == ["events"]
     assert events.queues[0].type == "classic"
 
 
-def test_a_queue_in_the_way_is_told_and_stops_no_other_exchange(broker: RabbitBroker) -> None:
+def test_conflicting_queue_is_reported_and_does_not_block_other_exchanges(broker: RabbitBroker) -> None:
     broker.channel.queue_declare("shop", durable=True)  # a classic one
     with closing(open_publisher(f"{broker.url}?declare=quorum", deadline=10)) as publisher:
         bad, good = publisher.publish([message(Topic("shop")), message(QUEUE)])
@@ -110,7 +110,7 @@ def test_a_queue_in_the_way_is_told_and_stops_no_other_exchange(broker: RabbitBr
     assert good == Confirmed()
 
 
-def test_PB_002_an_unknown_type_of_queue_is_refused() -> None:
+def test_PB_002_unknown_queue_type_is_refused() -> None:
     with pytest.raises(InvalidUrlError, match="declare"):
         parse_rabbitmq_url("amqp://localhost/?declare=mirrored", connect_timeout=1)
     with pytest.raises(InvalidUrlError, match="management"):
@@ -120,22 +120,22 @@ def test_PB_002_an_unknown_type_of_queue_is_refused() -> None:
 # Reporting ----------------------------------------------------------------------------------------------------------
 
 
-def test_each_queue_behind_a_destination_is_reported_with_its_type(broker: RabbitBroker) -> None:
+def test_each_bound_queue_is_reported_with_its_type(broker: RabbitBroker) -> None:
     channel = broker.channel
     channel.exchange_declare("shop", "topic", durable=True)
     channel.exchange_declare("inner", "fanout", durable=True)
     channel.exchange_bind("inner", "shop", "order.#")
-    channel.exchange_bind("shop", "inner")  # a circle
+    channel.exchange_bind("shop", "inner")  # This creates a cycle.
     for name, pattern in (("orders", "order.*"), ("all", "#"), ("bills", "bill.*")):
         channel.queue_declare(name, durable=True, arguments=QUORUM)
         channel.queue_bind(name, "shop", pattern)
     channel.queue_declare("copies", durable=True, arguments={"x-queue-type": "stream"})
     channel.queue_bind("copies", "inner")
-    bill, any_key, missing, queue = facts(
+    bill, any_key, missing, queue = inspect_destinations(
         broker, Exchange("shop", "bill.paid"), Topic("shop"), Topic("nowhere"), Exchange("", "no-queue")
     )
-    assert {one.name: one.type for one in bill.queues} == {"all": "quorum", "bills": "quorum"}
-    assert {one.name for one in any_key.queues} == {"orders", "all", "bills", "copies"}
+    assert {bound.name: bound.type for bound in bill.queues} == {"all": "quorum", "bills": "quorum"}
+    assert {bound.name for bound in any_key.queues} == {"orders", "all", "bills", "copies"}
     assert bill.exists
     assert bill.warnings == ()
     assert (missing.exists, missing.queues, len(missing.warnings)) == (False, (), 1)
@@ -152,30 +152,30 @@ def test_each_queue_behind_a_destination_is_reported_with_its_type(broker: Rabbi
         (True, QUORUM | {"x-message-ttl": 1_000}, "after 1000 ms"),
     ],
 )
-def test_a_queue_that_may_lose_confirmed_events_is_warned_of(
+def test_queue_that_can_lose_confirmed_events_gets_a_warning(
     broker: RabbitBroker, durable: bool, arguments: dict[str, object], warning: str
 ) -> None:
     broker.channel.queue_declare("doubtful", durable=durable, arguments=arguments)
-    (found,) = facts(broker, Exchange("", "doubtful"))
-    assert any(warning in one for one in found.queues[0].warnings)
+    (info,) = inspect_destinations(broker, Exchange("", "doubtful"))
+    assert any(warning in text for text in info.queues[0].warnings)
 
 
-def test_a_full_queue_that_rejects_loses_nothing_and_is_not_warned_of(broker: RabbitBroker) -> None:
+def test_queue_that_rejects_when_full_gets_no_overflow_warning(broker: RabbitBroker) -> None:
     limited = QUORUM | {"x-max-length": 10, "x-overflow": "reject-publish"}
     broker.channel.queue_declare("limited", durable=True, arguments=limited)
-    (found,) = facts(broker, Exchange("", "limited"))
-    assert not any("oldest" in one for one in found.queues[0].warnings)
+    (info,) = inspect_destinations(broker, Exchange("", "limited"))
+    assert not any("oldest" in text for text in info.queues[0].warnings)
 
 
-def test_an_exchange_that_loses_events_is_warned_of(broker: RabbitBroker) -> None:
+def test_exchange_that_can_lose_events_gets_a_warning(broker: RabbitBroker) -> None:
     broker.channel.exchange_declare("lost", "fanout")
     broker.channel.exchange_declare("shop", "topic", arguments={"alternate-exchange": "lost"}, auto_delete=True)
-    (found,) = facts(broker, Topic("shop"))
+    (info,) = inspect_destinations(broker, Topic("shop"))
     for warning in ("not durable", "last binding", "alternate exchange 'lost'", "leads to no queue"):
-        assert any(warning in one for one in found.warnings)
+        assert any(warning in text for text in info.warnings)
 
 
-def test_PB_005_and_PB_008_an_API_that_is_away_or_refuses_is_told(broker: RabbitBroker) -> None:
+def test_PB_005_and_PB_008_unreachable_or_denied_management_api_is_reported(broker: RabbitBroker) -> None:
     with pytest.raises(BrokerUnavailableError, match="rabbitmq_management"):
         inspect(f"{broker.direct}?management=http://127.0.0.1:1", [QUEUE])
     wrong = make_url(broker.direct).set(password="s3cret").render_as_string(hide_password=False)
@@ -187,9 +187,9 @@ def test_PB_005_and_PB_008_an_API_that_is_away_or_refuses_is_told(broker: Rabbit
 # Helpers ------------------------------------------------------------------------------------------------------------
 
 
-def facts(broker: RabbitBroker, *destinations: Destination) -> list[DestinationInfo]:
+def inspect_destinations(broker: RabbitBroker, *destinations: Destination) -> list[DestinationInfo]:
     return inspect(with_api(broker.direct), destinations)
 
 
 def exists(broker: RabbitBroker, exchange: str) -> bool:
-    return facts(broker, Topic(exchange))[0].exists
+    return inspect_destinations(broker, Topic(exchange))[0].exists

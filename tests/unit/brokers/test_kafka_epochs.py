@@ -1,4 +1,4 @@
-"""Publishing to Kafka with producers that do as they are told: what is handed over when, and what it means."""
+"""Kafka producer epochs, tested with scripted producers: when messages are produced, and what their outcomes are."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unknown, Withheld
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import messages
-from tests.unit.brokers.test_kafka_verdicts import THERE, Answer, ScriptedClient, ScriptedProducer, fails
+from tests.unit.brokers.test_kafka_outcomes import TOPIC, Answer, ScriptedClient, ScriptedProducer, fails
 
 
-class Gapless(ScriptedProducer):
-    """One partition, each message its own request: the first that fails is fatal, and those behind it stay queued."""
+class GaplessProducer(ScriptedProducer):
+    """A producer with one partition and one message per request. A failure is fatal and leaves the rest queued."""
 
     def __init__(self, answer: Answer) -> None:
         super().__init__(answer)
@@ -43,8 +43,8 @@ class Gapless(ScriptedProducer):
             report(KafkaError(code), _Report())
 
 
-class Silent(Gapless):
-    """Never answers."""
+class SilentProducer(GaplessProducer):
+    """A producer that never delivers a report."""
 
     def flush(self, timeout: float) -> int:
         return len(self.queue)
@@ -58,8 +58,8 @@ class _Report:
         return 0
 
 
-class ByKind(ScriptedClient):
-    """Each kind has its producers, one after the other."""
+class ClientByKind(ScriptedClient):
+    """A client that has a separate sequence of producers for each producer kind."""
 
     def __init__(self, **producers: list[ScriptedProducer]) -> None:
         super().__init__()
@@ -75,45 +75,45 @@ class ByKind(ScriptedClient):
 
 def publish(batch: list[Message], deadline: float = 5, **producers: list[ScriptedProducer]) -> list[Outcome]:
     url = parse_kafka_url("kafka://nowhere", deadline=deadline)
-    return KafkaPublisher(url, deadline=deadline, client=ByKind(**producers)).publish(batch)
+    return KafkaPublisher(url, deadline=deadline, client=ClientByKind(**producers)).publish(batch)
 
 
 def kinds(outcomes: list[Outcome]) -> list[type[Outcome]]:
     return [type(outcome) for outcome in outcomes]
 
 
-def test_a_new_producer_is_given_one_message_of_each_key_and_then_the_rest() -> None:
-    producer = Gapless(lambda _: None)
-    assert set(kinds(publish(messages(THERE, 6, keys=2), gapless=[producer]))) == {Confirmed}
+def test_new_producer_gets_one_message_per_key_before_the_rest() -> None:
+    producer = GaplessProducer(lambda _: None)
+    assert set(kinds(publish(messages(TOPIC, 6, keys=2), gapless=[producer]))) == {Confirmed}
     assert producer.batches == [[b"0", b"1"], [b"2", b"3", b"4", b"5"]]
 
 
-def test_a_refused_message_ends_its_producer_and_only_its_key_waits() -> None:
-    sent = messages(THERE, 9, keys=3)
+def test_rejected_message_ends_its_producer_and_blocks_only_its_key() -> None:
+    sent = messages(TOPIC, 9, keys=3)
     sent[4] = sent[4]._replace(payload=b"large")
-    first, second = Gapless(fails(KafkaError.MSG_SIZE_TOO_LARGE, b"large")), Gapless(lambda _: None)
+    first, second = GaplessProducer(fails(KafkaError.MSG_SIZE_TOO_LARGE, b"large")), GaplessProducer(lambda _: None)
     outcomes = publish(sent, gapless=[first, second])
     assert kinds(outcomes) == [Confirmed] * 4 + [Rejected, Confirmed, Confirmed, Withheld, Confirmed]
-    assert second.batches == [[b"5", b"6"], [b"8"]], "primed anew"
+    assert second.batches == [[b"5", b"6"], [b"8"]], "the new producer must be primed again"
 
 
-def test_larger_messages_than_a_refused_one_are_tried_alone() -> None:
-    sent = messages(THERE, 6, keys=6)
+def test_messages_larger_than_a_rejected_one_are_sent_individually() -> None:
+    sent = messages(TOPIC, 6, keys=6)
     sent[2] = sent[2]._replace(payload=b"x" * 10)
     sent[4] = sent[4]._replace(payload=b"x" * 11)
-    first, second = Gapless(fails(KafkaError.MSG_SIZE_TOO_LARGE, b"x" * 10)), Gapless(lambda _: None)
+    first, second = GaplessProducer(fails(KafkaError.MSG_SIZE_TOO_LARGE, b"x" * 10)), GaplessProducer(lambda _: None)
     isolated = ScriptedProducer(fails(KafkaError.MSG_SIZE_TOO_LARGE))
     outcomes = publish(sent, gapless=[first, second], isolated=[isolated])
     assert Counter(kinds(outcomes)) == {Confirmed: 4, Rejected: 2}
     assert isolated.sent == [b"x" * 11]
 
 
-def test_nothing_is_tried_again_after_a_failure_that_names_nobody() -> None:
-    producer = Gapless(fails(KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER, b"2"))
-    outcomes = publish(messages(THERE, 6, keys=2), gapless=[producer])
+def test_nothing_is_retried_after_a_failure_that_identifies_no_message() -> None:
+    producer = GaplessProducer(fails(KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER, b"2"))
+    outcomes = publish(messages(TOPIC, 6, keys=2), gapless=[producer])
     assert kinds(outcomes) == [Confirmed, Confirmed] + [Unknown] * 4
 
 
-def test_what_the_deadline_finds_in_the_producer_is_unknown_and_what_was_not_handed_over_withheld() -> None:
-    outcomes = publish(messages(THERE, 6, keys=2), deadline=1, gapless=[Silent(lambda _: None)])
+def test_produced_messages_are_unknown_at_the_deadline_and_the_rest_withheld() -> None:
+    outcomes = publish(messages(TOPIC, 6, keys=2), deadline=1, gapless=[SilentProducer(lambda _: None)])
     assert kinds(outcomes) == [Unknown, Unknown] + [Withheld] * 4

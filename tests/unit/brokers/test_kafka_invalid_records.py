@@ -1,4 +1,4 @@
-"""The search for the record that spoils its batch, where no broker answers."""
+"""Isolating the invalid record in a rejected batch while the broker is unreachable."""
 
 import time
 from contextlib import closing
@@ -11,7 +11,7 @@ from pillarbox.brokers.kafka.url import parse_kafka_url
 from tests.unit.relay.deliveries import MESSAGE
 
 
-def test_a_search_that_runs_out_of_time_is_not_begun_again_by_the_next_call() -> None:
+def test_isolation_continues_in_the_next_call_after_a_timeout() -> None:
     with closing(KafkaClients(parse_kafka_url("kafka://127.0.0.1:1", deadline=5))) as client:
         client.limit_batches(1)
         topics = Mock(unprimed=lambda _names: {})

@@ -1,4 +1,4 @@
-"""The partitioner of the embedded log is Kafka's."""
+"""The embedded log uses the same partitioner as Kafka."""
 
 import pytest
 from hypothesis import given
@@ -18,7 +18,7 @@ from pillarbox.brokers.ordering import murmur2, partition_of_key
         (b"abc", 479470107),
     ],
 )
-def test_the_hash_is_that_of_kafkas_own_tests(data: bytes, signed: int) -> None:
+def test_hash_matches_kafkas_test_vectors(data: bytes, signed: int) -> None:
     assert murmur2(data) == signed % 2**32
 
 

@@ -1,4 +1,4 @@
-"""What keeps its order: ordering keys and the blocked ones, and RabbitMQ's batch that frees one message by another."""
+"""Per-key ordering: ordering keys, blocked keys, RabbitMQ's chained batches and Kafka's producer priming."""
 
 from collections import Counter
 
@@ -10,19 +10,19 @@ from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import message, messages
 
-THERE, ELSEWHERE = Topic("there"), Topic("elsewhere")
+TOPIC, OTHER_TOPIC = Topic("there"), Topic("elsewhere")
 
 
-def test_an_ordering_key_is_a_destination_and_key_and_some_messages_have_none() -> None:
-    here = [message(THERE, key=key) for key in ("a", "a", "A", "", None, "a")]
-    batch = MessageBatch([*here, message(ELSEWHERE, key="a")], unordered=[5])
+def test_ordering_key_combines_destination_and_key_and_can_be_absent() -> None:
+    here = [message(TOPIC, key=key) for key in ("a", "a", "A", "", None, "a")]
+    batch = MessageBatch([*here, message(OTHER_TOPIC, key="a")], unordered=[5])
     keys = [batch.ordering_key(index) for index in range(7)]
     assert keys == [("there", "a"), ("there", "a"), ("there", "A"), ("there", ""), None, None, ("elsewhere", "a")]
 
 
-def test_a_blocked_key_names_the_first_that_was_not_confirmed() -> None:
+def test_blocked_key_names_its_first_unconfirmed_message() -> None:
     blocked = BlockedKeys()
-    first, second = messages(THERE, 2, keys=1)
+    first, second = messages(TOPIC, 2, keys=1)
     assert not blocked
     blocked.block(("there", "k-0"), first)
     blocked.block(("there", "k-0"), second)
@@ -34,18 +34,18 @@ def test_a_blocked_key_names_the_first_that_was_not_confirmed() -> None:
 # RabbitMQ's batch ---------------------------------------------------------------------------------------------------
 
 
-def test_one_message_of_each_key_is_ready_and_its_confirm_frees_the_next() -> None:
-    batch = ChainedBatch(messages(THERE, 7, keys=3))
+def test_one_message_per_key_is_ready_and_its_confirm_releases_the_next() -> None:
+    batch = ChainedBatch(messages(TOPIC, 7, keys=3))
     assert batch.ready() == {"there": [0, 1, 2]}
     assert batch.confirm([0, 2], Confirmed()) == [3, 5]
-    assert batch.confirm([0], Confirmed()) == [], "a second confirm frees nobody"
+    assert batch.confirm([0], Confirmed()) == [], "a repeated confirm must not release another message"
     assert batch.confirm([3], Confirmed()) == [6]
     assert batch.confirm([1, 4, 5, 6], Confirmed()) == [4]
     assert batch.done.is_set()
 
 
-def test_a_failure_withholds_all_that_stand_behind_it() -> None:
-    sent = messages(THERE, 7, keys=3)
+def test_failure_withholds_the_later_messages_of_its_key() -> None:
+    sent = messages(TOPIC, 7, keys=3)
     batch = ChainedBatch(sent)
     batch.ready()
     batch.confirm([0], Confirmed())
@@ -54,23 +54,23 @@ def test_a_failure_withholds_all_that_stand_behind_it() -> None:
     kinds = [type(outcome) for outcome in batch.results()]
     assert kinds == [Confirmed, Unavailable, Unavailable, Rejected, Withheld, Withheld, Withheld]
     waits = [outcome.reason for outcome in batch.results() if isinstance(outcome, Withheld)]
-    assert [sent[at].event_id in reason for at, reason in zip((1, 2, 3), waits, strict=True)] == [True] * 3
+    assert [sent[index].event_id in reason for index, reason in zip((1, 2, 3), waits, strict=True)] == [True] * 3
     assert batch.done.is_set()
 
 
 def test_messages_without_a_key_are_all_ready() -> None:
-    batch = ChainedBatch([one._replace(key=None) for one in messages(THERE, 3)])
+    batch = ChainedBatch([outgoing._replace(key=None) for outgoing in messages(TOPIC, 3)])
     assert batch.ready() == {"there": [0, 1, 2]}
     batch.fail([0], Unknown("late", destination_healthy=True))
     assert batch.outcomes[1] is None
 
 
 def test_unordered_messages_of_a_key_are_all_ready_and_nothing_waits_for_them() -> None:
-    batch = ChainedBatch(messages(THERE, 6, keys=1), unordered=[1, 2, 4])
+    batch = ChainedBatch(messages(TOPIC, 6, keys=1), unordered=[1, 2, 4])
     assert batch.ready() == {"there": [0, 1, 2, 4]}
     batch.fail([1], Rejected("no", permanent=False))
     assert batch.confirm([0], Confirmed()) == [3]
-    assert [type(one) for one in batch.outcomes] == [Confirmed, Rejected] + [type(None)] * 4
+    assert [type(outcome) for outcome in batch.outcomes] == [Confirmed, Rejected] + [type(None)] * 4
 
 
 # The memory publisher -----------------------------------------------------------------------------------------------
@@ -78,26 +78,26 @@ def test_unordered_messages_of_a_key_are_all_ready_and_nothing_waits_for_them() 
 
 def test_failures_injected_in_memory_stop_their_key() -> None:
     answers: dict[bytes, Outcome] = {b"4": Unknown("lost", destination_healthy=True), b"5": Unavailable("away")}
-    asked: list[Message] = []
+    attempted: list[Message] = []
 
-    def answer(one: Message) -> Outcome | None:
-        asked.append(one)
-        return answers.get(one.payload)
+    def answer(outgoing: Message) -> Outcome | None:
+        attempted.append(outgoing)
+        return answers.get(outgoing.payload)
 
     publisher = MemoryPublisher(answer)
-    outcomes = publisher.publish(messages(THERE, 12, keys=3))
+    outcomes = publisher.publish(messages(TOPIC, 12, keys=3))
     assert Counter(map(type, outcomes)) == {Confirmed: 6, Unknown: 1, Unavailable: 1, Withheld: 4}
-    assert [one.payload for one in publisher.arrived] == [b"0", b"1", b"2", b"3", b"4", b"6", b"9"]
-    assert len(asked) == 8
+    assert [outgoing.payload for outgoing in publisher.arrived] == [b"0", b"1", b"2", b"3", b"4", b"6", b"9"]
+    assert len(attempted) == 8
     publisher.down = True
-    outcomes = publisher.publish(messages(THERE, 6, keys=3))
+    outcomes = publisher.publish(messages(TOPIC, 6, keys=3))
     assert Counter(map(type, outcomes)) == {Unavailable: 3, Withheld: 3}
 
 
 # Kafka's priming ----------------------------------------------------------------------------------------------------
 
 
-def test_a_partition_is_primed_by_a_confirm_and_not_for_ever() -> None:
+def test_confirm_primes_a_partition_for_a_limited_time() -> None:
     now = [1_000.0]
     primed = PrimedPartitions(uses_murmur2=True, monotonic=lambda: now[0])
     primed.mark("t", 3)
@@ -110,7 +110,7 @@ def test_a_partition_is_primed_by_a_confirm_and_not_for_ever() -> None:
     assert primed.partitions("t") == set()
 
 
-def test_where_a_key_goes_is_known_for_the_partitioner_of_java_only() -> None:
+def test_partition_of_a_key_is_known_only_for_the_murmur2_partitioner() -> None:
     assert PrimedPartitions(uses_murmur2=True).partition_of("order-7", 6) in range(6)
     assert PrimedPartitions(uses_murmur2=True).partition_of("order-7", 0) is None
     assert PrimedPartitions(uses_murmur2=False).partition_of("order-7", 6) is None

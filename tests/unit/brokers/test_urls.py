@@ -1,4 +1,4 @@
-"""Broker URLs: what is understood, what is refused, and that passwords stay out of messages."""
+"""Parsing and validation of broker URLs. Passwords must never appear in error messages."""
 
 import ssl
 import subprocess
@@ -25,9 +25,9 @@ def test_PB_002_an_unknown_scheme_lists_the_known_ones() -> None:
 
 
 @pytest.mark.parametrize("nonsense", ["", "s3cret", "no colon here", 5, None])
-def test_PB_002_text_without_a_scheme_is_not_repeated(nonsense: str) -> None:
+def test_PB_002_text_without_a_scheme_is_not_echoed_in_the_error(invalid: str) -> None:
     with pytest.raises(InvalidUrlError) as caught:
-        scheme_of(nonsense)
+        scheme_of(invalid)
     assert "s3cret" not in str(caught.value)
 
 
@@ -65,18 +65,18 @@ def test_PB_002_text_without_a_scheme_is_not_repeated(nonsense: str) -> None:
         "embedded:file?colour=red",
     ],
 )
-def test_PB_002_a_bad_URL_says_how_it_is_written(url: str) -> None:
+def test_PB_002_invalid_url_error_explains_the_fix(url: str) -> None:
     with pytest.raises(InvalidUrlError) as caught:
         make_publisher(url)
     assert caught.value.how_to_fix
     assert "s3cret" not in str(caught.value)
 
 
-def test_missing_client_library_is_reported_with_its_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_client_error_includes_the_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     """PB-003 for each broker, with the client's package hidden."""
     kafka, rabbitmq = ("kafka://h", "confluent_kafka", "kafka"), ("amqps://h", "pika", "rabbitmq")
     for url, client, extra in (kafka, rabbitmq, ("nats://h", "nats", "nats")):
-        for name in [one for one in sys.modules if one.startswith("pillarbox.brokers.") and extra in one]:
+        for name in [module for module in sys.modules if module.startswith("pillarbox.brokers.") and extra in module]:
             monkeypatch.delitem(sys.modules, name)
         monkeypatch.setitem(sys.modules, client, None)
         with pytest.raises(MissingDependencyError) as caught:
@@ -90,7 +90,7 @@ def test_the_registry_imports_no_client() -> None:
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "set()\n"
 
 
-def test_every_scheme_makes_a_publisher_that_says_so() -> None:
+def test_every_scheme_creates_a_matching_publisher() -> None:
     urls = {
         "kafka": "kafka://h",
         "amqp": "amqp://h",
@@ -106,25 +106,25 @@ def test_every_scheme_makes_a_publisher_that_says_so() -> None:
         publisher.close()
 
 
-def test_a_kafka_URL_names_brokers_and_passes_options_on() -> None:
-    config, shown, *_ = parse_kafka_url("kafka://a:1,b,[::1]:9093?linger.ms=1&compression.type=lz4", deadline=20)
+def test_kafka_url_lists_brokers_and_passes_options_to_the_client() -> None:
+    config, redacted, *_ = parse_kafka_url("kafka://a:1,b,[::1]:9093?linger.ms=1&compression.type=lz4", deadline=20)
     assert config["bootstrap.servers"] == "a:1,b:9092,[::1]:9093"
     assert (config["linger.ms"], config["compression.type"]) == ("1", "lz4")
     assert (config["acks"], config["enable.idempotence"], config["partitioner"]) == ("all", True, "murmur2_random")
-    assert shown == "kafka://a:1,b,[::1]:9093"
+    assert redacted == "kafka://a:1,b,[::1]:9093"
 
 
-def test_PB_002_a_kafka_partitioner_that_scatters_keys_is_refused_at_once() -> None:
+def test_PB_002_random_kafka_partitioner_is_refused() -> None:
     with pytest.raises(InvalidUrlError, match="spreads a key"):
         make_publisher("kafka://h?partitioner=random")
 
 
-def test_kafka_credentials_go_over_TLS_unless_told_otherwise() -> None:
-    config, shown, *_ = parse_kafka_url("kafka://us%40er:p%2Fw@host", deadline=20)
+def test_kafka_credentials_use_tls_by_default() -> None:
+    config, redacted, *_ = parse_kafka_url("kafka://us%40er:p%2Fw@host", deadline=20)
     assert (config["sasl.username"], config["sasl.password"]) == ("us@er", "p/w")
     assert (config["security.protocol"], config["sasl.mechanism"]) == ("SASL_SSL", "PLAIN")
-    assert "p/w" not in shown
-    assert "p%2Fw" not in shown
+    assert "p/w" not in redacted
+    assert "p%2Fw" not in redacted
     plain, *_ = parse_kafka_url(
         "kafka://u:p@h?security.protocol=SASL_PLAINTEXT&sasl.mechanism=SCRAM-SHA-512", deadline=20
     )
@@ -132,18 +132,18 @@ def test_kafka_credentials_go_over_TLS_unless_told_otherwise() -> None:
 
 
 def test_an_amqp_URL_is_read_as_rabbitmq_does() -> None:
-    nodes, shown, *_ = parse_rabbitmq_url("amqp://us%40er:p%2Fw@h1:1,h2/my%2Fhost?heartbeat=7", connect_timeout=3)
+    nodes, redacted, *_ = parse_rabbitmq_url("amqp://us%40er:p%2Fw@h1:1,h2/my%2Fhost?heartbeat=7", connect_timeout=3)
     first, second = nodes
     assert (first.host, first.port, second.host, second.port) == ("h1", 1, "h2", 5672)
     assert (first.virtual_host, first.heartbeat, first.socket_timeout) == ("my/host", 7, 3)
     assert (first.credentials.username, first.credentials.password) == ("us@er", "p/w")
-    assert shown == "amqp://h1:1,h2/my%2Fhost"
+    assert redacted == "amqp://h1:1,h2/my%2Fhost"
     for url in ("amqp://h", "amqp://h/", "amqp://h/%2F"):
         (node,), *_ = parse_rabbitmq_url(url, connect_timeout=3)
         assert (node.virtual_host, node.credentials.username) == ("/", "guest")
 
 
-def test_amqps_verifies_the_server_unless_told_otherwise() -> None:
+def test_amqps_verifies_the_server_by_default() -> None:
     (checked,), *_ = parse_rabbitmq_url("amqps://h", connect_timeout=3)
     (unchecked,), *_ = parse_rabbitmq_url("amqps://h?verify=no", connect_timeout=3)
     assert checked.port == 5671
@@ -167,7 +167,7 @@ def test_an_embedded_URL_names_a_file(url: str, path: str) -> None:
 
 
 @given(st.text(max_size=40))
-def test_any_text_is_understood_or_refused_in_our_words(text: str) -> None:
+def test_any_text_is_parsed_or_raises_invalid_url_error(text: str) -> None:
     for scheme in ("kafka", "amqp", "embedded", ""):
         try:
             make_publisher(f"{scheme}:{text}").close()
@@ -176,7 +176,7 @@ def test_any_text_is_understood_or_refused_in_our_words(text: str) -> None:
             pass
 
 
-def test_renewed_certificates_and_passwords_count_for_the_next_connection_once_they_can_be_read(tmp_path: Path) -> None:
+def test_renewed_certificates_and_passwords_are_used_once_they_are_readable(tmp_path: Path) -> None:
     authority, password = Authority(tmp_path / "tls"), tmp_path / "password"
     password.write_text("old\n")
     nodes, *_ = parse_rabbitmq_url(f"amqps://relay@h?ca={authority.ca}&password_file={password}", connect_timeout=3)
@@ -190,7 +190,7 @@ def test_renewed_certificates_and_passwords_count_for_the_next_connection_once_t
     assert nodes[0].ssl_options.context is not before.ssl_options.context
 
 
-def test_PB_002_a_password_file_needs_a_user_and_no_other_password(tmp_path: Path) -> None:
+def test_PB_002_password_file_requires_a_user_and_excludes_an_inline_password(tmp_path: Path) -> None:
     for url in ("amqp://h?password_file=x", "kafka://u:p@h?password_file=x", f"nats://u@h?password_file={tmp_path}/no"):
         with pytest.raises(InvalidUrlError, match="password"):
             make_publisher(url)

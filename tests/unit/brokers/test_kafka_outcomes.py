@@ -1,4 +1,4 @@
-"""Kafka's publisher with a client that says what it is told to: each code's outcome, and a producer that breaks."""
+"""The Kafka publisher with a scripted client: the outcome of each error code, and replacement of failed producers."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import message, messages
 
-THERE = Topic("things")
+TOPIC = Topic("things")
 Answer = Callable[[bytes], KafkaError | None]
 
 
 class ScriptedProducer:
-    """Takes messages and reports each at the next flush or poll with what ``answer`` says."""
+    """Queues messages and, at the next flush, reports each one with the error that ``answer`` returns."""
 
     def __init__(self, answer: Answer, isrs: int = 3) -> None:
         self.answer = answer
@@ -53,29 +53,29 @@ class ScriptedProducer:
         self.answer = lambda value: KafkaError(KafkaError._PURGE_INFLIGHT)
 
     def list_topics(self, name: str, timeout: float) -> Any:
-        one = SimpleNamespace(leader=1, isrs=list(range(self.isrs)), replicas=[0, 1, 2])
-        return SimpleNamespace(cluster_id="test", topics={name: SimpleNamespace(error=None, partitions={0: one})})
+        partition = SimpleNamespace(leader=1, isrs=list(range(self.isrs)), replicas=[0, 1, 2])
+        return SimpleNamespace(cluster_id="test", topics={name: SimpleNamespace(error=None, partitions={0: partition})})
 
 
 class ScriptedClient(KafkaClients):
-    """Hands out the given producers one after the other, the last one for ever; ``min.insync.replicas`` is 2."""
+    """Returns the given producers in order and then repeats the last one. ``min.insync.replicas`` is 2."""
 
     def __init__(self, *producers: ScriptedProducer) -> None:
         super().__init__(parse_kafka_url("kafka://nowhere", deadline=5))
-        self.left = list(producers)
-        self.made: dict[str, ScriptedProducer] = {}
-        self.asked = producers[:1]  # for metadata
+        self.remaining = list(producers)
+        self.created: dict[str, ScriptedProducer] = {}
+        self.metadata_producers = producers[:1]  # for metadata
 
     def producer(self, kind: ProducerKind = "metadata") -> Any:
         if kind == "metadata":
-            return self.asked[0]
-        if kind not in self.made:
-            self.made[kind] = self.left.pop(0) if len(self.left) > 1 else self.left[0]
-            self.asked = (self.made[kind],)
-        return self.made[kind]
+            return self.metadata_producers[0]
+        if kind not in self.created:
+            self.created[kind] = self.remaining.pop(0) if len(self.remaining) > 1 else self.remaining[0]
+            self.metadata_producers = (self.created[kind],)
+        return self.created[kind]
 
     def discard(self, kind: ProducerKind) -> None:
-        self.made.pop(kind, None)
+        self.created.pop(kind, None)
 
     def admin(self) -> Any:
         def result(timeout: float) -> dict[str, SimpleNamespace]:
@@ -83,7 +83,7 @@ class ScriptedClient(KafkaClients):
 
         return SimpleNamespace(
             describe_configs=lambda resources, request_timeout: {
-                one: SimpleNamespace(result=result) for one in resources
+                resource: SimpleNamespace(result=result) for resource in resources
             }
         )
 
@@ -98,10 +98,12 @@ def fails(code: int, *bodies: bytes) -> Answer:
     return lambda value: KafkaError(code) if not bodies or value in bodies else None
 
 
-def test_C004_entries_3_and_7_of_10_fail_and_only_they_are_not_confirmed() -> None:
-    """C004: the report of each message counts, not that of the call."""
-    outcomes = publish(messages(THERE, 10), ScriptedProducer(fails(KafkaError.INVALID_RECORD, b"3", b"7")))
-    assert [type(outcome) for outcome in outcomes] == [Rejected if at in (3, 7) else Confirmed for at in range(10)]
+def test_only_the_failed_messages_of_a_batch_are_rejected() -> None:
+    """Each message's outcome comes from its own delivery report, not from the result of the call."""
+    outcomes = publish(messages(TOPIC, 10), ScriptedProducer(fails(KafkaError.INVALID_RECORD, b"3", b"7")))
+    assert [type(outcome) for outcome in outcomes] == [
+        Rejected if index in (3, 7) else Confirmed for index in range(10)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -130,16 +132,16 @@ def test_C004_entries_3_and_7_of_10_fail_and_only_they_are_not_confirmed() -> No
         (32_000, Unknown("", destination_healthy=True)),
     ],
 )
-def test_each_code_has_its_class(code: int, outcome: Outcome) -> None:
-    found = classify_error(code, "text")
-    assert found._replace(reason="") == outcome
-    assert found.reason
+def test_each_error_code_maps_to_its_outcome(code: int, outcome: Outcome) -> None:
+    classified = classify_error(code, "text")
+    assert classified._replace(reason="") == outcome
+    assert classified.reason
 
 
-def test_a_timeout_is_the_destinations_fault_when_too_few_replicas_are_in_sync() -> None:
+def test_timeout_marks_the_destination_unhealthy_if_too_few_replicas_are_in_sync() -> None:
     timed_out = fails(KafkaError._MSG_TIMED_OUT)
-    (healthy,) = publish([message(THERE)], ScriptedProducer(timed_out, isrs=2))
-    (starved,) = publish([message(THERE)], ScriptedProducer(timed_out, isrs=1))
+    (healthy,) = publish([message(TOPIC)], ScriptedProducer(timed_out, isrs=2))
+    (starved,) = publish([message(TOPIC)], ScriptedProducer(timed_out, isrs=1))
     assert isinstance(healthy, Unknown)
     assert healthy.destination_healthy
     assert isinstance(starved, Unknown)
@@ -147,40 +149,40 @@ def test_a_timeout_is_the_destinations_fault_when_too_few_replicas_are_in_sync()
     assert "too few replicas" in starved.reason
 
 
-def test_after_an_outage_the_cluster_is_asked_before_anything_is_sent() -> None:
+def test_cluster_is_checked_before_sending_after_an_outage() -> None:
     first = ScriptedProducer(fails(KafkaError._MSG_TIMED_OUT), isrs=1)
     publisher = KafkaPublisher(parse_kafka_url("kafka://h", deadline=5), deadline=5, client=ScriptedClient(first))
-    publisher.publish([message(THERE, payload=b"1")])
-    (outcome,) = publisher.publish([message(THERE, payload=b"2")])
+    publisher.publish([message(TOPIC, payload=b"1")])
+    (outcome,) = publisher.publish([message(TOPIC, payload=b"2")])
     assert isinstance(outcome, Unavailable)
     assert first.sent == [b"1"]
     first.isrs, first.answer = 3, lambda value: None
-    assert isinstance(publisher.publish([message(THERE, payload=b"3")])[0], Confirmed)
+    assert isinstance(publisher.publish([message(TOPIC, payload=b"3")])[0], Confirmed)
 
 
-def test_a_batch_that_is_too_large_only_together_is_sent_in_smaller_ones() -> None:
+def test_oversized_batch_is_resent_in_smaller_batches() -> None:
     together = ScriptedProducer(fails(KafkaError.MSG_SIZE_TOO_LARGE, b"2", b"3", b"4"))
     smaller = ScriptedProducer(fails(KafkaError.MSG_SIZE_TOO_LARGE, b"3"))
-    outcomes = publish(messages(THERE, 6), together, smaller)
-    assert [type(outcome) for outcome in outcomes] == [Rejected if at == 3 else Confirmed for at in range(6)]
+    outcomes = publish(messages(TOPIC, 6), together, smaller)
+    assert [type(outcome) for outcome in outcomes] == [Rejected if index == 3 else Confirmed for index in range(6)]
     assert smaller.sent == [b"2", b"3", b"4"]
 
 
-def test_a_message_that_produce_itself_refuses_spoils_no_other() -> None:
-    class Picky(ScriptedProducer):
+def test_message_rejected_by_produce_does_not_affect_the_others() -> None:
+    class RejectingProducer(ScriptedProducer):
         def produce(self, topic: str, value: bytes, *rest: Any) -> None:
             if value == b"1":
                 raise KafkaException(KafkaError(KafkaError.MSG_SIZE_TOO_LARGE))
             super().produce(topic, value, *rest)
 
-    outcomes = publish(messages(THERE, 3), Picky(lambda value: None))
+    outcomes = publish(messages(TOPIC, 3), RejectingProducer(lambda value: None))
     assert [type(outcome) for outcome in outcomes] == [Confirmed, Rejected, Confirmed]
 
 
-def test_C079_a_full_client_queue_is_back_pressure() -> None:
-    """C079: BufferError drops nothing; reports are served until there is room."""
+def test_full_client_queue_applies_backpressure() -> None:
+    """A BufferError drops nothing. The publisher processes reports until the queue has room."""
 
-    class Small(ScriptedProducer):
+    class SmallQueueProducer(ScriptedProducer):
         def produce(self, *arguments: Any, **named: Any) -> None:
             if len(self.queue) >= 10:
                 raise BufferError("Local: Queue full")
@@ -189,35 +191,35 @@ def test_C079_a_full_client_queue_is_back_pressure() -> None:
         def poll(self, timeout: float) -> int:
             return self.flush(timeout)
 
-    outcomes = publish(messages(THERE, 100), Small(lambda value: None))
+    outcomes = publish(messages(TOPIC, 100), SmallQueueProducer(lambda value: None))
     assert [type(outcome) for outcome in outcomes] == [Confirmed] * 100
 
 
-def test_C091_a_producer_that_breaks_for_good_is_replaced() -> None:
-    """C091: a fatal error ends this producer, not the publisher; what has no report is unknown."""
+def test_producer_is_replaced_after_a_fatal_error() -> None:
+    """A fatal error ends the producer but not the publisher. A message without a report is Unknown."""
 
-    class Broken(KafkaError):
+    class FatalError(KafkaError):
         def fatal(self) -> bool:
             return True
 
-    first = ScriptedProducer(lambda value: Broken(KafkaError._FATAL))
+    first = ScriptedProducer(lambda value: FatalError(KafkaError._FATAL))
     second = ScriptedProducer(lambda value: None)
     publisher = KafkaPublisher(
         parse_kafka_url("kafka://h", deadline=5), deadline=5, client=ScriptedClient(first, second)
     )
-    assert isinstance(publisher.publish([message(THERE)])[0], Unknown)
-    assert isinstance(publisher.publish([message(THERE)])[0], Confirmed)
+    assert isinstance(publisher.publish([message(TOPIC)])[0], Unknown)
+    assert isinstance(publisher.publish([message(TOPIC)])[0], Confirmed)
     assert len(second.sent) == 1
 
 
-def test_what_has_no_report_at_the_deadline_is_purged_and_its_producer_thrown_away() -> None:
+def test_unreported_messages_are_purged_at_the_deadline_and_the_producer_is_discarded() -> None:
     first, second = ScriptedProducer(lambda value: None), ScriptedProducer(lambda value: None)
     first.stuck = True
     publisher = KafkaPublisher(
         parse_kafka_url("kafka://h", deadline=0.5), deadline=0.5, client=ScriptedClient(first, second)
     )
-    (outcome,) = publisher.publish([message(THERE)])
+    (outcome,) = publisher.publish([message(TOPIC)])
     assert isinstance(outcome, Unknown)
     assert len(first) == 0
-    assert isinstance(publisher.publish([message(THERE)])[0], Confirmed)
+    assert isinstance(publisher.publish([message(TOPIC)])[0], Confirmed)
     assert len(second.sent) == 1

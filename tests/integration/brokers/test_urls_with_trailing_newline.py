@@ -1,4 +1,4 @@
-"""URLs that were read from a mounted secret, or from a variable made of one: they end with a newline."""
+"""URLs may end with a newline, as they do when they are read from a mounted secret."""
 
 import pytest
 from sqlalchemy import create_engine
@@ -10,7 +10,7 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.services, pytest.mark.timeout(60)]
 
 
-def test_relay_and_consumer_do_not_mind_the_newline(postgres_url: str, rabbitmq4_url: str) -> None:
+def test_relay_and_consumer_ignore_a_trailing_newline(postgres_url: str, rabbitmq4_url: str) -> None:
     database, broker = f"{postgres_url}\n", f"{rabbitmq4_url}\n"
     install(database)
     consumer = Consumer("stock", database=database, broker=broker, sources=["orders"])

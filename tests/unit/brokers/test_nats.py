@@ -1,4 +1,4 @@
-"""The pieces of NATS that decide without a server: headers, subjects, URLs, the queue of messages, verdicts, names."""
+"""NATS logic that needs no server: headers, subjects, URLs, error classification and the send queue."""
 
 import re
 from collections import Counter
@@ -26,7 +26,7 @@ from pillarbox.errors import InvalidUrlError
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import messages
 
-THERE = Topic("there")
+TOPIC = Topic("there")
 text = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 
 
@@ -35,7 +35,7 @@ text = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.tuples(text.filter(bool), text), max_size=5, unique_by=lambda header: header[0]))
-def test_whatever_headers_there_are_come_out_as_they_went_in(headers: list[tuple[str, str]]) -> None:
+def test_any_headers_survive_a_round_trip(headers: list[tuple[str, str]]) -> None:
     wire = escape_headers(headers)
     block = b"NATS/1.0\r\n" + b"".join(f"{name}: {value}\r\n".encode() for name, value in wire.items()) + b"\r\n"
     assert len(block) == encoded_size(wire)
@@ -44,12 +44,12 @@ def test_whatever_headers_there_are_come_out_as_they_went_in(headers: list[tuple
     assert all(re.fullmatch(r"[!-9;-~]+", name) for name in wire)
 
 
-def test_plain_headers_travel_as_they_are_and_the_servers_own_are_not_ours() -> None:
+def test_plain_headers_are_unchanged_and_server_headers_are_removed() -> None:
     plain = [("id", "7"), ("trace", "ünï-☃"), ("empty", "")]
     assert escape_headers(plain) == dict(plain)
     assert unescape_headers({"id": "7", "Nats-Msg-Id": "7:orders", "Nats-Stream": "ORDERS"}) == {"id": "7"}
     assert unescape_headers(None) == {}
-    assert unescape_headers({"a%20b": "c%20d"}) == {"a%20b": "c%20d"}  # of a foreign message, which escaped nothing
+    assert unescape_headers({"a%20b": "c%20d"}) == {"a%20b": "c%20d"}  # Other producers do not escape headers.
 
 
 # Subjects -------------------------------------------------------------------------------------------------------------
@@ -69,16 +69,16 @@ def test_plain_headers_travel_as_they_are_and_the_servers_own_are_not_ours() -> 
         (">", "a", True),
     ],
 )
-def test_a_pattern_takes_what_the_server_would_give_it(pattern: str, subject: str, taken: bool) -> None:
-    assert subject_matches(pattern, subject) is taken
+def test_subject_patterns_match_as_on_the_server(pattern: str, subject: str, matches: bool) -> None:
+    assert subject_matches(pattern, subject) is matches
 
 
 @pytest.mark.parametrize("subject", ["", "$SYS.x", "a b", "a\tb", "a\n", "a..b", ".a", "a.", "*", "a.>", "x" * 1_001])
-def test_what_is_no_subject_is_told(subject: str) -> None:
+def test_invalid_subject_is_detected(subject: str) -> None:
     assert publish_subject_error(subject)
 
 
-def test_a_consumer_knows_which_subjects_surely_do_not_reach_it() -> None:
+def test_may_reach_rules_out_subjects_that_cannot_match() -> None:
     assert may_reach("nats://h", "orders.created", ["orders.*"])
     assert may_reach("nats://h", "orders", ["orders.created"])  # the rest may be the routing key
     assert not may_reach("nats://h", "payments", ["orders.>"])
@@ -87,12 +87,12 @@ def test_a_consumer_knows_which_subjects_surely_do_not_reach_it() -> None:
 
 
 @pytest.mark.parametrize("source", ["orders", "orders.eu", "orders.*.paid", "a%b.>", "ü.☃"])
-def test_a_consumers_own_names_are_allowed_at_the_server_and_no_two_are_the_same(source: str) -> None:
+def test_consumer_subjects_and_durable_names_are_valid_and_distinct(source: str) -> None:
     for subject in (dead_letter_subject(source, "stock.v2"), retry_subject(source, "stock.v2")):
         assert publish_subject_error(subject) is None
     assert not {".", "*", ">", "/", " "} & set(durable_name("stock.v2", source))
     assert durable_name("a.b", source) != durable_name("a%2Eb", source)
-    assert len({dead_letter_subject(one, "c") for one in (source, "orders.%2A", "x")}) == 3
+    assert len({dead_letter_subject(name, "c") for name in (source, "orders.%2A", "x")}) == 3
 
 
 # URLs -----------------------------------------------------------------------------------------------------------------
@@ -125,12 +125,12 @@ def test_a_url_names_servers_a_user_and_a_stream() -> None:
         "nats://a?ca=/nowhere",
     ],
 )
-def test_a_url_that_cannot_be_meant_is_refused(url: str) -> None:
+def test_invalid_url_is_refused(url: str) -> None:
     with pytest.raises(InvalidUrlError, match="PB-002"):
         parse_nats_url(url)
 
 
-# Verdicts -------------------------------------------------------------------------------------------------------------
+# Error classification -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -145,13 +145,13 @@ def test_a_url_that_cannot_be_meant_is_refused(url: str) -> None:
         ({}, Rejected),
     ],
 )
-def test_each_refusal_has_its_class(error: dict[str, object], kind: type) -> None:
+def test_each_server_error_maps_to_its_outcome(error: dict[str, object], kind: type) -> None:
     outcome = classify_ack({"error": error}, "orders")
     assert type(outcome) is kind
     assert getattr(outcome, "permanent", False) is (error.get("err_code") == 10054)
 
 
-def test_an_answer_that_is_no_acknowledgement_confirms_nothing() -> None:
+def test_malformed_acknowledgment_is_unknown() -> None:
     assert isinstance(classify_ack({}, "orders"), Unknown)
     assert isinstance(classify_ack({"error": "?"}, "orders"), Unknown)
 
@@ -163,35 +163,35 @@ def sent(queue: SendQueue) -> list[QueuedMessage]:
     return list(iter(queue.next_message, None))
 
 
-def test_of_each_key_one_is_under_way_and_the_next_call_stands_behind_it() -> None:
-    queue, first, second = SendQueue(), *(QueuedBatch(messages(THERE, 6, keys=3)) for _ in range(2))
+def test_each_key_has_one_message_in_flight_across_batches() -> None:
+    queue, first, second = SendQueue(), *(QueuedBatch(messages(TOPIC, 6, keys=3)) for _ in range(2))
     queue.begin(first)
     queue.begin(second)
-    under_way = sent(queue)
-    assert [head.position for head in under_way] == [0, 1, 2]
+    in_flight = sent(queue)
+    assert [head.position for head in in_flight] == [0, 1, 2]
     for _ in range(3):
-        for head in under_way:
+        for head in in_flight:
             queue.confirm(head, Confirmed(None, 1))
-        under_way = sent(queue)
-        assert len(under_way) == 3
+        in_flight = sent(queue)
+        assert len(in_flight) == 3
     assert first.done.is_set()
     assert not second.done.is_set()
-    for head in under_way:
+    for head in in_flight:
         queue.confirm(head, Confirmed(None, 1))
     assert second.done.is_set()
 
 
-def test_a_failure_takes_its_key_along_in_all_calls_that_do_not_know_of_it_yet() -> None:
+def test_failure_withholds_its_key_in_all_overlapping_batches() -> None:
     queue = SendQueue()
-    batches = [QueuedBatch(messages(THERE, 4, keys=2)) for _ in range(3)]
+    batches = [QueuedBatch(messages(TOPIC, 4, keys=2)) for _ in range(3)]
     queue.begin(batches[0])
     queue.begin(batches[1])
     bad, good = sent(queue)
     queue.fail(bad, Rejected("no", permanent=True))
-    queue.begin(batches[2])  # the first call has not ended: its caller cannot know
-    assert [type(one) for one in batches[0].outcomes] == [Rejected, type(None), Withheld, type(None)]
+    queue.begin(batches[2])  # The first batch is still in flight, so its caller has not seen the failure.
+    assert [type(outcome) for outcome in batches[0].outcomes] == [Rejected, type(None), Withheld, type(None)]
     for batch in batches[1:]:
-        assert [type(one) for one in batch.outcomes] == [Withheld, type(None), Withheld, type(None)]
+        assert [type(outcome) for outcome in batch.outcomes] == [Withheld, type(None), Withheld, type(None)]
     while good is not None:
         queue.confirm(good, Confirmed(None, 1))
         good = queue.next_message()  # type: ignore[assignment]
@@ -199,28 +199,35 @@ def test_a_failure_takes_its_key_along_in_all_calls_that_do_not_know_of_it_yet()
     assert bad.message.event_id in str(batches[2].outcomes[0])
 
 
-def test_when_time_is_over_what_was_not_sent_says_so_and_what_is_under_way_is_waited_for() -> None:
-    queue, first, second = SendQueue(), *(QueuedBatch(messages(THERE, 4, keys=1)) for _ in range(2))
+def test_stop_sending_withholds_unsent_messages_and_waits_for_those_in_flight() -> None:
+    queue, first, second = SendQueue(), *(QueuedBatch(messages(TOPIC, 4, keys=1)) for _ in range(2))
     queue.begin(first)
     queue.begin(second)
     (head,) = sent(queue)
     queue.stop_sending(first)
-    assert Counter(type(one) for one in first.outcomes) == {type(None): 1, Withheld: 3}
-    assert {type(one) for one in second.outcomes} == {Withheld}
+    assert Counter(type(outcome) for outcome in first.outcomes) == {type(None): 1, Withheld: 3}
+    assert {type(outcome) for outcome in second.outcomes} == {Withheld}
     queue.confirm(head, Confirmed(None, 1))
     assert first.done.is_set()
     assert second.done.is_set()
     assert queue.next_message() is None
 
 
-def test_the_rest_of_a_call_fails_by_what_became_of_it() -> None:
-    queue, batch = SendQueue(), QueuedBatch(messages(THERE, 6, keys=3))
+def test_fail_remaining_fails_the_first_message_of_each_key_and_withholds_the_rest() -> None:
+    queue, batch = SendQueue(), QueuedBatch(messages(TOPIC, 6, keys=3))
     queue.begin(batch)
     head = queue.next_message()
     assert head is not None
     queue.fail(head, Unknown("?", destination_healthy=False))
     queue.fail_remaining(batch, Unavailable("!"))
-    assert [type(one) for one in batch.outcomes] == [Unknown, Unavailable, Unavailable, Withheld, Withheld, Withheld]
+    assert [type(outcome) for outcome in batch.outcomes] == [
+        Unknown,
+        Unavailable,
+        Unavailable,
+        Withheld,
+        Withheld,
+        Withheld,
+    ]
     assert batch.done.is_set()
     queue.begin(again := QueuedBatch(batch.messages))
     assert len(sent(queue)) == 3
@@ -229,18 +236,18 @@ def test_the_rest_of_a_call_fails_by_what_became_of_it() -> None:
 
 @settings(deadline=None)
 @given(st.data())
-def test_whatever_happens_nothing_of_a_key_is_confirmed_behind_what_is_not(data: st.DataObject) -> None:
-    queue, batches, under_way = SendQueue(), [], list[QueuedMessage]()
+def test_no_message_is_confirmed_after_an_unconfirmed_one_of_its_key(data: st.DataObject) -> None:
+    queue, batches, in_flight = SendQueue(), [], list[QueuedMessage]()
     arrived: list[QueuedMessage] = []
     for _ in range(data.draw(st.integers(1, 4))):
-        batches.append(QueuedBatch(messages(THERE, data.draw(st.integers(1, 12)), keys=3)))
+        batches.append(QueuedBatch(messages(TOPIC, data.draw(st.integers(1, 12)), keys=3)))
         queue.begin(batches[-1])
         for _ in range(data.draw(st.integers(0, 12))):
             if (head := queue.next_message()) is not None:
-                under_way.append(head)
-            if not under_way:
+                in_flight.append(head)
+            if not in_flight:
                 break
-            head = under_way.pop(data.draw(st.integers(0, len(under_way) - 1)))
+            head = in_flight.pop(data.draw(st.integers(0, len(in_flight) - 1)))
             if data.draw(st.integers(0, 4)):
                 queue.confirm(head, Confirmed(None, 1))
                 arrived.append(head)
@@ -249,36 +256,36 @@ def test_whatever_happens_nothing_of_a_key_is_confirmed_behind_what_is_not(data:
     for batch in batches:
         queue.fail_remaining(batch, Unavailable("!"))
     assert all(batch.done.is_set() and batch.pending == 0 for batch in batches)
-    known = 0  # what a caller knows of, it sends again: calls that ended before another began
+    known = 0  # A caller resends failures that it has seen: those of batches that ended before another began.
     for key in {head.message.key for head in arrived}:
         for batch in batches[known:]:
-            outcomes = [one for one, m in zip(batch.outcomes, batch.messages, strict=True) if m.key == key]
-            kinds = [isinstance(one, Confirmed) for one in outcomes]
+            outcomes = [outcome for outcome, m in zip(batch.outcomes, batch.messages, strict=True) if m.key == key]
+            kinds = [isinstance(outcome, Confirmed) for outcome in outcomes]
             assert kinds == sorted(kinds, reverse=True)
 
 
-# Holding and copies ---------------------------------------------------------------------------------------------------
+# Unacknowledged messages and copies -----------------------------------------------------------------------------------
 
 
-def test_what_the_server_did_not_hear_of_in_time_is_not_held_any_more() -> None:
+def test_message_is_no_longer_owned_after_its_ack_deadline() -> None:
     now = [0.0]
-    unfinished, one, two = (
+    unfinished, first, second = (
         UnackedMessages(lambda: now[0]),
         NatsDelivery("S", "d", 2, "r2"),
         NatsDelivery("S", "d", 1, "r1"),
     )
-    unfinished.add(one, 10.0)
-    unfinished.add(two, 10.0)
+    unfinished.add(first, 10.0)
+    unfinished.add(second, 10.0)
     now[0] = 6.0
-    unfinished.extend([one], since=5.0)
+    unfinished.extend([first], since=5.0)
     now[0] = 11.0
-    assert (unfinished.owns(one), unfinished.owns(two)) == (True, False)
-    assert (unfinished.snapshot(), len(unfinished)) == ([one], 1)
-    unfinished.release(one)
-    assert not unfinished.owns(one)
+    assert (unfinished.owns(first), unfinished.owns(second)) == (True, False)
+    assert (unfinished.snapshot(), len(unfinished)) == ([first], 1)
+    unfinished.release(first)
+    assert not unfinished.owns(first)
 
 
-def test_headers_that_find_no_room_in_a_copy_are_left_out_and_named() -> None:
+def test_headers_that_do_not_fit_in_a_copy_are_omitted_and_listed() -> None:
     headers, added = {"small": "s", "large": "x" * 500}, {"retryAttempts": "1", "retryReason": "y" * 300}
     assert set(fit_and_escape_headers(headers, added, 2_000)) == {*headers, *added}
     assert set(fit_and_escape_headers(headers, added, 600)) == {*headers, "retryAttempts"}
