@@ -83,7 +83,7 @@ def _database_strategies(stack: ExitStack, shop: Engine, database: DatabaseSandb
             session.execute(insert(lab_alarm).values(alarm.row))
 
     def two_phases(alarm: Alarm) -> None:
-        """Commit to two databases with XA. The second stands in for a queue.
+        """Commit to two databases with XA. The second takes the role of a queue.
 
         There is no coordinator log, which would add another write.
         """

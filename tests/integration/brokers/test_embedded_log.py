@@ -237,7 +237,7 @@ def test_confirmed_records_survive_sigkill(path: Path) -> None:
 
 def test_invalid_path_error_names_the_path_and_the_fix(tmp_path: Path) -> None:
     garbage = tmp_path / "garbage"
-    garbage.write_bytes(b"this is no database at all" * 100)
+    garbage.write_bytes(b"this is not a database file" * 100)
     foreign = tmp_path / "app.db"
     with sqlite3.connect(foreign) as connection:
         connection.execute("CREATE TABLE orders (id INTEGER)")

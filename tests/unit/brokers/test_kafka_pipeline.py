@@ -172,7 +172,7 @@ def test_nothing_is_produced_early_after_a_failed_batch() -> None:
 def test_nothing_is_produced_early_while_the_client_reports_errors() -> None:
     harness = Harness(PausableProducer())
     (first_batch,) = harness.begin(batches()[0])
-    harness.client._errors[KafkaError._TRANSPORT] = "broker 1 is away"
+    harness.client._errors[KafkaError._TRANSPORT] = "broker 1 is unreachable"
     (second_batch,) = harness.begin(batches()[1])
     assert len(harness.first.produced) == 6
     harness.first.responds = True
