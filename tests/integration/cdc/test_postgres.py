@@ -40,8 +40,8 @@ def test_relay_recovers_from_a_dropped_slot_an_advanced_slot_and_a_changed_publi
     restriction = "TABLE outbox_event (id, event_id)" if VERSION >= 15 else "(publish = 'truncate')"
     for statement, evidence in {
         f"SELECT pg_drop_replication_slot('{harness.slot}')": "does not exist",
-        f"SELECT pg_replication_slot_advance('{harness.slot}', pg_current_wal_lsn())": "somebody else read it",
-        f"ALTER PUBLICATION {harness.slot} SET {restriction}": "leaves out inserts or columns",
+        f"SELECT pg_replication_slot_advance('{harness.slot}', pg_current_wal_lsn())": "Another client has read it",
+        f"ALTER PUBLICATION {harness.slot} SET {restriction}": "omits inserts or columns",
     }.items():
         harness.add(2)
         harness.sql(statement)
@@ -55,7 +55,7 @@ def test_column_with_the_wrong_type_is_reported(harness: CdcHarness) -> None:
         harness.sql(f"ALTER TABLE outbox_event ALTER schema_version TYPE {kind}")
         harness.add()
 
-    assert_loss_is_reported_and_recovered(harness, "schema_version missing or of another type")
+    assert_loss_is_reported_and_recovered(harness, "missing or have a different type: schema_version")
 
 
 def test_slot_near_the_wal_limit_is_a_warning_before_it_is_invalidated(harness: CdcHarness, tmp_path: Path) -> None:

@@ -135,7 +135,7 @@ def test_a_held_key_that_is_free_for_another_destination_is_read_again_with_its_
 
 
 def test_truncated_read_records_how_far_each_partition_was_read() -> None:
-    read = {0: owned(0, passed=90), 1: owned(1, passed=90), 2: owned(2, passed=90)}
+    read = {0: owned(0, next_watermark=90), 1: owned(1, next_watermark=90), 2: owned(2, next_watermark=90)}
     rows = [delivery(5), delivery(30, partition=1)]
     assert build_ready_batch(ReadResult(rows, [], True), read, ORDERING_KEYS, frozenset()).read_up_to == {0: 90, 1: 29}
     assert build_ready_batch(ReadResult(rows, [], False), read, ORDERING_KEYS, frozenset()).read_up_to == {
