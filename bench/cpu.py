@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from services.process import family
+from services.process import process_tree
 
 LISTENING = "0A"
 
@@ -22,7 +22,7 @@ def server_pids(url: str) -> list[int]:
 def cpu_seconds(pids: Iterable[int]) -> float:
     """Return the user and system CPU seconds of these processes and their children, including exited children."""
     ticks = 0
-    for member in (process for pid in pids for process in family(pid)):
+    for member in (process for pid in pids for process in process_tree(pid)):
         with suppress(FileNotFoundError, ProcessLookupError):  # The process has just exited.
             ticks += sum(map(int, Path(f"/proc/{member}/stat").read_text().rpartition(")")[2].split()[11:15]))
     return ticks / os.sysconf("SC_CLK_TCK")

@@ -11,9 +11,9 @@ import org.apache.rocketmq.proxy.processor.MessagingProcessor;
 import org.apache.rocketmq.proxy.service.cert.TlsCertificateManager;
 
 /**
- * Name server, broker and proxy in one JVM, on 127.0.0.1 alone. The argument is the folder of their settings.
+ * Runs the name server, the broker and the proxy in one JVM, on 127.0.0.1 only. The argument is their settings folder.
  *
- * ProxyStartup.main would also open a port for clients of 4.x, on all addresses whatever the settings say.
+ * ProxyStartup.main is not used, because it would also listen for 4.x clients on all interfaces.
  */
 class RocketMQ extends ProxyStartup {
     public static void main(String[] arguments) {
@@ -28,7 +28,7 @@ class RocketMQ extends ProxyStartup {
         }
     }
 
-    /** gRPC and replication have no setting for their address: they take what the JVM calls "any". */
+    /** gRPC and replication always bind to the JVM's wildcard address, so replace that with the loopback address. */
     private static void listenOnLoopbackOnly() throws Exception {
         Object addresses = open(InetAddress.class.getDeclaredField("impl")).get(null);
         open(addresses.getClass().getDeclaredField("anyLocalAddress")).set(addresses, InetAddress.getLoopbackAddress());

@@ -1,16 +1,16 @@
-"""The real databases and brokers of the tests, private to this checkout: `python -m services up`.
+"""Run the real databases and brokers for this checkout's tests: `python -m services up`.
 
-Tests break them by the name of a process (`kafka2`, `postgres`, ...):
+A test injects a fault by naming a server process (`kafka2`, `postgres`, ...):
 
     import services
 
-    with services.killed("kafka2", "kafka3"):   # SIGKILL; both are registered again afterwards
+    with services.killed("kafka2", "kafka3"):   # SIGKILL; both are restarted after the block
         ...
     with services.stopped("rabbitmq"):          # SIGSTOP, then SIGCONT
         ...
 
-`kill`, `start`, `stop` and `cont` are the single steps. A test that breaks a shared server is marked `fault` and never
-runs beside another test; one on a server that is not ours (`services.running()` tells) is skipped.
+`kill`, `start`, `stop` and `cont` perform the individual steps. A test that breaks a shared server needs the marker
+`fault`, so that it runs apart from other tests. It must skip if the server is not in `services.running()`.
 """
 
 from services.control import down, running, up, urls

@@ -1,4 +1,4 @@
-"""python -m services: see `--help`."""
+"""The command line: `python -m services --help`."""
 
 import argparse
 import os
@@ -11,11 +11,11 @@ from types import FrameType
 
 from services import apt, control, faults
 from services.control import Outcome
-from services.place import Place
+from services.layout import Layout
 from services.process import ServiceError
 
 MIB = 1 << 20
-# Told apart by the Makefile: something went wrong / root has to install packages first.
+# Exit statuses: a server failed to start, or root must first install packages.
 FAILED, PACKAGES_MISSING = 1, 3
 
 
@@ -23,38 +23,38 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m services", description=control.__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     for name, text in [
-        ("up", "fetch and start servers, all but connect and rocketmq if none is named"),
-        ("down", "stop them; the data stays"),
+        ("up", "download and start servers (default: all except connect and rocketmq)"),
+        ("down", "stop servers and keep their data"),
     ]:
         commands.add_parser(name, help=text).add_argument("names", nargs="*", metavar="SERVER")
-    commands.add_parser("status", help="what runs, and how much memory it takes")
-    commands.add_parser("env", help="NAME=URL of each server that can be used")
-    commands.add_parser("wipe", help="stop all and delete their data; downloads stay")
+    commands.add_parser("status", help="show the running processes and their memory use")
+    commands.add_parser("env", help="print NAME=URL for each available server")
+    commands.add_parser("wipe", help="stop all servers and delete their data, but keep the downloads")
     for name, text in [
         ("kill", "SIGKILL"),
-        ("start", "start it again and wait until it answers"),
+        ("start", "restart it and wait until it is ready"),
         ("stop", "SIGSTOP"),
         ("cont", "SIGCONT"),
     ]:
         commands.add_parser(name, help=f"one process, such as kafka2: {text}").add_argument("part")
-    commands.add_parser("running", help="the servers of which anything runs, one a line")
-    runner = commands.add_parser("run", help="up, then a command, then stop what was started for it")
-    runner.add_argument("--no-fsync", action="store_true", help="nothing that it starts waits for the disk")
+    commands.add_parser("running", help="list the servers that have a running process")
+    runner = commands.add_parser("run", help="start servers, run a command, and stop the servers that were started")
+    runner.add_argument("--no-fsync", action="store_true", help="turn off fsync in the servers and the command")
     runner.add_argument("argv", nargs=argparse.REMAINDER, metavar="[NAME ...] -- COMMAND")
-    chosen = parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
     try:
-        return _carry_out(chosen)
+        return _dispatch(options)
     except ServiceError as error:
         print(error, file=sys.stderr)
         return FAILED
 
 
-def _carry_out(chosen: argparse.Namespace) -> int:
-    match chosen.command:
+def _dispatch(options: argparse.Namespace) -> int:
+    match options.command:
         case "up":
-            return _up(chosen.names)
+            return _up(options.names)
         case "down":
-            print("stopped:", " ".join(control.down(chosen.names)) or "nothing ran")
+            print("stopped:", " ".join(control.down(options.names)) or "nothing ran")
         case "status":
             _print_status()
         case "env":
@@ -64,27 +64,31 @@ def _carry_out(chosen: argparse.Namespace) -> int:
         case "wipe":
             _wipe()
         case "run":
-            if chosen.no_fsync:
+            if options.no_fsync:
                 _skip_fsync()
-            return _run(chosen.argv)
-        case breaking:
-            getattr(faults, breaking)(chosen.part)
+            return _run(options.argv)
+        case fault:
+            getattr(faults, fault)(options.part)
     return 0
 
 
 def _up(names: list[str]) -> int:
-    begin = time.monotonic()
-    outcomes = control.up(names, tell=_tell)
+    started_at = time.monotonic()
+    outcomes = control.up(names, report=_print_outcome)
     memory = sum(control.memory().values()) / MIB
-    print(f"{time.monotonic() - begin:.1f} s in all, {memory:.0f} MiB in memory; URLs in .services/env")
-    if hint := _what_root_can_do(outcomes):
+    print(f"{time.monotonic() - started_at:.1f} s in all, {memory:.0f} MiB in memory; URLs in .services/env")
+    if hint := _install_hint(outcomes):
         print(hint)
     return _status_of(outcomes)
 
 
-def _tell(one: Outcome) -> None:
-    times = f"fetched {one.fetched_s:5.1f} s, ready {one.ready_s:5.1f} s" if not one.problem else one.problem
-    print(f"{one.name:<11} {one.state:<8} {times}\n", end="", flush=True)  # one write: threads call this
+def _print_outcome(outcome: Outcome) -> None:
+    times = (
+        f"fetched {outcome.fetched_s:5.1f} s, ready {outcome.ready_s:5.1f} s"
+        if not outcome.problem
+        else outcome.problem
+    )
+    print(f"{outcome.name:<11} {outcome.state:<8} {times}\n", end="", flush=True)  # a single write is thread-safe
 
 
 def _status_of(outcomes: list[Outcome]) -> int:
@@ -93,9 +97,9 @@ def _status_of(outcomes: list[Outcome]) -> int:
 
 
 def _run(argv: list[str]) -> int:
-    """Runs a command with these servers up, or all. What was up before stays up; what was started for it is stopped.
+    """Run a command while servers are up, and afterwards stop those that were started for it.
 
-    The last line says which servers were not there, and what root has to say to get them.
+    The last line of output names the servers that were missing, and the command that installs them.
     """
     signal.signal(signal.SIGTERM, _interrupted)
     split = argv.index("--") if "--" in argv else 0
@@ -105,8 +109,8 @@ def _run(argv: list[str]) -> int:
     try:
         if not control.running():
             print("starting the servers; the first time they are downloaded, about half a gigabyte", flush=True)
-        outcomes = control.up(names, tell=_tell)
-        absent = [one for one in outcomes if one.problem]
+        outcomes = control.up(names, report=_print_outcome)
+        absent = [outcome for outcome in outcomes if outcome.problem]
         if absent and os.environ.get("PILLARBOX_REQUIRE_SERVICES") == "1":
             return _status_of(outcomes)
         return _call(command)
@@ -115,13 +119,13 @@ def _run(argv: list[str]) -> int:
     finally:
         if started := [name for name in control.partly_running() if name not in before]:
             control.down(started)
-        print(_what_was_skipped(outcomes))
+        print(_summary_of_skipped(outcomes))
 
 
 def _skip_fsync() -> None:
-    """Tests kill processes, never the machine: what was written stays without fsync. Tables are made a third faster."""
+    """Turn off fsync, which makes creating tables a third faster. Tests kill only processes, so no data is lost."""
     try:
-        root = apt.unpack(Place.of_checkout(), ["libeatmydata1"], "eatmydata")
+        root = apt.unpack(Layout.of_checkout(), ["libeatmydata1"], "eatmydata")
     except (ServiceError, OSError) as error:
         print(f"fsync stays on: {error}")
     else:
@@ -129,41 +133,41 @@ def _skip_fsync() -> None:
 
 
 def _call(argv: list[str]) -> int:
-    """Runs a command and waits for its own clean end also when we are told to stop."""
+    """Run a command. After a signal, wait until the command has cleaned up and exited."""
     child = subprocess.Popen(argv)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal tells the child as well
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal also sends it to the child
     signal.signal(signal.SIGTERM, lambda _signal, _frame: child.send_signal(signal.SIGINT))
     status = child.wait()
     return status if status >= 0 else 128 - status
 
 
-def _what_was_skipped(outcomes: list[Outcome]) -> str:
-    absent = [one for one in outcomes if one.problem]
+def _summary_of_skipped(outcomes: list[Outcome]) -> str:
+    absent = [outcome for outcome in outcomes if outcome.problem]
     if not absent:
         return "skipped for lack of a server: nothing" if outcomes else "no server was started"
-    names = ", ".join(one.name for one in absent)
-    hint = _what_root_can_do(outcomes)
-    return f"skipped for lack of a server: all that needs {names}{hint and f'; {hint}'}"
+    names = ", ".join(outcome.name for outcome in absent)
+    hint = _install_hint(outcomes)
+    return f"skipped for lack of a server: the tests that need {names}{hint and f'; {hint}'}"
 
 
-def _what_root_can_do(outcomes: list[Outcome]) -> str:
-    packages = sorted({package for one in outcomes for package in one.missing})
+def _install_hint(outcomes: list[Outcome]) -> str:
+    packages = sorted({package for outcome in outcomes for package in outcome.missing})
     return f"as root: {apt.install_line(packages)}" if packages else ""
 
 
 def _print_status() -> None:
-    place, sizes = Place.of_checkout(), control.memory()
-    print(f"data and logs in {place.folder}, downloads in {place.cache}, ports from {place.first_port}")
+    layout, sizes = Layout.of_checkout(), control.memory()
+    print(f"data and logs in {layout.folder}, downloads in {layout.cache}, ports from {layout.first_port}")
     for name, size in sizes.items():
         print(f"{name:<17} {size / MIB:6.0f} MiB")
-    print(f"{'in all':<17} {sum(sizes.values()) / MIB:6.0f} MiB")
+    print(f"{'total':<17} {sum(sizes.values()) / MIB:6.0f} MiB")
 
 
 def _wipe() -> None:
     control.down()
-    place = Place.of_checkout()
-    shutil.rmtree(place.folder, ignore_errors=True)
-    shutil.rmtree(place.env_file.parent, ignore_errors=True)
+    layout = Layout.of_checkout()
+    shutil.rmtree(layout.folder, ignore_errors=True)
+    shutil.rmtree(layout.env_file.parent, ignore_errors=True)
 
 
 def _interrupted(_signal: int, _frame: FrameType | None) -> None:

@@ -1,4 +1,4 @@
-"""Debian packages: those that must be installed (by root), and those that are only unpacked (by anybody)."""
+"""Install Debian packages, which needs root, or only unpack them, which does not."""
 
 import os
 import shutil
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from services.cache import kept
-from services.place import Place
+from services.layout import Layout
 from services.process import ServiceError, run
 
 POLICY = Path("/usr/sbin/policy-rc.d")
@@ -18,7 +18,7 @@ POLICY = Path("/usr/sbin/policy-rc.d")
 
 @dataclass(frozen=True, slots=True)
 class Package:
-    """A package to be installed; one that only brings a command is not needed where the command is there already."""
+    """A package to install. If ``command`` is already on the PATH, the package is not needed."""
 
     name: str
     command: str | None = None
@@ -42,44 +42,44 @@ MMDEBSTRAP = Package("mmdebstrap", command="mmdebstrap")
 
 
 def missing(packages: Iterable[Package]) -> list[str]:
-    """The names of the packages that are not installed, each once."""
+    """Return the names of the packages that are not installed, without duplicates."""
     return [package.name for package in dict.fromkeys(packages) if not package.installed()]
 
 
 def install_line(names: Iterable[str]) -> str:
-    """What root has to say for these packages."""
+    """Return the shell command that installs these packages."""
     return f"apt-get update && apt-get install --no-install-recommends {' '.join(names)}"
 
 
-def install(names: list[str], place: Place) -> None:
-    """Installs packages as root, without starting the servers that are in them."""
-    log = place.path("log") / "apt.log"
+def install(names: list[str], layout: Layout) -> None:
+    """Install packages as root, without starting their services."""
+    log = layout.path("log") / "apt.log"
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     apt = ["apt-get", "-qq", "-o", "DPkg::Lock::Timeout=300"]
-    with _no_server_starts():
+    with _prevent_service_starts():
         run([*apt, "update"], log, seconds=600, env=environment)
         run([*apt, "install", "-y", "--no-install-recommends", *names], log, seconds=1200, env=environment)
 
 
-def unpack_suite(place: Place, suite: str, package: str) -> Path:
-    """A folder with `package` of a Debian suite and all it depends on: unpacked, not configured, no root, no chroot.
+def unpack_suite(layout: Layout, suite: str, package: str) -> Path:
+    """Unpack `package` and its dependencies from a Debian suite, and return the folder. This does not need root.
 
-    It is made once and kept in the cache; a suite that moves (sid) stays as it was fetched until the cache is emptied.
+    The folder is cached, so even a rolling suite (sid) keeps its versions until the cache is deleted.
     """
 
     def make(new: Path) -> None:
         command = ["mmdebstrap", "--quiet", "--mode=chrootless", "--variant=extract"]
-        # An old stable suite's Release file may be past its date.
+        # The Release file of an old stable suite may have expired.
         command += ["--aptopt=Acquire::Check-Valid-Until false", f"--include={package}", suite, str(new)]
-        run(command, place.path("log") / f"{suite}-{package}.log", seconds=900)
+        run(command, layout.path("log") / f"{suite}-{package}.log", seconds=900)
         shutil.rmtree(new / "var" / "cache", ignore_errors=True)
 
-    return kept(place.cache / f"{suite}-{package}", make)
+    return kept(layout.cache / f"{suite}-{package}", make)
 
 
-def unpack(place: Place, packages: list[str], name: str) -> Path:
-    """A folder with just these packages of this machine's own suite, unpacked, without what they depend on."""
-    log = place.path("log") / f"{name}.log"
+def unpack(layout: Layout, packages: list[str], name: str) -> Path:
+    """Unpack these packages of the machine's own suite, without their dependencies, and return the folder."""
+    log = layout.path("log") / f"{name}.log"
 
     def make(new: Path) -> None:
         with tempfile.TemporaryDirectory() as downloads:
@@ -95,12 +95,12 @@ def unpack(place: Place, packages: list[str], name: str) -> Path:
             for archive in sorted(Path(downloads).glob("*.deb")):
                 run(["dpkg-deb", "-x", archive, new], log, seconds=120)
 
-    return kept(place.cache / name, make)
+    return kept(layout.cache / name, make)
 
 
 @contextmanager
-def _no_server_starts() -> Iterator[None]:
-    """Says no to invoke-rc.d while packages are installed (policy-rc.d: 101 = forbidden), if nobody says it already."""
+def _prevent_service_starts() -> Iterator[None]:
+    """Forbid invoke-rc.d to start services (exit status 101 of policy-rc.d), unless a policy already exists."""
     if POLICY.exists():
         yield
         return

@@ -1,15 +1,15 @@
-"""Downloads that are kept: made once, found by every checkout, never found half-made."""
+"""A download cache that all checkouts share."""
 
 import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
-from services.place import locked
+from services.layout import locked
 
 
 def kept(folder: Path, make: Callable[[Path], None]) -> Path:
-    """The folder; if it is not there yet, `make(new)` fills an empty one that then takes its name."""
+    """Return `folder`. If it does not exist, `make` first fills a temporary folder, which is then renamed to it."""
     if folder.exists():
         return folder
     with locked(folder.with_name(f"{folder.name}.lock")):
@@ -18,7 +18,7 @@ def kept(folder: Path, make: Callable[[Path], None]) -> Path:
             shutil.rmtree(new, ignore_errors=True)
             new.mkdir(parents=True)
             make(new)
-            # The servers run as other users, and mmdebstrap leaves the top folder to its maker alone.
+            # The servers run as other users, and mmdebstrap makes the top folder private.
             subprocess.run(["chmod", "-R", "a+rX", str(new)], check=True, timeout=120)
             new.rename(folder)
     return folder

@@ -1,5 +1,5 @@
-# For those who prefer containers. Not run here: the tests of this project start their servers with `python -m services`,
-# and where this file and services/*.py differ, those are right.
+# The test servers as containers. This file is not tested: CI starts the servers with `python -m services`, and
+# services/*.py is authoritative where the two differ.
 #
 #   docker compose -f services/compose.yaml up -d --wait
 #   export PILLARBOX_TEST_MYSQL=mysql+pymysql://pillarbox:pillarbox@127.0.0.1:22010/pillarbox
@@ -13,7 +13,7 @@
 #   export PILLARBOX_TEST_RABBITMQ4_MANAGEMENT=http://guest:guest@127.0.0.1:22037
 #   export PILLARBOX_TEST_KAFKA=kafka://127.0.0.1:22041,127.0.0.1:22042,127.0.0.1:22043
 #
-# Tests that kill a server know only those that `python -m services` started; with these here they are skipped.
+# Tests that kill a server are skipped with these containers, because they need `python -m services`.
 name: pillarbox
 
 x-mysql: &mysql

@@ -1,4 +1,4 @@
-"""Bringing servers up and down, and saying where they are."""
+"""Start and stop the test servers, and report their URLs."""
 
 import os
 import sys
@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from services import apt
-from services.place import Place
+from services.layout import Layout
 from services.process import ServiceError
 from services.registry import ON_DEMAND, servers
 from services.server import Server
@@ -16,9 +16,9 @@ from services.server import Server
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What became of one server in `up`; times in seconds.
+    """The result of starting one server. Times are in seconds.
 
-    `missing` names the packages that root would have to install for it. `problem` says why it is not up.
+    `problem` explains why the server is not running, and `missing` names the packages that root must install for it.
     """
 
     name: str
@@ -29,50 +29,50 @@ class Outcome:
     missing: tuple[str, ...] = ()
 
 
-def up(names: Collection[str] = (), tell: Callable[[Outcome], None] = lambda _outcome: None) -> list[Outcome]:
-    """Fetches and starts the named servers, or the usual ones, in parallel; a server that runs already is left alone.
+def up(names: Collection[str] = (), report: Callable[[Outcome], None] = lambda _outcome: None) -> list[Outcome]:
+    """Download and start the named servers, or the default ones, in parallel. Running servers are not restarted.
 
-    `tell` hears of each as soon as it is known, from several threads.
+    `report` is called with each outcome as soon as it is known, from several threads.
 
-    One whose variable is in the environment belongs to the user and is not started. Packages that are missing are
-    installed if we are root; otherwise the outcome of the servers that need them says what root has to do.
+    A server whose URL is set in the environment is provided by the user, and is not started. Missing packages are
+    installed if this process runs as root. Otherwise, the outcomes name them.
     """
-    place = Place.of_checkout()
+    layout = Layout.of_checkout()
     names = {*names, *(other for name in names for other in ON_DEMAND.get(name, ()))}
-    wanted = [server for server in _chosen(place, names) if names or server.name not in ON_DEMAND]
-    with place.locked():
-        ours = [server for server in wanted if not _given(server)]
-        outcomes = [Outcome(server.name, "is yours") for server in wanted if _given(server)]
+    wanted = [server for server in _select_servers(layout, names) if names or server.name not in ON_DEMAND]
+    with layout.locked():
+        managed = [server for server in wanted if not _is_user_provided(server)]
+        outcomes = [Outcome(server.name, "external") for server in wanted if _is_user_provided(server)]
         for outcome in outcomes:
-            tell(outcome)
-        lacking = apt.missing(package for server in ours for package in server.needs)
-        if lacking and os.geteuid() == 0:
-            _install(lacking, place)
+            report(outcome)
+        missing_packages = apt.missing(package for server in managed for package in server.needs)
+        if missing_packages and os.geteuid() == 0:
+            _install(missing_packages, layout)
         try:
             with ThreadPoolExecutor(max_workers=len(wanted)) as pool:
-                outcomes += pool.map(lambda server: _bring_up(server, tell), ours)
+                outcomes += pool.map(lambda server: _bring_up(server, report), managed)
         finally:
-            _write_env(place)
+            _write_env(layout)
     return outcomes
 
 
 def down(names: Collection[str] = ()) -> list[str]:
-    """Stops the named servers, or all; returns those of which anything ran. Data and downloads stay."""
-    place = Place.of_checkout()
-    with place.locked():
-        there = [server for server in _chosen(place, names) if _any_part(server)]
-        with ThreadPoolExecutor(max_workers=max(1, len(there))) as pool:
-            list(pool.map(lambda server: server.end(), there))
-        _write_env(place)
-    return [server.name for server in there]
+    """Stop the named servers, or all, and return the names of those that were running. Their data is kept."""
+    layout = Layout.of_checkout()
+    with layout.locked():
+        running_servers = [server for server in _select_servers(layout, names) if _has_running_process(server)]
+        with ThreadPoolExecutor(max_workers=max(1, len(running_servers))) as pool:
+            list(pool.map(lambda server: server.end(), running_servers))
+        _write_env(layout)
+    return [server.name for server in running_servers]
 
 
 def urls() -> dict[str, str]:
-    """The settings of all servers that can be used now, those of the environment first."""
+    """Return the variables of all available servers. Values from the environment take precedence."""
     known: dict[str, str] = {}
-    for server in servers(Place.of_checkout()):
+    for server in servers(Layout.of_checkout()):
         settings = server.settings()
-        if _given(server):
+        if _is_user_provided(server):
             known |= {name: os.environ[name] for name in settings if name in os.environ}
         elif server.running():
             known |= settings
@@ -80,68 +80,70 @@ def urls() -> dict[str, str]:
 
 
 def running() -> list[str]:
-    """The names of the servers all of whose processes run."""
-    return [server.name for server in servers(Place.of_checkout()) if server.parts() and server.running()]
+    """Return the names of the servers whose processes are all running."""
+    return [server.name for server in servers(Layout.of_checkout()) if server.parts() and server.running()]
 
 
 def partly_running() -> list[str]:
-    """The names of the servers of which at least one process runs."""
-    return [server.name for server in servers(Place.of_checkout()) if _any_part(server)]
+    """Return the names of the servers that have at least one running process."""
+    return [server.name for server in servers(Layout.of_checkout()) if _has_running_process(server)]
 
 
 def memory() -> dict[str, int]:
-    """Bytes in memory of each process that runs, its children included."""
-    parts = [part for server in servers(Place.of_checkout()) for part in server.parts().values()]
+    """Return the memory use in bytes of each running process, including its children."""
+    parts = [part for server in servers(Layout.of_checkout()) for part in server.parts().values()]
     return {part.name: part.memory() for part in parts if part.pid() is not None}
 
 
-def _install(packages: list[str], place: Place) -> None:
-    """When it fails, some servers stay away and the others come up all the same."""
+def _install(packages: list[str], layout: Layout) -> None:
+    """Install packages. A failure is only printed, so that the servers that do not need them still start."""
     print("installing Debian packages:", *packages, flush=True)
     try:
-        apt.install(packages, place)
+        apt.install(packages, layout)
     except ServiceError as error:
         print(error, file=sys.stderr)
 
 
-def _bring_up(server: Server, tell: Callable[[Outcome], None]) -> Outcome:
-    outcome = _outcome_of(server)
-    tell(outcome)
+def _bring_up(server: Server, report: Callable[[Outcome], None]) -> Outcome:
+    outcome = _start_server(server)
+    report(outcome)
     return outcome
 
 
-def _outcome_of(server: Server) -> Outcome:
-    if lacking := apt.missing(server.needs):
-        return Outcome(server.name, "missing", problem=f"needs {', '.join(lacking)}", missing=tuple(lacking))
-    already = server.running()
-    begin = fetched = time.monotonic()
+def _start_server(server: Server) -> Outcome:
+    if missing_packages := apt.missing(server.needs):
+        return Outcome(
+            server.name, "missing", problem=f"needs {', '.join(missing_packages)}", missing=tuple(missing_packages)
+        )
+    was_running = server.running()
+    started_at = fetched = time.monotonic()
     try:
         server.fetch()
         fetched = time.monotonic()
         server.start()
     except (ServiceError, OSError) as error:
-        return Outcome(server.name, "failed", fetched - begin, problem=str(error))
-    state = "was up" if already else "started"
-    return Outcome(server.name, state, fetched - begin, time.monotonic() - fetched)
+        return Outcome(server.name, "failed", fetched - started_at, problem=str(error))
+    state = "was up" if was_running else "started"
+    return Outcome(server.name, state, fetched - started_at, time.monotonic() - fetched)
 
 
-def _chosen(place: Place, names: Collection[str]) -> list[Server]:
-    known = servers(place)
+def _select_servers(layout: Layout, names: Collection[str]) -> list[Server]:
+    known = servers(layout)
     if unknown := set(names) - {server.name for server in known}:
-        there_are = ", ".join(server.name for server in known)
-        raise ServiceError(f"no such server: {', '.join(sorted(unknown))}; there are {there_are}")
+        valid_names = ", ".join(server.name for server in known)
+        raise ServiceError(f"no such server: {', '.join(sorted(unknown))}; there are {valid_names}")
     return [server for server in known if not names or server.name in names]
 
 
-def _given(server: Server) -> bool:
+def _is_user_provided(server: Server) -> bool:
     return next(iter(server.settings())) in os.environ
 
 
-def _any_part(server: Server) -> bool:
+def _has_running_process(server: Server) -> bool:
     return any(process.pid() is not None for process in server.parts().values())
 
 
-def _write_env(place: Place) -> None:
-    new = place.env_file.with_name("env.new")
+def _write_env(layout: Layout) -> None:
+    new = layout.env_file.with_name("env.new")
     new.write_text("".join(f"{name}={value}\n" for name, value in urls().items()))
-    new.rename(place.env_file)  # a reader sees the old file or the new one, never half of it
+    new.rename(layout.env_file)  # atomic, so that readers never see a partial file

@@ -1,18 +1,18 @@
-"""Breaking single processes of the servers, and putting them right again."""
+"""Kill, freeze and restart individual server processes."""
 
 import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from services.place import Place
+from services.layout import Layout
 from services.process import Process, ServiceError
 from services.registry import servers
 from services.server import Server
 
 
 def kill(part: str) -> None:
-    """SIGKILL for one process and its children, as when the machine takes it away; returns when they are gone."""
+    """Send SIGKILL to a process and its children, and wait until they have exited."""
     process = _find(part)[1]
     if process.pid() is None:
         raise ServiceError(f"{part} is not running")
@@ -20,7 +20,7 @@ def kill(part: str) -> None:
 
 
 def end(part: str) -> None:
-    """SIGTERM, as an operator stops it; returns when the process is gone. A broker hands its partitions over first."""
+    """Shut a process down with SIGTERM and wait for it. A Kafka broker first hands over its partitions."""
     process = _find(part)[1]
     if process.pid() is None:
         raise ServiceError(f"{part} is not running")
@@ -28,29 +28,29 @@ def end(part: str) -> None:
 
 
 def start(*parts: str) -> None:
-    """Starts killed processes again, together, and waits until each answers: a broker, until it is registered.
+    """Restart processes in parallel, and wait until each is ready.
 
-    A killed broker is let in again only when its old session is over, 6 s after the kill; its replicas may still have
-    to catch up then.
+    A killed Kafka broker can register again only after its old session has expired, 6 s after the kill. Its replicas
+    may still be catching up when this function returns.
     """
     owners = [(_find(part)[0], part) for part in parts]
-    with Place.of_checkout().locked(), ThreadPoolExecutor(max_workers=len(parts)) as pool:
+    with Layout.of_checkout().locked(), ThreadPoolExecutor(max_workers=len(parts)) as pool:
         list(pool.map(lambda owner: owner[0].start_part(owner[1]), owners))
 
 
 def stop(part: str) -> None:
-    """SIGSTOP: the process and its children freeze, and their connections stay open."""
+    """Freeze a process and its children with SIGSTOP. Their connections stay open."""
     _find(part)[1].send(signal.SIGSTOP)
 
 
 def cont(part: str) -> None:
-    """SIGCONT: a frozen process goes on."""
+    """Resume a frozen process with SIGCONT."""
     _find(part)[1].send(signal.SIGCONT)
 
 
 @contextmanager
 def killed(*parts: str) -> Iterator[None]:
-    """These processes are dead inside the block and up again after it."""
+    """Kill these processes, and restart them after the block."""
     try:
         for part in parts:
             kill(part)
@@ -61,7 +61,7 @@ def killed(*parts: str) -> Iterator[None]:
 
 @contextmanager
 def ended(*parts: str) -> Iterator[None]:
-    """These processes are stopped in order inside the block and up again after it."""
+    """Shut these processes down cleanly, and restart them after the block."""
     try:
         for part in parts:
             end(part)
@@ -72,7 +72,7 @@ def ended(*parts: str) -> Iterator[None]:
 
 @contextmanager
 def stopped(*parts: str) -> Iterator[None]:
-    """These processes are frozen inside the block and go on after it."""
+    """Freeze these processes, and resume them after the block."""
     try:
         for part in parts:
             stop(part)
@@ -83,9 +83,9 @@ def stopped(*parts: str) -> Iterator[None]:
 
 
 def _find(part: str) -> tuple[Server, Process]:
-    known = servers(Place.of_checkout())
+    known = servers(Layout.of_checkout())
     for server in known:
         if part in server.parts():
             return server, server.parts()[part]
-    there_are = ", ".join(name for server in known for name in server.parts())
-    raise ServiceError(f"no such part: {part}; there are {there_are}")
+    valid_names = ", ".join(name for server in known for name in server.parts())
+    raise ServiceError(f"no such part: {part}; there are {valid_names}")

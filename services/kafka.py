@@ -12,7 +12,7 @@ from pathlib import Path
 from pillarbox_lab.kafka_launcher import KafkaNode, broker_settings, controller_settings, registered_brokers
 from services import apt, maven
 from services.apt import Package
-from services.place import Place, user_for
+from services.layout import Layout, user_for
 from services.process import Process, run
 
 LIBRARIES = ["org.apache.kafka:kafka_2.13:4.4.0", "org.slf4j:slf4j-simple:1.7.36"]
@@ -45,14 +45,14 @@ SETTINGS = {
 }
 
 
-def kafka_jars(place: Place) -> Path:
+def kafka_jars(layout: Layout) -> Path:
     """Return the folder with Kafka's jars, and download them if necessary."""
-    return maven.jars(place, "kafka-4.4.0", *LIBRARIES)
+    return maven.jars(layout, "kafka-4.4.0", *LIBRARIES)
 
 
 @dataclass(frozen=True, slots=True)
 class Kafka:
-    place: Place
+    layout: Layout
     name: str = "kafka"
     needs: Sequence[Package] = (apt.JAVA, apt.MAVEN)
 
@@ -64,10 +64,10 @@ class Kafka:
         }
 
     def parts(self) -> Mapping[str, Process]:
-        return {_part(node): Process.at(self.place, _part(node)) for node in (CONTROLLER, *BROKERS)}
+        return {_part(node): Process.at(self.layout, _part(node)) for node in (CONTROLLER, *BROKERS)}
 
     def fetch(self) -> None:
-        kafka_jars(self.place)
+        kafka_jars(self.layout)
 
     def running(self) -> bool:
         return all(process.pid() is not None for process in self.parts().values())
@@ -92,7 +92,7 @@ class Kafka:
             process.end()
 
     def _address(self, offset: int) -> str:
-        return f"127.0.0.1:{self.place.port(offset)}"
+        return f"127.0.0.1:{self.layout.port(offset)}"
 
     def _node(self, node: int) -> KafkaNode:
         controller = self._address(FIRST_PORT + CONTROLLER)
@@ -103,8 +103,8 @@ class Kafka:
                 self._address(offset + node) for offset in (FIRST_PORT, PROXY_PORT, BEHIND_PROXY_PORT)
             )
             role, heap_mb = broker_settings(address, controller=controller, proxy=proxy, behind_proxy=behind), 320
-        data = self.place.path("data", _part(node), owner=user_for("nobody"))
-        return KafkaNode(node, kafka_jars(self.place), data, {**SETTINGS, **role}, heap_mb)
+        data = self.layout.path("data", _part(node), owner=user_for("nobody"))
+        return KafkaNode(node, kafka_jars(self.layout), data, {**SETTINGS, **role}, heap_mb)
 
     def _spawn(self, node: int) -> None:
         process = self.parts()[_part(node)]
@@ -113,7 +113,7 @@ class Kafka:
 
     def _format(self) -> None:
         """Create the data folder of each node, unless an earlier run has finished doing so."""
-        formatted = self.place.path("data") / f"{self.name}.made"
+        formatted = self.layout.path("data") / f"{self.name}.made"
         if formatted.exists():
             return
         for node in (CONTROLLER, *BROKERS):

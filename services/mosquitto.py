@@ -1,4 +1,4 @@
-"""Mosquitto, the MQTT broker of the alarms example: Debian's build, unpacked; no login, nothing kept on disk."""
+"""Mosquitto, the MQTT broker of the alarms example. It runs without authentication and without persistence."""
 
 import socket
 from collections.abc import Mapping, Sequence
@@ -7,7 +7,7 @@ from pathlib import Path
 
 from services import apt
 from services.apt import Package
-from services.place import Place, user_for
+from services.layout import Layout, user_for
 from services.process import Process
 
 PACKAGES = ["mosquitto", "libdlt2", "libwrap0", "libnsl2", "libtirpc3"]
@@ -24,15 +24,15 @@ CONNECT, DISCONNECT = b"\x10\x0d\x00\x04MQTT\x05\x02\x00\x00\x00\x00\x00", b"\xe
 
 @dataclass(frozen=True, slots=True)
 class Mosquitto:
-    place: Place
+    layout: Layout
     name: str = "mosquitto"
     needs: Sequence[Package] = ()
 
     def settings(self) -> Mapping[str, str]:
-        return {"PILLARBOX_TEST_MOSQUITTO": f"mqtt://127.0.0.1:{self.place.port(PORT)}"}
+        return {"PILLARBOX_TEST_MOSQUITTO": f"mqtt://127.0.0.1:{self.layout.port(PORT)}"}
 
     def parts(self) -> Mapping[str, Process]:
-        return {self.name: Process.at(self.place, self.name)}
+        return {self.name: Process.at(self.layout, self.name)}
 
     def fetch(self) -> None:
         self._root()
@@ -47,7 +47,7 @@ class Mosquitto:
             libraries = ":".join(map(str, root.glob("**/lib/*-linux-gnu")))
             command: list[str | Path] = [root / "usr/sbin/mosquitto", "-c", self._configuration()]
             process.spawn(command, user=user_for("nobody"), env={"LD_LIBRARY_PATH": libraries})
-        process.wait(lambda: answers("127.0.0.1", self.place.port(PORT)), seconds=20)
+        process.wait(lambda: answers("127.0.0.1", self.layout.port(PORT)), seconds=20)
 
     def start_part(self, part: str) -> None:
         self.start()
@@ -56,16 +56,16 @@ class Mosquitto:
         self.parts()[self.name].end()
 
     def _root(self) -> Path:
-        return apt.unpack(self.place, PACKAGES, self.name)
+        return apt.unpack(self.layout, PACKAGES, self.name)
 
     def _configuration(self) -> Path:
-        path = self.place.path("data") / "mosquitto.conf"
-        path.write_text(CONFIGURATION.format(port=self.place.port(PORT)))
+        path = self.layout.path("data") / "mosquitto.conf"
+        path.write_text(CONFIGURATION.format(port=self.layout.port(PORT)))
         return path
 
 
 def answers(host: str, port: int) -> bool:
-    """Whether a broker there accepts an MQTT 5 client: a CONNACK with reason code 0."""
+    """Return whether the broker accepts an MQTT 5 client, that is, sends a CONNACK with reason code 0."""
     try:
         with socket.create_connection((host, port), timeout=5) as connection, connection.makefile("rb") as reader:
             connection.sendall(CONNECT)

@@ -1,6 +1,6 @@
-"""PgBouncer, the pooler in front of PostgreSQL: Debian's build, unpacked; tests start their own before the server.
+"""PgBouncer, a connection pooler for PostgreSQL.
 
-No server, only files. `PILLARBOX_TEST_PGBOUNCER` is the folder that they were unpacked into.
+This service only unpacks Debian's build into the folder `PILLARBOX_TEST_PGBOUNCER`. Each test starts its own process.
 """
 
 from collections.abc import Mapping, Sequence
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from services import apt
 from services.apt import Package
-from services.place import Place
+from services.layout import Layout
 from services.process import Process
 
 PACKAGES = ["pgbouncer", "libevent-2.1-7", "libc-ares2"]
@@ -16,27 +16,27 @@ PACKAGES = ["pgbouncer", "libevent-2.1-7", "libc-ares2"]
 
 @dataclass(frozen=True, slots=True)
 class PgBouncer:
-    place: Place
+    layout: Layout
     name: str = "pgbouncer"
     needs: Sequence[Package] = ()
 
     def settings(self) -> Mapping[str, str]:
-        return {"PILLARBOX_TEST_PGBOUNCER": str(self.place.cache / "pgbouncer")}
+        return {"PILLARBOX_TEST_PGBOUNCER": str(self.layout.cache / "pgbouncer")}
 
     def parts(self) -> Mapping[str, Process]:
         return {}
 
     def fetch(self) -> None:
-        apt.unpack(self.place, PACKAGES, "pgbouncer")
+        apt.unpack(self.layout, PACKAGES, "pgbouncer")
 
     def running(self) -> bool:
-        return (self.place.cache / "pgbouncer").exists()
+        return (self.layout.cache / "pgbouncer").exists()
 
     def start(self) -> None:
-        """Nothing: files are there or not."""
+        """Do nothing, because this service has no process."""
 
     def start_part(self, part: str) -> None:
-        """Nothing: it has no parts."""
+        """Do nothing, because this service has no process."""
 
     def end(self) -> None:
-        """Nothing: the cache is kept."""
+        """Do nothing, because this service has no process."""

@@ -1,4 +1,4 @@
-"""PostgreSQL 15 of Debian 12. The user is `pillarbox`, who needs no password; fsync stays on."""
+"""PostgreSQL 15 from Debian 12. The user `pillarbox` needs no password."""
 
 import shutil
 import signal
@@ -10,7 +10,7 @@ import psycopg
 
 from services import conda
 from services.apt import Package
-from services.place import Place, user_for
+from services.layout import Layout, user_for
 from services.process import Process, run
 
 BINARIES = Path("/usr/lib/postgresql/15/bin")
@@ -24,30 +24,30 @@ OPTIONS = {
 }
 
 
-def binaries(place: Place, version: int) -> Path:
-    """Where the programs of a major version are; any but Debian's is fetched from conda-forge."""
-    return BINARIES if version == 15 else conda.unpack(place, f"postgresql={version}", f"postgresql-{version}") / "bin"
+def binaries(layout: Layout, version: int) -> Path:
+    """Return the folder of a major version's programs. Versions other than Debian's come from conda-forge."""
+    return BINARIES if version == 15 else conda.unpack(layout, f"postgresql={version}", f"postgresql-{version}") / "bin"
 
 
 @dataclass(frozen=True, slots=True)
 class Postgres:
-    place: Place
+    layout: Layout
     name: str = "postgres"
     needs: Sequence[Package] = (Package("postgresql-15"),)
 
     @property
     def process(self) -> Process:
-        return Process.at(self.place, self.name)
+        return Process.at(self.layout, self.name)
 
     def settings(self) -> Mapping[str, str]:
-        port = self.place.port(PORT_OFFSET)
+        port = self.layout.port(PORT_OFFSET)
         return {"PILLARBOX_TEST_POSTGRES": f"postgresql+psycopg://pillarbox@127.0.0.1:{port}/pillarbox"}
 
     def parts(self) -> Mapping[str, Process]:
         return {self.name: self.process}
 
     def fetch(self) -> None:
-        """Nothing: the package is installed."""
+        """Do nothing, because the package is installed."""
 
     def running(self) -> bool:
         return self.process.pid() is not None
@@ -56,8 +56,8 @@ class Postgres:
         if not self.running():
             owner = user_for("postgres")  # initdb and postgres refuse to be root
             data = self._make_data(owner)
-            # After a SIGKILL it names a pid that is still a zombie, or somebody else's by now. Nothing of ours runs
-            # here: `kill` has waited for the children too.
+            # After a SIGKILL, this file names a PID that is a zombie or has been reused. Deleting it is safe, because
+            # `kill` also waited for the server's children.
             (data / "postmaster.pid").unlink(missing_ok=True)
             options = [f"--{name}={value}" for name, value in OPTIONS.items()]
             command: list[str | Path] = [
@@ -65,42 +65,42 @@ class Postgres:
                 "-D",
                 data,
                 "-p",
-                str(self.place.port(PORT_OFFSET)),
+                str(self.layout.port(PORT_OFFSET)),
                 *options,
             ]
             self.process.spawn(command, user=owner)
-        self.process.wait(self._answers, seconds=60)
+        self.process.wait(self._is_ready, seconds=60)
         self._make_database()
 
     def start_part(self, part: str) -> None:
         self.start()
 
     def end(self) -> None:
-        # SIGINT is the fast stop, which ends the sessions; SIGTERM would wait for them.
+        # SIGINT requests a fast shutdown, which ends the sessions. SIGTERM would wait for them.
         self.process.end(signal.SIGINT, seconds=30)
 
     def _make_data(self, owner: str | None) -> Path:
-        made = self.place.path("data") / f"{self.name}.made"
+        made = self.layout.path("data") / f"{self.name}.made"
         if not made.exists():
-            shutil.rmtree(self.place.folder / "data" / self.name, ignore_errors=True)
-            data = self.place.path("data", self.name, owner=owner)
+            shutil.rmtree(self.layout.folder / "data" / self.name, ignore_errors=True)
+            data = self.layout.path("data", self.name, owner=owner)
             # --no-sync only skips flushing the empty folder.
             flags = ["-A", "trust", "-U", "pillarbox", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync"]
             run([BINARIES / "initdb", "-D", data, *flags], self.process.log, seconds=120, user=owner)
             made.touch()
-        return self.place.folder / "data" / self.name
+        return self.layout.folder / "data" / self.name
 
     def _connect(self) -> psycopg.Connection:
         return psycopg.connect(
             host="127.0.0.1",
-            port=self.place.port(PORT_OFFSET),
+            port=self.layout.port(PORT_OFFSET),
             user="pillarbox",
             dbname="postgres",
             connect_timeout=5,
             autocommit=True,
         )
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         try:
             with self._connect() as connection:
                 return connection.execute("SELECT 1").fetchone() == (1,)

@@ -1,7 +1,7 @@
-"""Server processes that outlive the command which started them, and are signalled only when they are surely ours.
+"""Server processes that outlive the command that started them.
 
-A process is remembered by pid, start time and boot. A pid that the kernel has given to somebody else since then has
-another start time, so it is taken for gone and never signalled.
+A process is recorded by its PID, start time and boot ID. If the kernel has reused the PID, the start time differs, so
+the server counts as stopped and the unrelated process is never signaled.
 """
 
 import json
@@ -13,29 +13,29 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from services.place import Place
+from services.layout import Layout
 
 POLL_S = 0.05
-# Prints the pid of the server and ends; the server is then init's child, so nobody has to reap it.
-# setsid does not fork here, because a background job of a script is no group leader: $! is the server itself.
+# Print the server's PID and exit. The server becomes a child of init, which reaps it. setsid does not fork here,
+# because a script's background job is not a process group leader, so $! is the server's own PID.
 LAUNCH = 'setsid "$@" </dev/null >&2 & echo $!'
 
 
 class ServiceError(Exception):
-    """A server could not be fetched, started or stopped; the message ends with the last lines of its log."""
+    """A server could not be downloaded, started or stopped. The message ends with the last lines of its log."""
 
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """One process of a server, by the name that `kill`, `start`, `stop` and `cont` use."""
+    """One server process. `name` identifies it in `kill`, `start`, `stop` and `cont`."""
 
     name: str
     record: Path
     log: Path
 
     @classmethod
-    def at(cls, place: Place, name: str) -> "Process":
-        return cls(name, place.path("run") / f"{name}.json", place.path("log") / f"{name}.log")
+    def at(cls, layout: Layout, name: str) -> "Process":
+        return cls(name, layout.path("run") / f"{name}.json", layout.path("log") / f"{name}.log")
 
     def spawn(
         self,
@@ -45,7 +45,7 @@ class Process:
         env: Mapping[str, str] | None = None,
         cwd: Path | str = "/",
     ) -> None:
-        """Starts the command in a session of its own, its output going to the log, and remembers it."""
+        """Start the command in a new session with its output in the log, and record its PID."""
         with self.log.open("ab") as log:
             launched = subprocess.run(
                 ["sh", "-c", LAUNCH, "sh", *map(str, command)],
@@ -64,56 +64,56 @@ class Process:
         self.record.write_text(json.dumps({"pid": pid, "started": _start_time(pid), "boot": _boot()}))
 
     def pid(self) -> int | None:
-        """The pid while the process lives and is ours, else None."""
+        """Return the PID, or None if the recorded process is no longer running."""
         try:
-            known = json.loads(self.record.read_text())
+            record = json.loads(self.record.read_text())
         except (FileNotFoundError, json.JSONDecodeError):
             return None
-        started = _start_time(known["pid"])
-        if started is None or (known["started"], known["boot"]) != (started, _boot()):
+        started = _start_time(record["pid"])
+        if started is None or (record["started"], record["boot"]) != (started, _boot()):
             return None
-        return int(known["pid"])
+        return int(record["pid"])
 
     def send(self, number: signal.Signals) -> None:
-        """Signals the process and its children, parents first. Raises ServiceError when it does not run."""
+        """Signal the process and its children, parents first. Raise ServiceError if it is not running."""
         pid = self.pid()
         if pid is None:
             raise ServiceError(f"{self.name} is not running")
-        for member in family(pid):
+        for member in process_tree(pid):
             _send(member, number)
 
     def end(self, number: signal.Signals = signal.SIGTERM, seconds: float = 20) -> None:
-        """Ends the process: asks once, waits, and only then kills it and its children."""
+        """Send a signal and wait. If the process has not exited after `seconds`, kill it and its children."""
         pid = self.pid()
         if pid is None:
             return
-        members = family(pid)
+        members = process_tree(pid)
         for member in members:
-            _send(member, signal.SIGCONT)  # a stopped process does not see any other signal
+            _send(member, signal.SIGCONT)  # a frozen process cannot handle a signal
         _send(pid, number)
-        if not _gone_within(members, seconds):
+        if not _wait_for_exit(members, seconds):
             self.kill()
         self.record.unlink(missing_ok=True)
 
     def kill(self, seconds: float = 10) -> None:
-        """SIGKILL for the process and its children; returns when all are gone."""
+        """Send SIGKILL to the process and its children, and wait until they have exited."""
         pid = self.pid()
         if pid is None:
             return
-        members = family(pid)
+        members = process_tree(pid)
         for member in members:
             _send(member, signal.SIGKILL)
-        if not _gone_within(members, seconds):
+        if not _wait_for_exit(members, seconds):
             raise ServiceError(f"{self.name} is still there {seconds} s after SIGKILL")
 
     def wait(self, ready: Callable[[], bool], seconds: float) -> None:
-        """Waits until `ready()`; raises ServiceError with the end of the log when the process dies or time is up."""
-        wait_until(ready, seconds, f"{self.name} to be ready", still=lambda: self.pid() is not None, log=self.log)
+        """Wait until `ready()` is true. Raise ServiceError if the process exits or the timeout expires."""
+        wait_until(ready, seconds, f"{self.name} to be ready", is_alive=lambda: self.pid() is not None, log=self.log)
 
     def memory(self) -> int:
-        """Bytes in memory, children included, shared pages shared out among those that map them (PSS)."""
+        """Return the proportional set size (PSS) of the process and its children, in bytes."""
         pid = self.pid()
-        return 0 if pid is None else sum(map(_pss, family(pid)))
+        return 0 if pid is None else sum(map(_pss, process_tree(pid)))
 
 
 def wait_until(
@@ -121,13 +121,13 @@ def wait_until(
     seconds: float,
     what: str,
     *,
-    still: Callable[[], bool] = lambda: True,
+    is_alive: Callable[[], bool] = lambda: True,
     log: Path | None = None,
 ) -> None:
-    """Polls until `ready()`. Gives up with ServiceError after `seconds`, or at once when `still()` turns false."""
+    """Poll until `ready()` is true. Raise ServiceError after `seconds`, or as soon as `is_alive()` is false."""
     deadline = time.monotonic() + seconds
     while not ready():
-        alive = still()
+        alive = is_alive()
         if not alive or time.monotonic() > deadline:
             reason = f"waited {seconds:g} s" if alive else "it ended"
             raise ServiceError(f"gave up waiting for {what}: {reason}\n{tail(log)}")
@@ -143,7 +143,7 @@ def tail(log: Path | None, lines: int = 15) -> str:
 def run(
     command: Sequence[str | Path], log: Path, *, seconds: float, user: str | None = None, **options: object
 ) -> None:
-    """Runs a command to its end, its output going to `log`; raises ServiceError with the log's end when it fails."""
+    """Run a command with its output in `log`. If it fails, raise ServiceError with the end of the log."""
     with log.open("ab") as out:
         try:
             subprocess.run(
@@ -166,8 +166,8 @@ def run(
             raise ServiceError(f"{command[0]}: no such command") from error
 
 
-def family(pid: int) -> list[int]:
-    """The process and all its descendants, parents first."""
+def process_tree(pid: int) -> list[int]:
+    """Return the process and all its descendants, parents first."""
     children: dict[int, list[int]] = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and (fields := _stat(int(entry.name))) is not None:
@@ -178,7 +178,7 @@ def family(pid: int) -> list[int]:
     return members
 
 
-def _gone_within(pids: Sequence[int], seconds: float) -> bool:
+def _wait_for_exit(pids: Sequence[int], seconds: float) -> bool:
     deadline = time.monotonic() + seconds
     while any(_start_time(pid) is not None for pid in pids):
         if time.monotonic() > deadline:
@@ -195,7 +195,7 @@ def _send(pid: int, number: signal.Signals) -> None:
 
 
 def _stat(pid: int) -> list[str] | None:
-    """The fields of /proc/PID/stat after the name: state, ppid, ...; None when gone or a zombie (proc(5))."""
+    """Return the fields of /proc/PID/stat after the name (see proc(5)), or None for a missing process or a zombie."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
@@ -204,7 +204,7 @@ def _stat(pid: int) -> list[str] | None:
 
 
 def _start_time(pid: int) -> int | None:
-    """Clock ticks from boot to the process's start; None when it is gone."""
+    """Return the process's start time in clock ticks since boot, or None if it has exited."""
     fields = _stat(pid)
     return None if fields is None else int(fields[19])
 

@@ -1,7 +1,7 @@
-"""RabbitMQ, one node, with its management API; user and password `guest`: 3.10 of Debian 12, and a 4 of conda-forge.
+"""Single RabbitMQ nodes with the management API: 3.10 from Debian 12, and 4 from conda-forge. The login is guest/guest.
 
-It has two processes: the node, and epmd, Erlang's port mapper. A node without epmd would start one that outlives it and
-that nobody owns, so an own one is started first, on a port of its own.
+Each has two processes: the node, and epmd, Erlang's port mapper. epmd is started first, on its own port, because the
+node would otherwise start one that keeps running after the node has stopped.
 """
 
 import urllib.error
@@ -17,10 +17,10 @@ from pika.exceptions import AMQPError
 from pillarbox_lab.ports import port_is_free
 from services import conda
 from services.apt import Package
-from services.place import Place, user_for
+from services.layout import Layout, user_for
 from services.process import Process
 
-# The script itself: the one on PATH insists on the package's own data folder and hides why a start fails.
+# The wrapper on the PATH only accepts the package's own data folder, and hides the reason for a failed start.
 SERVER = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
 AMQP, DISTRIBUTION, MANAGEMENT, EPMD = 30, 31, 32, 33
 VERSION_4 = "4.2.5"
@@ -33,17 +33,17 @@ disk_free_limit.absolute = 50MB
 max_message_size = 16777216
 log.file.level = info
 """
-# The distribution port listens on all addresses unless told; idle schedulers are not to spin on a small machine.
+# Bind the distribution port to the loopback interface, and stop idle schedulers from busy-waiting.
 ERLANG = "-kernel inet_dist_use_interface {127,0,0,1} +sbwt none +sbwtdcpu none +sbwtdio none"
 
 
 @dataclass(frozen=True, slots=True)
 class RabbitMQ:
-    place: Place
+    layout: Layout
     name: str = "rabbitmq"
     needs: Sequence[Package] = (Package("rabbitmq-server"),)
     port_mapper = "epmd"
-    ports_after = 0
+    port_shift = 0
 
     def settings(self) -> Mapping[str, str]:
         variable = f"PILLARBOX_TEST_{self.name.upper()}"
@@ -53,13 +53,13 @@ class RabbitMQ:
         }
 
     def parts(self) -> Mapping[str, Process]:
-        return {name: Process.at(self.place, name) for name in (self.port_mapper, self.name)}
+        return {name: Process.at(self.layout, name) for name in (self.port_mapper, self.name)}
 
     def fetch(self) -> None:
-        """Nothing: the package is installed."""
+        """Do nothing, because the package is installed."""
 
     def programs(self) -> tuple[Path, str]:
-        """The server's script, and the search path with its Erlang."""
+        """Return the server's script, and a PATH that contains its Erlang."""
         return SERVER, "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin"
 
     def running(self) -> bool:
@@ -74,7 +74,7 @@ class RabbitMQ:
             parts[self.port_mapper].wait(lambda: not port_is_free(epmd_port), seconds=10)
         if parts[self.name].pid() is None:
             parts[self.name].spawn([self.programs()[0]], user=owner, env=environment)
-        parts[self.name].wait(self._answers, seconds=180)
+        parts[self.name].wait(self._is_ready, seconds=180)
 
     def start_part(self, part: str) -> None:
         self.start()
@@ -85,11 +85,11 @@ class RabbitMQ:
         parts[self.port_mapper].end()
 
     def _port(self, offset: int) -> int:
-        return self.place.port(offset + self.ports_after)
+        return self.layout.port(offset + self.port_shift)
 
     def _environment(self, owner: str | None) -> dict[str, str]:
-        """All that the node knows: nothing of the packaged configuration, nothing of ours."""
-        home = self.place.path("data", self.name, owner=owner)
+        """Return the node's complete environment, which ignores the package's configuration."""
+        home = self.layout.path("data", self.name, owner=owner)
         configuration = home / "rabbitmq.conf"
         configuration.write_text(CONFIGURATION.format(amqp=self._port(AMQP), management=self._port(MANAGEMENT)))
         plugins = home / "enabled_plugins"
@@ -98,7 +98,7 @@ class RabbitMQ:
             "HOME": str(home),  # where Erlang keeps its cookie
             "PATH": self.programs()[1],
             "LANG": "C.UTF-8",
-            # Makes the script become the node, instead of waiting for it as a second process.
+            # Makes the script exec the node instead of running it as a child.
             "RUNNING_UNDER_SYSTEMD": "true",
             "ERL_EPMD_ADDRESS": "127.0.0.1",
             "ERL_EPMD_PORT": str(self._port(EPMD)),
@@ -106,15 +106,15 @@ class RabbitMQ:
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
             "RABBITMQ_NODE_PORT": str(self._port(AMQP)),
             "RABBITMQ_DIST_PORT": str(self._port(DISTRIBUTION)),
-            "RABBITMQ_MNESIA_BASE": str(self.place.path("data", self.name, "mnesia", owner=owner)),
-            "RABBITMQ_LOG_BASE": str(self.place.path("data", self.name, "log", owner=owner)),
+            "RABBITMQ_MNESIA_BASE": str(self.layout.path("data", self.name, "mnesia", owner=owner)),
+            "RABBITMQ_LOG_BASE": str(self.layout.path("data", self.name, "log", owner=owner)),
             "RABBITMQ_CONFIG_FILE": str(configuration),
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(plugins),
             "RABBITMQ_CONF_ENV_FILE": str(home / "no-such-file"),
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": ERLANG,
         }
 
-    def _answers(self) -> bool:
+    def _is_ready(self) -> bool:
         parameters = pika.ConnectionParameters(
             "127.0.0.1",
             self._port(AMQP),
@@ -126,10 +126,10 @@ class RabbitMQ:
             pika.BlockingConnection(parameters).close()
         except (AMQPError, OSError):
             return False
-        return self._management_answers()
+        return self._management_is_ready()
 
-    def _management_answers(self) -> bool:
-        """The virtual host check; the older aliveness test leaves a queue behind."""
+    def _management_is_ready(self) -> bool:
+        """Use the virtual host health check, because the older aliveness test leaves a queue behind."""
         url = f"http://127.0.0.1:{self._port(MANAGEMENT)}/api/health/checks/virtual-hosts"
         login = b64encode(b"guest:guest").decode()
         request = urllib.request.Request(url, headers={"Authorization": f"Basic {login}"})
@@ -142,15 +142,15 @@ class RabbitMQ:
 
 @dataclass(frozen=True, slots=True)
 class RabbitMQ4(RabbitMQ):
-    """The current major version, which counts how often a message came back; beside the old one."""
+    """RabbitMQ 4, whose quorum queues have a default delivery limit."""
 
     name: str = "rabbitmq4"
     port_mapper = "epmd4"
-    ports_after = 5
+    port_shift = 5
 
     def fetch(self) -> None:
-        """From conda-forge: a third of a gigabyte on disk, with an Erlang of its own."""
-        conda.unpack(self.place, f"rabbitmq-server={VERSION_4}", self._folder.name)
+        """Download about 330 MB from conda-forge, including Erlang."""
+        conda.unpack(self.layout, f"rabbitmq-server={VERSION_4}", self._folder.name)
 
     def programs(self) -> tuple[Path, str]:
         return (
@@ -159,9 +159,9 @@ class RabbitMQ4(RabbitMQ):
         )
 
     def _environment(self, owner: str | None) -> dict[str, str]:
-        # Its Erlang remembers the folder that it was unpacked into, and that has another name since then.
+        # Erlang has the path built in to which it was unpacked, but that folder has since been renamed.
         return RabbitMQ._environment(self, owner) | {"ERL_ROOTDIR": str(self._folder / "lib/erlang")}
 
     @property
     def _folder(self) -> Path:
-        return self.place.cache / f"rabbitmq-{VERSION_4}"
+        return self.layout.cache / f"rabbitmq-{VERSION_4}"

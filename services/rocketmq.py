@@ -1,4 +1,4 @@
-"""Apache RocketMQ 5.5, for the lab's half messages: name server, broker and proxy in one JVM. Started only by name."""
+"""Apache RocketMQ 5.5, for the lab's transactional (half) messages. It runs in one JVM, and starts only on request."""
 
 import json
 import shutil
@@ -10,7 +10,7 @@ from pathlib import Path
 from pillarbox_lab.kafka_launcher import JVM_OPTIONS
 from services import apt, maven
 from services.apt import Package
-from services.place import Place, user_for
+from services.layout import Layout, user_for
 from services.process import Process
 
 VERSION = "5.5.0"
@@ -26,28 +26,28 @@ SETTINGS = {
     "maxHashSlotNum": 10_000,
     "maxIndexNum": 200_000,
     "maxMessageSize": 1 << 20,
-    # On a busy machine a send is to wait, and not be refused after 0.2 s in a queue.
+    # On a busy machine, let a send wait instead of refusing it after 0.2 s in the queue.
     "brokerFastFailureEnable": "false",
     "osPageCacheBusyTimeOutMills": 30_000,
-    # A half message is asked about 15 times, as by default, but every 2 s instead of every 30 s.
+    # Check an undecided half message 15 times, as by default, but every 2 s instead of every 30 s.
     "transactionCheckInterval": 2000,
     "transactionTimeOut": 3000,
-    # How often "this one is decided" is written down. Above the check interval, it is delivered again and again.
+    # How often decisions are persisted. If this exceeds the check interval, messages are delivered repeatedly.
     "transactionOpBatchInterval": 500,
 }
 
 
 @dataclass(frozen=True, slots=True)
 class RocketMQ:
-    place: Place
+    layout: Layout
     name: str = "rocketmq"
     needs: Sequence[Package] = (apt.JAVA, apt.MAVEN)
 
     def settings(self) -> Mapping[str, str]:
-        return {"PILLARBOX_TEST_ROCKETMQ": f"rocketmq://{self._at(GRPC)}?broker={self._at(BROKER)}"}
+        return {"PILLARBOX_TEST_ROCKETMQ": f"rocketmq://{self._address(GRPC)}?broker={self._address(BROKER)}"}
 
     def parts(self) -> Mapping[str, Process]:
-        return {self.name: Process.at(self.place, self.name)}
+        return {self.name: Process.at(self.layout, self.name)}
 
     def fetch(self) -> None:
         self._jars()
@@ -60,7 +60,7 @@ class RocketMQ:
         if process.pid() is None:
             process.spawn(self._java(self._home()), user=user_for("nobody"))
         # The proxy listens last, once the broker has recovered its store and registered.
-        process.wait(lambda: _listens(self.place.port(GRPC)), seconds=300)
+        process.wait(lambda: _listens(self.layout.port(GRPC)), seconds=300)
 
     def start_part(self, part: str) -> None:
         self.start()
@@ -69,10 +69,10 @@ class RocketMQ:
         self.parts()[self.name].end()
 
     def _jars(self) -> Path:
-        return maven.jars(self.place, f"rocketmq-{VERSION}", *LIBRARIES)
+        return maven.jars(self.layout, f"rocketmq-{VERSION}", *LIBRARIES)
 
-    def _at(self, offset: int) -> str:
-        return f"127.0.0.1:{self.place.port(offset)}"
+    def _address(self, offset: int) -> str:
+        return f"127.0.0.1:{self.layout.port(offset)}"
 
     def _java(self, home: Path) -> list[str | Path]:
         opens = [f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in OPENED]
@@ -90,19 +90,21 @@ class RocketMQ:
         ]
 
     def _home(self) -> Path:
-        """The folder of its settings, logs and store."""
-        home, port = self.place.path("data", self.name, owner=user_for("nobody")), self.place.port
-        shared = {"namesrvAddr": self._at(NAME_SERVER), "bindAddress": "127.0.0.1"}
-        for name, own in (
+        """Write the configuration files, and return the folder that holds them, the logs and the data."""
+        home, port = self.layout.path("data", self.name, owner=user_for("nobody")), self.layout.port
+        shared = {"namesrvAddr": self._address(NAME_SERVER), "bindAddress": "127.0.0.1"}
+        for name, settings in (
             ("namesrv", {"listenPort": port(NAME_SERVER)}),
             ("broker", {"listenPort": port(BROKER), **SETTINGS}),
         ):
-            (home / f"{name}.conf").write_text("".join(f"{key}={value}\n" for key, value in (shared | own).items()))
+            (home / f"{name}.conf").write_text(
+                "".join(f"{key}={value}\n" for key, value in (shared | settings).items())
+            )
         proxy = {
             "rocketMQClusterName": "DefaultCluster",
             "proxyMode": "CLUSTER",
-            "transactionHeartbeatPeriodSecond": 1,  # how soon the broker knows whom to ask about a new topic
-            "namesrvAddr": self._at(NAME_SERVER),
+            "transactionHeartbeatPeriodSecond": 1,  # how soon the broker learns which producer serves a new topic
+            "namesrvAddr": self._address(NAME_SERVER),
             "grpcServerPort": port(GRPC),
             "useEndpointPortFromRequest": True,  # a client that came through the lab's fault proxy stays behind it
         }

@@ -1,4 +1,4 @@
-"""What every server can do. A new one is a class like this in a file of its own, and one line in `registry.py`."""
+"""The interface that every test server implements."""
 
 from collections.abc import Mapping, Sequence
 from typing import Protocol
@@ -8,32 +8,32 @@ from services.process import Process
 
 
 class Server(Protocol):
-    """One server, or one cluster of them, private to this checkout and listening on 127.0.0.1 alone."""
+    """A server or cluster that belongs to this checkout and listens only on 127.0.0.1."""
 
     @property
     def name(self) -> str: ...
 
     @property
     def needs(self) -> Sequence[Package]:
-        """Packages that only root can install."""
+        """The Debian packages that root must install."""
 
     def settings(self) -> Mapping[str, str]:
-        """What goes into the env file. The first name is the one that a user sets to bring an own server."""
+        """Return the variables for the env file. A user can set the first one to provide their own server."""
 
     def parts(self) -> Mapping[str, Process]:
-        """Its processes in the order of their start; empty for something that is only files."""
+        """Return the server's processes in start order. A service that only provides files has none."""
 
     def fetch(self) -> None:
-        """Downloads and unpacks what the cache does not have yet."""
+        """Download and unpack whatever is missing from the cache."""
 
     def running(self) -> bool:
-        """Whether all of it is there; without asking the server itself."""
+        """Return whether all processes are running, without contacting the server."""
 
     def start(self) -> None:
-        """Starts what does not run, and returns when the server has answered a real question."""
+        """Start the processes that are not running, and wait until the server answers a request."""
 
     def start_part(self, part: str) -> None:
-        """Starts one process again, after a fault, and waits for it as `start` does."""
+        """Restart one process after a fault, and wait until it is ready."""
 
     def end(self) -> None:
-        """An orderly stop; the data stays."""
+        """Shut the server down cleanly, and keep its data."""

@@ -1,4 +1,4 @@
-"""A certificate authority of a test's own."""
+"""A temporary certificate authority for TLS tests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cryptography.x509.oid import NameOID
 
 
 class Authority:
-    """Writes ``ca.pem`` into ``folder``, and beside it what it issues. Good for a day."""
+    """Writes ``ca.pem`` and the certificates that it issues to ``folder``. All are valid for one day."""
 
     def __init__(self, folder: Path, name: str = "an authority of a test") -> None:
         folder.mkdir()
@@ -31,8 +31,10 @@ class Authority:
             encipher_only=False,
             decipher_only=False,
         )
-        own = self._begin(self._name, self._key).add_extension(x509.BasicConstraints(ca=True, path_length=0), True)
-        self._write("ca.pem", self._sign(own.add_extension(usage, True)))
+        certificate = self._builder(self._name, self._key).add_extension(
+            x509.BasicConstraints(ca=True, path_length=0), True
+        )
+        self._write("ca.pem", self._sign(certificate.add_extension(usage, True)))
 
     @property
     def ca(self) -> Path:
@@ -40,17 +42,17 @@ class Authority:
         return self._folder / "ca.pem"
 
     def issue(self, file: str, host: str) -> None:
-        """``file``.pem and ``file``.key: a certificate for ``host``, for servers and clients alike."""
+        """Write ``<file>.pem`` and ``<file>.key`` for ``host``. Both servers and clients can use them."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, host)])
         names = x509.SubjectAlternativeName([x509.DNSName(host)])
-        self._write(f"{file}.pem", self._sign(self._begin(subject, key).add_extension(names, False)))
+        self._write(f"{file}.pem", self._sign(self._builder(subject, key).add_extension(names, False)))
         private = key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
         self._write(f"{file}.key", private)
 
-    def _begin(self, subject: x509.Name, key: ec.EllipticCurvePrivateKey) -> x509.CertificateBuilder:
+    def _builder(self, subject: x509.Name, key: ec.EllipticCurvePrivateKey) -> x509.CertificateBuilder:
         now = datetime.now(UTC)
         builder = x509.CertificateBuilder(self._name, subject, key.public_key(), x509.random_serial_number())
         return builder.not_valid_before(now - timedelta(hours=1)).not_valid_after(now + timedelta(days=1))
@@ -61,4 +63,4 @@ class Authority:
     def _write(self, name: str, content: bytes) -> None:
         path = self._folder / name
         path.write_bytes(content)
-        path.chmod(0o644)  # a server of another user reads the key; it is worth nothing
+        path.chmod(0o644)  # a server that runs as another user must be able to read the test key

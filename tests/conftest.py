@@ -1,4 +1,4 @@
-"""Plugins that all tests share, and an alarm that none of them may set off."""
+"""The plugins that all tests share, and a check that runs after every test."""
 
 import gc
 import logging
@@ -18,31 +18,34 @@ hypothesis.settings.load_profile("untimed")
 
 
 def pytest_configure() -> None:
-    # A background job starts with SIGINT ignored, and so would every process that a test means to interrupt.
+    # A background job starts with SIGINT ignored, and the processes that a test interrupts would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_collection_finish() -> None:
-    """Thousands of tests and all their imports stay for good: the collector need not stop each test to walk them."""
+    """Exclude the collected tests and their imports from garbage collection, which would slow down every test."""
     gc.freeze()
     os.environ.setdefault("PYTHONPATH", str(Path(__file__).parent / "children"))
 
 
-class _Alarms(logging.Handler):
+class _WatermarkErrors(logging.Handler):
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
-        self.heard: list[str] = []
+        self.messages: list[str] = []
 
     def emit(self, record: logging.LogRecord) -> None:
         if "below the watermark" in record.getMessage():
-            self.heard.append(record.getMessage())
+            self.messages.append(record.getMessage())
 
 
 @pytest.fixture(autouse=True)
 def no_event_is_below_a_watermark(request: pytest.FixtureRequest) -> Iterator[None]:
-    """It would be sent behind later ones of its key. Tests that provoke it are marked ``marks_go_wrong``."""
-    log, alarms = logging.getLogger("pillarbox.relay"), _Alarms()
-    log.addHandler(alarms)
+    """Fail the test if a relay found an event below a low watermark, because it would be published out of order.
+
+    A test that provokes this on purpose needs the marker ``expects_event_below_watermark``.
+    """
+    log, errors = logging.getLogger("pillarbox.relay"), _WatermarkErrors()
+    log.addHandler(errors)
     yield
-    log.removeHandler(alarms)
-    assert not alarms.heard or request.node.get_closest_marker("marks_go_wrong"), alarms.heard
+    log.removeHandler(errors)
+    assert not errors.messages or request.node.get_closest_marker("expects_event_below_watermark"), errors.messages

@@ -1,13 +1,12 @@
-"""A Kafka broker of the tests' own: alone, behind a fault proxy, with passwords and access control.
+"""A separate Kafka broker with a fault proxy, authentication and access control.
 
-It may be frozen, cut off and killed without disturbing the shared cluster.
+A test can freeze, disconnect and kill it without disturbing the shared cluster.
 """
 
 from __future__ import annotations
 
 import shutil
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -33,12 +32,12 @@ from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.kafka_launcher import KafkaNode, registered_brokers
 from pillarbox_lab.ports import free_port
 from services.kafka import kafka_jars
-from services.place import Place
+from services.layout import Layout
 from tests.certificates import Authority
 from tests.waiting import wait_until
 
 _HOSTS = {"SSL": "localhost", "SASL_SSL": "localhost", "MUTUAL": "localhost"}
-"""By listener: where the client verifies the broker's name, it has one."""
+"""The host names of the listeners on which the client verifies the broker's certificate."""
 
 JAAS = "org.apache.kafka.common.security"
 PASSWORD = "wonderland"
@@ -46,10 +45,11 @@ PASSWORD = "wonderland"
 
 @dataclass(slots=True)
 class KafkaBroker:
-    """``url`` goes through ``proxy``; ``sasl_address`` wants user ``alice`` with password ``wonderland``.
+    """A single broker with several listeners.
 
-    ``tls_address`` speaks TLS with a certificate that ``authority`` signed, ``sasl_tls_address`` asks for alice's
-    password, too (PLAIN or SCRAM-SHA-256), and ``mutual_address`` for a certificate of the client's, signed alike.
+    ``url`` goes through ``proxy``. ``sasl_address`` requires the user ``alice`` with ``PASSWORD``. ``tls_address`` uses
+    TLS with a certificate from ``authority``. ``sasl_tls_address`` requires both (PLAIN or SCRAM-SHA-256), and
+    ``mutual_address`` requires a client certificate from the same authority.
     """
 
     proxy: FaultProxy
@@ -64,7 +64,7 @@ class KafkaBroker:
 
     @property
     def direct(self) -> str:
-        """Past the proxy."""
+        """The address that bypasses the proxy."""
         return f"127.0.0.1:{self.ports.direct}"
 
     @property
@@ -87,7 +87,7 @@ class KafkaBroker:
         return AdminClient({"bootstrap.servers": self.direct, "log_level": 0})
 
     def topic(self, name: str, partitions: int = 1, **config: str) -> str:
-        """Make a topic and wait until the broker leads its partitions."""
+        """Create a topic and wait until its partitions have a leader."""
         admin = self.admin()
         settings = {key.replace("_", "."): value for key, value in config.items()}
         admin.create_topics([NewTopic(name, partitions, 1, config=settings)])[name].result(20)
@@ -98,31 +98,31 @@ class KafkaBroker:
         """Delete a topic, and wait until its name is free."""
         admin = self.admin()
         admin.delete_topics([topic])[topic].result(20)
-        deadline = time.monotonic() + 20
-        while topic in admin.list_topics(timeout=5).topics:
-            assert time.monotonic() < deadline
+        wait_until(lambda: topic not in admin.list_topics(timeout=5).topics, 20)
 
     def configure(self, topic: str, **config: str) -> None:
         """Change these settings of a topic."""
-        wanted = [
+        entries = [
             ConfigEntry(key.replace("_", "."), value, incremental_operation=AlterConfigOpType.SET)
             for key, value in config.items()
         ]
-        resource = ConfigResource(ConfigResource.Type.TOPIC, topic, incremental_configs=wanted)
+        resource = ConfigResource(ConfigResource.Type.TOPIC, topic, incremental_configs=entries)
         admin = self.admin()
         admin.incremental_alter_configs([resource])[resource].result(10)
 
     def wait_until_led(self, name: str, partitions: int) -> None:
-        """Wait until the broker leads so many partitions of the topic."""
-        admin, deadline = self.admin(), time.monotonic() + 20
-        # Just created, it may be unknown to the broker itself: then the metadata has no partition.
-        led = 0
-        while led < partitions:
-            assert time.monotonic() < deadline
-            led = sum(one.leader >= 0 for one in admin.list_topics(name, timeout=5).topics[name].partitions.values())
+        """Wait until this many partitions of the topic have a leader."""
+        admin = self.admin()
+
+        def count_led() -> int:
+            # The metadata of a topic that was just created can be empty.
+            metadata = admin.list_topics(name, timeout=5).topics[name]
+            return sum(partition.leader >= 0 for partition in metadata.partitions.values())
+
+        wait_until(lambda: count_led() >= partitions, 20)
 
     def allow_alice(self, topic: str, *, write: bool = True) -> None:
-        """Alice may write to this topic, and to no other; or no more than know that it is there."""
+        """Let alice describe this topic and, unless ``write`` is false, write to it."""
         admin = self.admin()
         for operation in (AclOperation.DESCRIBE, AclOperation.WRITE)[: 2 if write else 1]:
             binding = AclBinding(
@@ -137,7 +137,7 @@ class KafkaBroker:
             admin.create_acls([binding])[binding].result(10)
 
     def allow_nothing(self) -> None:
-        """Take all rights from everybody who is no super user."""
+        """Delete all ACLs, so that only super users have access."""
         everything = AclBindingFilter(
             ResourceType.ANY, None, ResourcePatternType.ANY, None, None, AclOperation.ANY, AclPermissionType.ANY
         )
@@ -145,11 +145,11 @@ class KafkaBroker:
         admin.delete_acls([everything])[everything].result(10)
 
     def log_of(self, topic: str, partition: int = 0) -> Path:
-        """The file with the records of a partition, as the broker keeps them."""
+        """Return the partition's first log segment."""
         return self.folder / "data" / f"{topic}-{partition}" / "00000000000000000000.log"
 
     def start(self) -> None:
-        """Start it, and wait until it answers."""
+        """Start the broker and wait until it is ready."""
         log = self.folder / "log"
         with log.open("ab") as output:
             self.process = process = Popen(self.node().start_command(), stdout=output, stderr=STDOUT)
@@ -157,10 +157,10 @@ class KafkaBroker:
         assert process.poll() is None, log.read_text(errors="replace")[-2_000:]
 
     def node(self) -> KafkaNode:
-        return KafkaNode(1, kafka_jars(Place.of_checkout()), self.folder / "data", _settings(self))
+        return KafkaNode(1, kafka_jars(Layout.of_checkout()), self.folder / "data", _settings(self))
 
     def kill(self) -> None:
-        """SIGKILL, frozen or not; returns when it is gone."""
+        """Kill the broker, even if it is frozen, and wait until it has exited."""
         if self.process is not None:
             self.process.kill()
             self.process.wait(10)
@@ -189,7 +189,7 @@ def kafka_broker() -> Iterator[KafkaBroker]:
 
 
 class Ports(NamedTuple):
-    """Where the broker listens; clients of ``plain`` are told to come back through the proxy."""
+    """The broker's ports. The ``plain`` listener advertises the proxy's port instead of its own."""
 
     plain: int
     direct: int
@@ -210,13 +210,13 @@ def _settings(broker: KafkaBroker) -> dict[str, object]:
         "SASL_SSL": ports.sasl_tls,
         "MUTUAL": ports.mutual,
     }
-    told = listeners | {"PLAINTEXT": broker.proxy.port}
+    advertised = listeners | {"PLAINTEXT": broker.proxy.port}
     protocols = {name: name for name in listeners} | {"DIRECT": "PLAINTEXT", "MUTUAL": "SSL", "CONTROLLER": "PLAINTEXT"}
     return {
         "process.roles": "broker,controller",
         "controller.quorum.voters": f"1@127.0.0.1:{ports.controller}",
         "listeners": _addresses(listeners | {"CONTROLLER": ports.controller}),
-        "advertised.listeners": _addresses(told),
+        "advertised.listeners": _addresses(advertised),
         "inter.broker.listener.name": "DIRECT",
         "listener.security.protocol.map": ",".join(f"{name}:{protocol}" for name, protocol in protocols.items()),
         "sasl.enabled.mechanisms": "PLAIN,SCRAM-SHA-256,OAUTHBEARER",
@@ -238,7 +238,7 @@ def _passwords(listener: str) -> dict[str, str]:
             f'{JAAS}.plain.PlainLoginModule required user_alice="{PASSWORD}";'
         ),
         f"listener.name.{listener}.scram-sha-256.sasl.jaas.config": f"{JAAS}.scram.ScramLoginModule required;",
-        # Believes any token that says of itself whose it is.
+        # Accepts unsigned tokens.
         f"listener.name.{listener}.oauthbearer.sasl.jaas.config": (
             f'{JAAS}.oauthbearer.OAuthBearerLoginModule required unsecuredLoginStringClaim_sub="broker";'
         ),
@@ -247,11 +247,11 @@ def _passwords(listener: str) -> dict[str, str]:
 
 def _tls(broker: KafkaBroker) -> dict[str, object]:
     folder = broker.folder / "tls"
-    both = folder / "both.pem"
-    both.write_bytes((folder / "server.key").read_bytes() + (folder / "server.pem").read_bytes())
+    keystore = folder / "both.pem"
+    keystore.write_bytes((folder / "server.key").read_bytes() + (folder / "server.pem").read_bytes())
     return {
         "ssl.keystore.type": "PEM",
-        "ssl.keystore.location": both,
+        "ssl.keystore.location": keystore,
         "ssl.truststore.type": "PEM",
         "ssl.truststore.location": broker.authority.ca,
         "listener.name.mutual.ssl.client.auth": "required",

@@ -75,7 +75,6 @@ def in_rounds(always: int, long: int) -> pytest.MarkDecorator:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--reduce-matrix",
-        "--corners-are-long",
         action="store_true",
         help="mark the combinations that a test's `matrix` marker does not require as `long`",
     )

@@ -1,4 +1,4 @@
-"""Streams on a NATS server for tests, and a server of a test's own that may be killed, frozen and started again."""
+"""Test streams on a NATS server, and a separate server that a test may kill, freeze and restart."""
 
 from __future__ import annotations
 
@@ -17,35 +17,35 @@ from pillarbox.brokers.nats.headers import unescape_headers
 from pillarbox.brokers.nats.url import DEAD_STREAM, RETRY_STREAM, parse_nats_url
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.ports import free_port
+from services.layout import PORTS_IN_A_BLOCK, Layout
 from services.nats import PORT, Nats, answers, program
-from services.place import PORTS_IN_A_BLOCK, Place
 from tests.servers import unique
 
 
 class Streams:
-    """Makes streams and looks into them. What it made is deleted when it is closed."""
+    """Creates and reads streams, and deletes them when it is closed."""
 
     def __init__(self, url: str) -> None:
         self.url = url
         self._parsed = parse_nats_url(url)
         self._loop = LoopThread("tests-nats")
         self._connection: Connection | None = None
-        self._made: list[str] = []
+        self._created: list[str] = []
 
-    def api(self, subject: str, question: object = None) -> dict[str, Any]:
-        """JetStream's answer, which may hold an ``error``."""
+    def api(self, subject: str, request: object = None) -> dict[str, Any]:
+        """Send a JetStream API request and return the response, which may contain an ``error``."""
         if self._connection is None or self._connection.ended.is_set():
             self._connection = self._loop.run(connect(self._parsed, "tests", first=0, seconds=10), 20)
-        return self._loop.run(self._connection.api_request(subject, question, 10), 20)
+        return self._loop.run(self._connection.api_request(subject, request, 10), 20)
 
     def make(self, *subjects: str, name: str | None = None, **config: Any) -> str:
-        """A new stream; returns its name. It has the one subject of that name, or these, ``{}`` standing for it."""
+        """Create a stream and return its name. ``{}`` in a subject is replaced by the name, the default subject."""
         name = name or unique("t")
-        taken = [subject.format(name) for subject in subjects or ("{}",)]
-        wanted = {"name": name, "subjects": taken, "storage": "file", "num_replicas": 1}
-        made = self.api(f"STREAM.CREATE.{name}", {**wanted, **config})
-        assert "error" not in made, made
-        self._made.append(name)
+        stream_subjects = [subject.format(name) for subject in subjects or ("{}",)]
+        defaults = {"name": name, "subjects": stream_subjects, "storage": "file", "num_replicas": 1}
+        response = self.api(f"STREAM.CREATE.{name}", {**defaults, **config})
+        assert "error" not in response, response
+        self._created.append(name)
         return name
 
     def delete(self, name: str) -> None:
@@ -53,21 +53,21 @@ class Streams:
         self.api(f"STREAM.DELETE.{name}")
 
     def last(self, name: str) -> int:
-        """The sequence of the last message; 0 for a stream that was never written to."""
+        """Return the sequence number of the last message, or 0 if there has never been one."""
         return int(self.api(f"STREAM.INFO.{name}")["state"]["last_seq"])
 
     def count(self, name: str) -> int:
-        """How many messages a stream has."""
+        """Return the number of messages in a stream."""
         return int(self.api(f"STREAM.INFO.{name}")["state"]["messages"])
 
     def messages(self, stream: str, subject: str | None = None) -> list[Arrived]:
-        """All of a stream, or of one of its subjects, in order."""
+        """Return the messages of a stream, or of one of its subjects, in order."""
         self.api("INFO")
         assert self._connection is not None
         return self._loop.run(_read_all(self._connection, stream, subject), 60)
 
     def publish(self, subject: str, body: bytes) -> None:
-        """A message that no outbox wrote, kept by its stream."""
+        """Publish a raw message, as another producer would."""
 
         async def send(connection: Connection) -> bytes:
             return bytes((await connection.request(subject, body, timeout=10)).data)
@@ -77,11 +77,11 @@ class Streams:
         assert "seq" in json.loads(self._loop.run(send(self._connection), 20))
 
     def close(self) -> None:
-        """Delete what was made, and what consumers keep beside it."""
-        kept = self.api(f"CONSUMER.NAMES.{RETRY_STREAM}").get("consumers") or []
-        for name in self._made:
+        """Delete the streams, and their consumers' retry and dead-letter data."""
+        durables = self.api(f"CONSUMER.NAMES.{RETRY_STREAM}").get("consumers") or []
+        for name in self._created:
             self.delete(name)
-            for durable in kept:
+            for durable in durables:
                 if durable.partition("@")[2].startswith(name):
                     self.api(f"CONSUMER.DELETE.{RETRY_STREAM}.{durable}")
             self.api(f"STREAM.PURGE.{DEAD_STREAM}", {"filter": f"pillarbox.dead.*.{name}"})
@@ -89,58 +89,56 @@ class Streams:
 
 
 async def _read_all(connection: Connection, stream: str, subject: str | None) -> list[Arrived]:
-    """By a consumer that acknowledges nothing and goes away by itself."""
+    """Read a stream through an ephemeral consumer, without acknowledging anything."""
     config = {"ack_policy": "none", "deliver_policy": "all", "mem_storage": True, "inactive_threshold": 5_000_000_000}
     if subject is not None:
         config["filter_subject"] = subject
-    made = await connection.api_request(f"CONSUMER.CREATE.{stream}", {"stream_name": stream, "config": config}, 10)
-    waiting = int(made["num_pending"])
+    response = await connection.api_request(f"CONSUMER.CREATE.{stream}", {"stream_name": stream, "config": config}, 10)
+    waiting = int(response["num_pending"])
     if not waiting:
         return []
     inbox = connection.new_inbox()
     subscription = await connection.subscribe(inbox)
-    question = json.dumps({"batch": waiting, "expires": 20_000_000_000}).encode()
-    await connection.publish(f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{made['name']}", question, reply=inbox)
-    found = []
+    request = json.dumps({"batch": waiting, "expires": 20_000_000_000}).encode()
+    await connection.publish(f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{response['name']}", request, reply=inbox)
+    arrived = []
     for _ in range(waiting):
         message = await subscription.next_msg(20)
         headers = unescape_headers(message.headers)
         key = headers.pop("key", None)
-        found.append(Arrived(headers, message.data, key, None, message.metadata.sequence.stream))
+        arrived.append(Arrived(headers, message.data, key, None, message.metadata.sequence.stream))
     await subscription.unsubscribe()
-    return found
+    return arrived
 
 
 @dataclass(frozen=True)
 class OwnNats(Nats):
-    """``extra``: further lines of the configuration. ``ready``: whether it answers at a port."""
+    """``extra`` is appended to the configuration file. ``ready`` checks whether the server is ready on a port."""
 
     extra: str = ""
     ready: Callable[[int], bool] = answers
 
     @property
     def url(self) -> str:
-        """Without user."""
-        return f"nats://127.0.0.1:{self.place.port(PORT)}"
+        return f"nats://127.0.0.1:{self.layout.port(PORT)}"
 
     @property
     def port(self) -> int:
-        """Where it listens."""
-        return self.place.port(PORT)
+        return self.layout.port(PORT)
 
     def send(self, number: signal.Signals) -> None:
-        """A signal to the server."""
+        """Send a signal to the server."""
         self.parts()[self.name].send(number)
 
     def kill(self) -> None:
-        """SIGKILL; returns when it is gone."""
+        """Kill the server and wait until it has exited."""
         self.parts()[self.name].kill()
 
     def start(self) -> None:
-        """Start it, and wait until it answers."""
+        """Start the server and wait until it is ready."""
         process = self.parts()[self.name]
         if process.pid() is None:
-            process.spawn([program(Place.of_checkout()), "-c", self._configuration()])
+            process.spawn([program(Layout.of_checkout()), "-c", self._configuration()])
         process.wait(lambda: self.ready(self.port), seconds=20)
 
     def _configuration(self) -> Path:
@@ -151,10 +149,10 @@ class OwnNats(Nats):
 
 @contextmanager
 def own_nats(extra: str = "", ready: Callable[[int], bool] = answers) -> Iterator[OwnNats]:
-    """Started in a tenth of a second; its data goes with it."""
+    """Start a temporary server, which takes about 0.1 s."""
     with tempfile.TemporaryDirectory(prefix="pillarbox-nats-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
-        server = OwnNats(Place(folder, folder, folder, free_port(PORTS_IN_A_BLOCK)), extra=extra, ready=ready)
+        server = OwnNats(Layout(folder, folder, folder, free_port(PORTS_IN_A_BLOCK)), extra=extra, ready=ready)
         try:
             server.start()
             yield server

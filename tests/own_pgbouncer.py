@@ -1,4 +1,4 @@
-"""A PgBouncer of a test's own before the shared PostgreSQL, which gives each transaction another connection."""
+"""A temporary PgBouncer in transaction pooling mode, in front of the shared PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ import pytest
 from sqlalchemy import make_url
 
 from pillarbox_lab.ports import free_port
-from services.place import user_for
+from services.layout import user_for
 from tests.servers import PREFIX, read_settings
-from tests.services_fixtures import _absent
+from tests.services_fixtures import skip_or_fail
 
 CONFIGURATION = """\
 [databases]
@@ -33,16 +33,16 @@ default_pool_size = 3
 server_round_robin = 1
 {more}
 """
-"""In turn: two transactions of one client seldom meet on one connection. ``auth_type = any`` logs in as the database's
-``user``."""
+"""With round robin, a client's consecutive transactions rarely use the same server connection. With
+``auth_type = any``, every client is logged in as ``user``."""
 
 
 @contextmanager
 def own_pgbouncer(server_url: str, more: str = "") -> Iterator[str]:
-    """The URL of the same database through the pooler; ``more`` are lines of its configuration."""
+    """Yield the URL of the same database through the pooler. ``more`` is appended to its configuration."""
     root = read_settings().get(f"{PREFIX}PGBOUNCER")
     if root is None:
-        _absent(f"{PREFIX}PGBOUNCER is not set; python -m services up pgbouncer")
+        skip_or_fail(f"{PREFIX}PGBOUNCER is not set; python -m services up pgbouncer")
     url, port, folder = make_url(server_url), free_port(), Path(tempfile.mkdtemp(prefix="pillarbox-pgbouncer-"))
     text = CONFIGURATION.format(host=url.host, server_port=url.port, port=port, user=url.username, more=more)
     (folder / "pgbouncer.ini").write_text(text)
@@ -79,6 +79,6 @@ REFUSES_OPTIONS, IGNORES_OPTIONS = "", "ignore_startup_parameters = options"
 
 @pytest.fixture(params=[REFUSES_OPTIONS, IGNORES_OPTIONS], ids=["refuses-options", "ignores-options"])
 def pooled_url(request: pytest.FixtureRequest, postgres_url: str) -> Iterator[str]:
-    """The database of ``postgres_url``."""
+    """The database of ``postgres_url``, through PgBouncer."""
     with own_pgbouncer(postgres_url, request.param) as url:
         yield url

@@ -1,4 +1,4 @@
-"""A PostgreSQL server of a test's own: it may be killed, and its disk be filled, without disturbing others."""
+"""A separate PostgreSQL server that a test may kill or fill up without disturbing other tests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pathlib import Path
 import psycopg
 
 from pillarbox_lab.ports import free_port
-from services.place import Place, user_for
+from services.layout import Layout, user_for
 from services.postgres import binaries
 
 VERSION = int(os.environ.get("PILLARBOX_OWN_POSTGRES", "15"))
@@ -30,8 +30,7 @@ OPTIONS = {
 
 
 class OwnPostgres:
-    """``url`` is of an empty database. ``small`` is a folder for a tablespace of 24 MiB, None where there is no right
-    to mount one."""
+    """``url`` points to an empty database. After ``mount_small``, ``small`` is a folder for a tablespace of 24 MiB."""
 
     def __init__(self, folder: Path, programs: Path, primary: OwnPostgres | None = None, **options: str) -> None:
         self.options = OPTIONS | options
@@ -43,15 +42,26 @@ class OwnPostgres:
         self._process: subprocess.Popen[bytes] | None = None
         self.small: Path | None = None
         self.url = f"postgresql+psycopg://pillarbox@127.0.0.1:{self._port}/postgres"
-        self._own(folder)
-        made = [programs / "initdb", "-D", folder / "data", "-U", "pillarbox", "-A", "trust", "-E", "UTF8", "--no-sync"]
+        self._give_to_server_user(folder)
+        command = [
+            programs / "initdb",
+            "-D",
+            folder / "data",
+            "-U",
+            "pillarbox",
+            "-A",
+            "trust",
+            "-E",
+            "UTF8",
+            "--no-sync",
+        ]
         if primary is not None:  # as its standby
             login = primary.url.replace("+psycopg", "")
-            made = [programs / "pg_basebackup", "-D", folder / "data", "-d", login, "-R", "-c", "fast", "--no-sync"]
-        subprocess.run(made, user=self._user, cwd="/", check=True, capture_output=True, timeout=120)
+            command = [programs / "pg_basebackup", "-D", folder / "data", "-d", login, "-R", "-c", "fast", "--no-sync"]
+        subprocess.run(command, user=self._user, cwd="/", check=True, capture_output=True, timeout=120)
 
     def start(self) -> None:
-        """Start, and wait until it answers."""
+        """Start the server and wait until it is ready."""
         options = [f"--{name}={value}" for name, value in self.options.items()]
         with (self._folder / "log").open("ab") as log:
             self._process = subprocess.Popen(
@@ -70,41 +80,44 @@ class OwnPostgres:
             time.sleep(0.05)
 
     def kill(self) -> None:
-        """SIGQUIT: it ends at once, without a checkpoint, as after a crash, and recovers at the next start."""
+        """Simulate a crash with SIGQUIT. The server exits without a checkpoint, and recovers at its next start."""
         assert self._process is not None
         self._process.send_signal(signal.SIGQUIT)
         self._process.wait(30)
 
     def mount_small(self) -> bool:
-        """Make ``small``; False where that is not allowed."""
-        place = self._folder / "small"
-        place.mkdir()
-        done = subprocess.run(
-            ["mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", place], capture_output=True, timeout=20, check=False
+        """Mount a small file system at ``small``. Return False if mounting is not permitted."""
+        mount_point = self._folder / "small"
+        mount_point.mkdir()
+        result = subprocess.run(
+            ["mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", mount_point],
+            capture_output=True,
+            timeout=20,
+            check=False,
         )
-        if done.returncode != 0:
+        if result.returncode != 0:
             return False
-        self.small = place / "space"
+        self.small = mount_point / "space"
         self.small.mkdir()
-        self._own(self.small)
+        self._give_to_server_user(self.small)
         return True
 
     def close(self) -> None:
-        """End it, and unmount."""
+        """Kill the server and unmount the small file system."""
         if self._process is not None and self._process.poll() is None:
             self.kill()
         if self.small is not None:
             subprocess.run(["umount", self.small.parent], check=True, timeout=20)
 
-    def _own(self, folder: Path) -> None:
+    def _give_to_server_user(self, folder: Path) -> None:
         if self._user is not None:
             shutil.chown(folder, self._user)
 
 
 @contextmanager
 def own_postgres(primary: OwnPostgres | None = None, version: int = VERSION, **options: str) -> Iterator[OwnPostgres]:
-    """Started; about two seconds. FileNotFoundError without the programs."""
-    programs = binaries(Place.of_checkout(), version)
+    """Start a temporary server, which takes about two seconds. Raise FileNotFoundError if it is not installed."""
+    programs = binaries(Layout.of_checkout(), version)
     if not (programs / "initdb").exists():
         raise FileNotFoundError(programs / "initdb")
     folder = Path(tempfile.mkdtemp(prefix="pillarbox-postgres-"))

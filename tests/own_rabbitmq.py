@@ -1,4 +1,4 @@
-"""A RabbitMQ node of a test's own, with TLS: it may be restarted without disturbing others."""
+"""A separate RabbitMQ node with TLS that a test may restart without disturbing other tests."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pillarbox_lab.ports import free_port
-from services.place import PORTS_IN_A_BLOCK, Place
+from services.layout import PORTS_IN_A_BLOCK, Layout
 from services.rabbitmq import AMQP, MANAGEMENT, SERVER, RabbitMQ
 from tests.certificates import Authority
 
@@ -26,40 +26,40 @@ ssl_options.fail_if_no_peer_cert = false
 
 @dataclass(frozen=True)
 class OwnRabbitMQ(RabbitMQ):
-    """``certificates`` is a folder: ``ca.pem``, and .pem and .key of ``server`` (named localhost) and ``client``."""
+    """The folder ``certificates`` has ``ca.pem``, and a .pem and a .key for ``server`` (localhost) and ``client``."""
 
     certificates: Path = Path()
 
     @property
     def url(self) -> str:
-        """Without TLS."""
-        return f"amqp://guest:guest@127.0.0.1:{self.place.port(AMQP)}/"
+        """The URL without TLS."""
+        return f"amqp://guest:guest@127.0.0.1:{self.layout.port(AMQP)}/"
 
     def tls(self, host: str = "localhost", **files: Path) -> str:
-        """With TLS, and these files as options."""
+        """Return the URL with TLS, and with these files as options."""
         query = "&".join(f"{name}={path}" for name, path in files.items())
-        return f"amqps://guest:guest@{host}:{self.place.port(TLS)}/?{query}"
+        return f"amqps://guest:guest@{host}:{self.layout.port(TLS)}/?{query}"
 
     @property
     def management(self) -> str:
         """The address of the management API; user and password are guest."""
-        return f"http://127.0.0.1:{self.place.port(MANAGEMENT)}"
+        return f"http://127.0.0.1:{self.layout.port(MANAGEMENT)}"
 
     def restart(self) -> None:
-        """End it in order, as a package upgrade does, and start it again."""
+        """Restart the node cleanly, as a package upgrade does."""
         self.parts()[self.name].end(seconds=30)
         self.start()
 
     def _environment(self, owner: str | None) -> dict[str, str]:
-        found: Mapping[str, str] = super()._environment(owner)
-        with Path(found["RABBITMQ_CONFIG_FILE"]).open("a") as file:
-            file.write(LISTENER.format(port=self.place.port(TLS), folder=self.certificates))
-        return dict(found)
+        environment: Mapping[str, str] = super()._environment(owner)
+        with Path(environment["RABBITMQ_CONFIG_FILE"]).open("a") as file:
+            file.write(LISTENER.format(port=self.layout.port(TLS), folder=self.certificates))
+        return dict(environment)
 
 
 @contextmanager
 def own_rabbitmq() -> Iterator[OwnRabbitMQ]:
-    """Started; five to ten seconds. FileNotFoundError without the program."""
+    """Start a temporary node, which takes 5 to 10 seconds. Raise FileNotFoundError if it is not installed."""
     if not SERVER.exists():
         raise FileNotFoundError(SERVER)
     with tempfile.TemporaryDirectory(prefix="pillarbox-rabbitmq-", ignore_cleanup_errors=True) as name:
@@ -68,7 +68,7 @@ def own_rabbitmq() -> Iterator[OwnRabbitMQ]:
         authority = Authority(folder / "tls")
         authority.issue("server", "localhost")
         authority.issue("client", "relay.example")
-        node = OwnRabbitMQ(Place(folder, folder, folder, free_port(PORTS_IN_A_BLOCK)), certificates=folder / "tls")
+        node = OwnRabbitMQ(Layout(folder, folder, folder, free_port(PORTS_IN_A_BLOCK)), certificates=folder / "tls")
         try:
             node.start()
             yield node

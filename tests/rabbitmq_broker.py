@@ -18,7 +18,7 @@ QUEUE = Exchange("", "events")
 
 
 class RabbitBroker:
-    """This test's virtual host, with the queue ``events``. ``url`` goes through ``proxy``, ``direct`` past it."""
+    """The test's virtual host, with the queue ``events``. ``url`` goes through ``proxy``; ``direct`` does not."""
 
     def __init__(self, url: str, proxy: FaultProxy) -> None:
         self.direct = url
@@ -32,33 +32,33 @@ class RabbitBroker:
         return open_publisher(self.url, deadline=deadline)
 
     def bodies(self, queue: str = "events") -> list[bytes]:
-        return [one.body for one in self.arrived(queue)]
+        return [message.body for message in self.arrived(queue)]
 
     def arrived(self, queue: str = "events") -> list[Arrived]:
-        """All that is in the queue, taken out of it."""
-        found = []
-        while (got := self.channel.basic_get(queue, auto_ack=True))[0] is not None:
-            headers = dict(got[1].headers)
-            found.append(Arrived(headers, got[2], headers.pop("key", None)))
-        return found
+        """Remove and return all messages in the queue."""
+        messages = []
+        while (delivery := self.channel.basic_get(queue, auto_ack=True))[0] is not None:
+            headers = dict(delivery[1].headers)
+            messages.append(Arrived(headers, delivery[2], headers.pop("key", None)))
+        return messages
 
 
-def queue_that_survives(url: str, name: str = "events") -> None:
-    """Declare a durable queue that is still there when the node is killed in the next moment.
+def declare_durably(url: str, name: str = "events") -> None:
+    """Declare a durable queue that survives even if the node is killed immediately afterwards.
 
-    In RabbitMQ 3 a queue is a transaction of Mnesia, which writes it at once and that it was decided up to two seconds
-    later (a cast to mnesia_recover, behind RabbitMQ's own sync). Killed in between, the node takes the queue for never
-    declared, although declare-ok and even confirms were given. The sync of the next declaration writes both.
+    RabbitMQ 3 declares a queue in a Mnesia transaction, whose commit record is written up to 2 s later (by a cast
+    to mnesia_recover, after RabbitMQ's own sync). If the node is killed in between, it forgets the queue, although it
+    has sent declare-ok and even publisher confirms. Declaring another queue syncs the earlier commit record to disk.
     """
     with closing(pika.BlockingConnection(pika.URLParameters(url))) as connection:
         channel = connection.channel()
-        for one in (name, f"{name}-after", f"{name}-after-that"):
-            channel.queue_declare(one, durable=True)
+        for queue in (name, f"{name}-after", f"{name}-after-that"):
+            channel.queue_declare(queue, durable=True)
 
 
 @contextmanager
 def rabbit_broker(url: str) -> Iterator[RabbitBroker]:
-    """A proxy in front of the virtual host of an AMQP URL."""
-    place = make_url(url)
-    with FaultProxy(place.host, place.port) as proxy:
+    """Start a fault proxy in front of the virtual host of an AMQP URL."""
+    address = make_url(url)
+    with FaultProxy(address.host, address.port) as proxy:
         yield RabbitBroker(url, proxy)

@@ -1,4 +1,4 @@
-"""A RabbitMQ cluster of three nodes of a test's own, on one machine: its nodes may be killed one by one."""
+"""A temporary RabbitMQ cluster of three local nodes, which a test may kill one by one."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from pillarbox_lab.ports import free_port
-from services.place import PORTS_IN_A_BLOCK, Place
+from services.layout import PORTS_IN_A_BLOCK, Layout
 from services.process import Process
 from services.rabbitmq import AMQP, EPMD, MANAGEMENT, SERVER, RabbitMQ
 
@@ -31,7 +31,7 @@ NUMBERS = (1, 2, 3)
 
 @dataclass(frozen=True)
 class Node(RabbitMQ):
-    """One of them. Cookie and port mapper are the first one's."""
+    """A cluster node. All nodes share the first node's Erlang cookie and port mapper."""
 
     number: int = 1
     epmd_port: int = 0
@@ -42,24 +42,24 @@ class Node(RabbitMQ):
 
     @property
     def host(self) -> str:
-        return f"127.0.0.1:{self.place.port(AMQP)}"
+        return f"127.0.0.1:{self.layout.port(AMQP)}"
 
     def ask(self, path: str) -> Any:
-        """What its management API says."""
+        """Send a GET request to the node's management API."""
         login = b64encode(b"guest:guest").decode()
         request = urllib.request.Request(
-            f"http://127.0.0.1:{self.place.port(MANAGEMENT)}/api/{path}", headers={"Authorization": f"Basic {login}"}
+            f"http://127.0.0.1:{self.layout.port(MANAGEMENT)}/api/{path}", headers={"Authorization": f"Basic {login}"}
         )
         with urllib.request.urlopen(request, timeout=10) as response:
             return json.load(response)
 
     def _environment(self, owner: str | None) -> dict[str, str]:
-        found: Mapping[str, str] = super()._environment(owner)
-        with Path(found["RABBITMQ_CONFIG_FILE"]).open("a") as file:
+        environment: Mapping[str, str] = super()._environment(owner)
+        with Path(environment["RABBITMQ_CONFIG_FILE"]).open("a") as file:
             file.write(CLUSTERED)
         return {
-            **found,
-            "HOME": str(self.place.path("data", "home", owner=owner)),
+            **environment,
+            "HOME": str(self.layout.path("data", "home", owner=owner)),
             "RABBITMQ_NODENAME": f"pillarbox{self.number}@localhost",
             "ERL_EPMD_PORT": str(self.epmd_port),
         }
@@ -67,7 +67,7 @@ class Node(RabbitMQ):
 
 @dataclass(frozen=True)
 class Cluster:
-    """``url`` names all nodes."""
+    """The three nodes. ``url`` lists all of them."""
 
     nodes: tuple[Node, Node, Node]
 
@@ -76,39 +76,39 @@ class Cluster:
         return f"amqp://guest:guest@{','.join(node.host for node in self.nodes)}/"
 
     def leader_of(self, queue: str, *, asked: Node | None = None) -> Node:
-        """The node that leads a quorum queue, as another one, or any, knows it."""
-        known = (asked or self.nodes[0]).ask(f"queues/%2F/{urllib.parse.quote(queue)}")
-        return next(node for node in self.nodes if known["leader"] == f"pillarbox{node.number}@localhost")
+        """Return the leader of a quorum queue according to the node ``asked``, by default the first node."""
+        details = (asked or self.nodes[0]).ask(f"queues/%2F/{urllib.parse.quote(queue)}")
+        return next(node for node in self.nodes if details["leader"] == f"pillarbox{node.number}@localhost")
 
     def online(self, queue: str) -> int:
-        """How many of the queue's members are up, by the first node that answers."""
+        """Return how many of the queue's members are online, according to the first running node."""
         for node in self.nodes:
             if node.process.pid() is not None:
                 return len(node.ask(f"queues/%2F/{urllib.parse.quote(queue)}")["online"])
         return 0
 
     def others(self, node: Node) -> list[Node]:
-        return [one for one in self.nodes if one is not node]
+        return [other for other in self.nodes if other is not node]
 
 
 @contextmanager
 def rabbitmq_cluster() -> Iterator[Cluster]:
-    """Started; fifteen to thirty seconds. FileNotFoundError without the program."""
+    """Start the cluster, which takes 15 to 30 seconds. Raise FileNotFoundError if RabbitMQ is not installed."""
     if not SERVER.exists():
         raise FileNotFoundError(SERVER)
     with tempfile.TemporaryDirectory(prefix="pillarbox-cluster-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
         folder.chmod(0o755)
         first = free_port(PORTS_IN_A_BLOCK * len(NUMBERS))
-        places = [Place(folder, folder, folder, first + (number - 1) * PORTS_IN_A_BLOCK) for number in NUMBERS]
+        places = [Layout(folder, folder, folder, first + (number - 1) * PORTS_IN_A_BLOCK) for number in NUMBERS]
         nodes = [
-            Node(place, f"rabbitmq{number}", number=number, epmd_port=first + EPMD)
-            for number, place in zip(NUMBERS, places, strict=True)
+            Node(layout, f"rabbitmq{number}", number=number, epmd_port=first + EPMD)
+            for number, layout in zip(NUMBERS, places, strict=True)
         ]
         try:
             nodes[0].start()
             together([nodes[1], nodes[2]])
-            nodes[0].process.wait(lambda: sum(one["running"] for one in nodes[0].ask("nodes")) == 3, seconds=60)
+            nodes[0].process.wait(lambda: sum(member["running"] for member in nodes[0].ask("nodes")) == 3, seconds=60)
             yield Cluster((nodes[0], nodes[1], nodes[2]))
         finally:
             for node in reversed(nodes):
@@ -117,7 +117,7 @@ def rabbitmq_cluster() -> Iterator[Cluster]:
 
 
 def together(nodes: list[Node]) -> None:
-    """Start them at the same time: after a minority, one alone waits for tables of the other."""
+    """Start nodes in parallel. After the cluster lost its majority, each node waits for the others' tables."""
     failures: list[Exception] = []
 
     def start(node: Node) -> None:

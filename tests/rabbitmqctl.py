@@ -7,19 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from services.place import Place, user_for
+from services.layout import Layout, user_for
 from services.rabbitmq import RabbitMQ
 
 TOOL = Path("/usr/lib/rabbitmq/bin/rabbitmqctl")
 
 
 def rabbitmqctl(*arguments: str) -> str:
-    """Run one command and return what it prints; skips the test when the node is not ours."""
-    server = RabbitMQ(Place.of_checkout())
+    """Run one command and return its output. Skip the test if the user provided the node."""
+    server = RabbitMQ(Layout.of_checkout())
     if not server.running() or not TOOL.exists():
         pytest.skip("needs the RabbitMQ node of `python -m services up rabbitmq`")
     owner = user_for("rabbitmq")
-    done = subprocess.run(
+    result = subprocess.run(
         [TOOL, "-q", *arguments],
         env=server._environment(owner),
         user=owner,
@@ -29,5 +29,5 @@ def rabbitmqctl(*arguments: str) -> str:
         text=True,
         timeout=60,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout

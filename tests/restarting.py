@@ -1,4 +1,4 @@
-"""A command that has something done in this process: restarts of servers that a test owns, for what takes commands."""
+"""Expose a Python function as a shell command, so that ``lab soak --disturb`` can restart a test's own servers."""
 
 from __future__ import annotations
 
@@ -9,26 +9,26 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-_ASK = (
+_CLIENT_SCRIPT = (
     "import socket, sys; asked = socket.create_connection(('127.0.0.1', int(sys.argv[1]))); "
     "sys.exit(asked.recv(1) != b'1')"
 )
 
 
 class Commanded:
-    """``command`` calls ``do``, and ends when that has: status 0, or 1 when it raised. ``times`` counts calls."""
+    """Running ``command`` calls the callback in this process, and exits with 1 if it raised. ``times`` counts calls."""
 
-    def __init__(self, do: Callable[[], None]) -> None:
+    def __init__(self, callback: Callable[[], None]) -> None:
         self.times = 0
         self.errors: list[BaseException] = []
-        self._do = do
+        self._callback = callback
         self._listening = socket.create_server(("127.0.0.1", 0))
-        self.command = shlex.join([sys.executable, "-c", _ASK, str(self._listening.getsockname()[1])])
+        self.command = shlex.join([sys.executable, "-c", _CLIENT_SCRIPT, str(self._listening.getsockname()[1])])
         self._thread = threading.Thread(target=self._serve, name="commanded", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
-        """After the call that is under way."""
+        """Stop listening, and wait for a call in progress."""
         self._listening.shutdown(socket.SHUT_RDWR)
         self._listening.close()
         self._thread.join(60)
@@ -36,16 +36,16 @@ class Commanded:
     def _serve(self) -> None:
         while True:
             try:
-                asked, _ = self._listening.accept()
+                connection, _ = self._listening.accept()
             except OSError:
                 return
-            with asked:
-                asked.sendall(self._answer())
+            with connection:
+                connection.sendall(self._run_callback())
 
-    def _answer(self) -> bytes:
+    def _run_callback(self) -> bytes:
         try:
-            self._do()
-        except Exception as error:  # noqa: BLE001 - the command's status says it, the test shows it
+            self._callback()
+        except Exception as error:  # noqa: BLE001 - reported through the exit status and ``errors``
             self.errors.append(error)
             return b"0"
         self.times += 1
@@ -53,10 +53,9 @@ class Commanded:
 
 
 @contextmanager
-def commanded(do: Callable[[], None]) -> Iterator[Commanded]:
-    """For one test."""
-    made = Commanded(do)
+def commanded(callback: Callable[[], None]) -> Iterator[Commanded]:
+    command = Commanded(callback)
     try:
-        yield made
+        yield command
     finally:
-        made.close()
+        command.close()

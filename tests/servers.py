@@ -1,7 +1,6 @@
-"""Which real servers there are, their versions, and a fresh database, virtual host or topic on them.
+"""Find the test servers, and create temporary databases, virtual hosts and topics on them.
 
-The addresses come from the environment or from `.services/env`, which `python -m services up`
-writes; the environment wins.
+The URLs come from `.services/env`, which `python -m services up` writes. Environment variables override them.
 """
 
 import base64
@@ -37,7 +36,7 @@ SERVERS = (*DATABASES, *BROKERS, "rabbitmq4", "nats", "mosquitto")
 
 
 def read_settings() -> dict[str, str]:
-    """The settings by name; without a file and without variables there are none."""
+    """Return the `PILLARBOX_TEST_*` variables from the env file and the environment."""
     lines = ENV_FILE.read_text().splitlines() if ENV_FILE.exists() else []
     settings = dict(line.split("=", 1) for line in lines if "=" in line)
     return settings | {name: value for name, value in os.environ.items() if name.startswith(PREFIX) and value}
@@ -45,7 +44,7 @@ def read_settings() -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A server that has answered, or the reason why it has not."""
+    """The result of probing a server: its URL and version, or the problem."""
 
     name: str
     url: str = ""
@@ -54,7 +53,7 @@ class Found:
 
 
 def look_for(name: str, settings: Mapping[str, str]) -> Found:
-    """Asks a server for its version, for at most 5 s."""
+    """Query a server's version, with a timeout of 5 s."""
     variable = f"{PREFIX}{name.upper()}"
     if variable not in settings:
         return Found(name, problem=f"{variable} is not set; python -m services up {name}")
@@ -67,10 +66,10 @@ def look_for(name: str, settings: Mapping[str, str]) -> Found:
 
 @contextmanager
 def fresh_database(server_url: str) -> Iterator[str]:
-    """The URL of a new, empty database, dropped afterwards with all connections that are still in it.
+    """Yield the URL of a new, empty database. Afterwards, close its connections and drop it.
 
-    That is not waited for: PostgreSQL writes a whole checkpoint first. `wait_for_removals` does, and so does the end of
-    the process.
+    The database is dropped in the background, because PostgreSQL first writes a whole checkpoint. See
+    `wait_for_removals`.
     """
     url = make_url(server_url)
     name = unique("t")
@@ -83,7 +82,7 @@ def fresh_database(server_url: str) -> Iterator[str]:
 
 
 def wait_for_removals(seconds: float = 120) -> None:
-    """Until every database of this process that is done with is gone; raises what went wrong."""
+    """Wait until all of this process's finished databases are dropped, and raise any error from doing so."""
     while _removals:
         _removals.pop().result(seconds)
 
@@ -100,20 +99,20 @@ def _remove(url: URL, name: str) -> None:
     with _connect(url) as connection, connection.cursor() as cursor:
         if url.get_backend_name() == "postgresql":
             readers = "SELECT pg_terminate_backend(active_pid, 10000) FROM pg_replication_slots WHERE database = %s"
-            cursor.execute(readers, (name,))  # FORCE does not end those
+            cursor.execute(readers, (name,))  # FORCE does not terminate replication connections
             cursor.execute(f"DROP DATABASE {name} WITH (FORCE)")
             return
         # A transaction that a test left open holds metadata locks, and DROP DATABASE would wait for them.
         cursor.execute("SELECT id FROM information_schema.processlist WHERE db = %s", (name,))
         for (connection_id,) in cursor.fetchall():
-            with _unless_gone_already():
+            with _ignore_unknown_connection():
                 cursor.execute(f"KILL {connection_id}")
         cursor.execute(f"DROP DATABASE {name}")
 
 
 @contextmanager
 def fresh_virtual_host(url: str, management: str | None) -> Iterator[str]:
-    """The URL of a new virtual host, so with no queue of another test; without a management URL, the shared one."""
+    """Yield the URL of a new virtual host. Without a management URL, yield the shared one instead."""
     if management is None:
         yield url
         return
@@ -126,19 +125,19 @@ def fresh_virtual_host(url: str, management: str | None) -> Iterator[str]:
 
 
 def bootstrap_of(url: str) -> str:
-    """`kafka://a:1,b:2` as the client's `bootstrap.servers`."""
+    """Convert `kafka://a:1,b:2` to a value for `bootstrap.servers`."""
     return url.removeprefix("kafka://").rstrip("/")
 
 
 def create_topic(admin: AdminClient, partitions: int, replication: int, config: Mapping[str, str]) -> str:
-    """A new topic whose partitions all have a leader and all their replicas in sync; waits at most 30 s for that."""
+    """Create a topic, and wait up to 30 s until each partition has a leader and all replicas are in sync."""
     name = unique("t")
     topic = NewTopic(name, partitions, replication, config=dict(config))
     admin.create_topics([topic], operation_timeout=20)[name].result(30)
     deadline = time.monotonic() + 30
     while True:
-        found = admin.list_topics(name, timeout=10).topics[name].partitions.values()
-        if len(found) == partitions and all(len(one.isrs) == replication and one.leader > 0 for one in found):
+        metadata = admin.list_topics(name, timeout=10).topics[name].partitions.values()
+        if len(metadata) == partitions and all(len(item.isrs) == replication and item.leader > 0 for item in metadata):
             return name
         if time.monotonic() > deadline:
             raise TimeoutError(f"topic {name} has no full set of replicas after 30 s")
@@ -173,7 +172,7 @@ def _mqtt_version(url: URL) -> str:
 
 
 def _nats_version(url: str) -> str:
-    """The server speaks first."""
+    """Read the version from the INFO line that the server sends on connect."""
     host, _, port = url.rpartition("@")[2].removeprefix("nats://").partition(":")
     with socket.create_connection((host, int(port)), timeout=5) as connection, connection.makefile("rb") as lines:
         return str(json.loads(lines.readline().removeprefix(b"INFO "))["version"])
@@ -183,7 +182,7 @@ def _rabbitmq_version(url: str) -> str:
     parameters = pika.URLParameters(url)
     parameters.socket_timeout = parameters.stack_timeout = 5
     connection = pika.BlockingConnection(parameters)
-    # pika gives the server's properties to the connection's implementation alone.
+    # pika exposes the server's properties only on the private connection object.
     version = connection._impl.server_properties["version"]
     connection.close()
     return str(version)
@@ -205,7 +204,7 @@ def _connect(url: URL) -> "psycopg.Connection | pymysql.Connection":
 
 
 @contextmanager
-def _unless_gone_already() -> Iterator[None]:
+def _ignore_unknown_connection() -> Iterator[None]:
     try:
         yield
     except pymysql.Error as error:

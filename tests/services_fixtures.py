@@ -1,6 +1,6 @@
-"""Fixtures for real servers: each test has its own database, virtual host or topic, gone when it ends.
+"""Fixtures for real servers. Each test gets its own temporary database, virtual host or topic.
 
-A server that is not there: the test is skipped with the reason, or fails if PILLARBOX_REQUIRE_SERVICES=1.
+If a server is missing, the test is skipped with the reason. With PILLARBOX_REQUIRE_SERVICES=1, it fails instead.
 """
 
 import ctypes
@@ -33,27 +33,27 @@ from tests.servers import (
     wait_for_removals,
 )
 
-FOUND = pytest.StashKey[dict[str, Found]]()
-RUNNING = pytest.StashKey[pytest.Item]()
+PROBES = pytest.StashKey[dict[str, Found]]()
+CURRENT_TEST = pytest.StashKey[pytest.Item]()
 SERVER_FIXTURES = {f"{name}_url" for name in (*SERVERS, "each_rabbitmq")}
 
 
 class MakeTopic(Protocol):
-    """Makes a Kafka topic of 3 replicas; further arguments are its configuration, `_` standing for `.`."""
+    """Creates a Kafka topic with 3 replicas. Keyword arguments are topic settings, with `_` in place of `.`."""
 
     def __call__(self, partitions: int = 6, **config: str) -> str: ...
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    config.stash[FOUND] = {}
+    config.stash[PROBES] = {}
 
 
 def pytest_report_header(config: pytest.Config) -> list[str]:
-    found = [_find(config, name) for name in SERVERS]
-    there = ", ".join(f"{one.name} {one.version}" for one in found if not one.problem)
-    absent = ", ".join(one.name for one in found if one.problem)
-    return [f"servers: {there or 'none'}"] + ([f"no server: {absent}"] if absent else [])
+    probes = [_probe_once(config, name) for name in SERVERS]
+    available = ", ".join(f"{probe.name} {probe.version}" for probe in probes if not probe.problem)
+    absent = ", ".join(probe.name for probe in probes if probe.problem)
+    return [f"servers: {available or 'none'}"] + ([f"no server: {absent}"] if absent else [])
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -72,7 +72,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    item.config.stash[RUNNING] = item  # a fixture with a wider scope cannot see which test asks for it
+    item.config.stash[CURRENT_TEST] = item  # a fixture with a wider scope cannot see which test asks for it
 
 
 def pytest_sessionfinish() -> None:
@@ -81,31 +81,31 @@ def pytest_sessionfinish() -> None:
 
 @pytest.fixture
 def postgres_url(request: pytest.FixtureRequest) -> Iterator[str]:
-    with fresh_database(_need(request, "postgres").url) as url:
+    with fresh_database(require_server(request, "postgres").url) as url:
         yield url
 
 
 @pytest.fixture
 def mysql_url(request: pytest.FixtureRequest) -> Iterator[str]:
-    with fresh_database(_need(request, "mysql").url) as url:
+    with fresh_database(require_server(request, "mysql").url) as url:
         yield url
 
 
 @pytest.fixture
 def mysql57_url(request: pytest.FixtureRequest) -> Iterator[str]:
-    with fresh_database(_need(request, "mysql57").url) as url:
+    with fresh_database(require_server(request, "mysql57").url) as url:
         yield url
 
 
 @pytest.fixture
 def mariadb_url(request: pytest.FixtureRequest) -> Iterator[str]:
-    with fresh_database(_need(request, "mariadb").url) as url:
+    with fresh_database(require_server(request, "mariadb").url) as url:
         yield url
 
 
 @pytest.fixture
 def mariadb102_url(request: pytest.FixtureRequest) -> Iterator[str]:
-    with fresh_database(_need(request, "mariadb102").url) as url:
+    with fresh_database(require_server(request, "mariadb102").url) as url:
         yield url
 
 
@@ -116,52 +116,52 @@ def sqlite_url(tmp_path: Path) -> str:
 
 @pytest.fixture(params=["sqlite", *DATABASES])
 def database_name(request: pytest.FixtureRequest) -> str:
-    """Runs the test once for each database; to choose, parametrise `database_name` with `indirect=True`."""
+    """Run the test once for each database. To choose some, parametrize `database_name` with `indirect=True`."""
     return str(request.param)
 
 
 @pytest.fixture
 def database_url(request: pytest.FixtureRequest, database_name: str) -> str:
-    """A SQLAlchemy URL (pysqlite, psycopg, PyMySQL) of an empty database of that kind, this test's own."""
+    """The SQLAlchemy URL (pysqlite, psycopg or PyMySQL) of an empty database for this test."""
     return str(request.getfixturevalue(f"{database_name}_url"))
 
 
 @pytest.fixture
 def rabbitmq_url(request: pytest.FixtureRequest) -> Iterator[str]:
-    """An AMQP URL with a virtual host of this test's own."""
+    """The AMQP URL of a virtual host for this test."""
     with _virtual_host(request, "rabbitmq") as url:
         yield url
 
 
 @pytest.fixture
 def rabbitmq4_url(request: pytest.FixtureRequest) -> Iterator[str]:
-    """The same of the current major version, for what it does in another way."""
+    """Like `rabbitmq_url`, but on RabbitMQ 4."""
     with _virtual_host(request, "rabbitmq4") as url:
         yield url
 
 
 @pytest.fixture(params=RABBITMQS)
 def each_rabbitmq_url(request: pytest.FixtureRequest) -> str:
-    """Runs the test once for each of them."""
+    """Run the test on both versions of RabbitMQ."""
     return str(request.getfixturevalue(f"{request.param}_url"))
 
 
 @pytest.fixture
 def kafka_url(request: pytest.FixtureRequest) -> str:
     """`kafka://host:port,host:port,host:port`. The cluster is shared: make topics with `make_topic`."""
-    return _need(request, "kafka").url
+    return require_server(request, "kafka").url
 
 
 @pytest.fixture
 def nats_url(request: pytest.FixtureRequest) -> str:
     """`nats://host:port` of a server with JetStream. It is shared: make streams with `tests.nats_server.Streams`."""
-    return _need(request, "nats").url
+    return require_server(request, "nats").url
 
 
 @pytest.fixture
 def mosquitto_url(request: pytest.FixtureRequest) -> str:
     """`mqtt://host:port`. It is shared: begin topics with a name of your own."""
-    return _need(request, "mosquitto").url
+    return require_server(request, "mosquitto").url
 
 
 @pytest.fixture(params=BROKERS)
@@ -182,28 +182,28 @@ def kafka_admin(kafka_url: str) -> AdminClient:
 @pytest.fixture
 def make_topic(kafka_admin: AdminClient) -> Iterator[MakeTopic]:
     """`make_topic(12)` is the name of a new topic with 12 partitions and 3 replicas; all are deleted afterwards."""
-    made: list[str] = []
+    topics: list[str] = []
 
     def make(partitions: int = 6, **config: str) -> str:
         settings = {name.replace("_", "."): value for name, value in config.items()}
-        made.append(create_topic(kafka_admin, partitions, 3, settings))
-        return made[-1]
+        topics.append(create_topic(kafka_admin, partitions, 3, settings))
+        return topics[-1]
 
     yield make
-    if made:
-        for deleted in kafka_admin.delete_topics(made, operation_timeout=20).values():
+    if topics:
+        for deleted in kafka_admin.delete_topics(topics, operation_timeout=20).values():
             deleted.result(30)
 
 
 @pytest.fixture
 def mysqldb() -> ModuleType:
-    """The C driver MySQLdb of Debian, for `mysql+mysqldb://` URLs; it stays loaded for the rest of the run."""
+    """Import Debian's MySQLdb driver, for `mysql+mysqldb://` URLs. It stays loaded for the rest of the run."""
     folder = read_settings().get(f"{PREFIX}MYSQLDB_PATH")
     if folder is None:
-        _absent(f"{PREFIX}MYSQLDB_PATH is not set; python -m services up mysqldb")
+        skip_or_fail(f"{PREFIX}MYSQLDB_PATH is not set; python -m services up mysqldb")
     if sys.version_info[:2] != (3, 11):
         pytest.skip("Debian 12 builds MySQLdb for Python 3.11 only")
-    # The extension asks for libmariadb.so.3 by name: loaded before, it is found without LD_LIBRARY_PATH.
+    # Loading libmariadb.so.3 first lets the extension find it without LD_LIBRARY_PATH.
     ctypes.CDLL(str(Path(folder) / "libmariadb.so.3"), mode=ctypes.RTLD_GLOBAL)
     os.environ["MARIADB_PLUGIN_DIR"] = str(Path(folder) / "plugin")
     if folder not in sys.path:
@@ -213,29 +213,28 @@ def mysqldb() -> ModuleType:
 
 @contextmanager
 def _virtual_host(request: pytest.FixtureRequest, name: str) -> Iterator[str]:
-    url = _need(request, name).url
-    with fresh_virtual_host(url, read_settings().get(f"{PREFIX}{name.upper()}_MANAGEMENT")) as own:
-        yield own
+    url = require_server(request, name).url
+    with fresh_virtual_host(url, read_settings().get(f"{PREFIX}{name.upper()}_MANAGEMENT")) as virtual_host_url:
+        yield virtual_host_url
 
 
-def _find(config: pytest.Config, name: str) -> Found:
-    """Looks for a server once in a run."""
-    known = config.stash[FOUND]
-    if name not in known:
-        known[name] = look_for(name, read_settings())
-    return known[name]
+def _probe_once(config: pytest.Config, name: str) -> Found:
+    probes = config.stash[PROBES]
+    if name not in probes:
+        probes[name] = look_for(name, read_settings())
+    return probes[name]
 
 
-def _need(request: pytest.FixtureRequest, name: str) -> Found:
-    if not request.config.stash[RUNNING].get_closest_marker("integration"):
+def require_server(request: pytest.FixtureRequest, name: str) -> Found:
+    if not request.config.stash[CURRENT_TEST].get_closest_marker("integration"):
         pytest.fail(f"This test uses {name}, but `make test` starts no servers. Mark it with `pytest.mark.services`.")
-    found = _find(request.config, name)
-    if found.problem:
-        _absent(found.problem)
-    return found
+    probe = _probe_once(request.config, name)
+    if probe.problem:
+        skip_or_fail(probe.problem)
+    return probe
 
 
-def _absent(problem: str) -> NoReturn:
+def skip_or_fail(problem: str) -> NoReturn:
     if os.environ.get("PILLARBOX_REQUIRE_SERVICES") == "1":
         pytest.fail(problem, pytrace=False)
     pytest.skip(problem)

@@ -1,7 +1,7 @@
-"""Servers for a soak that may be killed while it runs: `python -m tests.soak_servers mysql-kafka --minutes 10 …`.
+"""Run a soak test on servers that may be killed: `python -m tests.soak_servers mysql-kafka --minutes 10 …`.
 
-They are started for it, and it is given the commands that kill and start them again. The rest of the command line goes
-to ``pillarbox lab soak``. The status is that command's.
+This script starts the servers, and gives ``pillarbox lab soak`` the commands that restart them. It passes on the
+remaining arguments, and returns that command's exit status.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from tests.own_postgres import own_postgres
 from tests.own_rabbitmq import own_rabbitmq
 from tests.restarting import Commanded, commanded
 
-LOST_SECONDS = 1.5
+DROP_SECONDS = 1.5
 
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """A database and a broker of our own, and what may be done to them."""
+    """A temporary database and broker, and the commands that inject faults into them."""
 
     database: str
     broker: str
@@ -33,7 +33,7 @@ class Pair:
 
 @contextmanager
 def postgres_rabbitmq() -> Iterator[Pair]:
-    """Each ends as in a crash, and recovers."""
+    """PostgreSQL and RabbitMQ. The faults kill and restart each."""
     with own_postgres(wal_level="logical") as database, own_rabbitmq() as broker:
 
         def restart_database() -> None:
@@ -50,7 +50,7 @@ def postgres_rabbitmq() -> Iterator[Pair]:
 
 @contextmanager
 def mysql_kafka() -> Iterator[Pair]:
-    """The same; and at times Kafka's answers are lost, since a proxy of its own stands before this broker."""
+    """MySQL and Kafka. The faults kill and restart each, and drop Kafka's responses for a while."""
     with own_mysql() as database, kafka_broker() as broker:
 
         def restart_database() -> None:
@@ -61,8 +61,8 @@ def mysql_kafka() -> Iterator[Pair]:
             broker.kill()
             broker.start()
 
-        acts = (restart_database, restart_broker, lambda: _lose_answers(broker))
-        with _pair(database.url, broker.url, *acts) as pair:
+        faults = (restart_database, restart_broker, lambda: _drop_responses(broker))
+        with _pair(database.url, broker.url, *faults) as pair:
             yield pair
 
 
@@ -72,16 +72,16 @@ PAIRS: dict[str, Callable[[], AbstractContextManager[Pair]]] = {
 }
 
 
-def _lose_answers(broker: KafkaBroker) -> None:
+def _drop_responses(broker: KafkaBroker) -> None:
     broker.proxy.drop_responses()
-    time.sleep(LOST_SECONDS)
+    time.sleep(DROP_SECONDS)
     broker.proxy.heal()
 
 
 @contextmanager
-def _pair(database: str, broker: str, *acts: Callable[[], None]) -> Iterator[Pair]:
+def _pair(database: str, broker: str, *faults: Callable[[], None]) -> Iterator[Pair]:
     with ExitStack() as cleanup:
-        yield Pair(database, broker, tuple(cleanup.enter_context(commanded(act)) for act in acts))
+        yield Pair(database, broker, tuple(cleanup.enter_context(commanded(fault)) for fault in faults))
 
 
 def main(arguments: list[str]) -> int:
@@ -89,11 +89,11 @@ def main(arguments: list[str]) -> int:
     with PAIRS[arguments[0]]() as pair:
         command = [sys.executable, "-m", "pillarbox", "lab", "soak", *arguments[1:]]
         command += ["--database", pair.database, "--broker", pair.broker]
-        for one in pair.commands:
-            command += ["--disturb", one.command]
+        for disturbance in pair.commands:
+            command += ["--disturb", disturbance.command]
         status = subprocess.run(command, check=False).returncode
-        for one in pair.commands:
-            print(f"called {one.times} times, errors: {one.errors}")
+        for disturbance in pair.commands:
+            print(f"called {disturbance.times} times, errors: {disturbance.errors}")
     return status
 
 

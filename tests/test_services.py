@@ -1,4 +1,4 @@
-"""The fixtures give real, distinct servers, and those that the tests believe they have."""
+"""The server fixtures provide the expected versions, and isolate the tests from each other."""
 
 import pika
 import pymysql
@@ -34,12 +34,12 @@ def test_mysql_is_version_9_or_later(mysql_url: str) -> None:
 
 
 @pytest.mark.parametrize(("name", "version"), [("mysql57", "5.7."), ("mariadb", "10.11."), ("mariadb102", "10.2.")])
-def test_old_and_other_servers_are_what_they_are_called(
+def test_other_mysql_servers_have_the_expected_versions(
     request: pytest.FixtureRequest, name: str, version: str
 ) -> None:
-    found = version_of(request.getfixturevalue(f"{name}_url"))
-    assert found.startswith(version)
-    assert ("MariaDB" in found) == name.startswith("mariadb")
+    actual = version_of(request.getfixturevalue(f"{name}_url"))
+    assert actual.startswith(version)
+    assert ("MariaDB" in actual) == name.startswith("mariadb")
 
 
 @pytest.mark.parametrize("database_name", DATABASES, indirect=True)
@@ -69,19 +69,19 @@ def test_mysql_servers_keep_their_default_isolation_and_durability(database_url:
 
 
 @pytest.mark.parametrize("database_name", DATABASES, indirect=True)
-def test_a_database_belongs_to_one_test_and_goes_with_it(database_name: str) -> None:
-    found = look_for(database_name, read_settings())
-    if found.problem:
-        pytest.skip(found.problem)
-    with fresh_database(found.url) as one, fresh_database(found.url) as other:
-        assert make_url(one).database != make_url(other).database
-        own = create_engine(one)
-        forgotten = own.connect()  # in a transaction, as a careless test leaves it
+def test_each_test_gets_its_own_database_which_is_dropped_afterwards(database_name: str) -> None:
+    probe = look_for(database_name, read_settings())
+    if probe.problem:
+        pytest.skip(probe.problem)
+    with fresh_database(probe.url) as first, fresh_database(probe.url) as second:
+        assert make_url(first).database != make_url(second).database
+        engine = create_engine(first)
+        forgotten = engine.connect()  # in a transaction, as a careless test leaves it
         forgotten.execute(text("SELECT 1"))
     forgotten.invalidate()
     wait_for_removals()
     with pytest.raises(DBAPIError, match=r"(?i)unknown database|does not exist"):
-        own.connect()
+        engine.connect()
 
 
 def test_a_virtual_host_belongs_to_one_test(rabbitmq_url: str) -> None:
@@ -114,7 +114,7 @@ def test_the_c_driver_logs_in_to_each_mysql(database_url: str, mysqldb: object) 
 @pytest.mark.fault
 def test_a_killed_server_comes_back_with_what_was_committed(mysql57_url: str) -> None:
     if "mysql57" not in services.running():
-        pytest.skip("not our server: it is not ours to kill")
+        pytest.skip("the server was provided by the user, so the test must not kill it")
     engine = create_engine(mysql57_url)
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE event (id INTEGER PRIMARY KEY)"))
@@ -134,7 +134,7 @@ def test_a_killed_server_comes_back_with_what_was_committed(mysql57_url: str) ->
 @pytest.mark.fault
 def test_a_killed_broker_is_gone_and_registers_again(kafka_admin: AdminClient) -> None:
     if "kafka" not in services.running():
-        pytest.skip("not our cluster: it is not ours to kill")
+        pytest.skip("the cluster was provided by the user, so the test must not kill it")
     with services.killed("kafka2"):
         assert "kafka" not in services.running()
     assert set(kafka_admin.list_topics(timeout=10).brokers) == {1, 2, 3}

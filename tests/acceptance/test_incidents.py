@@ -19,7 +19,7 @@ from tests.acceptance.incidents import (
 )
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.test_relay_endpoints import HTTP_ON_ANY_PORT, get
-from tests.prometheus import assert_rings
+from tests.prometheus import assert_alerts_fire
 
 QUICK = {(consumer_dead_letter, "postgres"), (rows_deleted_by_hand, "mysql")}
 
@@ -65,7 +65,7 @@ def test_incident_is_diagnosed_alerted_and_resolved(
         exporter = deployment.start("metrics", *HTTP_ON_ANY_PORT)
         exporter.wait_for(incident.cause, 60)
         assert incident.cause in get(exporter, "/ready")[1]
-        assert_rings(get(exporter, "/metrics")[1], [incident.cause], cli.folder)
+        assert_alerts_fire(get(exporter, "/metrics")[1], [incident.cause], cli.folder)
 
         incident.fix()
         if incident.cause == "crash-loop":

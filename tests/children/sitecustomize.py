@@ -1,4 +1,4 @@
-"""For the processes that tests start: a fifth of a short life would go into searching the imports for garbage."""
+"""Reduce garbage collection in the tests' child processes, where it would take a fifth of their run time."""
 
 import atexit
 import gc

@@ -9,7 +9,7 @@ from sqlalchemy import Engine
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from tests.servers import fresh_database
-from tests.services_fixtures import _need
+from tests.services_fixtures import require_server
 
 
 @contextmanager
@@ -20,7 +20,7 @@ def shared_database(
         with _with_inbox(f"sqlite:///{tmp_path_factory.mktemp('inbox') / 'test.db'}") as engine:
             yield engine
         return
-    with fresh_database(_need(request, name).url) as url, _with_inbox(url) as engine:
+    with fresh_database(require_server(request, name).url) as url, _with_inbox(url) as engine:
         yield engine
 
 

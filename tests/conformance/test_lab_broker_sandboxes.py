@@ -25,7 +25,7 @@ from pillarbox_lab.sandboxes.claims import MARKER, PREFIX, locally_claimed_names
 from tests.deadlines import FOREVER
 from tests.servers import PREFIX as SETTING
 from tests.servers import bootstrap_of, fresh_virtual_host, read_settings, unique
-from tests.services_fixtures import _need
+from tests.services_fixtures import require_server
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -46,10 +46,10 @@ def server(broker_name: str, request: pytest.FixtureRequest) -> Iterator[str | N
     if broker_name == "embedded":
         yield None
     elif broker_name == "kafka":
-        yield _need(request, "kafka").url
+        yield require_server(request, "kafka").url
     else:
         management = read_settings().get(f"{SETTING}RABBITMQ_MANAGEMENT")
-        with fresh_virtual_host(_need(request, "rabbitmq").url, management) as url:
+        with fresh_virtual_host(require_server(request, "rabbitmq").url, management) as url:
             yield f"{url}?management={management}" if management else url
 
 

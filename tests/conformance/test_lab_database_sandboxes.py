@@ -29,7 +29,7 @@ from pillarbox_lab.sandboxes.claims import MARKER, PREFIX
 from pillarbox_lab.sandboxes.database import find_conflicting_databases
 from pillarbox_lab.sandboxes.dialects import Mysql
 from tests.servers import fresh_database
-from tests.services_fixtures import _need
+from tests.services_fixtures import require_server
 
 
 def long(name: str) -> ParameterSet:
@@ -52,7 +52,7 @@ def database_name(request: pytest.FixtureRequest) -> str:
 @pytest.fixture(scope="module")
 def server(database_name: str, request: pytest.FixtureRequest) -> str | None:
     """The URL as it is given to the lab; None: SQLite."""
-    return None if database_name == "sqlite" else _need(request, database_name).url
+    return None if database_name == "sqlite" else require_server(request, database_name).url
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.store import StoreConformance
 from tests.servers import fresh_database
-from tests.services_fixtures import _need
+from tests.services_fixtures import require_server
 from tests.sql_outbox import TABLES, SqlOutbox
 
 PREFIX = "shop_"
@@ -31,7 +31,7 @@ def database_with_unused_outbox(request: pytest.FixtureRequest, factory: pytest.
         with _unused_outbox(f"sqlite:///{factory.mktemp('prefixed') / 'outbox.db'}") as url:
             yield url
     else:
-        with fresh_database(_need(request, request.param).url) as url, _unused_outbox(url):
+        with fresh_database(require_server(request, request.param).url) as url, _unused_outbox(url):
             yield url
 
 

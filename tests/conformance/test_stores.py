@@ -16,7 +16,7 @@ from pillarbox_lab.conformance.store_harness import StoreCapabilities, StoredRec
 from pillarbox_lab.memory_store.outbox import MemoryOutbox, MemoryTransaction, ReadyRow
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.servers import DATABASES, fresh_database
-from tests.services_fixtures import _need
+from tests.services_fixtures import require_server
 from tests.sql_outbox import SqlOutbox
 
 
@@ -114,7 +114,7 @@ class TestServerStore(StoreConformance):
     @pytest.fixture(scope="class", params=DATABASES)
     @classmethod
     def shared(cls, request: pytest.FixtureRequest) -> Iterator[SqlOutbox]:
-        with fresh_database(_need(request, request.param).url) as url:
+        with fresh_database(require_server(request, request.param).url) as url:
             outbox = SqlOutbox(url)
             yield outbox
             outbox.close()

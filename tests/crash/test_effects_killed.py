@@ -27,7 +27,7 @@ from tests.crash.payment_process import EXIT_IN_DOUBT, Delivery
 from tests.paths import ROOT
 from tests.payment_server import Bank, payment_server
 from tests.servers import fresh_database
-from tests.services_fixtures import _need
+from tests.services_fixtures import require_server
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
@@ -84,7 +84,7 @@ def billing_on(
                 folder = tmp_path_factory.mktemp("billing")
                 url = f"sqlite:///{folder / 'billing.db'}"
                 if name != "sqlite":
-                    url = stack.enter_context(fresh_database(_need(request, name).url))
+                    url = stack.enter_context(fresh_database(require_server(request, name).url))
                 effects = f"sqlite:///{folder / 'effects.db'}" if name == "sqlite" else url
                 for database in {url, effects}:
                     engine = relay_engine(database)

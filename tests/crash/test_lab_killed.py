@@ -13,7 +13,7 @@ from sqlalchemy import create_engine, make_url, text
 from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 from pillarbox_lab.sandboxes.claims import locally_claimed_names
 from tests.servers import bootstrap_of
-from tests.services_fixtures import _need
+from tests.services_fixtures import require_server
 
 PROGRAM = """
 import json, os, signal, sys
@@ -39,8 +39,8 @@ def test_leftovers_of_a_killed_run_are_recognized_and_removed(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rabbitmq_url: str
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    databases = [_need(request, name).url for name in ("postgres",)]
-    kafka = _need(request, "kafka").url
+    databases = [require_server(request, name).url for name in ("postgres",)]
+    kafka = require_server(request, "kafka").url
     killed = subprocess.run(
         [sys.executable, "-c", PROGRAM, json.dumps(databases), json.dumps([kafka, rabbitmq_url])],
         capture_output=True,

@@ -20,7 +20,7 @@ from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from services.faults import killed, stopped
 from services.process import ServiceError
 from tests.publisher_pump import OrderedPump, copies
-from tests.rabbitmq_broker import QUEUE, queue_that_survives
+from tests.rabbitmq_broker import QUEUE, declare_durably
 from tests.servers import bootstrap_of
 
 
@@ -72,7 +72,7 @@ def test_order_is_kept_during_a_kafka_outage(
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("fault", [killed, stopped], ids=["killed", "frozen"])
 def test_order_is_kept_when_the_rabbitmq_node_fails(rabbitmq_url: str, fault: Callable[..., "Iterator[None]"]) -> None:
-    queue_that_survives(rabbitmq_url)
+    declare_durably(rabbitmq_url)
     with closing(open_publisher(rabbitmq_url, deadline=4)) as publisher, OrderedPump(publisher, QUEUE) as pump:
         with inject_fault(fault, "rabbitmq"):
             pump.wait_for_trouble()

@@ -19,7 +19,7 @@ from pillarbox.events.destination import Destination, Exchange, Topic
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from services.faults import killed, stopped
 from services.process import ServiceError
-from tests.rabbitmq_broker import queue_that_survives
+from tests.rabbitmq_broker import declare_durably
 from tests.rabbitmqctl import rabbitmqctl
 from tests.waiting import wait_until
 
@@ -143,7 +143,7 @@ def test_losing_all_kafka_brokers_is_an_outage_and_the_publisher_recovers(kafka_
 @pytest.fixture
 def queue(rabbitmq_url: str) -> Destination:
     # Use a classic queue. A single-node quorum queue may fail to elect a leader if it is killed soon after creation.
-    queue_that_survives(rabbitmq_url)
+    declare_durably(rabbitmq_url)
     return QUEUE
 
 

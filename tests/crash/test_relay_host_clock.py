@@ -8,7 +8,7 @@ import pytest
 
 from pillarbox.events.partitions import PARTITIONS
 from services.apt import unpack
-from services.place import Place
+from services.layout import Layout
 from tests.crash.relay_harness import RelayHarness
 from tests.waiting import wait_until
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.matrix("each_case")
 @pytest.fixture(scope="session")
 def libfaketime() -> Path:
     """Unpack Debian's libfaketime into the download cache, so that it does not have to be installed."""
-    return next(unpack(Place.of_checkout(), ["libfaketime"], "libfaketime").rglob("libfaketimeMT.so.1"))
+    return next(unpack(Layout.of_checkout(), ["libfaketime"], "libfaketime").rglob("libfaketimeMT.so.1"))
 
 
 @pytest.fixture(params=["postgres", pytest.param("mysql", marks=pytest.mark.long)])

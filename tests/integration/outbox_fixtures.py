@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.servers import DATABASES, fresh_database
-from tests.services_fixtures import _need
+from tests.services_fixtures import require_server
 from tests.sql_outbox import SqlOutbox
 
 EVERY_DATABASE = [
@@ -21,7 +21,7 @@ def shared_outbox(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempP
     if request.param == "sqlite":
         yield from _open_outbox(f"sqlite:///{Path(tmp_path_factory.mktemp('store')) / 'outbox.db'}")
         return
-    with fresh_database(_need(request, request.param).url) as url:
+    with fresh_database(require_server(request, request.param).url) as url:
         yield from _open_outbox(url)
 
 

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from tests.integration.shop import ASYNC, SYNC, installed, open_async_engine, open_engine, parameters, with_driver
 from tests.servers import fresh_database
-from tests.services_fixtures import _need
+from tests.services_fixtures import require_server
 
 
 class Shops:
@@ -38,7 +38,7 @@ class Shops:
         if server == "sqlite":
             url = f"sqlite:///{self._folder}/shop.db"
         else:
-            url = self._stack.enter_context(fresh_database(_need(self._request, server).url))
+            url = self._stack.enter_context(fresh_database(require_server(self._request, server).url))
         with installed(url):
             return url
 

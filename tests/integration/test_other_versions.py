@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from services import conda
-from services.place import Place
+from services.layout import Layout
 from tests.paths import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -28,7 +28,7 @@ def install(python: str | Path, folder: Path, *packages: str) -> Path:
 
 
 def test_the_lazy_annotation_tests_pass_on_python_3_14(tmp_path: Path) -> None:
-    python = conda.unpack(Place.of_checkout(), "python=3.14", "python3.14") / "bin/python"
+    python = conda.unpack(Layout.of_checkout(), "python=3.14", "python3.14") / "bin/python"
     programs = install(python, tmp_path, "pytest", "django", "celery", "dramatiq", "faststream<0.8")
     tests = tmp_path / "test_lazy_annotations.py"
     tests.write_text((ROOT / "tests/unit" / tests.name).read_text())

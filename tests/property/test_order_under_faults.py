@@ -19,7 +19,7 @@ from tests.property.harnesses import MemoryHarness, SqlHarness
 from tests.property.rounds import RoundResult
 from tests.property.runner import run_rounds
 from tests.servers import fresh_database
-from tests.services_fixtures import _need
+from tests.services_fixtures import require_server
 
 PARALLEL_ROUNDS = 6
 SERVERS = ("mysql", "postgres")
@@ -38,7 +38,7 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.fixture
 def harnesses(request: pytest.FixtureRequest, server: str) -> Iterator[list[SqlHarness]]:
-    url = _need(request, server).url
+    url = require_server(request, server).url
     with ExitStack() as stack:
         created: list[SqlHarness] = []
         for _ in range(PARALLEL_ROUNDS):

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from services.place import Place
+from services.layout import Layout
 from services.registry import servers
 
 from .system import System
@@ -45,7 +45,7 @@ def handled(system: System) -> int:
 
 def costs(system: System) -> Costs:
     """Return the current usage. The servers' CPU time is NaN unless this checkout started them."""
-    used = [server for server in servers(Place.of_checkout()) if server.name in ("mysql", "kafka", "mosquitto")]
+    used = [server for server in servers(Layout.of_checkout()) if server.name in ("mysql", "kafka", "mosquitto")]
     return Costs(
         sent=sent(system),
         handled=handled(system),

@@ -88,7 +88,7 @@ def serve_live_view(system: System, monitor: BacklogMonitor, port: int | None = 
     thread = threading.Thread(target=server.run, name="live-view", daemon=True)
     thread.start()
     try:
-        wait_until(lambda: server.started, 30, f"the live view on port {port}", still=thread.is_alive)
+        wait_until(lambda: server.started, 30, f"the live view on port {port}", is_alive=thread.is_alive)
         yield f"http://127.0.0.1:{port}"
     finally:
         server.should_exit = True

@@ -197,14 +197,14 @@ def test_users_tokens_and_permissions() -> None:
 
 def test_server_without_jetstream_is_reported_as_unavailable() -> None:
     with own_nats() as server:
-        path = server.place.path("data", "nats") / "nats.conf"
+        path = server.layout.path("data", "nats") / "nats.conf"
         server.end()
         path.write_text(f'listen: "127.0.0.1:{server.port}"\n')
         process = server.parts()["nats"]
+        from services.layout import Layout
         from services.nats import program
-        from services.place import Place
 
-        process.spawn([program(Place.of_checkout()), "-c", path])
+        process.spawn([program(Layout.of_checkout()), "-c", path])
         process.wait(lambda: _listens(server.port), seconds=10)
         with closing(open_publisher(server.url, deadline=5)) as publisher:
             (outcome,) = publisher.publish([message(Topic("orders"))])

@@ -19,7 +19,7 @@ from pillarbox.brokers.registry import open_dead_letters, open_publisher
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox_lab.conformance.publisher_harness import message
-from tests.management import Management, with_api
+from tests.rabbitmq_management import Management, with_api
 from tests.waiting import wait_until
 
 QUORUM = {"x-queue-type": "quorum"}

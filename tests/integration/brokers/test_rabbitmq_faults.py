@@ -17,8 +17,8 @@ from pillarbox.events.destination import Exchange, Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from tests.deadlines import FOREVER
-from tests.management import Management
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
+from tests.rabbitmq_management import Management
 from tests.waiting import wait_until
 
 

@@ -14,10 +14,10 @@ from pillarbox.events.destination import Exchange, Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, assert_stopped_at, resend
-from tests.management import Management
 from tests.matrix import in_rounds
 from tests.publisher_pump import OrderedPump
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
+from tests.rabbitmq_management import Management
 
 
 @pytest.fixture

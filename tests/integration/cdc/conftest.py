@@ -12,7 +12,7 @@ from tests.integration.cdc.harness import CdcHarness, open_cdc_harness
 from tests.own_mysql import OwnMySQL, own_mysql
 from tests.own_postgres import OwnPostgres, own_postgres
 from tests.servers import fresh_database, wait_for_removals
-from tests.services_fixtures import _need
+from tests.services_fixtures import require_server
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +27,7 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="package")
 def postgres(request: pytest.FixtureRequest) -> Iterator[OwnPostgres]:
-    _need(request, "postgres")
+    require_server(request, "postgres")
     with own_postgres(wal_level="logical", max_wal_senders="30") as server:
         yield server
 
@@ -41,7 +41,7 @@ def postgres_url(postgres: OwnPostgres) -> Iterator[str]:
 
 @pytest.fixture(scope="package")
 def mysql(request: pytest.FixtureRequest) -> Iterator[OwnMySQL]:
-    _need(request, "mysql")
+    require_server(request, "mysql")
     with own_mysql() as server:
         yield server
 

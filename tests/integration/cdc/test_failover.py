@@ -8,8 +8,8 @@ from sqlalchemy import make_url
 
 from pillarbox.cdc import reader
 from pillarbox.cdc.switching import use_log
+from services.layout import Layout
 from services.mysql import MySQL, mariadb, mysql9, mysql57
-from services.place import Place
 from tests.integration.cdc.harness import CdcHarness, assert_loss_is_reported_and_recovered, findings, open_cdc_harness
 from tests.integration.cdc.test_postgres import NEXT_SEGMENT, configure
 from tests.own_mysql import own_mysql
@@ -43,7 +43,7 @@ def switch_to_replica(old: CdcHarness, url: str) -> CdcHarness:
 
 
 @pytest.mark.parametrize("kind", REPLICATION_STATEMENTS)
-def test_relay_continues_by_gtid_after_a_failover(kind: Callable[[Place], MySQL]) -> None:
+def test_relay_continues_by_gtid_after_a_failover(kind: Callable[[Layout], MySQL]) -> None:
     reset, change, start = REPLICATION_STATEMENTS[kind]
     with own_mysql(kind=kind) as primary, own_mysql("--server-id=2", "--log-slave-updates", kind=kind) as replica:
         primary.execute(reset)
@@ -61,7 +61,7 @@ def test_relay_continues_by_gtid_after_a_failover(kind: Callable[[Place], MySQL]
 
 
 @pytest.mark.parametrize("kind", REPLICATION_STATEMENTS)
-def test_replica_whose_log_lacks_the_position_is_reported(kind: Callable[[Place], MySQL]) -> None:
+def test_replica_whose_log_lacks_the_position_is_reported(kind: Callable[[Layout], MySQL]) -> None:
     reset, change, start = REPLICATION_STATEMENTS[kind]
     with own_mysql(kind=kind) as primary, own_mysql("--server-id=2", "--log-slave-updates=0", kind=kind) as replica:
         primary.execute(reset)
@@ -82,7 +82,7 @@ def test_replica_whose_log_lacks_the_position_is_reported(kind: Callable[[Place]
     [(mysql9, "tagged"), *((kind, case) for kind in (mysql9, mariadb) for case in ("short runs", "errant"))],
 )
 def test_a_failover_after_old_binary_logs_have_expired_needs_no_operator(
-    kind: Callable[[Place], MySQL], case: str, monkeypatch: pytest.MonkeyPatch
+    kind: Callable[[Layout], MySQL], case: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if case == "short runs":
         monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 600.0)

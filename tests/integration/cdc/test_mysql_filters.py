@@ -6,8 +6,8 @@ import pytest
 
 from pillarbox.cdc.switching import use_log
 from pillarbox.errors import LogMisconfiguredError
+from services.layout import Layout
 from services.mysql import MySQL, mariadb, mysql9
-from services.place import Place
 from tests.integration.cdc.harness import open_cdc_harness
 from tests.own_mysql import own_mysql
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.services
     ],
 )
 def test_init_refuses_a_database_that_is_excluded_from_the_binary_log(
-    kind: Callable[[Place], MySQL], options: list[str]
+    kind: Callable[[Layout], MySQL], options: list[str]
 ) -> None:
     with own_mysql(*options, kind=kind) as server:
         server.execute("CREATE DATABASE shop")

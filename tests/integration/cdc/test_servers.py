@@ -15,8 +15,8 @@ import pytest
 
 from pillarbox.errors import LogMisconfiguredError
 from services import apt
+from services.layout import Layout
 from services.mysql import MySQL, mariadb, mariadb102, mysql9, mysql57
-from services.place import Place
 from services.postgres import binaries
 from tests.integration.cdc.harness import CdcHarness, assert_loss_is_reported_and_recovered, findings, open_cdc_harness
 from tests.integration.cdc.test_mysql import add_with_session_setting
@@ -43,8 +43,8 @@ def keyring(folder: Path) -> AbstractContextManager[OwnMySQL]:
 
     MySQL expects its manifest next to the executable and the keyring settings next to the plugin, so both are copied.
     """
-    server = mysql9(Place.of_checkout())
-    binaries = server.build.fetch(server.place)
+    server = mysql9(Layout.of_checkout())
+    binaries = server.build.fetch(server.layout)
     loader, *arguments, program = binaries.command
     for file in (loader, program, binaries.base / "lib/mysql/plugin/component_keyring_file.so"):
         shutil.copy(file, folder)
@@ -58,7 +58,7 @@ def keyring(folder: Path) -> AbstractContextManager[OwnMySQL]:
 
 
 def file_key_management(folder: Path) -> AbstractContextManager[OwnMySQL]:
-    plugins = apt.unpack(Place.of_checkout(), ["mariadb-server"], "mariadb-plugins") / "usr/lib/mysql/plugin"
+    plugins = apt.unpack(Layout.of_checkout(), ["mariadb-server"], "mariadb-plugins") / "usr/lib/mysql/plugin"
     (folder / "keys").write_text(f"1;{'ab' * 32}\n")
     keys = ("--plugin-load-add=file_key_management", f"--file-key-management-filename={folder}/keys")
     return own_mysql("--encrypt-binlog", f"--plugin-dir={plugins}", *keys, kind=mariadb)
@@ -84,7 +84,7 @@ def test_encrypted_binary_log_is_supported(start_server: Callable[[Path], Abstra
 @pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("kind", [mysql57, mariadb, mariadb102])
-def test_binary_log_problems_are_detected_on_mysql_5_7_and_mariadb(kind: Callable[[Place], MySQL]) -> None:
+def test_binary_log_problems_are_detected_on_mysql_5_7_and_mariadb(kind: Callable[[Layout], MySQL]) -> None:
     with own_mysql(kind=kind) as server, open_cdc_harness(server.url) as harness:
         add_with_session_setting(harness, "binlog_row_image = 'MINIMAL'")
         assert (harness.drain(), harness.count("outbox_receipt")) == ([1, 2], 0)
@@ -109,7 +109,7 @@ def test_binary_log_problems_are_detected_on_mysql_5_7_and_mariadb(kind: Callabl
 
 @pytest.mark.long
 def test_restoring_a_dump_is_treated_as_a_lost_position(postgres_url: str) -> None:
-    programs, login = binaries(Place.of_checkout(), VERSION), postgres_url.replace("+psycopg", "")
+    programs, login = binaries(Layout.of_checkout(), VERSION), postgres_url.replace("+psycopg", "")
     with open_cdc_harness(postgres_url) as harness:
         harness.add(2)
         dump = subprocess.check_output([programs / "pg_dump", "--clean", login], timeout=60)

@@ -20,7 +20,7 @@ from pillarbox.cdc.switching import use_log
 from pillarbox.db.consumer_engine import consumer_async_engine, consumer_engine
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import ConfigError
-from services.place import user_for
+from services.layout import user_for
 from tests.certificates import Authority
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres

@@ -7,7 +7,7 @@ from confluent_kafka import Producer
 from pillarbox import relay_for
 from tests.integration.doctor.harness import DoctorHarness, evidence_text, on
 from tests.kafka_broker import PASSWORD, KafkaBroker
-from tests.management import Management, with_api
+from tests.rabbitmq_management import Management, with_api
 from tests.servers import bootstrap_of, unique
 from tests.services_fixtures import MakeTopic
 

@@ -12,7 +12,7 @@ from pymysql.constants import COMMAND
 from pillarbox.doctor.sql import commits
 from pillarbox_lab.ports import port_is_free
 from services.apt import unpack
-from services.place import Place
+from services.layout import Layout
 from services.postgres import BINARIES
 from tests.acceptance.processes import COMMAND as PILLARBOX
 from tests.integration.doctor.harness import DoctorHarness, on
@@ -95,7 +95,7 @@ def test_unsafe_mysql_settings_are_detected_and_fixed(monkeypatch: pytest.Monkey
 @pytest.mark.long
 @on("sqlite")
 def test_prometheus_check_requires_the_alert_rules_and_recent_samples(doctor: DoctorHarness, tmp_path: Path) -> None:
-    program = unpack(Place.of_checkout(), ["prometheus"], "prometheus") / "usr" / "bin" / "prometheus"
+    program = unpack(Layout.of_checkout(), ["prometheus"], "prometheus") / "usr" / "bin" / "prometheus"
     prometheus, relay = [f"127.0.0.1:{port}" for port in range(25_400, 25_500) if port_is_free(port)][:2]
     file, options = tmp_path / "prometheus.yml", {"prometheus": f"http://{prometheus}", "within": 60}
     command = (

@@ -20,7 +20,7 @@ from pillarbox.faststream import BrokerOutbox, once
 from tests.integration.frameworks.faststream_worker import subscribed
 from tests.integration.frameworks.workers import note, noted, prepared, worker
 from tests.nats_server import Streams
-from tests.rabbitmq_broker import queue_that_survives
+from tests.rabbitmq_broker import declare_durably
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.anyio
@@ -50,7 +50,7 @@ def source(request, broker_name, broker_url):
     elif broker_name == "kafka":
         yield request.getfixturevalue("make_topic")(1)
     else:
-        queue_that_survives(broker_url, "orders")
+        declare_durably(broker_url, "orders")
         yield "orders"
 
 

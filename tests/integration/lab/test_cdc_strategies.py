@@ -6,7 +6,7 @@ from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import NotRun, Outcome
 from services.connect import Connect
-from services.place import Place
+from services.layout import Layout
 from tests.integration.lab.test_real_servers import assert_expected_outcomes
 from tests.own_postgres import own_postgres
 from tests.servers import read_settings
@@ -41,7 +41,7 @@ def test_cell_is_skipped_with_a_reason_if_logical_replication_is_off() -> None:
 def test_cdc_strategies_have_no_ghost_messages_or_losses(database_url: str, kafka_url: str) -> None:
     options = {
         "kafka_via": read_settings()["PILLARBOX_TEST_KAFKA_VIA"],
-        "debezium": Connect(Place.of_checkout()).home(),
+        "debezium": Connect(Layout.of_checkout()).home(),
     }
 
     run = run_lab(LabOptions(database_url, kafka_url, strategies=("S6", "S6d"), rounds=6, **options))

@@ -14,7 +14,7 @@ from pillarbox_lab.ports import port_is_free
 from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 from pillarbox_lab.sandboxes.claims import claim
 from pillarbox_lab.sandboxes.rocketmq_admin import create_topic, delete_topic, list_topics, parse_endpoints
-from services.place import Place
+from services.layout import Layout
 from services.rocketmq import GRPC, RocketMQ
 from tests.integration.lab.test_real_servers import assert_expected_outcomes
 
@@ -29,7 +29,7 @@ def server() -> Iterator[RocketMQ]:
     with tempfile.TemporaryDirectory(prefix="pillarbox-rocketmq-") as name:
         folder = Path(name)
         folder.chmod(0o755)
-        rocketmq = RocketMQ(Place(folder, folder, Place.of_checkout().cache, first_port))
+        rocketmq = RocketMQ(Layout(folder, folder, Layout.of_checkout().cache, first_port))
         try:
             rocketmq.start()
             yield rocketmq

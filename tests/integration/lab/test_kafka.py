@@ -20,7 +20,7 @@ from pillarbox_lab.kafka.runner import run_trials
 from pillarbox_lab.kafka.trial import Trial
 from pillarbox_lab.ports import free_port
 from services.kafka import kafka_jars
-from services.place import Place, locked
+from services.layout import Layout, locked
 from tests.kafka_broker import KafkaBroker
 from tests.paths import ROOT
 from tests.servers import read_settings
@@ -70,7 +70,7 @@ def test_idempotence_ends_with_the_session_and_a_resend_doubles(lone_kafka: Kafk
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with private_cluster(kafka_jars(Place.of_checkout())) as cluster:
+    with private_cluster(kafka_jars(Layout.of_checkout())) as cluster:
         yield cluster
 
 

@@ -40,7 +40,7 @@ from tests.integration.db.migrations.revisions import (
     run_script,
 )
 from tests.servers import DATABASES, fresh_database
-from tests.services_fixtures import _need
+from tests.services_fixtures import require_server
 from tests.sql_outbox import TABLES
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
@@ -65,7 +65,7 @@ def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         with with_both(f"sqlite:///{tmp_path_factory.mktemp('prefixes') / 'both.db'}") as engine:
             yield engine
         return
-    with fresh_database(_need(request, request.param).url) as url, with_both(url) as engine:
+    with fresh_database(require_server(request, request.param).url) as url, with_both(url) as engine:
         yield engine
 
 

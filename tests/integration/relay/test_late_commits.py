@@ -83,7 +83,7 @@ def test_long_open_transactions_do_not_block_other_keys_and_lose_no_events(
     assert sum(message.key == "late" for message in broker.arrived) == 4
 
 
-@pytest.mark.marks_go_wrong
+@pytest.mark.expects_event_below_watermark
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
 def test_sequence_that_caches_fifty_ids_loses_no_events(
     harness: RelayHarness, broker: MemoryPublisher, monkeypatch: pytest.MonkeyPatch
@@ -143,7 +143,7 @@ def test_a_prepared_transaction_is_found_when_it_is_committed(harness: RelayHarn
     assert sum(message.key == "late" for message in broker.arrived) == 2
 
 
-@pytest.mark.marks_go_wrong
+@pytest.mark.expects_event_below_watermark
 def test_restarted_row_ids_are_published_promptly_and_in_order(harness: RelayHarness, broker: MemoryPublisher) -> None:
     """The tables are truncated while the relay runs, so its watermarks are far above the new row IDs."""
     partition_no = partition_of(hash_of("k"))

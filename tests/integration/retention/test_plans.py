@@ -20,7 +20,7 @@ from pillarbox.retention.selection import (
 )
 from tests.integration.relay.polling.test_plans import rows_in_plan
 from tests.servers import DATABASES, fresh_database
-from tests.services_fixtures import _need
+from tests.services_fixtures import require_server
 from tests.sql_outbox import SqlOutbox
 
 Action = Callable[[Connection], object]
@@ -37,7 +37,7 @@ on_postgres = pytest.mark.parametrize("large_outbox", ["postgres"], indirect=Tru
 @pytest.fixture(scope="module")
 def large_outbox(request: pytest.FixtureRequest) -> Iterator[SqlOutbox]:
     """Yield an outbox with 32,768 dead, sent and pending events each, in that order, and outdated statistics."""
-    with fresh_database(_need(request, request.param).url) as url:
+    with fresh_database(require_server(request, request.param).url) as url:
         outbox = SqlOutbox(url)
         with outbox.engine.begin() as connection:
             fill_tables(connection)

@@ -10,7 +10,7 @@ import typer
 from pillarbox.cli.app import make_app
 from pillarbox.ops.diagnose import CAUSES, runbook, runbooks
 from pillarbox.telemetry.metrics import metric_names
-from tests.prometheus import DEPLOY, assert_rings, promtool
+from tests.prometheus import DEPLOY, assert_alerts_fire, promtool
 
 
 @pytest.mark.integration  # downloads promtool
@@ -21,7 +21,7 @@ def test_each_alert_fires_for_its_cause_and_none_fires_during_a_rolling_update()
 @pytest.mark.integration  # downloads promtool
 def test_each_cause_that_needs_an_operator_fires_one_alert(tmp_path: Path) -> None:
     causes = set(CAUSES) - {"backlog", "retries"}  # OutboxLate fires if these persist
-    assert_rings(
+    assert_alerts_fire(
         "\n".join(f'pillarbox_outbox_finding{{outbox="a",cause="{cause}"}} 2' for cause in causes), causes, tmp_path
     )
 

@@ -8,12 +8,12 @@ from tests.acceptance.conftest import inline as inline
 from tests.acceptance.processes import Inline
 from tests.integration.cdc.debezium.harness import DebeziumHarness, OpenHarness, open_debezium_harness
 from tests.kafka_connect import kafka_connect
-from tests.services_fixtures import MakeTopic, _need
+from tests.services_fixtures import MakeTopic, require_server
 
 
 @pytest.fixture(scope="package")
 def connect_url(request: pytest.FixtureRequest) -> Iterator[str]:
-    with kafka_connect(_need(request, "kafka").url) as url:
+    with kafka_connect(require_server(request, "kafka").url) as url:
         yield url
 
 

@@ -26,7 +26,7 @@ from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_kafka import database as database
 from tests.integration.cdc.debezium.harness import connector_manager, event_id_of, records
 from tests.servers import DATABASES, bootstrap_of, fresh_database
-from tests.services_fixtures import MakeTopic, _need
+from tests.services_fixtures import MakeTopic, require_server
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -145,7 +145,9 @@ SOURCES = [
 @pytest.fixture(scope="class", params=SOURCES, ids="-".join)
 def source_outbox(request: pytest.FixtureRequest, connect_url: str) -> Iterator[Engine]:
     source, server = request.param
-    with publishing_outbox(source, _need(request, server).url, _need(request, "kafka").url, connect_url) as engine:
+    with publishing_outbox(
+        source, require_server(request, server).url, require_server(request, "kafka").url, connect_url
+    ) as engine:
         yield engine
 
 

@@ -17,7 +17,7 @@ from pillarbox.relay.store import Span
 from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, ordering_key_of, park
 from pillarbox_lab.conformance.store_harness import event as message
 from tests.servers import DATABASES, fresh_database
-from tests.services_fixtures import _need
+from tests.services_fixtures import require_server
 from tests.sql_outbox import SqlOutbox
 
 ROWS_PER_STATE = 20_000
@@ -48,7 +48,7 @@ class LargeOutbox:
 
 @pytest.fixture(scope="module", params=DATABASES)
 def large_outbox(request: pytest.FixtureRequest) -> Iterator[LargeOutbox]:
-    with fresh_database(_need(request, request.param).url) as url:
+    with fresh_database(require_server(request, request.param).url) as url:
         large = LargeOutbox(url)
         yield large
         large.close()

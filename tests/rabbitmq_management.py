@@ -1,4 +1,4 @@
-"""RabbitMQ's management API, as far as tests need it: close connections, make users."""
+"""The parts of RabbitMQ's management API that the tests use."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ from tests.servers import PREFIX, RABBITMQS, read_settings
 
 
 def management_address(rabbitmq_url: str) -> str:
-    """The management API of the node that an AMQP URL leads to; skips the test when it is not known."""
+    """Return the management URL of the node at an AMQP URL. Skip the test if it is not known."""
     settings, port = read_settings(), make_url(rabbitmq_url).port
-    for name in (f"{PREFIX}{one.upper()}" for one in RABBITMQS):
+    for name in (f"{PREFIX}{server.upper()}" for server in RABBITMQS):
         if name in settings and make_url(settings[name]).port == port and f"{name}_MANAGEMENT" in settings:
             return settings[f"{name}_MANAGEMENT"]
     pytest.skip(f"{PREFIX}RABBITMQ_MANAGEMENT is not set")
 
 
 def with_api(rabbitmq_url: str) -> str:
-    """The URL with the address of its broker's management API."""
-    place = make_url(management_address(rabbitmq_url))
-    return f"{rabbitmq_url}?management={place.drivername}://{place.host}:{place.port}"
+    """Add the ``management`` option to an AMQP URL."""
+    address = make_url(management_address(rabbitmq_url))
+    return f"{rabbitmq_url}?management={address.drivername}://{address.host}:{address.port}"
 
 
 @dataclass(frozen=True, slots=True)
 class Management:
-    """The API of one virtual host's node."""
+    """The management API, for one virtual host."""
 
     base: str
     authorization: str
@@ -45,7 +45,7 @@ class Management:
 
     @classmethod
     def of(cls, rabbitmq_url: str) -> Management:
-        """For the virtual host of an AMQP URL; skips the test when the API's address is not known."""
+        """Return the API for the virtual host of an AMQP URL. Skip the test if its address is not known."""
         url = make_url(management_address(rabbitmq_url))
         login = b64encode(f"{url.username}:{url.password}".encode()).decode()
         return cls(
@@ -53,37 +53,39 @@ class Management:
         )
 
     def close_connections(self, *, but: pika.BlockingConnection, seconds: float = 15) -> int:
-        """Close this virtual host's connections, except the test's own; waits until the API lists one to close."""
-        mine = but._impl._transport._sock.getsockname()[1]
+        """Wait until the virtual host has connections other than ``but``, close them, and return their number."""
+        own_port = but._impl._transport._sock.getsockname()[1]
         deadline = time.monotonic() + seconds
         while True:
             listed = [
-                one for one in self._call("GET", f"/vhosts/{self._vhost}/connections") if one.get("peer_port") != mine
+                connection
+                for connection in self._call("GET", f"/vhosts/{self._vhost}/connections")
+                if connection.get("peer_port") != own_port
             ]
             if listed or time.monotonic() > deadline:
                 break
             time.sleep(0.1)  # the API's statistics lag behind by some seconds
-        for one in listed:
-            self._call("DELETE", f"/connections/{urllib.parse.quote(one['name'], safe='')}")
+        for connection in listed:
+            self._call("DELETE", f"/connections/{urllib.parse.quote(connection['name'], safe='')}")
         return len(listed)
 
     def set_policy(self, queue: str, **definition: object) -> None:
-        """A policy for one queue, in force when this returns; ``_`` stands for ``-`` in the names of its settings."""
+        """Apply a policy to one queue and wait until it is in effect. Write ``_`` for ``-`` in its keys."""
         settings = {name.replace("_", "-"): value for name, value in definition.items()}
         body = {"pattern": f"^{queue}$", "definition": settings, "apply-to": "queues"}
         self._call("PUT", f"/policies/{self._vhost}/{queue}", body)
         # RabbitMQ 3 reports the policy only as part of the statistics.
         query = "" if self._call("GET", "/overview")["rabbitmq_version"].startswith("3.") else "?disable_stats=true"
-        until = time.monotonic() + 30
+        deadline = time.monotonic() + 30
         while self._call("GET", f"/queues/{self._vhost}/{queue}{query}").get("effective_policy_definition") != settings:
-            assert time.monotonic() < until, "the policy is not in force"
-            time.sleep(0.1)  # what the API knows of a queue is up to five seconds old
+            assert time.monotonic() < deadline, "the policy is not in force"
+            time.sleep(0.1)  # the API's queue statistics are up to five seconds old
 
     @contextmanager
     def user(
         self, *, may_write_topic: tuple[str, str], configure: str = ".*", read: str = ".*"
     ) -> Iterator[tuple[str, str]]:
-        """A user who may write to one topic exchange, with routing keys that fit the pattern: name and password."""
+        """Yield the name and password of a temporary user who may publish to one exchange, with matching keys."""
         name, password = f"t_{uuid.uuid4().hex[:12]}", uuid.uuid4().hex
         exchange, pattern = may_write_topic
         self._call("PUT", f"/users/{name}", {"password": password, "tags": ""})
