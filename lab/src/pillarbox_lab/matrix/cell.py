@@ -111,10 +111,9 @@ def _run(cell: RunningCell) -> tuple[CellResult, ServerInfo]:
     key, database, broker = cell.key, cell.database, cell.broker
     consuming = window(key.window).side == "consuming"
     consumers = (key.strategy,) if consuming else READERS
+    # A queue only receives messages that are sent after it was created.
     for strategy in consumers:
-        broker.source(
-            cell.consumer_name(strategy)
-        )  # A queue only receives messages that are sent after it was created.
+        broker.source(cell.consumer_name(strategy))
     before = broker.state()
     error_message = None
     try:
@@ -134,13 +133,12 @@ def _run(cell: RunningCell) -> tuple[CellResult, ServerInfo]:
     )
     committed = {strategy: broker.consumer_position(cell.consumer_name(strategy)) for strategy in consumers}
     output = {} if cell.output is None else _prefixed("output", cell.output.state())
+    consumer_strategy = key.strategy if consuming else None
     result = CellResult(
         key,
         cell.plan,
         facts=facts,
-        verdicts=()
-        if error_message
-        else tuple(_judge(event_facts, key.strategy if consuming else None) for event_facts in facts),
+        verdicts=() if error_message else tuple(_judge(event_facts, consumer_strategy) for event_facts in facts),
         timeline=cell.timeline.entries(server_entries(facts, database_offset, broker_offset)),
         exits=cell.timeline.exits,
         settings=_describe_settings(cell, server_info, consuming=consuming),
