@@ -133,7 +133,7 @@ def test_dead_letter_without_an_event_can_only_be_discarded_and_an_orphan_can_be
     assert result.code == 1
     result.assert_stderr(f"can only be discarded, because the event was deleted: {name}")
     inline.run("dead-letters", "show", name, env=shop.env).assert_stderr(
-        "PB-050", "is gone", f"dead-letters discard {name}"
+        "PB-050", "was deleted manually", f"dead-letters discard {name}"
     )
     assert inline.run("dead-letters", "replay", kept, env=shop.env).out == "1 of 1 dead letter will be sent again.\n"
     assert (
