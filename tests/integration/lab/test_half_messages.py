@@ -70,13 +70,13 @@ def test_half_message_survives_every_fault_except_long_downtime(postgres_url: st
 
 def test_leftover_topic_is_removed_and_foreign_topic_is_rejected(url: str) -> None:
     broker = parse_endpoints(url).broker
-    with claim("rocketmq", "W2-S7") as left:
-        create_topic(broker, left.name)
-        left.left = True
+    with claim("rocketmq", "W2-S7") as leftover:
+        create_topic(broker, leftover.name)
+        leftover.cleanup_failed = True
     create_topic(broker, "pillarbox_lab_theirs")
 
-    assert left.name in remove_leftovers(None, url)
-    assert left.name not in list_topics(broker)
+    assert leftover.name in remove_leftovers(None, url)
+    assert leftover.name not in list_topics(broker)
     with pytest.raises(LabError, match="pillarbox_lab_theirs"):
         check_name_conflicts(None, url)
     delete_topic(broker, "pillarbox_lab_theirs")
