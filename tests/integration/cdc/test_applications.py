@@ -102,7 +102,7 @@ def test_dashboard_shows_events_published_from_the_log_and_replays_dead_letters(
     (waiting,) = dashboard.add("c")
 
     assert {dashboard.open(screen).status for screen in SCREENS} == {200}
-    dashboard.open(f"event?id={sent}").assert_text("The broker has confirmed it")
+    dashboard.open(f"event?id={sent}").assert_text("The broker confirmed it")
     dashboard.open(f"event?id={waiting}").assert_text("waiting for a relay")
     with dashboard.relay().started():
         dashboard.open("dead").click("Replay").send()
@@ -115,5 +115,5 @@ def test_dashboard_does_not_report_an_unchecked_connector_as_healthy(dashboard: 
     (added,) = dashboard.add("a")
 
     assert {dashboard.open(screen).status for screen in SCREENS} == {200}
-    assert "All is well" not in dashboard.open("now").assert_text("pillarbox cdc check").text
-    dashboard.open(f"event?id={added}").assert_text("Debezium may have sent it")
+    assert "No problems found" not in dashboard.open("now").assert_text("pillarbox cdc check").text
+    dashboard.open(f"event?id={added}").assert_text("Debezium may have published it")

@@ -13,9 +13,9 @@ def test_doctor_checks_the_log_reader_its_backlog_and_its_ranges(harness: CdcHar
     doctor = DoctorHarness(harness.url)
     since = doctor.binlog_options()
     doctor.order(1, 2)
-    doctor.assert_verdict("one-transaction", "pass", **since)
+    doctor.assert_verdict("atomic-writes", "pass", **since)
     with doctor.user() as (name, url):
-        doctor.apply_fix(doctor.assert_verdict("least-rights", "fail", roles={"writer": name}))
+        doctor.apply_fix(doctor.assert_verdict("privileges", "fail", roles={"writer": name}))
         with create_engine(url, poolclass=NullPool).begin() as connection:
             doctor.add(connection, 3)
     doctor.assert_verdict("backlog", "warn", slow=0.001)

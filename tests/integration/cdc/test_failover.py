@@ -74,7 +74,7 @@ def test_replica_whose_log_lacks_the_position_is_reported(kind: Callable[[Layout
         primary.kill()
         new.add()
 
-        assert_loss_is_reported_and_recovered(new, "cannot give its log")
+        assert_loss_is_reported_and_recovered(new, "cannot send its log")
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,7 @@ def test_without_gtids_the_log_position_is_valid_only_on_the_same_server() -> No
         server.start()
         harness.engine.dispose()
 
-        assert_loss_is_reported_and_recovered(harness, "without GTIDs")
+        assert_loss_is_reported_and_recovered(harness, "GTIDs are off")
 
 
 def test_postgresql_failover_is_warned_about_and_loses_no_events() -> None:
