@@ -39,7 +39,7 @@ def settings(*, transactional: bool) -> Mapping[str, Any]:
     """Return the sender's settings, for the report. They are not configurable."""
     return {
         "client": "pillarbox.brokers.embedded",
-        "acks": "on the disk (synchronous=FULL)",
+        "acks": "written to disk (synchronous=FULL)",
         "idempotence": False,
         "retries": 0,
     }

@@ -111,64 +111,65 @@ APPLYING: Final = (
             "W4": planned(
                 Kill("c0.committed"),
                 Outcome.APPLIED_TWICE,
-                why="It was applied and not acknowledged, so it is delivered again, and applied again.",
+                why="The event was applied but not acknowledged, so it is delivered and applied again.",
             ),
             "W4r": planned(
                 Freeze("c0.received"),
                 Outcome.APPLIED_TWICE,
-                why="Both deliveries are applied; nothing tells that they are one event.",
+                why="Both deliveries are applied, because the consumer does not check for duplicates.",
             ),
         },
     ),
     ConsumerStrategy(
         id="C1",
         name="SELECT exists() first",
-        summary="Look for the notification; if there is none INSERT it, COMMIT, acknowledge.",
+        summary="Check whether the notification exists; if not, INSERT it, COMMIT, acknowledge.",
         run=partial(_consume, prefix="c1", handle=_notify_once),
         plans={
             "W4": planned(
-                Kill("c1.committed"), why="It is delivered again, and the look finds what was committed before."
+                Kill("c1.committed"),
+                why="The event is delivered again, and the check finds the committed notification.",
             ),
             "W4r": planned(
                 Freeze("c1.looked"),
                 Outcome.APPLIED_TWICE,
-                why="Both look before either has committed, and both find nothing.",
+                why="Both consumers check before either has committed, so both insert the notification.",
             ),
         },
     ),
     ConsumerStrategy(
         id="C2",
         name="inbox",
-        summary="INSERT the mark (consumer, event) and the notification, COMMIT, acknowledge.",
+        summary="INSERT the inbox record and the notification, COMMIT, acknowledge.",
         run=_consume_with_inbox,
         inbox=True,
         plans={
             "W4": planned(
                 Kill("consumer.after-commit"),
-                why="It is delivered again, and the mark that was committed with the effect refuses it.",
+                why="The event is delivered again, but skipped because its inbox record is committed.",
             ),
             "W4r": planned(
                 _FREEZE_BEFORE_COMMIT,
-                why="The second one's mark waits for the first one's transaction, and is refused when it commits.",
+                why="The second inbox INSERT waits for the first transaction, then finds a duplicate key.",
             ),
             "W4r on sqlite": planned(
                 _FREEZE_BEFORE_COMMIT,
-                why="SQLite has one writer: the second one waits for the first one's commit, and finds the mark.",
+                why="SQLite allows one writer, so the second consumer waits and then finds the inbox record.",
             ),
         },
     ),
     ConsumerStrategy(
         id="CA",
-        name="acknowledged before it is handled",
-        summary="The client acknowledges what it has delivered; then INSERT the notification, COMMIT.",
+        name="acknowledge before handling",
+        summary="Acknowledge on delivery, then INSERT the notification and COMMIT.",
         run=partial(_consume, prefix="ca", handle=notify, auto_ack=True),
         plans={
             "W4": planned(
                 Kill("ca.acknowledged"),
                 Outcome.NOT_APPLIED,
-                why="The broker has its acknowledgement and will not deliver it again; nobody has applied it.",
+                why="The event was acknowledged but never applied, and the broker will not deliver it again.",
             ),
-            "W4r": Impossible("What is acknowledged on delivery is not delivered to a second one."),
+            "W4r": Impossible("A message acknowledged on delivery never reaches a second consumer."),
         },
     ),
 )

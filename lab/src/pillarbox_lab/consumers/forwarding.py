@@ -74,9 +74,9 @@ def _with_inbox_and_outbox(config: ConsumerConfig, lab: LabConnection) -> None:
 
 
 _NOT_ROLLED_BACK: Final = (
-    "Kafka takes back its own output, but neither the row nor the SMS; the next one does them again."
+    "Kafka aborts the output but cannot undo the row or the SMS, so the next consumer repeats them."
 )
-_ONE_TRANSACTION: Final = "Mark, row and output commit together, so the second delivery adds none of them."
+_ONE_TRANSACTION: Final = "The inbox record, row and output commit together, so a second delivery adds nothing."
 
 FORWARDING: Final = (
     ConsumerStrategy(
@@ -88,10 +88,12 @@ FORWARDING: Final = (
         needs="kafka",
         plans={
             "W4": planned(
-                Kill("c3.produced"), why="The dead one's output is aborted; the next one's commits with the offsets."
+                Kill("c3.produced"),
+                why="The killed consumer's output is aborted, and its successor commits output and offsets.",
             ),
             "W4r": planned(
-                Freeze("c3.produced"), why="The second one fences the first, whose transaction can no longer commit."
+                Freeze("c3.produced"),
+                why="The second consumer fences the first, whose transaction can no longer commit.",
             ),
         },
     ),
@@ -110,7 +112,7 @@ FORWARDING: Final = (
     ConsumerStrategy(
         id="C5",
         name="inbox and outbox",
-        summary="INSERT the mark, the notification and the output, COMMIT, acknowledge; a relay sends the output.",
+        summary="INSERT the inbox record, notification and output, COMMIT, acknowledge; a relay sends the output.",
         run=_with_inbox_and_outbox,
         effects=("row", "output"),
         inbox=True,

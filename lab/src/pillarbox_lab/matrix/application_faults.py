@@ -76,7 +76,7 @@ def _send_with_fault(cell: RunningCell, process: Process, scheduled: ScheduledAl
             from pillarbox_lab.clients.kafka import fence
 
             fence(cell.broker.url, cell.transactional_id)
-            cell.timeline.record_fault(Actor.BROKER, "another producer takes the transactional id", event_id)
+            cell.timeline.record_fault(Actor.BROKER, "another producer takes over the transactional ID", event_id)
             process.resume(reached)
         case Freeze():
             raise LabError("The Freeze fault applies only to relays and consumers.")
@@ -91,7 +91,7 @@ def _drop_response(cell: RunningCell, process: Process, reached: Reached, link: 
     actor, event_id = Actor(server), reached.event_id
     lost_before = link.lost
     link.drop_responses()
-    cell.timeline.record_fault(actor, f"from here on the answers of the {server} are lost", event_id)
+    cell.timeline.record_fault(actor, f"the lab starts dropping the {server}'s responses", event_id)
     process.resume(reached)
     if not cell.wait_until(lambda: link.lost > lost_before or process.has_exited, RESPONSE_TIMEOUT):
         raise LabError(f"{cell.key}: the {server} sent no response that could be dropped.")
@@ -103,7 +103,7 @@ def _drop_response(cell: RunningCell, process: Process, reached: Reached, link: 
     cell.timeline.record_fault(actor, f"the link to the {server} is cut", event_id)
     next_report = process.reach("application.failed", "s3.failed", "s3.acknowledged", READY)
     link.heal()
-    cell.timeline.record_fault(actor, f"the link to the {server} is whole again", event_id)
+    cell.timeline.record_fault(actor, f"the link to the {server} is restored", event_id)
     if next_report is not None and next_report.point == READY:
         process.resume(next_report, alarm=None)
 

@@ -213,9 +213,7 @@ def _describe_settings(cell: RunningCell, server_info: ServerInfo, *, consuming:
     if isinstance(fault, LoseResponse):
         settings["fault_server"] = fault.server
     if fault.point in IN_PROCESS_POINTS:
-        settings["fault_note"] = (
-            "no proxy can stand before this broker: its answer is thrown away in the process instead"
-        )
+        settings["fault_note"] = "this broker cannot be proxied, so the process discards its response instead"
     transactional = not consuming and STRATEGY_BY_ID[cell.key.strategy].transactional
     # The strategies run their transactions in a Session, with the same engine settings that the sandbox reports.
     settings["session.kind"] = "sqlalchemy.orm.Session"
@@ -233,9 +231,9 @@ def _describe_settings(cell: RunningCell, server_info: ServerInfo, *, consuming:
     if consuming:
         settings["consumer.auto_commit"] = False
         on_delivery = cell.key.strategy == "CA"
-        settings["consumer.acknowledgement"] = "on delivery" if on_delivery else "after the database's commit"
+        settings["consumer.acknowledgement"] = "on delivery" if on_delivery else "after the database commit"
         if CONSUMER_STRATEGY_BY_ID[cell.key.strategy].needs == "kafka":
-            settings["consumer.acknowledgement"] = "in Kafka's transaction"
+            settings["consumer.acknowledgement"] = "in the Kafka transaction"
     return settings
 
 

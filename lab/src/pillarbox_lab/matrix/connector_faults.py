@@ -136,7 +136,7 @@ class _Workers:
         half = (len(self._mark_affected(cell.alarms)) + 1) // 2
         self.deliver(cell.alarms[:half])
         frozen.freeze()
-        cell.timeline.record_process_fault(frozen, f"SIGSTOP, for longer than its lease of {SESSION_TIMEOUT} s")
+        cell.timeline.record_process_fault(frozen, f"SIGSTOP for longer than its lease of {SESSION_TIMEOUT} s")
         send_alarms(cell, cell.key.strategy, cell.alarms[half:])
         self._start()
         self._wait_for_records(cell.alarms)
@@ -148,13 +148,13 @@ class _Workers:
         """Drop the broker's responses until it has stored some of the events, then cut and restore the link."""
         cell, before = self._cell, self._published_ids()
         link.drop_responses()
-        cell.timeline.record_fault(Actor.BROKER, "from here on the answers of the broker are lost")
+        cell.timeline.record_fault(Actor.BROKER, "the lab starts dropping the broker's responses")
         send_alarms(cell, cell.key.strategy, cell.alarms)
         self._wait_until(lambda: self._published_ids() > before, "a record whose acknowledgment is dropped")
         cell.affected_events.update(self._published_ids() - before)
         link.cut()
         link.heal()
-        cell.timeline.record_fault(Actor.BROKER, "the link to the broker is whole again")
+        cell.timeline.record_fault(Actor.BROKER, "the link to the broker is restored")
 
     def _start(self) -> None:
         cell = self._cell

@@ -84,7 +84,7 @@ def _drop_response(cell: RunningCell, scheduled: ScheduledAlarm) -> None:
         reached = process.wait_for(point)
         link.drop_responses()
         cell.affected_events.add(event_id)
-        cell.timeline.record_fault(Actor.BROKER, "from here on the answers of the broker are lost", event_id)
+        cell.timeline.record_fault(Actor.BROKER, "the lab starts dropping the broker's responses", event_id)
         process.resume(reached)
         cell.wait_or_fail(
             lambda: event_id in {half.properties["id"] for half in _broker(cell).half_messages()}, "the half message"
@@ -92,7 +92,7 @@ def _drop_response(cell: RunningCell, scheduled: ScheduledAlarm) -> None:
         if not cell.wait_until(lambda: link.lost > 0, RECOVERY_TIMEOUT) or process.count("s7.inserted"):
             raise _proxy_bypassed_error(cell)
         link.heal()
-        cell.timeline.record_fault(Actor.BROKER, "the link to the broker is whole again", event_id)
+        cell.timeline.record_fault(Actor.BROKER, "the link to the broker is restored", event_id)
         stop_application(process)
 
 

@@ -38,7 +38,7 @@ def inject_relay_faults(cell: RunningCell, strategy: str) -> None:
                 relay.kill()
                 drain_outbox(cell, cell.relay())
             case Fail():
-                cell.timeline.record_process_fault(relay, "the answer is thrown away")
+                cell.timeline.record_process_fault(relay, "the response is discarded")
                 relay.fail(reached)
                 drain_outbox(cell, relay)
             case Freeze():
@@ -52,7 +52,7 @@ def inject_relay_faults(cell: RunningCell, strategy: str) -> None:
 def _freeze(cell: RunningCell, relay: Process, reached: Reached) -> None:
     """Freeze the relay until its lease expires and a second relay has published everything, then resume it."""
     relay.freeze()
-    cell.timeline.record_process_fault(relay, f"SIGSTOP, for longer than its lease of {cell.lease:g} s")
+    cell.timeline.record_process_fault(relay, f"SIGSTOP for longer than its lease of {cell.lease:g} s")
     second = cell.relay()
     cell.wait_or_fail(lambda: cell.database.count_pending() == 0, "the second relay to drain the outbox")
     relay.thaw()
@@ -87,7 +87,7 @@ def _drop_responses(cell: RunningCell, strategy: str) -> None:
         time.sleep(_ACK_LATENCY)
         lost_before = link.lost
         link.drop_responses()
-        cell.timeline.record_fault(Actor.BROKER, "from here on the answers of the broker are lost")
+        cell.timeline.record_fault(Actor.BROKER, "the lab starts dropping the broker's responses")
         cell.affected_events.update(EventId(scheduled.alarm.event_id) for scheduled in cell.alarms)
         claims = relay.count("relay.after-claim")
         relay.resume(reached)
@@ -95,7 +95,7 @@ def _drop_responses(cell: RunningCell, strategy: str) -> None:
             raise LabError(f"{cell.key}: the broker sent no response that could be dropped.")
         _run_relay_until(cell, relay, lambda: relay.count("relay.after-confirm") >= claims)
         link.heal()
-        cell.timeline.record_fault(Actor.BROKER, "the link to the broker is whole again")
+        cell.timeline.record_fault(Actor.BROKER, "the link to the broker is restored")
         drain_outbox(cell, relay)
 
 

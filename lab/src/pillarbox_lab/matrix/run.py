@@ -122,9 +122,9 @@ def _for_debezium(plan: Plan, options: LabOptions) -> Plan:
     if not isinstance(plan, Planned):
         return plan
     if options.debezium is None or broker_name(options.broker) != "kafka":
-        return NotRun(plan.expected, plan.why, "Debezium needs Kafka as the broker, and --debezium.")
+        return NotRun(plan.expected, plan.why, "Debezium requires a Kafka broker and the --debezium option.")
     if isinstance(plan.fault, LoseResponse) and plan.fault.server == "broker" and options.kafka_via is None:
-        return NotRun(plan.expected, plan.why, "A connector's answers can only be lost on the way; give --kafka-via.")
+        return NotRun(plan.expected, plan.why, "Dropping a connector's responses requires --kafka-via.")
     return plan
 
 

@@ -44,7 +44,7 @@ def _process_entries(process: Process) -> Iterator[TimelineEntry]:
         if description is not None:
             yield TimelineEntry(reached.at, description.actor, description.text, reached.event_id)
     if process.exit is not None:
-        text = f"{process.role} {process.pid} ends: {process.exit.cause}"
+        text = f"{process.role} {process.pid} exits: {process.exit.cause}"
         yield TimelineEntry(process.exit.at, Actor(process.role), text, kind="end")
 
 

@@ -18,11 +18,11 @@ _RETRY_DELAY: Final = 0.05  # seconds
 
 _WITHOUT_RELAY: Final[dict[str, Plan]] = {
     "W3r": NO_RELAY,
-    "B3": Impossible("Nobody holds a lease while sending."),
+    "B3": Impossible("This strategy does not use leases."),
     "B4": ONE_COMMIT,
 }
 _SENDS_AFTER_COMMIT: Final[dict[str, Plan]] = _WITHOUT_RELAY | {
-    "W1": Impossible("Nothing is sent before COMMIT has returned, so nothing can be confirmed before it."),
+    "W1": Impossible("This strategy sends only after COMMIT, so a rollback cannot follow the send."),
 }
 
 
@@ -95,22 +95,22 @@ DIRECT: Final = (
             "W1": planned(
                 Fail("s1.acknowledged"),
                 Outcome.GHOST,
-                why="The broker has the message and cannot take it back; the row is rolled back.",
+                why="The row is rolled back, but the message stays in the broker.",
             ),
-            "W2": Impossible("It sends before COMMIT: when the database has committed, the message is out."),
+            "W2": Impossible("This strategy sends before COMMIT, so the message is already in the broker."),
             "W3": planned(
                 LoseResponse("s1.inserted", "broker"),
                 Outcome.GHOST,
-                why="The client reports an error, so the transaction rolls back; the message is in the broker.",
+                why="The client reports an error and the transaction rolls back, but the broker has the message.",
             ),
             "B1": planned(
                 Kill("s1.acknowledged"),
                 Outcome.GHOST,
-                why="The transaction ends with the process, the message does not.",
+                why="The crash rolls back the transaction, but the message stays in the broker.",
             ),
             "B2": planned(
                 LoseResponse("s1.acknowledged", "database"),
-                why="Both have it. Only the program believes that it failed, and its caller will try again.",
+                why="The row and the message both exist, but the request fails and its caller may retry it.",
             ),
         },
     ),
@@ -124,49 +124,49 @@ DIRECT: Final = (
             "W2": planned(
                 Kill("s2.committed"),
                 Outcome.LOSS,
-                why="The row stands, and that it was to be told was only in the dead process's memory.",
+                why="The row is committed, but the unsent message existed only in the killed process's memory.",
             ),
             "W3": planned(
                 LoseResponse("s2.committed", "broker"),
-                why="Both have it, and the program does not know. If it sent again, it would be told twice.",
+                why="The row and the message both exist, but the send reports an error. A retry would duplicate it.",
             ),
-            "B1": planned(Kill("s2.inserted"), why="An open transaction ends with its process, and nothing was sent."),
+            "B1": planned(Kill("s2.inserted"), why="The crash rolls back the transaction, and nothing was sent."),
             "B2": planned(
                 LoseResponse("s2.inserted", "database"),
                 Outcome.LOSS,
-                why="The commit raises an error although it stands, so the line that sends is never reached.",
+                why="The commit succeeds but raises an error, so the application never sends the message.",
             ),
         },
     ),
     Strategy(
         id="S3",
-        name="hook after the commit, tries for ever",
-        summary="INSERT, COMMIT; a hook of the session sends, and repeats until the broker has confirmed.",
+        name="after-commit hook with retries",
+        summary="INSERT, COMMIT; a session hook sends the message and retries until the broker confirms it.",
         program=_send_from_hook,
         plans=_SENDS_AFTER_COMMIT
         | {
             "W2": planned(
-                Kill("s3.committed"), Outcome.LOSS, why="Retries are in the memory of a process, and it is dead."
+                Kill("s3.committed"), Outcome.LOSS, why="The pending send existed only in the killed process's memory."
             ),
             "W3": planned(
                 LoseResponse("s3.committed", "broker"),
                 Outcome.DUPLICATE,
-                why="It takes the lost answer for a failure and sends again: for the broker, another message.",
+                why="The hook treats the lost response as a failure and sends the message a second time.",
             ),
             "B1": planned(
-                Kill("s3.inserted"), why="An open transaction ends with its process, and the hook was never called."
+                Kill("s3.inserted"), why="The crash rolls back the transaction, and the hook is never called."
             ),
             "B2": planned(
                 LoseResponse("s3.inserted", "database"),
                 Outcome.LOSS,
-                why="The commit raises an error although it stands, so the hook after it is not called.",
+                why="The commit succeeds but raises an error, so the hook is never called.",
             ),
         },
     ),
     Strategy(
         id="S4",
         name="Kafka transaction, database first",
-        summary="Begin both, INSERT and send, COMMIT the database, then commit Kafka's transaction.",
+        summary="Begin both transactions, INSERT and send, commit the database, then commit Kafka.",
         program=_send_in_kafka_transaction,
         transactional=True,
         needs="kafka",
@@ -174,27 +174,27 @@ DIRECT: Final = (
         | {
             "W1": planned(
                 Fail("s4.sent"),
-                why="Kafka's transaction is aborted with the database's; readers of committed records see nothing.",
+                why="Both transactions are aborted, so read_committed consumers never see the message.",
             ),
             "W2": planned(
                 Kill("s4.database-committed"),
                 Outcome.LOSS,
-                why="The row stands. Kafka's transaction was never committed, and is aborted when its time is up.",
+                why="The row is committed, but the Kafka transaction stays open until it times out and is aborted.",
             ),
             "W3": planned(
                 LoseResponse("s4.database-committed", "broker"),
-                why="Both have it: Kafka's commit stands, and only its answer is lost.",
+                why="Both transactions are committed. Only Kafka's response is lost.",
             ),
-            "B1": planned(Kill("s4.sent"), why="Neither was committed, and both end with the process."),
+            "B1": planned(Kill("s4.sent"), why="Neither transaction was committed, so both are aborted."),
             "B2": planned(
                 LoseResponse("s4.sent", "database"),
                 Outcome.LOSS,
-                why="The database's commit raises an error although it stands, so Kafka's transaction is aborted.",
+                why="The database commit succeeds but raises an error, so the Kafka transaction is aborted.",
             ),
             "B4": planned(
                 CommitFails("s4.database-committed"),
                 Outcome.LOSS,
-                why="The database's commit cannot be taken back when Kafka's fails behind it.",
+                why="The database commit cannot be undone when the Kafka commit fails afterwards.",
             ),
         },
     ),

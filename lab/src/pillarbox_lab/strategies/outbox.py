@@ -24,51 +24,51 @@ def _with_outbox(shop: Shop, alarm: Alarm) -> None:
     reach("s5.committed")
 
 
-_SENT_AGAIN: Final = "The relay cannot know and sends again: twice on the wire, once in the inbox."
+_SENT_AGAIN: Final = "The relay gets no response and publishes the event again. The inbox skips the duplicate."
 _RESPONSES_LOST: Final = LoseResponse("relay.after-claim", "broker")
 
 OUTBOX_POLLING: Final = Strategy(
     id="S5",
-    name="outbox by polling",
-    summary="INSERT alarm and event, COMMIT; a relay sends, and keeps the order of each key.",
+    name="outbox with polling",
+    summary="INSERT the alarm and the event, COMMIT; a relay publishes the events of each key in order.",
     program=_with_outbox,
     needs_relay=True,
     plans={
         "W1": planned(
             Fail("s5.added"),
-            why="The event is a row of the same transaction; a relay sees it only once it is committed.",
+            why="The event is rolled back with the alarm, so the relay never sees it.",
         ),
         "W2": planned(
             Kill("s5.committed"),
-            why="What is to be told was committed with the alarm; the relay needs nothing of the dead process.",
+            why="The event was committed with the alarm, so the relay publishes it despite the crash.",
         ),
         "W3": planned(_RESPONSES_LOST, Outcome.DUPLICATE, why=_SENT_AGAIN),
         # RabbitMQ has no offsets, so the relay keeps a key's order by waiting for each confirm before the next send.
         "W3 on rabbitmq": planned(
-            _RESPONSES_LOST, Outcome.DUPLICATE, why=f"{_SENT_AGAIN} Of each key only the first was on its way."
+            _RESPONSES_LOST, Outcome.DUPLICATE, why=f"{_SENT_AGAIN} Only each key's first event was in flight."
         ),
         "W3r": planned(
             Kill("relay.after-confirm"),
             Outcome.DUPLICATE,
-            why="What the dead relay knew is gone; the next one sends again: twice on the wire, once in the inbox.",
+            why="The killed relay left no receipt, so the next relay publishes again. The inbox skips the duplicate.",
         ),
-        "B1": planned(Kill("s5.added"), why="Alarm and event end with the process, both."),
+        "B1": planned(Kill("s5.added"), why="The crash rolls back both the alarm and the event."),
         "B2": planned(
             LoseResponse("outbox.before-commit", "database"),
-            why="The commit stands, whoever knows of it, and the relay reads what stands.",
+            why="The commit succeeded, so the relay publishes the event although the application saw an error.",
         ),
         "B3": planned(
             Freeze("relay.after-claim"),
             Outcome.DUPLICATE,
-            why="Both relays send, since the first cannot know. Only the second one's settlement counts.",
+            why="The first relay is unaware that its lease expired, so both publish. Only the second can settle.",
         ),
         "B4": ONE_COMMIT,
     },
 )
 
 
-_ONLY_COMMITTED: Final = "The log has only what was committed."
-_ALL_COMMITTED: Final = "What is committed is in the log, whoever is dead."
+_ONLY_COMMITTED: Final = "Only committed events are read from the transaction log."
+_ALL_COMMITTED: Final = "The committed event is in the transaction log, whatever happens to the application."
 _CDC_PLANS: Final[dict[str, Plan]] = {
     "W1": planned(Fail("s5.added"), why=_ONLY_COMMITTED),
     "W2": planned(Kill("s5.committed"), why=_ALL_COMMITTED),
@@ -79,8 +79,8 @@ _CDC_PLANS: Final[dict[str, Plan]] = {
 
 OUTBOX_CDC: Final = Strategy(
     id="S6",
-    name="outbox from the log",
-    summary="INSERT alarm and event, COMMIT; a relay reads the database's log and sends.",
+    name="outbox with CDC",
+    summary="INSERT the alarm and the event, COMMIT; a relay reads the transaction log and publishes.",
     program=_with_outbox,
     needs_relay=True,
     needs_log=True,
@@ -89,8 +89,8 @@ OUTBOX_CDC: Final = Strategy(
 
 OUTBOX_DEBEZIUM: Final = Strategy(
     id="S6d",
-    name="outbox by Debezium",
-    summary="INSERT alarm and event, COMMIT; a connector on Kafka Connect reads the log and sends.",
+    name="outbox with Debezium",
+    summary="INSERT the alarm and the event, COMMIT; Debezium reads the transaction log and publishes.",
     program=_with_outbox,
     needs_relay=True,
     needs_log=True,
@@ -98,17 +98,17 @@ OUTBOX_DEBEZIUM: Final = Strategy(
         **_CDC_PLANS,
         "W3": planned(
             LoseResponse("connector.sending", "broker"),
-            why="Its producer is idempotent and never gives up: the broker knows the repetition and drops it.",
+            why="The connector's idempotent producer keeps retrying, and the broker discards the duplicates.",
         ),
         "W3r": planned(
             Kill("connector.confirmed"),
             Outcome.DUPLICATE,
-            why="The next worker goes on from the last stored offset, and sends again all that was sent since.",
+            why="The next worker resumes from the last stored offset and publishes the later events again.",
         ),
         "B3": planned(
             Freeze("connector.confirmed"),
             Outcome.DUPLICATE,
-            why="Another worker takes the task from the last stored offset; nothing fences the first when it wakes.",
+            why="Another worker resumes from the last stored offset, and the first is not fenced when it continues.",
         ),
     },
 )

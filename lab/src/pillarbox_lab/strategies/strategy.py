@@ -18,8 +18,8 @@ from pillarbox_lab.clients import ClientSender
 from pillarbox_lab.model import Impossible
 from pillarbox_lab.plans import Column
 
-NO_RELAY: Final = Impossible("There is no relay: whoever commits also sends.")
-ONE_COMMIT: Final = Impossible("The broker has no transaction of its own here that could fail to commit.")
+NO_RELAY: Final = Impossible("This strategy has no relay; the application sends the message.")
+ONE_COMMIT: Final = Impossible("This strategy does not use broker transactions.")
 
 
 @dataclass(frozen=True, slots=True)
