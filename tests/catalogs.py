@@ -49,7 +49,10 @@ class CatalogFile:
             write_po(file, catalog, width=10_000, no_location=True, ignore_obsolete=True)
 
 
-CATALOGS = [CatalogFile(ROOT / "src/pillarbox/dashboard/locale/zh.po", ROOT / "src/pillarbox", "ops/runbooks/*.md")]
+CATALOGS = [
+    CatalogFile(ROOT / "src/pillarbox/dashboard/locale/zh.po", ROOT / "src/pillarbox", "ops/runbooks/*.md"),
+    CatalogFile(ROOT / "lab/src/pillarbox_lab/report/locale/zh.po", ROOT / "lab/src/pillarbox_lab"),
+]
 
 if __name__ == "__main__":
     for catalog_file in CATALOGS:

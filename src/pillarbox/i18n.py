@@ -9,7 +9,12 @@ reword a message, run `python -m tests.catalogs` and fill in the new entries of 
 
 from __future__ import annotations
 
-from gettext import NullTranslations
+from gettext import GNUTranslations, NullTranslations
+from io import BytesIO
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from importlib.resources.abc import Traversable
 
 
 class TranslatableText(str):
@@ -50,6 +55,16 @@ def translate(text: TranslatableText, translations: NullTranslations) -> str:
         for name, value in text.arguments.items()
     }
     return template.format_map(arguments) if arguments else template
+
+
+def load_catalog(po_file: Traversable) -> GNUTranslations:
+    """Compile a `.po` file in memory, so that there is no `.mo` file to keep up to date. This needs Babel."""
+    from babel.messages.mofile import write_mo
+    from babel.messages.pofile import read_po
+
+    compiled = BytesIO()
+    write_mo(compiled, read_po(BytesIO(po_file.read_bytes())))
+    return GNUTranslations(BytesIO(compiled.getvalue()))
 
 
 def _format(message_id: str, plural_id: str | None, number: int, arguments: dict[str, object]) -> TranslatableText:

@@ -15,7 +15,7 @@ from pillarbox_lab.results import save_run
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
 from tests.paths import ROOT
-from tests.unit.lab.samples import ghosts, sample_run, surprise
+from tests.unit.lab.samples import ghost_cell, sample_run, unexpected_loss_cell
 
 
 def verdicts(report: dict) -> dict[str, str]:
@@ -56,7 +56,11 @@ def test_lab_report_passes_unless_it_is_old_or_has_unexpected_results(
     inline: Inline, shop: Shop, tmp_path: Path
 ) -> None:
     run = sample_run()
-    for started, cell, code in ((time.time(), ghosts(), 0), (0.0, ghosts(), 7), (time.time(), surprise(), 7)):
+    for started, cell, code in (
+        (time.time(), ghost_cell(), 0),
+        (0.0, ghost_cell(), 7),
+        (time.time(), unexpected_loss_cell(), 7),
+    ):
         save_run(
             tmp_path / "lab", replace(run, facts=replace(run.facts, started=started), cells=(cell,), complete=True)
         )

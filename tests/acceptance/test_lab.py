@@ -1,4 +1,4 @@
-"""The fault lab as a stranger runs it: real cells, Ctrl-C in the middle, and what is refused before it begins."""
+"""The `pillarbox lab` commands from a user's point of view: real runs, Ctrl-C and invalid options."""
 
 from __future__ import annotations
 
@@ -10,54 +10,54 @@ import pytest
 from pillarbox_lab import results
 from pillarbox_lab.model import Outcome, Run
 from tests.acceptance.processes import Cli, Inline
-from tests.unit.lab.samples import RUN_FACTS, ghosts, sample_run
+from tests.unit.lab.samples import RUN_FACTS, ghost_cell, sample_run
 
 
-def test_a_run_shows_a_loss_without_an_outbox_and_none_with_it(cli: Cli) -> None:
-    done = cli.run(
+def test_run_loses_events_without_an_outbox_but_not_with_one(cli: Cli) -> None:
+    result = cli.run(
         *("lab", "run", "--window", "W2", "--strategy", "S2", "--strategy", "s5"),
         *("--rounds", "2", "--out", "kept", "--json"),
     )
-    assert done.code == 0, done.err
-    cells = {one["strategy"]: one for one in done.json["cells"]}
+    assert result.code == 0, result.err
+    cells = {cell["strategy"]: cell for cell in result.json["cells"]}
     assert cells["S2"]["seen"] == {"loss": 2}
     assert cells["S5"]["seen"] == {"nothing": 2}
-    assert done.json["complete"] is True
-    assert {Path(one).name for one in done.json["files"]} == {
+    assert result.json["complete"] is True
+    assert {Path(path).name for path in result.json["files"]} == {
         "report.html",
         "report.zh.html",
         "report.md",
         "report.json",
     }
-    assert "W2-S2: 2 losses" in done.err  # progress, as lines where there is no terminal
+    assert "W2-S2: 2 losses" in result.err  # without a terminal, progress is printed as lines
     page = (cli.folder / "kept" / "report.html").read_text(encoding="utf-8")
-    assert "Reality matched what is expected, in all 2 cells that ran." in page
-    whole = json.loads((cli.folder / "kept" / "report.json").read_text(encoding="utf-8"))
-    assert len(whole["cells"]) == 2
-    kept = results.load_run(cli.folder / "kept")
-    assert [str(one.key) for one in kept.cells] == ["W2-S2", "W2-S5"]
+    assert "All 2 cells ran as expected." in page
+    data = json.loads((cli.folder / "kept" / "report.json").read_text(encoding="utf-8"))
+    assert len(data["cells"]) == 2
+    run = results.load_run(cli.folder / "kept")
+    assert [str(cell.key) for cell in run.cells] == ["W2-S2", "W2-S5"]
 
 
 @pytest.mark.matrix("once")
-def test_ctrl_c_keeps_what_was_done_and_reports_it(cli: Cli) -> None:
+def test_ctrl_c_keeps_and_reports_the_finished_cells(cli: Cli) -> None:
     with cli.started("lab", "run", "--window", "B1", "--rounds", "12", "--parallel", "1", "--out", "kept") as running:
         running.wait_for("B1-S1: ")
         running.interrupt()
-        done = running.ended(30)
-    assert done.code == 130
-    assert "Traceback" not in done.err
-    assert "This run was ended early." in done.out
-    kept = results.load_run(cli.folder / "kept")
-    assert kept.complete is False
-    assert "B1-S1" in [str(one.key) for one in kept.cells if one.ran]
-    assert "ended early" in (cli.folder / "kept" / "report.html").read_text(encoding="utf-8")
+        result = running.ended(30)
+    assert result.code == 130
+    assert "Traceback" not in result.err
+    assert "This run was interrupted." in result.out
+    run = results.load_run(cli.folder / "kept")
+    assert run.complete is False
+    assert "B1-S1" in [str(cell.key) for cell in run.cells if cell.ran]
+    assert "was interrupted" in (cli.folder / "kept" / "report.html").read_text(encoding="utf-8")
 
 
-# Refusals ---------------------------------------------------------------------------------------------------------
+# Invalid options --------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("options", "code", "said"),
+    ("options", "code", "messages"),
     [
         (("--window", "W9"), 3, ("PB-001", "W9", "W1, W2")),
         (("--strategy", "S9"), 3, ("PB-001", "S9", "S1, S2")),
@@ -68,73 +68,77 @@ def test_ctrl_c_keeps_what_was_done_and_reports_it(cli: Cli) -> None:
         (("--database", "not a url"), 3, ("PB-002",)),
         (("--database", "sqlite:///mine.db"), 3, ("PB-002", "its own SQLite files")),
         (("--database", "mysql+pymysql://lab:s3cret@127.0.0.1:1/x"), 4, ("PB-004",)),
-        (("--broker", "carrier-pigeon://u:s3cret@loft"), 3, ("PB-002", "no broker for carrier-pigeon://u:***@loft")),
-        (("--broker", "embedded:mine.db"), 3, ("PB-002", "its own embedded log")),
+        (
+            ("--broker", "carrier-pigeon://u:s3cret@loft"),
+            3,
+            ("PB-002", "does not support the broker carrier-pigeon://u:***@loft"),
+        ),
+        (("--broker", "embedded:mine.db"), 3, ("PB-002", "its own embedded broker")),
         (("--broker", "amqp://guest:s3cret@127.0.0.1:1/"), 4, ("PB-005",)),
         (("--out", "thesis"), 3, ("PB-001", "is not empty")),
     ],
 )
-def test_what_cannot_be_run_is_refused_before_anything_is_made(
-    inline: Inline, options: tuple[str, ...], code: int, said: tuple[str, ...]
+def test_invalid_options_are_rejected_before_anything_is_created(
+    inline: Inline, options: tuple[str, ...], code: int, messages: tuple[str, ...]
 ) -> None:
     (inline.folder / "thesis").mkdir()
     (inline.folder / "thesis" / "thesis.tex").write_text("years of work")
-    done = inline.run("lab", "run", *options)
-    assert done.code == code, done.err
-    done.assert_stderr(*said)
-    assert "s3cret" not in done.err
-    assert [one.name for one in inline.folder.iterdir()] == ["thesis"]
+    result = inline.run("lab", "run", *options)
+    assert result.code == code, result.err
+    result.assert_stderr(*messages)
+    assert "s3cret" not in result.err
+    assert [path.name for path in inline.folder.iterdir()] == ["thesis"]
 
 
-def test_a_refusal_is_one_json_object_when_json_is_wanted(inline: Inline) -> None:
-    done = inline.run("lab", "list", "--window", "W9", "--json")
-    assert json.loads(done.err)["code"] == "PB-001"
+def test_error_is_a_single_json_object_with_the_json_option(inline: Inline) -> None:
+    result = inline.run("lab", "list", "--window", "W9", "--json")
+    assert json.loads(result.err)["code"] == "PB-001"
 
 
-# Looking ----------------------------------------------------------------------------------------------------------
+# Listing and reports ----------------------------------------------------------------------------------------------
 
 
-def test_the_list_says_what_runs_what_is_expected_and_what_does_not_run_and_why(inline: Inline) -> None:
-    said = inline.run("lab", "list").out
-    assert "W2 committed, then dead" in said
-    cells = {(one["window"], one["strategy"]): one for one in inline.run("lab", "list", "--json").json["cells"]}
+def test_list_shows_the_state_and_expected_outcomes_of_each_cell(inline: Inline) -> None:
+    output = inline.run("lab", "list").out
+    assert "W2 crash after commit" in output
+    cells = {(cell["window"], cell["strategy"]): cell for cell in inline.run("lab", "list", "--json").json["cells"]}
     assert cells["W1", "S1"]["state"] == "runs"
     assert cells["W1", "S1"]["expected"] == ["ghost"]
     assert cells["W3r", "S1"]["state"] == "impossible"
-    assert cells["W2", "S6"]["state"] == "not run"
+    assert cells["W2", "S6"]["state"] == "not_run"
     assert cells["W2", "S6"]["reason"]
     assert ("W4", "S1") not in cells
 
 
-def test_the_list_for_kafka_has_the_strategy_that_only_kafka_has(inline: Inline) -> None:
-    done = inline.run(
+def test_list_includes_the_kafka_transaction_strategy_on_kafka(inline: Inline) -> None:
+    result = inline.run(
         "lab", "list", "--broker", "kafka://away:9092", "--database", "mysql://away/x", "--strategy", "S4", "--json"
     )
-    assert {one["state"] for one in done.json["cells"] if one["window"] in ("B2", "B4")} == {"runs"}
+    assert {cell["state"] for cell in result.json["cells"] if cell["window"] in ("B2", "B4")} == {"runs"}
 
 
-def test_the_report_of_a_killed_run_is_written_from_what_it_kept(inline: Inline) -> None:
+def test_report_can_be_generated_for_a_killed_run(inline: Inline) -> None:
     folder = inline.folder / "kept"
     results.save_run(folder, Run(RUN_FACTS, (), complete=False))
-    results.save_cell(folder, ghosts())
-    done = inline.run("lab", "report", "kept")
-    assert done.code == 0, done.err
-    assert "20 ghosts" in done.out
-    assert "ended early" in done.out
+    results.save_cell(folder, ghost_cell())
+    result = inline.run("lab", "report", "kept")
+    assert result.code == 0, result.err
+    assert "20 ghosts" in result.out
+    assert "was interrupted" in result.out
     assert (folder / "report.zh.html").is_file()
 
 
-def test_surprises_have_a_line_each(inline: Inline) -> None:
+def test_report_prints_one_line_per_problem(inline: Inline) -> None:
     run = sample_run()
     lossy = next(cell.key for cell in run.cells if Outcome.LOSS in cell.surprises)
     results.save_run(inline.folder / "kept", run)
-    said = inline.run("lab", "report", "kept").out
-    assert f"unexpected: {lossy}: not expected, and seen: loss (1 of 20 events)" in said
-    assert "not finished: W4-C1: BrokerUnavailableError" in said
+    output = inline.run("lab", "report", "kept").out
+    assert f"unexpected: {lossy}: observed but not expected: loss (1 of 20 events)" in output
+    assert "not finished: W4-C1: BrokerUnavailableError" in output
 
 
-def test_a_folder_without_a_run_has_no_report(inline: Inline) -> None:
-    inline.run("lab", "report", ".").assert_stderr("PB-001", "no run of the lab")
+def test_report_rejects_a_folder_without_a_run(inline: Inline) -> None:
+    inline.run("lab", "report", ".").assert_stderr("PB-001", "does not contain a lab run")
 
 
 @pytest.mark.parametrize(
@@ -145,10 +149,10 @@ def test_a_folder_without_a_run_has_no_report(inline: Inline) -> None:
         ("rocketmq://x?broker=127.0.0.1:1", "PB-005"),
     ],
 )
-def test_a_rocketmq_that_cannot_be_used_is_refused_before_anything_is_made(
+def test_unusable_rocketmq_is_rejected_before_anything_is_created(
     inline: Inline, tmp_path: Path, url: str, code: str
 ) -> None:
-    done = inline.run("lab", "run", "--rocketmq", url, "--out", str(tmp_path / "report"))
-    assert code in done.err
-    assert "s3cret" not in done.err
+    result = inline.run("lab", "run", "--rocketmq", url, "--out", str(tmp_path / "report"))
+    assert code in result.err
+    assert "s3cret" not in result.err
     assert not (tmp_path / "report").exists()

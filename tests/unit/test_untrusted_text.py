@@ -31,7 +31,7 @@ from pillarbox.i18n import gettext
 from pillarbox.logs import get_logger
 from pillarbox.masking import MAX_TEXT, mask_url, mask_whole_url, printable_json
 from pillarbox.ops.dead_letters import reason_id
-from pillarbox_lab.report.chinese import said_in_chinese
+from pillarbox_lab.report.rendering import translate_text
 
 SIZE = 2_000_000
 """Linear code needs a fraction of a second for this many characters. Quadratic code exceeds the test timeout."""
@@ -63,7 +63,7 @@ CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
     "dashboard sentence": (translation.Translator("zh").translate, (" 'a", "`")),
     "translated argument": (translate, (" 'a", "{")),
     "template fields": (translation._PLACEHOLDER.findall, ("{a:",)),
-    "lab report": (said_in_chinese, (" (relay 1)",)),
+    "lab report": (lambda text: translate_text(text, "zh"), (" (relay 1)",)),
     "driver error": (lambda text: classify_error(OperationalError(text[: SIZE // 2])), ("role database ",)),
     "SQL comments": (lambda text: (multi_engine._READS.match(text), ends_transaction(text, "mysql")), ("/*a*/",)),
     "grant pattern": (lambda text: _matches_like_pattern("%a" * 30 + "b", text[:64]), ("a",)),

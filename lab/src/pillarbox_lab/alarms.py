@@ -1,7 +1,7 @@
-"""What happens in the lab: a device raises an alarm, the shop's database keeps it, and others are to be told.
+"""The lab's sample application: its event, its tables and its database connections.
 
-A consumer that is told writes a notification. The tables are small enough to be read at a glance. Their moments are the
-database's, with microseconds where the server has them (SQLite: milliseconds).
+A device raises an alarm. The application stores the alarm and publishes an event, and a consumer writes a notification
+for it. The database sets the timestamps, with microsecond precision (milliseconds on SQLite).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ ALARM_RAISED: Final = "lab.alarm-raised"
 @event_type(ALARM_RAISED, version=1)
 @dataclass(frozen=True, slots=True)
 class AlarmRaised:
-    """What consumers are told."""
+    """The payload of the event."""
 
     device: str
     celsius: int
@@ -45,7 +45,7 @@ class AlarmRaised:
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
-    """One alarm. ``event_id`` is the id of the event that must tell of it, and the key of its row."""
+    """An alarm. `event_id` is both the primary key of its row and the ID of its event."""
 
     event_id: str
     device: str
@@ -53,21 +53,21 @@ class Alarm:
 
     @property
     def row(self) -> dict[str, object]:
-        """For the table ``lab_alarm``."""
+        """The values to insert into `lab_alarm`."""
         return {"event_id": self.event_id, "device": self.device}
 
     @property
     def event(self) -> Event[AlarmRaised]:
-        """The same for ``Outbox.add``."""
+        """The event to pass to `Outbox.add`."""
         return Event(AlarmRaised(self.device, self.celsius), aggregate=("device", self.device), id=UUID(self.event_id))
 
 
 shop_tables: Final = MetaData()
 consumer_tables: Final = MetaData()
 
-_id = BigInteger().with_variant(sqlite.INTEGER(), "sqlite")
-# TIMESTAMP on MySQL: it is kept in UTC whatever the time zone of the session that lets the server fill it in.
-_moment = (
+_id_type = BigInteger().with_variant(sqlite.INTEGER(), "sqlite")
+# MySQL stores a TIMESTAMP in UTC, whatever the time zone of the session that inserts the row.
+_timestamp_type = (
     DateTime()
     .with_variant(mysql.TIMESTAMP(fsp=6), "mysql", "mariadb")
     .with_variant(postgresql.TIMESTAMP(timezone=True, precision=6), "postgresql")
@@ -84,34 +84,34 @@ lab_alarm = Table(
     shop_tables,
     Column("event_id", String(36), primary_key=True),
     Column("device", String(64), nullable=False),
-    Column("raised_at", _moment, nullable=False),  # filled in by the server
+    Column("raised_at", _timestamp_type, nullable=False),  # set by the database
 )
 
 lab_notification = Table(
     "lab_notification",
     consumer_tables,
-    Column("id", _id, primary_key=True, autoincrement=True),
+    Column("id", _id_type, primary_key=True, autoincrement=True),
     Column("consumer", String(100), nullable=False),
-    Column("event_id", String(36), nullable=False),  # not unique: doing it twice must show
-    Column("made_at", _moment, nullable=False),  # filled in by the server
+    Column("event_id", String(36), nullable=False),  # not unique, so that applying an event twice leaves two rows
+    Column("made_at", _timestamp_type, nullable=False),  # set by the database
     Index("lab_notification_event", "event_id"),
 )
 
 
 def tables_for(metadata: MetaData, dialect: str) -> MetaData:
-    """The same tables with moments that this server fills in itself."""
-    fitted = MetaData()
+    """Return a copy of the tables in which the timestamp columns default to the database's current time."""
+    adapted = MetaData()
     for table in metadata.tables.values():
-        copy = table.to_metadata(fitted)
+        copy = table.to_metadata(adapted)
         for name in ("raised_at", "made_at"):
             if name in copy.c:
                 copy.c[name].server_default = DefaultClause(text(_NOW[dialect].replace(":", "\\:")))
-    return fitted
+    return adapted
 
 
-SECONDS: Final = 10  # for a call of a driver
+SECONDS: Final = 10  # the timeout of each call to a database driver or broker client
 
-_ARGUMENTS: Final[Mapping[str, Mapping[str, Any]]] = {
+_CONNECT_ARGS: Final[Mapping[str, Mapping[str, Any]]] = {
     "sqlite": {"timeout": float(SECONDS)},
     "mysql": {"connect_timeout": SECONDS, "read_timeout": SECONDS, "write_timeout": SECONDS},
     "mariadb": {"connect_timeout": SECONDS, "read_timeout": SECONDS, "write_timeout": SECONDS},
@@ -124,12 +124,14 @@ _ARGUMENTS: Final[Mapping[str, Mapping[str, Any]]] = {
 
 
 def plain_engine(url: str, *, connections: int = 1) -> Engine:
-    """The driver's own isolation level and autocommit, SQLAlchemy's own pool.
+    """Create an engine as an ordinary application would, with the default isolation level, autocommit mode and pool.
 
-    SQLite's driver is left as it comes, too: it begins a transaction before the first write and not before a read.
+    The SQLite driver also keeps its default behavior: it begins a transaction before the first write, not a read.
     """
     backend = make_url(url).get_backend_name()
-    engine = create_engine(url, connect_args=dict(_ARGUMENTS[backend]), pool_size=max(1, connections), max_overflow=1)
+    engine = create_engine(
+        url, connect_args=dict(_CONNECT_ARGS[backend]), pool_size=max(1, connections), max_overflow=1
+    )
     if backend != "sqlite":
         enforce_tls(engine)
     return engine

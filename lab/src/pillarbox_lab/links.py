@@ -1,4 +1,4 @@
-"""The ways from a cell's processes to its servers, as links that can be broken."""
+"""Put a proxy between a cell's processes and a server, so that the lab can break the connection."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from pillarbox_lab.sandboxes import BrokerSandbox, DatabaseSandbox
 
 Link = FaultProxy | KafkaVia
 
-_ALONE: Final = threading.Lock()  # the ports that Kafka's brokers advertise are fixed: one cell has them at a time
+_KAFKA_PROXY_LOCK: Final = threading.Lock()  # Kafka advertises fixed ports, so only one cell can use them at a time
 
 
 @contextmanager
 def database_link(database: DatabaseSandbox, url: str) -> Iterator[tuple[Link, str] | NotVisible]:
-    """The link, and ``url`` through it; or why there is none."""
+    """Yield a proxy for the database and a URL that connects through it, or the reason why there can be no proxy."""
     if database.address is None:
-        yield NotVisible("a file, no network")
+        yield NotVisible("SQLite does not use the network")
         return
     with FaultProxy(*database.address) as proxy:
         yield proxy, database.url_through_proxy(url, proxy.port)
@@ -29,15 +29,17 @@ def database_link(database: DatabaseSandbox, url: str) -> Iterator[tuple[Link, s
 
 @contextmanager
 def broker_link(broker: BrokerSandbox, via: str | None) -> Iterator[tuple[Link, str] | NotVisible]:
-    """The link, and the broker's URL through it; or why there is none. ``via`` is the way to Kafka's brokers, where the
-    run has been told of one (:mod:`.kafka.via`)."""
+    """Yield a proxy for the broker and a URL that connects through it, or the reason why there can be no proxy.
+
+    `via` is the value of `--kafka-via`, if it was given.
+    """
     if via is not None and broker.name == "kafka":
-        with _ALONE, kafka_via(via) as link:
+        with _KAFKA_PROXY_LOCK, kafka_via(via) as link:
             yield link, link.url
     elif broker.address is None:
-        why = broker.url_through_proxy(0)
-        assert isinstance(why, NotVisible)
-        yield why
+        reason = broker.url_through_proxy(0)
+        assert isinstance(reason, NotVisible)
+        yield reason
     else:
         with FaultProxy(*broker.address) as proxy:
             url = broker.url_through_proxy(proxy.port)

@@ -1,26 +1,31 @@
-"""What the lab speaks of: windows, strategies, cells, facts, verdicts, evidence. Values only; nothing here acts.
+"""The lab's data model: faults, plans, the facts read from the servers, verdicts and results.
 
-A *cell* is one window under one strategy of sending (or one way of consuming). It runs a number of events through real
-processes, with a fault at the window's boundary in each, and is judged by what the servers hold afterwards.
+A *window* is a gap between two steps in which a fault can leave two systems inconsistent. A *strategy* is a technique
+for sending or consuming events. A *cell* tests one strategy in one window: it passes events through real processes,
+injects a fault in the window for each event, and then compares what the servers have stored.
+
+All timestamps are Unix times in seconds.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import StrEnum
-from typing import Any, Literal, NewType
+from typing import Any, Final, Literal, NewType
 
 from msgspec import Struct
+
+from pillarbox.i18n import gettext
 
 EventId = NewType("EventId", str)
 
 
 class Model(Struct, frozen=True, tag=True, tag_field="is"):
-    """In JSON an object of its fields and ``"is"``, its class."""
+    """The base class of immutable data that is stored as JSON. The `"is"` field contains the class name."""
 
 
 class Actor(StrEnum):
-    """Who does something: the lanes of a timeline's picture, from top to bottom."""
+    """A process or server that takes part in a cell. Timelines show the actors in this order."""
 
     APPLICATION = "application"
     DATABASE = "database"
@@ -29,14 +34,26 @@ class Actor(StrEnum):
     CONSUMER = "consumer"
 
 
-# What is run --------------------------------------------------------------------------------------------------------
+ACTOR_NAMES: Final[Mapping[Actor, str]] = {
+    Actor.APPLICATION: gettext("application"),
+    Actor.DATABASE: gettext("database"),
+    Actor.RELAY: gettext("relay"),
+    Actor.BROKER: gettext("broker"),
+    Actor.CONSUMER: gettext("consumer"),
+}
+
+
+# Windows, faults and plans ------------------------------------------------------------------------------------------
 
 
 class Window(Model, frozen=True):
-    """A place between two systems where a fault leaves them in disagreement.
+    """A gap between two steps in which a fault can leave two systems inconsistent.
 
-    ``id`` is short and stable (``W1``, ``B2``); ``name`` a few words in English; ``boundary`` says in one sentence
-    which two steps the fault is between.
+    Attributes:
+        id: A short, stable identifier, such as `W1`.
+        name: A name of a few words.
+        boundary: A sentence that names the step before the fault and the step after it.
+        side: Whether the window occurs while sending or while consuming.
     """
 
     id: str
@@ -46,32 +63,32 @@ class Window(Model, frozen=True):
 
 
 class Kill(Model, frozen=True):
-    """SIGKILL the process that reaches ``point``; the next run of it is left alone."""
+    """Send SIGKILL to the process that reaches `point`. The restarted process is not killed."""
 
     point: str
 
 
 class Fail(Model, frozen=True):
-    """The process that reaches ``point`` gets an exception there, as its own code would raise one."""
+    """Raise an exception in the process that reaches `point`."""
 
     point: str
 
 
 class Freeze(Model, frozen=True):
-    """SIGSTOP the process at ``point`` until its lease is over and another one has its work; then SIGCONT."""
+    """Send SIGSTOP to the process at `point`, and SIGCONT once another process has taken over its work."""
 
     point: str
 
 
 class LoseResponse(Model, frozen=True):
-    """From ``point`` on the answers of ``server`` are lost on the way, not what it was sent. Later the link is cut."""
+    """Drop the responses of `server` from `point` on, and later cut the connection. Requests still arrive."""
 
     point: str
     server: Literal["database", "broker"]
 
 
 class CommitFails(Model, frozen=True):
-    """The second resource's commit fails at ``point`` (its server refuses or is out of reach)."""
+    """Make the second of two commits fail at `point`, because its server refuses it or is unreachable."""
 
     point: str
 
@@ -80,20 +97,24 @@ Fault = Kill | Fail | Freeze | LoseResponse | CommitFails
 
 
 class Outcome(StrEnum):
-    """What a cell leaves behind at worst. A cell may show more than one; ``NOTHING`` stands alone."""
+    """The effect of a fault on one event. An event can have several outcomes, but NOTHING excludes all others."""
 
-    GHOST = "ghost"  # told, though the business row does not exist
-    LOSS = "loss"  # the business row exists, and nobody will ever be told
-    DUPLICATE = "duplicate"  # told more than once, on the wire
-    APPLIED_TWICE = "applied_twice"  # a consumer applied one event more than once
-    NOT_APPLIED = "not_applied"  # told, but a consumer never applied it, and never will
+    GHOST = "ghost"  # the message was published, but the business row does not exist
+    LOSS = "loss"  # the business row exists, but the message will never be published
+    DUPLICATE = "duplicate"  # the message was published more than once
+    APPLIED_TWICE = "applied_twice"  # a consumer applied the event more than once
+    NOT_APPLIED = "not_applied"  # the message was published, but a consumer will never apply it
     NOTHING = "nothing"
 
 
 class Planned(Model, frozen=True):
-    """The cell runs: ``fault`` at the boundary, and what is expected of it, each outcome with ``why`` in one sentence.
+    """The plan of a cell that runs.
 
-    ``possible`` are outcomes that may show as well, depending on timing (a duplicate, mostly).
+    Attributes:
+        fault: The fault to inject.
+        expected: The outcomes that must occur.
+        why: A short explanation of the expected outcomes.
+        possible: Further outcomes that can occur depending on timing, usually a duplicate.
     """
 
     fault: Fault
@@ -103,13 +124,16 @@ class Planned(Model, frozen=True):
 
 
 class Impossible(Model, frozen=True):
-    """This strategy has no such window; ``why`` in one sentence."""
+    """The plan of a cell whose window cannot occur with its strategy. `why` explains this."""
 
     why: str
 
 
 class NotRun(Model, frozen=True):
-    """The cell exists, and was not run: shown as "expected, not run" with what is expected and the reason."""
+    """The plan of a cell that cannot run on these servers. `reason` names the missing requirement.
+
+    `expected` and `why` have the same meaning as in `Planned`.
+    """
 
     expected: frozenset[Outcome]
     why: str
@@ -119,37 +143,46 @@ class NotRun(Model, frozen=True):
 Plan = Planned | Impossible | NotRun
 
 
-# What was found -----------------------------------------------------------------------------------------------------
+# Observations -------------------------------------------------------------------------------------------------------
 
 
 class NotVisible(Model, frozen=True):
-    """A fact that could not be read, and why. Never a guess in its place."""
+    """A placeholder for information that could not be read. The lab never guesses such a value."""
 
     why: str
 
 
 class Row(Model, frozen=True):
-    """A row as the database has it: its table, its columns as text, its moment by the database's clock (or None)."""
+    """A database row, with its values as text. `at` is the row's timestamp by the database's clock, if it has one."""
 
     table: str
     columns: Mapping[str, str | None]
-    at: float | None = None  # seconds since 1970, UTC
+    at: float | None = None
 
 
 class Record(Model, frozen=True):
-    """A message as the broker has it. ``place`` is ``topic[partition]@offset``, ``queue#position`` or the like."""
+    """A message in the broker.
+
+    `position` has a form such as `topic[partition]@offset` or `queue#position`. `at` is the broker's timestamp.
+    """
 
     event_id: EventId
     position: str
     headers: Mapping[str, str]
-    at: float | None = None  # the broker's timestamp, seconds since 1970
+    at: float | None = None
 
 
 class Facts(Model, frozen=True):
-    """All that the servers hold of one event, after everything has come to rest.
+    """Everything that the servers store about one event, read after all processes have finished their work.
 
-    ``effects`` and ``marks`` are by consumer name; an effect row is what a handler wrote, one row each time it ran and
-    committed. ``outbox`` is the event's row with its state, ``history`` its receipts and failures.
+    Attributes:
+        event_id: The event's ID.
+        business: The business row, if it was committed.
+        records: The event's messages in the broker.
+        outbox: The event's row in the outbox, including its status.
+        history: The event's receipts and failures.
+        inbox_records: The inbox records, by consumer name.
+        effects: The rows that the handlers wrote, by consumer name. Each committed handler call writes one row.
     """
 
     event_id: EventId
@@ -162,9 +195,15 @@ class Facts(Model, frozen=True):
 
 
 class Verdict(Model, frozen=True):
-    """What the facts of one event say. ``None`` where a fact was not visible.
+    """The classification of one event.
 
-    ``applied`` is how often each consumer applied it.
+    Attributes:
+        event_id: The event's ID.
+        database: Whether the business row exists.
+        broker: Whether the broker has the message, or None if the broker could not be read.
+        outcomes: The event's outcomes.
+        applied: The number of times that each consumer applied the event.
+        sentence: A description of the verdict for people.
     """
 
     event_id: EventId
@@ -176,9 +215,9 @@ class Verdict(Model, frozen=True):
 
 
 class TimelineEntry(Model, frozen=True):
-    """One thing that happened: when, by the lab's clock (seconds since 1970), in which lane, and what.
+    """A step, an injected fault or a process exit in a cell's timeline.
 
-    ``source`` is where the knowledge is from: ``lab`` did or saw it; ``database``, ``broker``: their timestamps.
+    `at` uses the lab's clock. `source` records whether the lab observed the step itself or read a server's timestamp.
     """
 
     at: float
@@ -190,7 +229,7 @@ class TimelineEntry(Model, frozen=True):
 
 
 class Exit(Model, frozen=True):
-    """How a process of the lab ended: its role, and ``signal 9``, ``status 0``, ``exception RuntimeError`` …"""
+    """The exit of a child process. `cause` is text such as `signal 9`, `status 0` or `exception RuntimeError`."""
 
     role: str
     pid: int
@@ -198,11 +237,11 @@ class Exit(Model, frozen=True):
     at: float
 
 
-# A cell that was run ------------------------------------------------------------------------------------------------
+# Results ------------------------------------------------------------------------------------------------------------
 
 
 class CellKey(Model, frozen=True):
-    """Which cell: window, strategy (or way of consuming)."""
+    """The IDs of a cell's window and strategy."""
 
     window: str
     strategy: str
@@ -212,11 +251,22 @@ class CellKey(Model, frozen=True):
 
 
 class CellResult(Model, frozen=True):
-    """Everything about one cell. ``facts`` and ``verdicts`` are by event, in the order in which the events were placed.
+    """The result of one cell.
 
-    ``settings`` is the evidence that belongs to the cell: acks, isolation level, fault point, …; values are text,
-    numbers, booleans, lists and :class:`NotVisible`. ``before`` and ``after`` are what the broker said of itself
-    (replicas, in-sync replicas, queue state) and of the consumers' committed positions. ``command`` runs it again.
+    Attributes:
+        key: The cell's window and strategy.
+        plan: The fault and the expected outcomes, or the reason why the cell did not run.
+        facts: The facts of each event, in the order in which the events were created.
+        verdicts: The verdict on each event, in the same order.
+        timeline: The steps and faults of all events, in chronological order.
+        exits: The exits of the cell's processes.
+        settings: The settings that affect the result, such as `acks` and the isolation level. The values are text,
+            numbers, booleans, lists or `NotVisible`.
+        before: The state of the broker before the cell ran: replicas, queues and the consumers' committed offsets.
+        after: The same state afterward.
+        command: The command that runs this cell again.
+        seconds: The cell's duration.
+        error: The reason why the cell could not finish. A cell with an error has no verdicts.
     """
 
     key: CellKey
@@ -230,31 +280,32 @@ class CellResult(Model, frozen=True):
     after: Mapping[str, Any] = {}
     command: str = ""
     seconds: float = 0.0
-    error: str | None = None  # the cell could not be run to its end, and why; then nothing is judged
+    error: str | None = None
 
     @property
     def ran(self) -> bool:
-        """True when there is something to judge."""
+        """Whether the cell ran to completion."""
         return isinstance(self.plan, Planned) and self.error is None
 
     def count(self, outcome: Outcome) -> int:
-        """Of how many events this outcome was seen."""
-        return sum(outcome in one.outcomes for one in self.verdicts)
+        """Count the events that had this outcome."""
+        return sum(outcome in verdict.outcomes for verdict in self.verdicts)
 
     @property
     def surprises(self) -> frozenset[Outcome]:
-        """Outcomes that were seen and not expected, and those that were expected and not seen."""
+        """The outcomes that were observed but not expected, or expected but not observed."""
         if not isinstance(self.plan, Planned) or not self.ran:
             return frozenset()
-        seen = frozenset().union(*(one.outcomes for one in self.verdicts)) - {Outcome.NOTHING}
+        observed = frozenset().union(*(verdict.outcomes for verdict in self.verdicts)) - {Outcome.NOTHING}
         expected = self.plan.expected - {Outcome.NOTHING}
-        return (seen - expected - self.plan.possible) | (expected - seen)
+        return (observed - expected - self.plan.possible) | (expected - observed)
 
 
 class RunFacts(Model, frozen=True):
-    """What is the same for all cells of a run: versions, servers, options, clocks.
+    """The options, software versions and server settings that all cells of a run share.
 
-    ``clock_offsets``: server's clock minus the lab's, in seconds, by server; timelines are on the lab's clock.
+    `rounds` is the number of events per cell. `clock_offsets` contains each server's clock minus the lab's clock, in
+    seconds.
     """
 
     started: float
@@ -267,7 +318,7 @@ class RunFacts(Model, frozen=True):
 
 
 class Run(Model, frozen=True):
-    """A run of the lab, finished or not: ``complete`` is False after Ctrl-C, and what was done is kept."""
+    """A run of the lab. If it was interrupted, `complete` is False and `cells` contains only the finished cells."""
 
     facts: RunFacts
     cells: tuple[CellResult, ...]

@@ -1,4 +1,4 @@
-"""A column of the matrix, a way of sending or of consuming: what each window does to it. Pure."""
+"""A strategy's column of the matrix: the plan for each window, adapted to the servers of a run."""
 
 from __future__ import annotations
 
@@ -8,25 +8,30 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from pillarbox.i18n import gettext
+from pillarbox_lab import windows
 from pillarbox_lab.model import Fail, Fault, Impossible, LoseResponse, NotRun, Outcome, Plan, Planned
-from pillarbox_lab.windows import window as window_of
 
-_NO_NETWORK: Final = (
-    "SQLite is a file that the process itself writes: there is no answer that could be lost on the way."
+_NO_TRANSACTION_CHECK: Final = Impossible(
+    gettext("The broker never checks a transaction's state with the application, so any downtime is the same as W2.")
 )
-_NO_ROCKETMQ: Final = "Only RocketMQ has half messages; give --rocketmq."
-_NEVER_ASKED: Final = Impossible("The broker never asks the application: however long that is away, it is W2.")
-_OTHER_SIDE: Final = {
-    "consuming": Impossible("A window of the consuming side; how the event was sent plays no part in it."),
-    "sending": Impossible("A window of the sending side; how the event is consumed plays no part in it."),
+_WRONG_SIDE: Final = {
+    "consuming": Impossible(gettext("This window occurs while consuming, so the sending strategy does not affect it.")),
+    "sending": Impossible(gettext("This window occurs while sending, so the consuming strategy does not affect it.")),
 }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Column:
-    """``plans`` are by window, or by ``W3 on rabbitmq`` where it matters on which server. Missing: of the other side.
+    """The base class of sending and consuming strategies.
 
-    ``needs`` is the one broker that has what it takes; ``needs_log``: it reads the database's log.
+    Attributes:
+        id: A short, stable identifier, such as `S1`.
+        name: A name of a few words.
+        summary: A sentence that describes the strategy's steps.
+        plans: The plan for each window, by window ID. A key such as `W3 on rabbitmq` overrides the plan for one server.
+        needs: The only broker that supports this strategy, or None if all do.
+        needs_log: Whether the strategy reads the database's transaction log.
     """
 
     id: str
@@ -37,33 +42,37 @@ class Column:
     needs_log: bool = False
 
     def plan(self, window: str, database: str, broker: str) -> Plan:
-        """Where this window's fault is in this program on these servers, and what comes of it."""
+        """Return the plan for a window on the given kinds of database and broker."""
         keys = (f"{window} on {broker}", f"{window} on {database}", window)
-        otherwise = _NEVER_ASKED if window == "B5" else _OTHER_SIDE[window_of(window).side]
-        plan = next((self.plans[key] for key in keys if key in self.plans), otherwise)
+        default = _NO_TRANSACTION_CHECK if window == "B5" else _WRONG_SIDE[windows.window(window).side]
+        plan = next((self.plans[key] for key in keys if key in self.plans), default)
         if not isinstance(plan, Planned):
             return plan
-        if self.needs_log and database == "sqlite":
-            return NotRun(plan.expected, plan.why, "SQLite has no log to read; give --database.")
-        if self.needs == "rocketmq" != broker:
-            return NotRun(plan.expected, plan.why, _NO_ROCKETMQ)
-        if self.needs not in (None, broker):
-            return NotRun(plan.expected, plan.why, f"Only Kafka has such a transaction; this run is on {broker}.")
-        if isinstance(plan.fault, LoseResponse):
-            if plan.fault.server == "database" and database == "sqlite":
-                return NotRun(plan.expected, plan.why, _NO_NETWORK)
-            if plan.fault.server == "broker" and broker == "embedded":
-                return replace(plan, fault=discard_response(plan.fault))
+        if reason := self._missing_requirement(plan.fault, database, broker):
+            return NotRun(plan.expected, plan.why, reason)
+        if isinstance(plan.fault, LoseResponse) and plan.fault.server == "broker" and broker == "embedded":
+            return replace(plan, fault=discard_response(plan.fault))
         return plan
+
+    def _missing_requirement(self, fault: Fault, database: str, broker: str) -> str | None:
+        if self.needs_log and database == "sqlite":
+            return gettext("SQLite has no transaction log that a relay can read. Pass --database.")
+        if self.needs == "rocketmq" != broker:
+            return gettext("Only RocketMQ has half messages. Pass --rocketmq.")
+        if self.needs not in (None, broker):
+            return gettext("This strategy needs Kafka transactions, but the broker is {broker}.", broker=broker)
+        if isinstance(fault, LoseResponse) and fault.server == "database" and database == "sqlite":
+            return gettext("SQLite runs inside the process, so there is no network on which to lose a response.")
+        return None
 
 
 def planned(fault: Fault, *expected: Outcome, why: str, possible: frozenset[Outcome] = frozenset()) -> Planned:
-    """A cell that runs; without outcomes, NOTHING is expected."""
+    """Create the plan of a cell that runs. If no outcome is given, NOTHING is expected."""
     return Planned(fault, frozenset(expected or {Outcome.NOTHING}), why, possible)
 
 
 def discard_response(fault: LoseResponse) -> Fail:
-    """What amounts to the same where the broker's answer cannot be lost on the way: the process gets and drops it."""
+    """Return an equivalent fault for a broker without a proxy: the process receives the response and discards it."""
     if fault.point.startswith("relay."):
         return Fail("relay.stored")
     return Fail("sender.committed" if fault.point == "s4.database-committed" else "sender.acknowledged")

@@ -1,78 +1,77 @@
-"""What a timeline says of each named point that a cell may reach: those of the lab's programs, and the product's."""
+"""The timeline's description of each fault point, both in the lab's programs and in Pillarbox itself."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from pillarbox.i18n import gettext
 from pillarbox_lab.model import Actor
 
 
-class Meaning(NamedTuple):
-    """Who is there, and what has just happened."""
+class PointDescription(NamedTuple):
+    """The actor that reaches a fault point, and the step that it has just completed."""
 
     actor: Actor
     text: str
 
 
-_WORDS: Final[Mapping[Actor, Mapping[str, str]]] = {
+_TEXTS_BY_ACTOR: Final[Mapping[Actor, Mapping[str, str]]] = {
     Actor.APPLICATION: {
-        "s1.inserted": "INSERT done, in an open transaction",
-        "s1.acknowledged": "the broker has confirmed, the transaction is open",
-        "s1.committed": "COMMIT has returned",
-        "s2.inserted": "INSERT done, in an open transaction",
-        "s2.committed": "COMMIT has returned, nothing is sent",
-        "s2.acknowledged": "the broker has confirmed",
-        "s3.inserted": "INSERT done and hook registered, in an open transaction",
-        "s3.committed": "the hook after the commit begins, nothing is sent",
-        "s3.failed": "sending has failed, the hook tries again",
-        "s3.acknowledged": "the broker has confirmed",
-        "s4.sent": "INSERT done, sent within a Kafka transaction; both are open",
-        "s4.database-committed": "the database's COMMIT has returned, Kafka's is next",
-        "s4.committed": "Kafka's commit has returned, too",
-        "s5.added": "alarm and event written, in an open transaction",
-        "s5.committed": "COMMIT has returned: alarm and event stand",
-        "s7.begun": "the request begins, nothing is sent",
-        "s7.inserted": "half message stored, INSERT done; both are open",
-        "s7.database-committed": "the database's COMMIT has returned, the message's is next",
-        "s7.committed": "the message is committed, too",
-        "s7.asked": "the broker checks back",
-        "sender.acknowledged": "the broker's answer is there",
-        "sender.committed": "the broker's answer to the commit is there",
-        "application.failed": "the request ends with an error",
-        "outbox.before-commit": "the transaction with the event is about to commit",
-        "outbox.after-commit": "the transaction with the event has committed",
+        "s1.inserted": gettext("row inserted; transaction still open"),
+        "s1.acknowledged": gettext("broker confirmed; transaction still open"),
+        "s1.committed": gettext("COMMIT returned"),
+        "s2.inserted": gettext("row inserted; transaction still open"),
+        "s2.committed": gettext("COMMIT returned; nothing sent yet"),
+        "s2.acknowledged": gettext("broker confirmed"),
+        "s3.inserted": gettext("row inserted and hook registered; transaction still open"),
+        "s3.committed": gettext("after-commit hook started; nothing sent yet"),
+        "s3.failed": gettext("sending failed; the hook retries"),
+        "s3.acknowledged": gettext("broker confirmed"),
+        "s4.sent": gettext("row inserted and message sent; both transactions still open"),
+        "s4.database-committed": gettext("database committed; Kafka not committed yet"),
+        "s4.committed": gettext("Kafka committed"),
+        "s5.added": gettext("alarm and event written; transaction still open"),
+        "s5.committed": gettext("alarm and event committed"),
+        "s7.begun": gettext("request started; nothing sent yet"),
+        "s7.inserted": gettext("half message stored and row inserted; neither committed yet"),
+        "s7.database-committed": gettext("database committed; message not committed yet"),
+        "s7.committed": gettext("message committed"),
+        "s7.asked": gettext("broker checks the transaction's state"),
+        "sender.acknowledged": gettext("broker responded"),
+        "sender.committed": gettext("broker responded to the commit"),
+        "application.failed": gettext("request failed"),
+        "outbox.before-commit": gettext("transaction with the event is about to commit"),
+        "outbox.after-commit": gettext("transaction with the event committed"),
     },
     Actor.RELAY: {
-        "relay.after-claim": "the claim is committed, nothing is sent",
-        "connector.sending": "the connector sends",
-        "connector.confirmed": "the broker has answered, no offset is stored",
-        "relay.stored": "the log has stored what was sent",
-        "relay.after-confirm": "the broker has answered, nothing is settled",
-        "relay.after-settle": "settled and committed",
+        "relay.after-claim": gettext("claim committed; nothing sent yet"),
+        "connector.sending": gettext("connector is sending"),
+        "connector.confirmed": gettext("broker confirmed; offset not stored yet"),
+        "relay.stored": gettext("embedded broker stored the messages"),
+        "relay.after-confirm": gettext("broker responded; batch not settled yet"),
+        "relay.after-settle": gettext("batch settled and committed"),
     },
     Actor.CONSUMER: {
-        "c0.received": "received",
-        "c0.committed": "the effect is committed, nothing is acknowledged",
-        "c0.acknowledged": "acknowledged",
-        "c1.received": "received",
-        "c1.looked": "looked whether it was done before, and it was not",
-        "c1.committed": "the effect is committed, nothing is acknowledged",
-        "c1.acknowledged": "acknowledged",
-        "ca.acknowledged": "received and acknowledged at once, nothing is done",
-        "ca.committed": "the effect is committed",
-        "c3.produced": "the output is stored, in an open Kafka transaction",
-        "c3.committed": "output and offsets are committed",
-        "gateway.called": "the SMS is sent",
-        "consumer.received": "received",
-        "consumer.after-handler": "mark and effect written, nothing is committed",
-        "consumer.after-commit": "mark and effect are committed, nothing is acknowledged",
-        "consumer.after-ack": "acknowledged",
+        "c0.received": gettext("message received"),
+        "c0.committed": gettext("effect committed; message not acknowledged yet"),
+        "c0.acknowledged": gettext("message acknowledged"),
+        "c1.received": gettext("message received"),
+        "c1.looked": gettext("duplicate check found nothing"),
+        "c1.committed": gettext("effect committed; message not acknowledged yet"),
+        "c1.acknowledged": gettext("message acknowledged"),
+        "ca.acknowledged": gettext("message received and acknowledged; not handled yet"),
+        "ca.committed": gettext("effect committed"),
+        "c3.produced": gettext("output stored; Kafka transaction still open"),
+        "c3.committed": gettext("output and offsets committed"),
+        "gateway.called": gettext("SMS sent"),
+        "consumer.received": gettext("message received"),
+        "consumer.after-handler": gettext("inbox record and effect written; not committed yet"),
+        "consumer.after-commit": gettext("inbox record and effect committed; message not acknowledged yet"),
+        "consumer.after-ack": gettext("message acknowledged"),
     },
 }
 
-POINT_DESCRIPTIONS: Final[Mapping[str, Meaning]] = MappingProxyType(
-    {point: Meaning(lane, words) for lane, points in _WORDS.items() for point, words in points.items()}
-)
-"""Every point that a cell may have its fault at, or show."""
+POINT_DESCRIPTIONS: Final[Mapping[str, PointDescription]] = {
+    point: PointDescription(actor, text) for actor, texts in _TEXTS_BY_ACTOR.items() for point, text in texts.items()
+}

@@ -1,7 +1,6 @@
-"""A run of the lab in a folder: ``run.json``, and ``cells/W1-S1.json`` for each cell, written as it ends.
+"""Store a lab run in a folder: `run.json`, and one file per cell, such as `cells/W1-S1.json`.
 
-Each file is written beside its place and moved there, so that whoever reads meets a whole one, whatever ended the run.
-Keys are text in them, and a set is a sorted list.
+A cell's file is written as soon as the cell finishes. All writes are atomic, so even a killed run can be read.
 """
 
 from __future__ import annotations
@@ -9,88 +8,104 @@ from __future__ import annotations
 import json
 import os
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from pillarbox.errors import ConfigError
+from pillarbox.i18n import TranslatableText, gettext, ngettext
 from pillarbox_lab.model import CellResult, NotVisible, Run, RunFacts
 
 FORMAT: Final = 1
-"""Of the files. A reader refuses a newer one; fields that are only added do not raise it."""
+"""The version of the file format. Readers reject newer versions. Adding a field does not require a new version."""
 
-_RUN, _CELLS = "run.json", "cells"
-
-
-def prepare(folder: Path) -> None:
-    """Make ``folder`` ready for a run: it is made, or is empty, or holds an earlier run, whose cells are removed.
-
-    Raises ConfigError (PB-001) for a folder with anything else in it, and for one that cannot be made.
-    """
-    check(folder)
-    try:
-        (folder / _CELLS).mkdir(parents=True, exist_ok=True)
-        for old in (folder / _CELLS).glob("*.json"):
-            old.unlink()
-    except OSError as error:
-        raise _unusable(folder, error) from error
+_RUN_FILE: Final = "run.json"
+_CELLS_FOLDER: Final = "cells"
+_WRONG_FOLDER_FIX: Final = "Specify a folder that `pillarbox lab run` created with this release."
 
 
-def make(folder: Path) -> None:
-    """Make ``folder`` where it is missing, before anything is run whose result is to go there. Raises ConfigError
-    (PB-001)."""
+def create_folder(folder: Path) -> None:
+    """Create the output folder if it does not exist. Raises ConfigError (PB-001) if that fails."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise _unusable(folder, error) from error
+        raise _unusable_folder_error(folder, error) from error
 
 
-def check(folder: Path) -> None:
-    """Refuse what :func:`prepare` would refuse, and change nothing."""
+def check_folder(folder: Path) -> None:
+    """Raise ConfigError (PB-001) unless the folder is missing, is empty or contains an earlier run."""
     try:
-        if not folder.exists() or not any(folder.iterdir()) or _is_ours(folder):
+        if not folder.exists() or not any(folder.iterdir()) or _contains_lab_results(folder):
             return
     except OSError as error:
-        raise _unusable(folder, error) from error
+        raise _unusable_folder_error(folder, error) from error
     raise ConfigError(
-        f"--out {folder} is not empty, and what is in it is no run of the lab.",
-        fix="Name a new folder, or one that an earlier `pillarbox lab run` made.",
+        f"--out {folder} is not empty and does not contain a lab run.",
+        fix="Specify a new folder, or one that an earlier `pillarbox lab run` created.",
     )
 
 
-def _is_ours(folder: Path) -> bool:
-    """By what the files say: other programs have a ``run.json``, too, and ``cells`` is about to be emptied."""
-    run, trials = _content(folder / _RUN), _content(folder / "kafka.json")
+def prepare_folder(folder: Path) -> None:
+    """Check and create the output folder, and delete the cells of an earlier run. Raises ConfigError (PB-001)."""
+    check_folder(folder)
+    try:
+        (folder / _CELLS_FOLDER).mkdir(parents=True, exist_ok=True)
+        for path in (folder / _CELLS_FOLDER).glob("*.json"):
+            path.unlink()
+    except OSError as error:
+        raise _unusable_folder_error(folder, error) from error
+
+
+def _contains_lab_results(folder: Path) -> bool:
+    """Check the content of the files, because other programs also write a `run.json` and we will empty `cells`."""
+    run, trials = _try_read_json(folder / _RUN_FILE), _try_read_json(folder / "kafka.json")
     if run is not None:
         return isinstance(run, dict) and isinstance(run.get("facts"), dict) and run["facts"].get("is") == "RunFacts"
-    return isinstance(trials, list) and not (folder / _CELLS).exists()
+    return isinstance(trials, list) and not (folder / _CELLS_FOLDER).exists()
 
 
-def _content(file: Path) -> object:
+def _try_read_json(path: Path) -> object:
     try:
-        return json.loads(file.read_bytes())
+        return json.loads(path.read_bytes())
     except (FileNotFoundError, ValueError, RecursionError):
         return None
 
 
+def _unusable_folder_error(folder: Path, error: OSError) -> ConfigError:
+    return ConfigError(f"--out {folder} cannot be used: {error.strerror}.", fix="Specify a writable folder.")
+
+
 def save_cell(folder: Path, cell: CellResult) -> None:
-    """Write one cell's file; a run that is ended later keeps it."""
-    place = folder / _CELLS
-    place.mkdir(parents=True, exist_ok=True)
-    file, text = place / f"{cell.key}.json", as_text({"format": FORMAT, "cell": to_json(cell)})
-    if not file.is_file() or file.read_text(encoding="utf-8") != text:
-        write_atomically(file, text)
+    """Write a cell's file.
+
+    The cell's sentences are stored in English. For those that contain values, the file also stores the message ID and
+    the arguments, so that a report can translate them later.
+    """
+    messages: dict[str, object] = {}
+
+    def encode(value: object) -> str:
+        if isinstance(value, TranslatableText) and value.arguments:
+            messages[str(value)] = _encode_message(value)
+        return str(value)
+
+    data = msgspec.to_builtins(cell, str_keys=True, order="deterministic", enc_hook=encode)
+    text = dump_json({"format": FORMAT, "cell": data, "messages": messages})
+    path = folder / _CELLS_FOLDER / f"{cell.key}.json"
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if not path.is_file() or path.read_text(encoding="utf-8") != text:
+        write_atomically(path, text)
 
 
 def save_run(folder: Path, run: Run) -> None:
-    """Write ``run.json`` and every cell of ``run``; with none at the start, so that a killed run can be read."""
+    """Write `run.json` and all cells. Also call this before the first cell, so that a killed run can be read."""
     folder.mkdir(parents=True, exist_ok=True)
     for cell in run.cells:
         save_cell(folder, cell)
     order = [str(cell.key) for cell in run.cells]
-    about = {"format": FORMAT, "complete": run.complete, "facts": to_json(run.facts), "cells": order}
-    write_atomically(folder / _RUN, as_text(about | {"summary": _summarize(run)}))
+    index = {"format": FORMAT, "complete": run.complete, "facts": to_json(run.facts), "cells": order}
+    write_atomically(folder / _RUN_FILE, dump_json(index | {"summary": _summarize(run)}))
 
 
 def _summarize(run: Run) -> dict[str, object]:
@@ -108,81 +123,109 @@ def _summarize(run: Run) -> dict[str, object]:
 
 
 def load_run(folder: Path) -> Run:
-    """The run in ``folder``: cells in the order of ``run.json``, those that it does not name behind them.
+    """Read the run in `folder`. The cells are in the order of `run.json`, followed by those that it does not list.
 
-    Raises ConfigError (PB-001) when there is none, or a file is not what this release wrote or can read.
+    Raises:
+        ConfigError: The folder contains no run, or this release cannot read one of its files (PB-001).
     """
-    about = _read(folder / _RUN)
-    order = {name: at for at, name in enumerate(about.get("cells", ()))}
-    files = sorted((folder / _CELLS).glob("*.json"), key=lambda one: (order.get(one.stem, len(order)), one.stem))
+    index = _read_file(folder / _RUN_FILE)
+    order = {name: position for position, name in enumerate(index.get("cells", ()))}
+    paths = sorted(
+        (folder / _CELLS_FOLDER).glob("*.json"), key=lambda path: (order.get(path.stem, len(order)), path.stem)
+    )
     try:
-        return Run(
-            msgspec.convert(about["facts"], RunFacts),
-            tuple(msgspec.convert(_read(one)["cell"], CellResult) for one in files),
-            complete=about["complete"] is True,
-        )
-    except (KeyError, msgspec.ValidationError) as error:
-        raise ConfigError(f"{folder} holds no run that can be read: {error}.", fix=_FIX) from error
+        facts = msgspec.convert(index["facts"], RunFacts)
+        return Run(facts, tuple(map(_load_cell, paths)), complete=index["complete"] is True)
+    except (LookupError, TypeError, AttributeError, ValueError, msgspec.ValidationError) as error:
+        raise ConfigError(f"The run in {folder} cannot be read: {error}.", fix=_WRONG_FOLDER_FIX) from error
+
+
+def _load_cell(path: Path) -> CellResult:
+    data = _read_file(path)
+    messages = {text: _decode_message(message) for text, message in data.get("messages", {}).items()}
+    return msgspec.convert(_restore_messages(data["cell"], messages), CellResult)
+
+
+def _read_file(path: Path) -> dict[str, Any]:
+    try:
+        data = load_json(path.read_text(encoding="utf-8"))
+    except FileNotFoundError as error:
+        message = f"{path.parent} does not contain a lab run: {path.name} is missing."
+        raise ConfigError(message, fix=_WRONG_FOLDER_FIX) from error
+    except (OSError, ValueError, RecursionError) as error:
+        raise ConfigError(f"{path} cannot be read: {error}.", fix=_WRONG_FOLDER_FIX) from error
+    if not isinstance(data, dict) or not isinstance(data.get("format"), int) or data["format"] > FORMAT:
+        raise ConfigError(f"{path} was not written by this release of the lab.", fix=_WRONG_FOLDER_FIX)
+    return data
+
+
+def _encode_message(text: TranslatableText) -> dict[str, Any]:
+    arguments = {
+        name: _encode_message(value) if isinstance(value, TranslatableText) else to_json(value)
+        for name, value in text.arguments.items()
+    }
+    return {"id": text.message_id, "plural_id": text.plural_id, "arguments": arguments}
+
+
+def _decode_message(data: Mapping[str, Any]) -> TranslatableText:
+    message_id, plural_id = data["id"], data["plural_id"]
+    arguments = {
+        name: _decode_message(value) if isinstance(value, dict) else value for name, value in data["arguments"].items()
+    }
+    if plural_id is None:
+        return gettext(message_id, **arguments)
+    return ngettext(message_id, plural_id, arguments["n"], **arguments)
+
+
+def _restore_messages(data: Any, messages: Mapping[str, TranslatableText]) -> Any:
+    """Replace the English sentences in JSON data with their translatable equivalents."""
+    if isinstance(data, dict):
+        return {key: _restore_messages(value, messages) for key, value in data.items()}
+    if isinstance(data, list):
+        return [_restore_messages(value, messages) for value in data]
+    return messages.get(data, data) if isinstance(data, str) else data
 
 
 def to_json(value: object) -> Any:
-    """``value`` of the model as what ``json.dumps`` takes.
+    """Convert a model object to dictionaries and lists. Sets become sorted lists.
+
+    A value of an unknown type becomes a string, because an unusual server setting should not abort a run.
 
     >>> to_json(NotVisible("a file"))
     {'is': 'NotVisible', 'why': 'a file'}
     """
-    # str: evidence is read by people, and is no reason to end a run.
     return msgspec.to_builtins(value, str_keys=True, order="deterministic", enc_hook=str)
 
 
-def from_text(text: str) -> Any:
-    """What :func:`as_text` made ``text`` from; evidence that was not visible is so again, wherever it stands."""
-    return json.loads(text, object_hook=_seen)
-
-
-def _seen(data: dict[str, Any]) -> Any:
-    return NotVisible(data["why"]) if data.get("is") == "NotVisible" and data.keys() == {"is", "why"} else data
-
-
-def as_text(data: object) -> str:
-    """JSON for a file: indented, and other scripts readable where the text is whole."""
+def dump_json(data: object) -> str:
+    """Serialize data as indented JSON, keeping non-ASCII characters readable if possible."""
     text = json.dumps(data, ensure_ascii=False, indent=1)
     try:
         text.encode("utf-8")
-    except UnicodeEncodeError:  # half of a surrogate pair in an error's text: only as an escape is it JSON
+    except UnicodeEncodeError:  # an error message contains a lone surrogate, which must be escaped
         text = json.dumps(data, indent=1)
     return text + "\n"
 
 
-def write_atomically(place: Path, text: str) -> None:
-    """Write ``text`` so that ``place`` holds the old or the new, never a part, also after SIGKILL."""
-    handle, beside = tempfile.mkstemp(dir=place.parent, prefix=f".{place.name}.")
+def load_json(text: str) -> Any:
+    """Parse the output of `dump_json`, and restore `NotVisible` objects at any depth."""
+    return json.loads(text, object_hook=_restore_not_visible)
+
+
+def _restore_not_visible(data: dict[str, Any]) -> Any:
+    return NotVisible(data["why"]) if data.get("is") == "NotVisible" and data.keys() == {"is", "why"} else data
+
+
+def write_atomically(path: Path, text: str) -> None:
+    """Replace a file's content. Even after SIGKILL, the file contains either all of the old or all of the new text."""
+    descriptor, temporary_path = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
-        with os.fdopen(handle, "w", encoding="utf-8", errors="backslashreplace") as file:
+        with os.fdopen(descriptor, "w", encoding="utf-8", errors="backslashreplace") as file:
             file.write(text)
             file.flush()
             os.fsync(file.fileno())
-        os.chmod(beside, 0o644)  # mkstemp keeps it from others; a report is to be shown around
-        os.replace(beside, place)
+        os.chmod(temporary_path, 0o644)  # mkstemp creates a private file, but reports are meant to be shared
+        os.replace(temporary_path, path)
     except BaseException:
-        Path(beside).unlink(missing_ok=True)
+        Path(temporary_path).unlink(missing_ok=True)
         raise
-
-
-_FIX: Final = "Name a folder that `pillarbox lab run` of this release made."
-
-
-def _read(place: Path) -> dict[str, Any]:
-    try:
-        data = from_text(place.read_text(encoding="utf-8"))
-    except FileNotFoundError as error:
-        raise ConfigError(f"{place.parent} holds no run of the lab: there is no {place.name}.", fix=_FIX) from error
-    except (OSError, ValueError, RecursionError) as error:
-        raise ConfigError(f"{place} cannot be read: {error}.", fix=_FIX) from error
-    if not isinstance(data, dict) or not isinstance(data.get("format"), int) or data["format"] > FORMAT:
-        raise ConfigError(f"{place} was not written by this release's lab.", fix=_FIX)
-    return data
-
-
-def _unusable(folder: Path, error: OSError) -> ConfigError:
-    return ConfigError(f"--out {folder} cannot be used: {error.strerror}.", fix="Name a folder that can be written.")

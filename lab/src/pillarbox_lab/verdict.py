@@ -20,19 +20,30 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from functools import reduce
 from typing import Final
 
+from pillarbox.i18n import gettext
 from pillarbox_lab.model import Facts, NotVisible, Outcome, Row, Verdict
 
 
 class OutboxState(Enum):
     """Whether the outbox can still publish an event. The values are clauses of a verdict's description."""
 
-    NONE = "the outbox has nothing left to publish"
-    WAITING = "the event waits in the outbox and will be published when a relay runs"
-    DEAD_LETTERED = "the event is a dead letter, which an operator can replay"
-    UNKNOWN = "the outbox could not be read"
+    NONE = gettext("the outbox has nothing left to publish")
+    WAITING = gettext("the event waits in the outbox and will be published when a relay runs")
+    DEAD_LETTERED = gettext("the event is a dead letter, which an operator can replay")
+    UNKNOWN = gettext("the outbox could not be read")
 
+
+OUTCOME_NAMES: Final[Mapping[Outcome, str]] = {
+    Outcome.GHOST: gettext("ghost"),
+    Outcome.LOSS: gettext("loss"),
+    Outcome.DUPLICATE: gettext("duplicate"),
+    Outcome.APPLIED_TWICE: gettext("applied twice"),
+    Outcome.NOT_APPLIED: gettext("not applied"),
+    Outcome.NOTHING: gettext("no anomaly"),
+}
 
 _WAITING: Final = frozenset({"PENDING", "PROCESSING", "RETRY", "SCHEDULED", "HELD"})
 _DEAD_LETTERED: Final = frozenset({"DEAD", "DISCARDED"})
@@ -88,33 +99,43 @@ def _classify(committed: bool, copies: int | None, applied: Mapping[str, int], s
 def _describe(
     facts: Facts, copies: int | None, applied: Mapping[str, int], state: OutboxState, outcomes: frozenset[Outcome]
 ) -> str:
-    clauses = [
-        "The database has the row" if facts.business is not None else "The database has no row",
+    clauses: list[str] = [
+        gettext("The database has the row") if facts.business is not None else gettext("The database has no row"),
         _describe_broker(facts, copies),
     ]
     if facts.business is not None and copies == 0 and not any(applied.values()):
         clauses.append(state.value)
     if copies is None or copies or any(applied.values()):
         clauses += [_describe_consumer(consumer, times) for consumer, times in applied.items()]
-    description = "; ".join(clauses)
-    outcome_names = ", ".join(
-        outcome.replace("_", " ") for outcome in Outcome if outcome in outcomes and outcome is not Outcome.NOTHING
-    )
-    return f"{description}: {outcome_names}." if outcome_names else f"{description}."
+    description = reduce(lambda first, second: gettext("{first}; {second}", first=first, second=second), clauses)
+    names = [OUTCOME_NAMES[outcome] for outcome in Outcome if outcome in outcomes and outcome is not Outcome.NOTHING]
+    if not names:
+        return gettext("{description}.", description=description)
+    return gettext("{description}: {outcomes}.", description=description, outcomes=join_with_commas(names))
+
+
+def join_with_commas(texts: Sequence[str]) -> str:
+    """Join one or more translatable texts. Unlike with `str.join`, the result can still be translated."""
+    return reduce(lambda first, second: gettext("{first}, {second}", first=first, second=second), texts)
 
 
 def _describe_broker(facts: Facts, copies: int | None) -> str:
     if isinstance(facts.records, NotVisible):
-        return f"the broker could not be read ({facts.records.why})"
+        return gettext("the broker could not be read ({reason})", reason=facts.records.why)
     if not copies:
-        return "the broker holds nothing"
-    places = ", ".join(record.position for record in facts.records)
-    return f"the broker holds {'one record' if copies == 1 else f'{copies} records'} ({places})"
+        return gettext("the broker holds nothing")
+    positions = ", ".join(record.position for record in facts.records)
+    if copies == 1:
+        return gettext("the broker holds one record ({position})", position=positions)
+    return gettext("the broker holds {n} records ({positions})", n=copies, positions=positions)
 
 
 def _describe_consumer(consumer: str, times: int) -> str:
-    count = {0: "has not applied it", 1: "applied it once", 2: "applied it twice"}
-    return f"{consumer} {count.get(times, f'applied it {times} times')}"
+    return {
+        0: gettext("{consumer} has not applied it", consumer=consumer),
+        1: gettext("{consumer} applied it once", consumer=consumer),
+        2: gettext("{consumer} applied it twice", consumer=consumer),
+    }.get(times, gettext("{consumer} applied it {n} times", consumer=consumer, n=times))
 
 
 @dataclass(frozen=True, slots=True)

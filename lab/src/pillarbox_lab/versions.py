@@ -1,4 +1,4 @@
-"""Versions of everything on this side of the network; the servers tell theirs to the sandboxes (``settings()``)."""
+"""Collect the versions of the client-side software. The sandboxes report the versions of the servers."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ _DISTRIBUTIONS: Final = (
 
 
 def versions() -> Mapping[str, str]:
-    """By name: Python, the platform, Pillarbox, what it is built on, and the servers' clients that are installed."""
-    found = {"Python": platform.python_version(), "platform": platform.platform()}
+    """Return the versions of Python, the platform, Pillarbox, its dependencies and the installed clients, by name."""
+    installed = {"Python": platform.python_version(), "platform": platform.platform()}
     for name in _DISTRIBUTIONS:
         with suppress(PackageNotFoundError):
-            found[name] = version(name)
-    found["SQLite"] = sqlite3.sqlite_version
-    if "confluent-kafka" in found:
-        from confluent_kafka import libversion  # loaded where it is installed
+            installed[name] = version(name)
+    installed["SQLite"] = sqlite3.sqlite_version
+    if "confluent-kafka" in installed:
+        from confluent_kafka import libversion  # an optional dependency
 
-        found["librdkafka"] = str(libversion()[0])
-    return found
+        installed["librdkafka"] = str(libversion()[0])
+    return installed

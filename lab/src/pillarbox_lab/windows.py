@@ -1,62 +1,76 @@
-"""The windows: each place where a fault leaves two systems in disagreement, in the order of the report."""
+"""The failure windows that the lab tests, in the order in which reports show them."""
 
 from __future__ import annotations
 
 from typing import Final
 
+from pillarbox.i18n import gettext
 from pillarbox_lab.model import Window
 
 WINDOWS: Final = (
     Window(
         "W1",
-        "confirmed, then rolled back",
-        "The broker has confirmed the message, and the database transaction around it rolls back.",
+        gettext("confirmed, then rolled back"),
+        gettext("The broker confirms the message, and then the database transaction rolls back."),
     ),
-    Window("W2", "committed, then dead", "The database has committed, and the process dies before it sends."),
     Window(
-        "W3", "stored, and nobody knows", "The broker has stored the message, and its answer never reaches the sender."
+        "W2",
+        gettext("crash after commit"),
+        gettext("The database commits, and the process crashes before it sends the message."),
+    ),
+    Window(
+        "W3",
+        gettext("broker confirmation lost"),
+        gettext("The broker stores the message, but its confirmation never reaches the sender."),
     ),
     Window(
         "W3r",
-        "confirmed, not settled",
-        "The relay has the broker's confirmation, and dies before it notes it in the outbox.",
+        gettext("confirmed, not settled"),
+        gettext("The relay receives the broker's confirmation, and crashes before it records it in the outbox."),
     ),
-    Window("B1", "inserted, not committed", "The process dies after its INSERT and before COMMIT is sent."),
+    Window(
+        "B1",
+        gettext("inserted, not committed"),
+        gettext("The process crashes after its INSERT and before it sends COMMIT."),
+    ),
     Window(
         "B2",
-        "a commit that nobody knows of",
-        "COMMIT has reached the database, and its answer never reaches the process.",
+        gettext("commit response lost"),
+        gettext("The database commits, but its response never reaches the process."),
     ),
     Window(
         "B3",
-        "lease lost while sending",
-        "A relay stands still between its claim and its end until another relay has its work, and then goes on.",
+        gettext("lease lost while sending"),
+        gettext("A relay pauses after it claims events, and resumes after another relay has taken over its work."),
     ),
     Window(
         "B4",
-        "the second commit fails",
-        "The database has committed, and the broker's own transaction, which was to follow it, cannot commit.",
+        gettext("second commit fails"),
+        gettext("The database commits, and then the broker's transaction fails to commit."),
     ),
     Window(
         "B5",
-        "away for too long",
-        "The database has committed, the process dies, and none is back before the broker has stopped asking.",
+        gettext("application down for too long"),
+        gettext(
+            "The database commits, the process crashes, and it stays down until the broker stops checking the "
+            "transaction's state."
+        ),
     ),
     Window(
         "W4",
-        "applied, not acknowledged",
-        "One of the consumer's two steps, its commit and its acknowledgement, is done, and it dies before the other.",
+        gettext("applied, not acknowledged"),
+        gettext("The consumer crashes between committing its work and acknowledging the message, in either order."),
         side="consuming",
     ),
     Window(
         "W4r",
-        "two at once",
-        "Two deliveries of one event are handled at the same time, each before the other has committed.",
+        gettext("concurrent duplicates"),
+        gettext("Two consumers handle the same event at the same time, before either has committed."),
         side="consuming",
     ),
 )
 
 
 def window(id_: str) -> Window:
-    """The window of this id; KeyError for others."""
-    return {one.id: one for one in WINDOWS}[id_]
+    """Return the window with this ID. Raises KeyError if there is none."""
+    return {candidate.id: candidate for candidate in WINDOWS}[id_]

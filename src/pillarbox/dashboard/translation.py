@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import re
-from gettext import GNUTranslations, NullTranslations
+from gettext import NullTranslations
 from importlib.resources import files
-from io import BytesIO
 from typing import Final
 
-from babel.messages.mofile import write_mo
-from babel.messages.pofile import read_po
 from markupsafe import Markup, escape
 
 from pillarbox.dashboard.redaction import make_printable
-from pillarbox.i18n import TranslatableText, translate
+from pillarbox.i18n import TranslatableText, load_catalog, translate
 
 _ACCEPTED_LANGUAGE: Final = re.compile(r"(?:^|,)\s*(en|zh)\b[\w-]*\s*(?:;\s*q=([01](?:\.[0-9]*)?))?", re.I)
 _PLACEHOLDER: Final = re.compile(r"\{(\w++)\}")
@@ -36,7 +33,8 @@ class Translator:
 
     def __init__(self, language: str) -> None:
         self.language = language
-        self.translations = NullTranslations() if language == "en" else _load_catalog(language)
+        catalog_file = files(__package__) / "locale" / f"{language}.po"
+        self.translations = NullTranslations() if language == "en" else load_catalog(catalog_file)
 
     def gettext(self, message_id: str, /, **arguments: object) -> Markup:
         """Translate a message from a template and insert the escaped arguments.
@@ -70,13 +68,6 @@ class Translator:
         if whole < 86_400:
             return self.gettext("{hours} h {minutes} min", hours=whole // 3_600, minutes=whole // 60 % 60)
         return self.gettext("{days} d {hours} h", days=whole // 86_400, hours=whole // 3_600 % 24)
-
-
-def _load_catalog(language: str) -> GNUTranslations:
-    """Compile the `.po` file in memory, so that there is no `.mo` file to keep up to date."""
-    compiled = BytesIO()
-    write_mo(compiled, read_po(BytesIO((files(__package__) / "locale" / f"{language}.po").read_bytes())))
-    return GNUTranslations(BytesIO(compiled.getvalue()))
 
 
 def _format_html(template: str, arguments: dict[str, object]) -> Markup:

@@ -1,4 +1,4 @@
-"""A run of the lab made of values: every kind of cell, surprises, hostile texts, facts that were not visible."""
+"""Sample lab results: every kind of cell, including unexpected results, hostile text and unreadable servers."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ from pillarbox_lab.model import (
 )
 
 START = 1_796_126_400.0  # 2026-12-01 12:00 UTC
-HOSTILE = EventId("</td><script>alert(1)</script>&\u202e\x07\ud800")
+HOSTILE_EVENT_ID = EventId("</td><script>alert(1)</script>&\u202e\x07\ud800")
 
 
-def event(number: int) -> EventId:
+def make_event_id(number: int) -> EventId:
     return EventId(f"01935f2e-7c1a-7000-8000-{number:012x}")
 
 
-def row(table: str, event_id: EventId, at: float, **more: str | None) -> Row:
-    return Row(table, {"event_id": event_id, **more}, at)
+def make_row(table: str, event_id: EventId, at: float, **columns: str | None) -> Row:
+    return Row(table, {"event_id": event_id, **columns}, at)
 
 
-def record(event_id: EventId, offset: int, at: float) -> Record:
+def make_record(event_id: EventId, offset: int, at: float) -> Record:
     headers = {"event-id": event_id, "event-type": "alarm.raised", "content-type": "application/json"}
     return Record(event_id, f"pillarbox_lab_7c1a_w1[{offset % 3}]@{offset}", headers, at)
 
@@ -53,7 +53,7 @@ SETTINGS = {
     "kafka transactions": False,
     "enable.auto.commit": False,
     "synchronous_commit": "on",
-    "linger": NotVisible("the client does not tell"),
+    "linger": NotVisible("the client does not expose it"),
 }
 BEFORE = {
     "topic pillarbox_lab_7c1a_w1": {
@@ -73,43 +73,43 @@ AFTER = {
 }
 
 
-def ghosts() -> CellResult:
-    """S1 in W1: twenty ghosts."""
-    ids = [event(n) for n in range(20)]
+def ghost_cell() -> CellResult:
+    """Return cell W1-S1 with 20 ghost messages."""
+    ids = [make_event_id(n) for n in range(20)]
     facts = tuple(
         Facts(
-            one,
+            event_id,
             None,
-            (record(one, n, START + n),),
+            (make_record(event_id, n, START + n),),
             effects={
-                "notification": (row("lab_notification", one, START + n + 0.1, id=str(n), consumer="notification"),)
+                "notification": (
+                    make_row("lab_notification", event_id, START + n + 0.1, id=str(n), consumer="notification"),
+                )
             },
         )
-        for n, one in enumerate(ids)
+        for n, event_id in enumerate(ids)
     )
-    sentence = "The broker has a message of an alarm that the database never committed."
+    sentence = "The broker has a message about an alarm that was never committed."
     verdicts = tuple(
-        Verdict(one, False, True, frozenset({Outcome.GHOST}), {"notification": 1}, sentence) for one in ids
+        Verdict(event_id, False, True, frozenset({Outcome.GHOST}), {"notification": 1}, sentence) for event_id in ids
     )
     timeline = tuple(
-        moment
-        for n, one in enumerate(ids)
-        for moment in (
-            TimelineEntry(START + n, Actor.APPLICATION, "INSERT done, in an open transaction", one),
-            TimelineEntry(START + n + 0.0031, Actor.BROKER, "record stored", one, "broker"),
+        entry
+        for n, event_id in enumerate(ids)
+        for entry in (
+            TimelineEntry(START + n, Actor.APPLICATION, "row inserted; transaction still open", event_id),
+            TimelineEntry(START + n + 0.0031, Actor.BROKER, "record stored", event_id, "broker"),
+            TimelineEntry(START + n + 0.0042, Actor.APPLICATION, "broker confirmed; transaction still open", event_id),
             TimelineEntry(
-                START + n + 0.0042, Actor.APPLICATION, "the broker has confirmed, the transaction is open", one
+                START + n + 0.0045, Actor.APPLICATION, "RuntimeError raised at s1.acknowledged", event_id, kind="fault"
             ),
-            TimelineEntry(
-                START + n + 0.0045, Actor.APPLICATION, "RuntimeError raised at s1.acknowledged", one, kind="fault"
-            ),
-            TimelineEntry(START + n + 0.0052, Actor.APPLICATION, "the request ends with an error", one, kind="end"),
-            TimelineEntry(START + n + 0.0210, Actor.CONSUMER, "received", one),
-            TimelineEntry(START + n + 0.0290, Actor.DATABASE, "row of lab_notification", one, "database"),
-            TimelineEntry(START + n + 0.0312, Actor.CONSUMER, "acknowledged", one),
+            TimelineEntry(START + n + 0.0052, Actor.APPLICATION, "request failed", event_id, kind="end"),
+            TimelineEntry(START + n + 0.0210, Actor.CONSUMER, "message received", event_id),
+            TimelineEntry(START + n + 0.0290, Actor.DATABASE, "row of lab_notification", event_id, "database"),
+            TimelineEntry(START + n + 0.0312, Actor.CONSUMER, "message acknowledged", event_id),
         )
     )
-    why = "The broker has the message and cannot take it back; the row is rolled back."
+    why = "The row is rolled back, but the broker keeps the message."
     return CellResult(
         CellKey("W1", "S1"),
         Planned(Fail("s1.acknowledged"), frozenset({Outcome.GHOST}), why),
@@ -125,59 +125,61 @@ def ghosts() -> CellResult:
     )
 
 
-def outbox(window: str = "W3r", strategy: str = "S5-row", *, duplicates: int = 20) -> CellResult:
-    """The outbox: duplicates on the wire, each event applied once; the lease makes a long pause."""
-    ids = [event(100 + n) for n in range(20)]
+def outbox_cell(window: str = "W3r", strategy: str = "S5-row", *, duplicates: int = 20) -> CellResult:
+    """Return an outbox cell in which events are published twice but applied once. The lease causes a long gap."""
+    ids = [make_event_id(100 + n) for n in range(20)]
 
-    def facts(n: int, one: EventId) -> Facts:
+    def facts(n: int, event_id: EventId) -> Facts:
         at = START + 60 + n
         copies = 2 if n < duplicates else 1
         return Facts(
-            one,
-            row("lab_alarm", one, at, device=f"D-{n:03}"),
-            tuple(record(one, n * 2 + c, at + 0.02 + 7 * c) for c in range(copies)),
-            row("outbox_event", one, at, id=str(n), state="SENT", type="alarm.raised", claims="2", attempts="0"),
-            (row("outbox_receipt", one, at + 7.4, relay="relay-2", place=f"[{n % 3}]@{n * 2 + 1}"),),
-            {"notification": (row("inbox_event", one, at + 0.2, consumer="notification"),)},
-            {"notification": (row("lab_notification", one, at + 0.2, id=str(n), consumer="notification"),)},
+            event_id,
+            make_row("lab_alarm", event_id, at, device=f"D-{n:03}"),
+            tuple(make_record(event_id, n * 2 + c, at + 0.02 + 7 * c) for c in range(copies)),
+            make_row(
+                "outbox_event", event_id, at, id=str(n), state="SENT", type="alarm.raised", claims="2", attempts="0"
+            ),
+            (make_row("outbox_receipt", event_id, at + 7.4, relay="relay-2", place=f"[{n % 3}]@{n * 2 + 1}"),),
+            {"notification": (make_row("inbox_event", event_id, at + 0.2, consumer="notification"),)},
+            {"notification": (make_row("lab_notification", event_id, at + 0.2, id=str(n), consumer="notification"),)},
         )
 
-    def verdict(n: int, one: EventId) -> Verdict:
+    def verdict(n: int, event_id: EventId) -> Verdict:
         outcomes = frozenset({Outcome.DUPLICATE} if n < duplicates else {Outcome.NOTHING})
-        return Verdict(one, True, True, outcomes, {"notification": 1}, "Told twice on the wire, applied once.")
+        return Verdict(event_id, True, True, outcomes, {"notification": 1}, "Published twice, applied once.")
 
     first = ids[0]
     at = START + 60
     timeline = (
-        TimelineEntry(at, Actor.APPLICATION, "alarm and event written, in an open transaction", first),
+        TimelineEntry(at, Actor.APPLICATION, "alarm and event written; transaction still open", first),
         TimelineEntry(at + 0.0012, Actor.DATABASE, "row of lab_alarm, row of outbox_event", first, "database"),
-        TimelineEntry(at + 0.0023, Actor.APPLICATION, "COMMIT has returned: alarm and event stand", first),
-        TimelineEntry(at + 0.0150, Actor.RELAY, "the claim is committed, nothing is sent", first),
+        TimelineEntry(at + 0.0023, Actor.APPLICATION, "alarm and event committed", first),
+        TimelineEntry(at + 0.0150, Actor.RELAY, "claim committed; nothing sent yet", first),
         TimelineEntry(at + 0.0200, Actor.BROKER, "record [0]@0 stored", first, "broker"),
-        TimelineEntry(at + 0.0240, Actor.RELAY, "the broker has answered, nothing is settled", first),
+        TimelineEntry(at + 0.0240, Actor.RELAY, "broker responded; batch not settled yet", first),
         TimelineEntry(at + 0.0242, Actor.RELAY, "SIGKILL at relay.after-confirm", first, kind="fault"),
         TimelineEntry(at + 0.0250, Actor.RELAY, "ended by signal 9", None, kind="end"),
-        TimelineEntry(at + 0.0310, Actor.CONSUMER, "received", first),
-        TimelineEntry(at + 0.0420, Actor.DATABASE, "inbox mark and effect", first, "database"),
-        TimelineEntry(at + 0.0440, Actor.CONSUMER, "acknowledged", first),
+        TimelineEntry(at + 0.0310, Actor.CONSUMER, "message received", first),
+        TimelineEntry(at + 0.0420, Actor.DATABASE, "inbox record and effect", first, "database"),
+        TimelineEntry(at + 0.0440, Actor.CONSUMER, "message acknowledged", first),
         TimelineEntry(at + 0.9, Actor.RELAY, "started again", None),
-        TimelineEntry(at + 7.0150, Actor.RELAY, "the claim is committed, nothing is sent", first),
+        TimelineEntry(at + 7.0150, Actor.RELAY, "claim committed; nothing sent yet", first),
         TimelineEntry(at + 7.0200, Actor.BROKER, "record [0]@1 stored", first, "broker"),
-        TimelineEntry(at + 7.0240, Actor.RELAY, "the broker has answered, nothing is settled", first),
-        TimelineEntry(at + 7.0300, Actor.RELAY, "settled and committed", first),
+        TimelineEntry(at + 7.0240, Actor.RELAY, "broker responded; batch not settled yet", first),
+        TimelineEntry(at + 7.0300, Actor.RELAY, "batch settled and committed", first),
         TimelineEntry(
             at + 7.0420,
             Actor.CONSUMER,
-            "received; the inbox has its mark already, so that nothing is done, and it is acknowledged",
+            "duplicate skipped and acknowledged",
             first,
         ),
     )
-    why = "What the dead relay knew is gone; the next one sends again: twice on the wire, once in the inbox."
+    why = "The next relay publishes the event again, and the inbox filters out the duplicate."
     return CellResult(
         CellKey(window, strategy),
         Planned(Kill("relay.after-confirm"), frozenset({Outcome.DUPLICATE}), why),
-        tuple(facts(n, one) for n, one in enumerate(ids)),
-        tuple(verdict(n, one) for n, one in enumerate(ids)),
+        tuple(facts(n, event_id) for n, event_id in enumerate(ids)),
+        tuple(verdict(n, event_id) for n, event_id in enumerate(ids)),
         timeline,
         tuple(Exit("relay", 4800 + n, "signal 9", at + n) for n in range(20)),
         SETTINGS | {"fault point": "relay.after-confirm", "lease (s)": 7.0},
@@ -188,34 +190,36 @@ def outbox(window: str = "W3r", strategy: str = "S5-row", *, duplicates: int = 2
     )
 
 
-def losses(window: str = "W2", strategy: str = "S2", *, hostile: bool = False) -> CellResult:
-    """Committed and never told; with ``hostile``, an id and texts that want to be more than text."""
-    ids = [HOSTILE if hostile and n == 0 else event(200 + n) for n in range(20)]
+def loss_cell(window: str = "W2", strategy: str = "S2", *, hostile: bool = False) -> CellResult:
+    """Return a cell with 20 lost events. With `hostile`, an ID and several texts contain markup."""
+    ids = [HOSTILE_EVENT_ID if hostile and n == 0 else make_event_id(200 + n) for n in range(20)]
     text = "<img src=x onerror=alert(1)> https://evil.example/?a=1&b=2 ``` | \x1b[31m" + "x" * 5000
     facts = tuple(
         Facts(
-            one,
-            row("lab_alarm", one, START + n, device=text if hostile else f"D-{n}"),
+            event_id,
+            make_row("lab_alarm", event_id, START + n, device=text if hostile else f"D-{n}"),
             (),
             NotVisible("no outbox here"),
         )
-        for n, one in enumerate(ids)
+        for n, event_id in enumerate(ids)
     )
     timeline = (
-        TimelineEntry(START, Actor.APPLICATION, "INSERT done, in an open transaction", ids[0]),
+        TimelineEntry(START, Actor.APPLICATION, "row inserted; transaction still open", ids[0]),
         TimelineEntry(START + 0.002, Actor.DATABASE, "row of lab_alarm", ids[0], "database"),
-        TimelineEntry(START + 0.0023, Actor.APPLICATION, "COMMIT has returned, nothing is sent", ids[0]),
+        TimelineEntry(START + 0.0023, Actor.APPLICATION, "COMMIT returned; nothing sent yet", ids[0]),
         TimelineEntry(
             START + 0.0024, Actor.APPLICATION, text if hostile else "SIGKILL at s2.committed", ids[0], kind="fault"
         ),
         TimelineEntry(START + 0.0031, Actor.APPLICATION, "ended by signal 9", ids[0], kind="end"),
     )
-    why = "The row stands, and that it was to be told was only in the dead process's memory."
+    why = "The row is committed, but the message existed only in the killed process's memory."
     return CellResult(
         CellKey(window, strategy),
         Planned(Kill("s2.committed"), frozenset({Outcome.LOSS}), text if hostile else why),
         facts,
-        tuple(Verdict(one, True, False, frozenset({Outcome.LOSS}), {"notification": 0}, "Lost.") for one in ids),
+        tuple(
+            Verdict(event_id, True, False, frozenset({Outcome.LOSS}), {"notification": 0}, "Lost.") for event_id in ids
+        ),
         timeline,
         tuple(Exit("application", 5000 + n, "signal 9", START + n) for n in range(20)),
         {text[:80]: text} if hostile else SETTINGS,
@@ -224,52 +228,50 @@ def losses(window: str = "W2", strategy: str = "S2", *, hostile: bool = False) -
     )
 
 
-def calm(window: str, strategy: str, why: str) -> CellResult:
-    """Nothing left behind."""
-    base = outbox(window, strategy, duplicates=0)
+def clean_cell(window: str, strategy: str, why: str) -> CellResult:
+    """Return a cell without any anomaly."""
+    base = outbox_cell(window, strategy, duplicates=0)
     return replace(base, plan=Planned(Kill("s5.added"), frozenset({Outcome.NOTHING}), why))
 
 
-def doubled(strategy: str = "C1") -> CellResult:
-    """The race of looking first: applied twice in most rounds, as possible, not in all."""
-    base = outbox("W4r", strategy)
+def applied_twice_cell(strategy: str = "C1") -> CellResult:
+    """Return a cell in which a check-then-insert race applies most events twice."""
+    base = outbox_cell("W4r", strategy)
     verdicts = tuple(
         replace(
-            one,
+            verdict,
             outcomes=frozenset({Outcome.APPLIED_TWICE, Outcome.DUPLICATE} if n < 17 else {Outcome.DUPLICATE}),
             applied={"notification": 2 if n < 17 else 1},
         )
-        for n, one in enumerate(base.verdicts)
+        for n, verdict in enumerate(base.verdicts)
     )
     plan = Planned(
         Kill("c1.looked"),
         frozenset({Outcome.APPLIED_TWICE}),
-        "Both look before either has written.",
+        "Both consumers check before either has written.",
         frozenset({Outcome.DUPLICATE}),
     )
     return replace(base, plan=plan, verdicts=verdicts)
 
 
-def unseen() -> CellResult:
-    """A broker that no longer shows what it held."""
-    base = losses("W3", "S3")
-    facts = tuple(
-        replace(one, records=NotVisible("the queue was read and holds nothing any more")) for one in base.facts
+def unreadable_broker_cell() -> CellResult:
+    """Return a cell whose broker could not be read."""
+    base = loss_cell("W3", "S3")
+    facts = tuple(replace(facts, records=NotVisible("the queue has already been consumed")) for facts in base.facts)
+    verdicts = tuple(
+        replace(verdict, broker=None, outcomes=frozenset({Outcome.DUPLICATE})) for verdict in base.verdicts
     )
-    verdicts = tuple(replace(one, broker=None, outcomes=frozenset({Outcome.DUPLICATE})) for one in base.verdicts)
     plan = Planned(
         Fail("sender.acknowledged"),
         frozenset({Outcome.DUPLICATE}),
-        "It takes the lost answer for a failure and sends again; the broker cannot know that it is the same.",
+        "The sender treats the lost response as a failure and sends the message again.",
     )
     return replace(base, facts=facts, verdicts=verdicts, plan=plan)
 
 
-def surprise() -> CellResult:
-    """Expected nothing; one event was lost."""
-    base = calm(
-        "W2", "S5-row", "What is to be told was committed with the alarm; the relay needs nothing of the dead process."
-    )
+def unexpected_loss_cell() -> CellResult:
+    """Return a cell that expects no anomaly but has lost one event."""
+    base = clean_cell("W2", "S5-row", "The event is committed together with the alarm.")
     lost = replace(
         base.verdicts[3],
         broker=False,
@@ -294,73 +296,74 @@ RUN_FACTS = RunFacts(
         },
         "broker": {"broker": "kafka", "nodes": ["1", "2", "3"], "rack": NotVisible("not configured")},
     },
-    {"postgres": 0.0004, "kafka": -0.0031, "rabbitmq": NotVisible("AMQP has no way to ask for the time")},
+    {"postgres": 0.0004, "kafka": -0.0031, "rabbitmq": NotVisible("AMQP cannot report the time")},
     "pillarbox lab run --rounds 20 --seed 7 --database postgresql+psycopg://lab:***@db/lab --broker kafka://k1:9092",
 )
 
-NO_RELAY = Impossible("There is no relay: whoever commits also sends.")
-LATER = Impossible("Nothing is sent before COMMIT has returned, so nothing can be confirmed before it.")
+NO_RELAY = Impossible("This strategy has no relay.")
+SENDS_AFTER_COMMIT = Impossible("This strategy sends only after COMMIT has returned.")
 
 
-def sample_run(*, surprises: bool = True) -> Run:
-    """Most of a matrix, both grids."""
-    cdc = "What is committed is in the log, whoever is dead."
+def sample_run(*, with_problems: bool = True) -> Run:
+    """Return a run with sending and consuming cells. `with_problems` adds an unexpected result and an error."""
+    cdc = "The transaction log contains every committed event."
     cells = (
-        ghosts(),
-        CellResult(CellKey("W1", "S2"), LATER),
-        CellResult(CellKey("W1", "S3"), LATER),
-        calm("W1", "S5-row", "The event is a row of the same transaction; a relay sees it only once it is committed."),
-        calm(
+        ghost_cell(),
+        CellResult(CellKey("W1", "S2"), SENDS_AFTER_COMMIT),
+        CellResult(CellKey("W1", "S3"), SENDS_AFTER_COMMIT),
+        clean_cell("W1", "S5-row", "A relay sees the event only after the commit."),
+        clean_cell(
             "W1",
             "S5-partition",
-            "The event is a row of the same transaction; a relay sees it only once it is committed.",
+            "A relay sees the event only after the commit.",
         ),
         CellResult(
             CellKey("W2", "S1"),
-            Impossible("It sends before COMMIT: when the database has committed, the message is out."),
+            Impossible("This strategy sends before COMMIT."),
         ),
-        losses("W2", "S2", hostile=surprises),
-        losses("W2", "S3"),
-        surprise()
-        if surprises
-        else calm(
+        loss_cell("W2", "S2", hostile=with_problems),
+        loss_cell("W2", "S3"),
+        unexpected_loss_cell()
+        if with_problems
+        else clean_cell(
             "W2",
             "S5-row",
-            "What is to be told was committed with the alarm; the relay needs nothing of the dead process.",
+            "The event is committed together with the alarm.",
         ),
-        calm(
+        clean_cell(
             "W2",
             "S5-partition",
-            "What is to be told was committed with the alarm; the relay needs nothing of the dead process.",
+            "The event is committed together with the alarm.",
         ),
         CellResult(
             CellKey("W2", "S6"),
-            NotRun(frozenset({Outcome.NOTHING}), cdc, "Pillarbox does not read the database's log yet."),
+            NotRun(frozenset({Outcome.NOTHING}), cdc, "The database has no transaction log."),
         ),
-        unseen(),
-        outbox("W3", "S5-row"),
+        unreadable_broker_cell(),
+        outbox_cell("W3", "S5-row"),
         CellResult(CellKey("W3r", "S1"), NO_RELAY),
-        outbox("W3r", "S5-row"),
-        outbox("W3r", "S5-partition"),
+        outbox_cell("W3r", "S5-row"),
+        outbox_cell("W3r", "S5-partition"),
         CellResult(
             CellKey("W3r", "S6"),
-            NotRun(frozenset({Outcome.DUPLICATE}), cdc, "Pillarbox does not read the database's log yet."),
+            NotRun(frozenset({Outcome.DUPLICATE}), cdc, "The database has no transaction log."),
         ),
         CellResult(
             CellKey("B2", "S4"),
             NotRun(
                 frozenset({Outcome.LOSS}),
-                "The database's commit raises an error although it stands, so Kafka's transaction is aborted.",
-                "SQLite is a file that the process itself writes: there is no answer that could be lost on the way.",
+                "The commit succeeds but raises an error, so the Kafka transaction is aborted.",
+                "SQLite does not use the network.",
             ),
         ),
-        doubled(),
-        replace(doubled(), key=CellKey("W4r", "C0")),
-        calm("W4r", "C2", "The second mark breaks the unique key, and its transaction rolls back."),
+        applied_twice_cell(),
+        replace(applied_twice_cell(), key=CellKey("W4r", "C0")),
+        clean_cell("W4r", "C2", "The second inbox record violates the unique key, so its transaction rolls back."),
         replace(
-            losses("W4", "CA"),
+            loss_cell("W4", "CA"),
             verdicts=tuple(
-                Verdict(event(n), True, True, frozenset({Outcome.NOT_APPLIED}), {"notification": 0}) for n in range(20)
+                Verdict(make_event_id(n), True, True, frozenset({Outcome.NOT_APPLIED}), {"notification": 0})
+                for n in range(20)
             ),
             plan=Planned(Kill("ca.acknowledged"), frozenset({Outcome.NOT_APPLIED}), "Acknowledged before it was done."),
         ),
@@ -369,11 +372,11 @@ def sample_run(*, surprises: bool = True) -> Run:
                 CellResult(
                     CellKey("W4", "C1"),
                     Planned(Kill("c1.committed"), frozenset({Outcome.APPLIED_TWICE}), "Why."),
-                    error="BrokerUnavailableError: [PB-005] kafka://k1:9092 does not answer.",
+                    error="BrokerUnavailableError: [PB-005] kafka://k1:9092 is not responding.",
                 ),
             )
-            if surprises
+            if with_problems
             else ()
         ),
     )
-    return Run(RUN_FACTS, cells, complete=not surprises)
+    return Run(RUN_FACTS, cells, complete=not with_problems)

@@ -1,4 +1,4 @@
-"""What each window does to each way of sending and of consuming: nothing is left unsaid, and the promises stand."""
+"""Every strategy has a plan for every window, and the plans match Pillarbox's guarantees."""
 
 import itertools
 
@@ -11,10 +11,10 @@ from pillarbox_lab.strategies import STRATEGIES
 from pillarbox_lab.windows import WINDOWS
 
 SERVERS = list(itertools.product(("sqlite", "postgres", "mysql", "mariadb"), ("embedded", "kafka", "rabbitmq")))
-SENDING = [one.id for one in WINDOWS if one.side == "sending"]
-CONSUMING = [one.id for one in WINDOWS if one.side == "consuming"]
-STRATEGY = {one.id: one for one in STRATEGIES}
-WAY = {one.id: one for one in WAYS}
+SENDING_WINDOWS = [window.id for window in WINDOWS if window.side == "sending"]
+CONSUMING_WINDOWS = [window.id for window in WINDOWS if window.side == "consuming"]
+SENDING_BY_ID = {strategy.id: strategy for strategy in STRATEGIES}
+CONSUMING_BY_ID = {strategy.id: strategy for strategy in WAYS}
 OUTBOX = ("S5", "S6")
 
 EXPECTED = {
@@ -27,13 +27,13 @@ EXPECTED = {
     ("B2", "S3"): {Outcome.LOSS},
     ("W3", "S1"): {Outcome.GHOST},
     ("W3", "S3"): {Outcome.DUPLICATE},
-    **{("W1", one): {Outcome.NOTHING} for one in OUTBOX},
-    **{("W2", one): {Outcome.NOTHING} for one in OUTBOX},
-    **{("B1", one): {Outcome.NOTHING} for one in OUTBOX},
-    **{("B2", one): {Outcome.NOTHING} for one in OUTBOX},
-    **{("W3", one): {Outcome.DUPLICATE} for one in OUTBOX},
-    **{("W3r", one): {Outcome.DUPLICATE} for one in OUTBOX},
-    **{("B3", one): {Outcome.DUPLICATE} for one in OUTBOX},
+    **{("W1", name): {Outcome.NOTHING} for name in OUTBOX},
+    **{("W2", name): {Outcome.NOTHING} for name in OUTBOX},
+    **{("B1", name): {Outcome.NOTHING} for name in OUTBOX},
+    **{("B2", name): {Outcome.NOTHING} for name in OUTBOX},
+    **{("W3", name): {Outcome.DUPLICATE} for name in OUTBOX},
+    **{("W3r", name): {Outcome.DUPLICATE} for name in OUTBOX},
+    **{("B3", name): {Outcome.DUPLICATE} for name in OUTBOX},
     ("W4", "C0"): {Outcome.APPLIED_TWICE},
     ("W4", "C1"): {Outcome.NOTHING},
     ("W4", "C2"): {Outcome.NOTHING},
@@ -44,58 +44,60 @@ EXPECTED = {
 }
 
 
-def column(name: str):
-    return STRATEGY.get(name) or WAY[name]
+def find_strategy(name: str):
+    return SENDING_BY_ID.get(name) or CONSUMING_BY_ID[name]
 
 
 @pytest.mark.parametrize(("database", "broker"), SERVERS)
-def test_every_cell_has_a_plan_that_gives_its_reason(database: str, broker: str) -> None:
-    columns = [(window.id, one) for window in WINDOWS for one in (STRATEGIES if window.side == "sending" else WAYS)]
-    for window, one in columns:
-        plan = one.plan(window, database, broker)
-        assert plan.why.endswith("."), (window, one.id)
+def test_every_cell_has_a_plan_with_an_explanation(database: str, broker: str) -> None:
+    cells = [
+        (window.id, strategy) for window in WINDOWS for strategy in (STRATEGIES if window.side == "sending" else WAYS)
+    ]
+    for window, strategy in cells:
+        plan = strategy.plan(window, database, broker)
+        assert plan.why.endswith("."), (window, strategy.id)
         if isinstance(plan, Planned):
             assert plan.expected
             assert (Outcome.NOTHING in plan.expected) == (
                 len(plan.expected) == 1 and plan.expected == {Outcome.NOTHING}
             )
         if isinstance(plan, NotRun):
-            assert plan.reason.endswith("."), (window, one.id)
+            assert plan.reason.endswith("."), (window, strategy.id)
 
 
 @pytest.mark.parametrize(("window", "name"), EXPECTED)
-def test_what_is_expected_of_a_cell(window: str, name: str) -> None:
-    plan = column(name).plan(window, "mysql", "kafka")
+def test_cell_expects_the_documented_outcomes(window: str, name: str) -> None:
+    plan = find_strategy(name).plan(window, "mysql", "kafka")
     assert isinstance(plan, Planned)
     assert plan.expected == EXPECTED[window, name]
 
 
-def test_the_outbox_is_never_expected_to_lose_or_to_tell_what_did_not_happen() -> None:
-    for (database, broker), window, name in itertools.product(SERVERS, SENDING, OUTBOX):
-        plan = STRATEGY[name].plan(window, database, broker)
+def test_outbox_is_never_expected_to_cause_a_loss_a_ghost_or_a_repeated_effect() -> None:
+    for (database, broker), window, name in itertools.product(SERVERS, SENDING_WINDOWS, OUTBOX):
+        plan = SENDING_BY_ID[name].plan(window, database, broker)
         if isinstance(plan, Planned | NotRun):
             assert not plan.expected & {Outcome.LOSS, Outcome.GHOST, Outcome.APPLIED_TWICE}
 
 
 @pytest.mark.parametrize(("database", "broker"), SERVERS)
-def test_every_point_of_a_fault_has_words_for_the_timeline(database: str, broker: str) -> None:
+def test_every_fault_point_has_a_timeline_description(database: str, broker: str) -> None:
     for window in WINDOWS:
-        for one in STRATEGIES if window.side == "sending" else WAYS:
-            plan = one.plan(window.id, database, broker)
+        for strategy in STRATEGIES if window.side == "sending" else WAYS:
+            plan = strategy.plan(window.id, database, broker)
             if isinstance(plan, Planned):
                 assert plan.fault.point in POINT_DESCRIPTIONS
 
 
-def test_no_answer_is_to_be_lost_where_there_is_no_network() -> None:
-    for window, one in itertools.product(SENDING, STRATEGIES):
-        plan = one.plan(window, "sqlite", "embedded")
-        assert not (isinstance(plan, Planned) and isinstance(plan.fault, LoseResponse)), (window, one.id)
+def test_no_plan_drops_a_response_when_there_is_no_network() -> None:
+    for window, strategy in itertools.product(SENDING_WINDOWS, STRATEGIES):
+        plan = strategy.plan(window, "sqlite", "embedded")
+        assert not (isinstance(plan, Planned) and isinstance(plan.fault, LoseResponse)), (window, strategy.id)
 
 
-def test_kafka_s_transaction_runs_on_kafka_alone_and_says_so_elsewhere() -> None:
-    for window in SENDING:
-        on_kafka = STRATEGY["S4"].plan(window, "mysql", "kafka")
-        elsewhere = STRATEGY["S4"].plan(window, "mysql", "rabbitmq")
+def test_kafka_transaction_strategy_is_skipped_with_a_reason_on_other_brokers() -> None:
+    for window in SENDING_WINDOWS:
+        on_kafka = SENDING_BY_ID["S4"].plan(window, "mysql", "kafka")
+        elsewhere = SENDING_BY_ID["S4"].plan(window, "mysql", "rabbitmq")
         if isinstance(on_kafka, Planned):
             assert isinstance(elsewhere, NotRun)
             assert elsewhere.expected == on_kafka.expected
@@ -104,8 +106,8 @@ def test_kafka_s_transaction_runs_on_kafka_alone_and_says_so_elsewhere() -> None
             assert isinstance(elsewhere, Impossible)
 
 
-def test_a_window_of_the_other_side_is_no_cell() -> None:
-    for window, one in itertools.product(CONSUMING, STRATEGIES):
-        assert isinstance(one.plan(window, "mysql", "kafka"), Impossible)
-    for window, way in itertools.product(SENDING, WAYS):
-        assert isinstance(way.plan(window, "mysql", "kafka"), Impossible)
+def test_window_is_impossible_for_a_strategy_of_the_other_side() -> None:
+    for window, strategy in itertools.product(CONSUMING_WINDOWS, STRATEGIES):
+        assert isinstance(strategy.plan(window, "mysql", "kafka"), Impossible)
+    for window, strategy in itertools.product(SENDING_WINDOWS, WAYS):
+        assert isinstance(strategy.plan(window, "mysql", "kafka"), Impossible)

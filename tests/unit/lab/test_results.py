@@ -1,4 +1,4 @@
-"""What a run found is kept as JSON and read back as it was, whatever servers said, and whatever ended the run."""
+"""A run's results survive a round trip through JSON, whatever text they contain and however the run ended."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from pillarbox_lab.matrix.run import rerun_command
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import CellKey, CellResult, NotVisible, Run
 from pillarbox_lab.results import to_json
-from tests.unit.lab.samples import RUN_FACTS, ghosts, sample_run
+from tests.unit.lab.samples import RUN_FACTS, ghost_cell, sample_run
 
 NUMBERS = st.integers() | st.floats(allow_nan=False)
-TEXT = st.text(st.characters(exclude_categories=()))  # halves of surrogate pairs, too
-UNSEEN = st.builds(NotVisible, TEXT)
-ANYTHING = st.recursive(
-    st.none() | st.booleans() | NUMBERS | TEXT | UNSEEN,
+TEXT = st.text(st.characters(exclude_categories=()))  # includes lone surrogates
+NOT_VISIBLE = st.builds(NotVisible, TEXT)
+SETTING_VALUES = st.recursive(
+    st.none() | st.booleans() | NUMBERS | TEXT | NOT_VISIBLE,
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(TEXT | st.just("is"), inner, max_size=2),
     max_leaves=8,
 )
@@ -35,16 +35,16 @@ ROWS = st.builds(
     model.Row, TEXT, st.dictionaries(TEXT | st.just("is"), st.none() | TEXT, max_size=3), st.none() | TIMES
 )
 RECORDS = st.builds(model.Record, EVENTS, TEXT, st.dictionaries(TEXT, TEXT, max_size=2), st.none() | TIMES)
-SEVERAL = st.lists(ROWS, max_size=2).map(tuple)
+ROW_TUPLES = st.lists(ROWS, max_size=2).map(tuple)
 FACTS = st.builds(
     model.Facts,
     EVENTS,
     st.none() | ROWS,
-    st.lists(RECORDS, max_size=2).map(tuple) | UNSEEN,
-    st.none() | ROWS | UNSEEN,
-    SEVERAL,
-    st.dictionaries(TEXT, SEVERAL, max_size=2),
-    st.dictionaries(TEXT, SEVERAL, max_size=2),
+    st.lists(RECORDS, max_size=2).map(tuple) | NOT_VISIBLE,
+    st.none() | ROWS | NOT_VISIBLE,
+    ROW_TUPLES,
+    st.dictionaries(TEXT, ROW_TUPLES, max_size=2),
+    st.dictionaries(TEXT, ROW_TUPLES, max_size=2),
 )
 FAULTS = (
     st.builds(model.Kill, TEXT)
@@ -88,9 +88,9 @@ CELLS = st.builds(
         max_size=2,
     ).map(tuple),
     st.lists(st.builds(model.Exit, TEXT, st.integers(), TEXT, TIMES), max_size=2).map(tuple),
-    st.dictionaries(TEXT, ANYTHING, max_size=3),
-    st.dictionaries(TEXT, ANYTHING, max_size=2),
-    st.dictionaries(TEXT, ANYTHING, max_size=2),
+    st.dictionaries(TEXT, SETTING_VALUES, max_size=3),
+    st.dictionaries(TEXT, SETTING_VALUES, max_size=2),
+    st.dictionaries(TEXT, SETTING_VALUES, max_size=2),
     TEXT,
     TIMES,
     st.none() | TEXT,
@@ -99,77 +99,79 @@ CELLS = st.builds(
 
 @settings(max_examples=25, deadline=None)
 @given(CELLS)
-def test_a_cell_comes_back_exactly_as_it_was(cell: CellResult) -> None:
-    text = results.as_text(to_json(cell))
+def test_cell_survives_a_round_trip(cell: CellResult) -> None:
+    text = results.dump_json(to_json(cell))
     text.encode("utf-8")
-    assert convert(results.from_text(text), CellResult) == cell
+    assert convert(results.load_json(text), CellResult) == cell
 
 
 @settings(max_examples=25, deadline=None)
-@given(ANYTHING)
-def test_any_value_of_the_evidence_comes_back_exactly_as_it_was(value: Any) -> None:
+@given(SETTING_VALUES)
+def test_any_setting_value_survives_a_round_trip(value: Any) -> None:
     cell = CellResult(CellKey("W1", "S1"), model.Impossible(""), settings={"value": value})
-    assert convert(results.from_text(results.as_text(to_json(cell))), CellResult) == cell
+    assert convert(results.load_json(results.dump_json(to_json(cell))), CellResult) == cell
 
 
-def test_a_run_comes_back_from_its_folder(tmp_path: Path) -> None:
+def test_run_can_be_saved_and_loaded(tmp_path: Path) -> None:
     run = sample_run()
-    results.prepare(tmp_path)
+    results.prepare_folder(tmp_path)
     results.save_run(tmp_path, run)
     assert results.load_run(tmp_path) == run
 
 
-def test_a_run_that_was_killed_keeps_the_cells_that_had_ended(tmp_path: Path) -> None:
-    results.prepare(tmp_path)
+def test_killed_run_keeps_its_finished_cells(tmp_path: Path) -> None:
+    results.prepare_folder(tmp_path)
     results.save_run(tmp_path, Run(RUN_FACTS, (), complete=False))
-    results.save_cell(tmp_path, ghosts())
-    (tmp_path / "cells" / ".W2-S2.json.abc").write_text('{"format": 1, "ce')  # it was writing the next one
-    found = results.load_run(tmp_path)
-    assert found == Run(RUN_FACTS, (ghosts(),), complete=False)
+    results.save_cell(tmp_path, ghost_cell())
+    (tmp_path / "cells" / ".W2-S2.json.abc").write_text(
+        '{"format": 1, "ce'
+    )  # the lab was killed while writing this file
+    loaded = results.load_run(tmp_path)
+    assert loaded == Run(RUN_FACTS, (ghost_cell(),), complete=False)
 
 
-def test_a_file_is_there_whole_or_as_it_was_before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    place = tmp_path / "report.html"
-    results.write_atomically(place, "before")
+def test_failed_write_leaves_the_file_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = tmp_path / "report.html"
+    results.write_atomically(path, "before")
 
-    def full(_descriptor: int) -> None:
+    def fail_with_full_disk(_descriptor: int) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(os, "fsync", full)
+    monkeypatch.setattr(os, "fsync", fail_with_full_disk)
     with pytest.raises(OSError, match="No space"):
-        results.write_atomically(place, "after")
-    assert place.read_text() == "before"
-    assert list(tmp_path.iterdir()) == [place]
+        results.write_atomically(path, "after")
+    assert path.read_text() == "before"
+    assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_folder_with_something_else_in_it_is_refused_and_left_alone(tmp_path: Path) -> None:
+def test_folder_with_other_files_is_rejected_and_left_unchanged(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("years of work")
     with pytest.raises(ConfigError, match="is not empty"):
-        results.prepare(tmp_path)
-    assert [one.name for one in tmp_path.iterdir()] == ["thesis.tex"]
+        results.prepare_folder(tmp_path)
+    assert [path.name for path in tmp_path.iterdir()] == ["thesis.tex"]
 
 
-def test_a_second_run_into_the_same_folder_takes_the_first_ones_place(tmp_path: Path) -> None:
-    for run in (sample_run(), Run(RUN_FACTS, (ghosts(),))):
-        results.prepare(tmp_path)
+def test_second_run_in_the_same_folder_replaces_the_first(tmp_path: Path) -> None:
+    for run in (sample_run(), Run(RUN_FACTS, (ghost_cell(),))):
+        results.prepare_folder(tmp_path)
         results.save_run(tmp_path, run)
-    assert results.load_run(tmp_path).cells == (ghosts(),)
+    assert results.load_run(tmp_path).cells == (ghost_cell(),)
 
 
 @pytest.mark.parametrize("content", ['{"epochs": 3}', "[]", "{", '{"format": 1, "facts": "mine"}'])
-def test_another_programs_run_is_not_taken_for_one_of_the_labs(tmp_path: Path, content: str) -> None:
+def test_run_json_of_another_program_is_not_mistaken_for_a_lab_run(tmp_path: Path, content: str) -> None:
     (tmp_path / "run.json").write_text(content)
     (tmp_path / "cells").mkdir()
     (tmp_path / "cells" / "stem.json").write_text("precious")
-    with pytest.raises(ConfigError, match="no run of the lab"):
-        results.prepare(tmp_path)
+    with pytest.raises(ConfigError, match="does not contain a lab run"):
+        results.prepare_folder(tmp_path)
     assert (tmp_path / "cells" / "stem.json").read_text() == "precious"
 
 
-def test_a_file_in_the_place_of_the_folder_is_refused_before_anything_runs(tmp_path: Path) -> None:
+def test_output_path_that_is_a_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match="cannot be used"):
-        results.make(tmp_path / "file")
+        results.create_folder(tmp_path / "file")
 
 
 def test_a_password_with_a_space_is_masked_in_the_command() -> None:
@@ -179,9 +181,9 @@ def test_a_password_with_a_space_is_masked_in_the_command() -> None:
     assert "mysql+pymysql://app:***@db/" in command
 
 
-def test_a_folder_with_kafkas_experiments_takes_a_run_as_well(tmp_path: Path) -> None:
+def test_folder_with_kafka_experiments_can_also_store_a_run(tmp_path: Path) -> None:
     (tmp_path / "kafka.json").write_text("[]")
-    results.prepare(tmp_path)
+    results.prepare_folder(tmp_path)
     assert (tmp_path / "cells").is_dir()
 
 
@@ -189,26 +191,26 @@ def test_a_folder_with_kafkas_experiments_takes_a_run_as_well(tmp_path: Path) ->
     "content",
     ["", "{", "[]", "[" * 100_000, '{"format": 2}', '{"format": 1}', '{"format": 1, "facts": {}, "complete": true}'],
 )
-def test_what_is_no_run_is_refused_in_a_sentence(tmp_path: Path, content: str) -> None:
+def test_invalid_run_file_raises_a_config_error(tmp_path: Path, content: str) -> None:
     (tmp_path / "run.json").write_text(content)
     with pytest.raises(ConfigError):
         results.load_run(tmp_path)
 
 
-def test_a_folder_without_a_run_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="no run of the lab"):
+def test_folder_without_a_run_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="does not contain a lab run"):
         results.load_run(tmp_path)
 
 
-def test_a_value_of_another_class_is_not_taken_for_the_right_one() -> None:
-    data = to_json(ghosts())
+def test_field_of_the_wrong_type_is_rejected() -> None:
+    data = to_json(ghost_cell())
     for wrong in ({"plan": {"is": "Kill", "point": "x"}}, {"key": None}, {"seconds": "3"}, {"facts": {}}):
         with pytest.raises(ValidationError):
             convert(data | wrong, CellResult)
 
 
-def test_what_a_later_release_adds_does_not_hinder_reading() -> None:
-    cell = replace(ghosts(), seconds=0.0)
-    kept = results.from_text(results.as_text(to_json(cell)))
-    data = {name: value for name, value in kept.items() if name != "seconds"}
-    assert convert(data | {"colour": "blue"}, CellResult) == cell
+def test_unknown_fields_are_ignored_and_missing_ones_get_defaults() -> None:
+    cell = replace(ghost_cell(), seconds=0.0)
+    stored = results.load_json(results.dump_json(to_json(cell)))
+    data = {name: value for name, value in stored.items() if name != "seconds"}
+    assert convert(data | {"color": "blue"}, CellResult) == cell

@@ -1,4 +1,4 @@
-"""The verdict is a function of the facts, and each outcome is what its definition says."""
+"""The verdict depends only on the facts, and each outcome matches its definition."""
 
 from itertools import product
 
@@ -11,9 +11,9 @@ from pillarbox_lab.verdict import OutboxState, judge, outbox_state
 
 EVENT = EventId("0198c0de-0000-7000-8000-000000000001")
 WAITING = ("PENDING", "PROCESSING", "RETRY", "SCHEDULED", "HELD")
-SET_ASIDE = ("DEAD", "DISCARDED")
+DEAD_LETTERED = ("DEAD", "DISCARDED")
 FINISHED = ("SENT", "ORPHAN")
-UNSEEN = NotVisible("the test hides it")
+NOT_VISIBLE = NotVisible("the test hides it")
 
 
 def _rows(table: str, count: int) -> tuple[Row, ...]:
@@ -24,7 +24,7 @@ def _facts(*, row: bool, copies: int | None, effects: dict[str, int], outbox: st
     return Facts(
         EVENT,
         business=Row("lab_alarm", {"event_id": EVENT}) if row else None,
-        records=UNSEEN if copies is None else tuple(Record(EVENT, f"alarms[0]@{n}", {}) for n in range(copies)),
+        records=NOT_VISIBLE if copies is None else tuple(Record(EVENT, f"alarms[0]@{n}", {}) for n in range(copies)),
         outbox=outbox if outbox is None or isinstance(outbox, NotVisible) else Row("outbox_status", {"status": outbox}),
         effects={name: _rows("lab_notification", times) for name, times in effects.items()},
     )
@@ -35,17 +35,17 @@ def _facts(*, row: bool, copies: int | None, effects: dict[str, int], outbox: st
     [
         (True, 1, 1, None, {Outcome.NOTHING}),
         (True, 1, 1, "SENT", {Outcome.NOTHING}),
-        (False, 0, 0, None, {Outcome.NOTHING}),  # rolled back, and nobody was told
+        (False, 0, 0, None, {Outcome.NOTHING}),  # rolled back and not published
         (False, 1, 1, None, {Outcome.GHOST}),
         (False, 1, 0, None, {Outcome.GHOST, Outcome.NOT_APPLIED}),
-        (False, 0, 1, None, {Outcome.GHOST}),  # the broker has forgotten it, the consumer has not
+        (False, 0, 1, None, {Outcome.GHOST}),  # the message has expired, but its effect remains
         (False, None, 1, None, {Outcome.GHOST}),
         (False, None, 0, None, {Outcome.NOTHING}),
         (True, 0, 0, None, {Outcome.LOSS}),
-        (True, 0, 0, "SENT", {Outcome.LOSS}),  # a receipt for what the broker does not have
+        (True, 0, 0, "SENT", {Outcome.LOSS}),  # a receipt exists, but the message does not
         (True, 0, 0, "ORPHAN", {Outcome.LOSS}),
-        (True, 0, 0, UNSEEN, {Outcome.NOTHING}),
-        (True, 0, 1, None, {Outcome.NOTHING}),  # told: an effect shows it
+        (True, 0, 0, NOT_VISIBLE, {Outcome.NOTHING}),
+        (True, 0, 1, None, {Outcome.NOTHING}),  # the effect proves that it was published
         (True, None, 0, None, {Outcome.NOTHING}),
         (True, 2, 1, None, {Outcome.DUPLICATE}),
         (True, 2, 2, None, {Outcome.DUPLICATE, Outcome.APPLIED_TWICE}),
@@ -56,7 +56,7 @@ def _facts(*, row: bool, copies: int | None, effects: dict[str, int], outbox: st
         (False, 2, 2, None, {Outcome.GHOST, Outcome.DUPLICATE, Outcome.APPLIED_TWICE}),
     ],
 )
-def test_each_picture_has_its_name(
+def test_facts_are_classified_as_the_expected_outcomes(
     row: bool, copies: int | None, effects: int, outbox: str | NotVisible | None, expected: set[Outcome]
 ) -> None:
     verdict = judge(_facts(row=row, copies=copies, effects={"bell": effects}, outbox=outbox), ["bell"])
@@ -66,36 +66,38 @@ def test_each_picture_has_its_name(
     assert verdict.applied == {"bell": effects}
 
 
-@pytest.mark.parametrize("status", WAITING + SET_ASIDE)
-def test_what_the_outbox_still_holds_is_not_lost_and_the_sentence_says_where_it_is(status: str) -> None:
+@pytest.mark.parametrize("status", WAITING + DEAD_LETTERED)
+def test_event_still_in_the_outbox_is_not_lost_and_its_state_is_described(status: str) -> None:
     verdict = judge(_facts(row=True, copies=0, effects={"bell": 0}, outbox=status), ["bell"])
     assert verdict.outcomes == {Outcome.NOTHING}
-    where = OutboxState.WAITING if status in WAITING else OutboxState.DEAD_LETTERED
-    assert where.value in verdict.sentence
+    state = OutboxState.WAITING if status in WAITING else OutboxState.DEAD_LETTERED
+    assert state.value in verdict.sentence
 
 
-def test_every_status_of_the_outbox_has_its_prospect() -> None:
-    assert {outbox_state(Row("outbox_status", {"status": one})) for one in WAITING} == {OutboxState.WAITING}
-    assert {outbox_state(Row("outbox_status", {"status": one})) for one in SET_ASIDE} == {OutboxState.DEAD_LETTERED}
-    assert {outbox_state(Row("outbox_status", {"status": one})) for one in FINISHED} == {OutboxState.NONE}
+def test_every_status_maps_to_an_outbox_state() -> None:
+    assert {outbox_state(Row("outbox_status", {"status": status})) for status in WAITING} == {OutboxState.WAITING}
+    assert {outbox_state(Row("outbox_status", {"status": status})) for status in DEAD_LETTERED} == {
+        OutboxState.DEAD_LETTERED
+    }
+    assert {outbox_state(Row("outbox_status", {"status": status})) for status in FINISHED} == {OutboxState.NONE}
     assert outbox_state(None) is OutboxState.NONE
-    assert outbox_state(UNSEEN) is OutboxState.UNKNOWN
+    assert outbox_state(NOT_VISIBLE) is OutboxState.UNKNOWN
 
 
-def test_consumers_that_were_not_asked_about_play_no_part() -> None:
+def test_only_the_listed_consumers_are_considered() -> None:
     facts = _facts(row=True, copies=1, effects={"bell": 1, "other": 2})
     assert judge(facts, ["bell"]).outcomes == {Outcome.NOTHING}
     assert judge(facts, ["bell", "other"]).outcomes == {Outcome.APPLIED_TWICE}
     assert judge(facts, []).outcomes == {Outcome.NOTHING}
 
 
-def test_a_fact_that_was_not_visible_is_told_as_that() -> None:
+def test_unreadable_broker_is_described_with_the_reason() -> None:
     verdict = judge(_facts(row=True, copies=None, effects={"bell": 0}), ["bell"])
     assert "could not be read (the test hides it)" in verdict.sentence
     assert verdict.broker is None
 
 
-def test_the_sentence_is_plain_english() -> None:
+def test_verdict_describes_the_database_the_broker_and_the_consumers() -> None:
     ghost = judge(_facts(row=False, copies=2, effects={"bell": 2}), ["bell"])
     assert ghost.sentence == (
         "The database has no row; the broker holds 2 records (alarms[0]@0, alarms[0]@1); bell applied it twice: "
@@ -111,51 +113,53 @@ def test_the_sentence_is_plain_english() -> None:
     )
 
 
-facts = st.builds(
+FACTS = st.builds(
     _facts,
     row=st.booleans(),
     copies=st.none() | st.integers(0, 3),
     effects=st.dictionaries(st.sampled_from(["bell", "log"]), st.integers(0, 3)),
-    outbox=st.none() | st.just(UNSEEN) | st.sampled_from(WAITING + SET_ASIDE + FINISHED),
+    outbox=st.none() | st.just(NOT_VISIBLE) | st.sampled_from(WAITING + DEAD_LETTERED + FINISHED),
 )
-asked = st.lists(st.sampled_from(["bell", "log"]), unique=True)
+CONSUMERS = st.lists(st.sampled_from(["bell", "log"]), unique=True)
 
 
-@given(facts, asked)
-def test_each_outcome_is_its_definition(seen: Facts, consumers: list[str]) -> None:
-    verdict = judge(seen, consumers)
-    times = [len(seen.effects.get(one, ())) for one in consumers]
-    copies = None if isinstance(seen.records, NotVisible) else len(seen.records)
-    told = bool(copies) or any(times)
-    still_there = isinstance(seen.outbox, NotVisible) or (
-        seen.outbox is not None and seen.outbox.columns["status"] in WAITING + SET_ASIDE
+@given(FACTS, CONSUMERS)
+def test_each_outcome_matches_its_definition(facts: Facts, consumers: list[str]) -> None:
+    verdict = judge(facts, consumers)
+    times = [len(facts.effects.get(consumer, ())) for consumer in consumers]
+    copies = None if isinstance(facts.records, NotVisible) else len(facts.records)
+    published = bool(copies) or any(times)
+    may_be_in_outbox = isinstance(facts.outbox, NotVisible) or (
+        facts.outbox is not None and facts.outbox.columns["status"] in WAITING + DEAD_LETTERED
     )
-    assert (Outcome.GHOST in verdict.outcomes) == (seen.business is None and told)
+    assert (Outcome.GHOST in verdict.outcomes) == (facts.business is None and published)
     assert (Outcome.LOSS in verdict.outcomes) == (
-        seen.business is not None and copies == 0 and not told and not still_there
+        facts.business is not None and copies == 0 and not published and not may_be_in_outbox
     )
     assert (Outcome.DUPLICATE in verdict.outcomes) == (copies is not None and copies >= 2)
-    assert (Outcome.APPLIED_TWICE in verdict.outcomes) == any(one >= 2 for one in times)
+    assert (Outcome.APPLIED_TWICE in verdict.outcomes) == any(count >= 2 for count in times)
     assert (Outcome.NOT_APPLIED in verdict.outcomes) == (bool(copies) and 0 in times)
     assert (Outcome.NOTHING in verdict.outcomes) == (len(verdict.outcomes & (set(Outcome) - {Outcome.NOTHING})) == 0)
 
 
-@given(facts, asked)
-def test_a_ghost_is_never_a_loss_and_nothing_stands_alone(seen: Facts, consumers: list[str]) -> None:
-    outcomes = judge(seen, consumers).outcomes
+@given(FACTS, CONSUMERS)
+def test_ghost_excludes_loss_and_nothing_excludes_all_other_outcomes(facts: Facts, consumers: list[str]) -> None:
+    outcomes = judge(facts, consumers).outcomes
     assert not {Outcome.GHOST, Outcome.LOSS} <= outcomes
     assert outcomes
     assert Outcome.NOTHING not in outcomes or len(outcomes) == 1
 
 
-@given(facts, asked)
-def test_hiding_the_records_can_only_take_outcomes_away(seen: Facts, consumers: list[str]) -> None:
-    hidden = Facts(seen.event_id, seen.business, UNSEEN, seen.outbox, (), {}, seen.effects)
-    assert judge(hidden, consumers).outcomes - {Outcome.NOTHING} <= judge(seen, consumers).outcomes
+@given(FACTS, CONSUMERS)
+def test_unreadable_broker_never_adds_an_outcome(facts: Facts, consumers: list[str]) -> None:
+    hidden = Facts(facts.event_id, facts.business, NOT_VISIBLE, facts.outbox, (), {}, facts.effects)
+    assert judge(hidden, consumers).outcomes - {Outcome.NOTHING} <= judge(facts, consumers).outcomes
 
 
 def test_every_combination_is_judged_and_named_in_its_sentence() -> None:
-    combinations = product((True, False), (None, 0, 1, 2), (0, 1, 2), (None, UNSEEN, *WAITING, *SET_ASIDE, *FINISHED))
+    combinations = product(
+        (True, False), (None, 0, 1, 2), (0, 1, 2), (None, NOT_VISIBLE, *WAITING, *DEAD_LETTERED, *FINISHED)
+    )
     for row, copies, times, outbox in combinations:
         verdict = judge(_facts(row=row, copies=copies, effects={"bell": times}, outbox=outbox), ["bell"])
         for outcome in verdict.outcomes - {Outcome.NOTHING}:

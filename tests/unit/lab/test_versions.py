@@ -1,4 +1,4 @@
-"""What a run says of the software it used."""
+"""A run records the versions of the software that it used."""
 
 import platform
 from importlib.metadata import version
@@ -6,10 +6,10 @@ from importlib.metadata import version
 from pillarbox_lab.versions import versions
 
 
-def test_python_pillarbox_and_every_client_that_is_installed_are_named() -> None:
-    found = versions()
-    assert found["Python"] == platform.python_version()
-    assert found["psycopg"] == version("psycopg")
-    assert found["confluent-kafka"] == version("confluent-kafka")
-    assert found["librdkafka"][0].isdigit()
-    assert {"pika", "PyMySQL", "SQLite", "pillarbox"} <= found.keys()
+def test_versions_include_python_pillarbox_and_every_installed_client() -> None:
+    installed = versions()
+    assert installed["Python"] == platform.python_version()
+    assert installed["psycopg"] == version("psycopg")
+    assert installed["confluent-kafka"] == version("confluent-kafka")
+    assert installed["librdkafka"][0].isdigit()
+    assert {"pika", "PyMySQL", "SQLite", "pillarbox"} <= installed.keys()

@@ -1,10 +1,10 @@
-"""Servers that a command is about to make things on: what is wrong with a URL is said before anything is made."""
+"""Check that the servers are reachable before a command creates anything on them."""
 
 from __future__ import annotations
 
 
 def checked_database(url: str) -> str:
-    """The URL with its driver, once a connection was made. Raises what is wrong with it."""
+    """Connect to the database once, and return its URL with the driver filled in. Raises if the connection fails."""
     from sqlalchemy.exc import SQLAlchemyError
 
     from pillarbox.db.engines import relay_engine
@@ -21,7 +21,7 @@ def checked_database(url: str) -> str:
 
 
 def check_broker(url: str) -> None:
-    """Open a publisher and close it. Raises what is wrong with the URL or its server."""
+    """Open and close a publisher. Raises if the URL is invalid or the broker is unreachable."""
     from pillarbox.brokers.registry import open_publisher
 
     open_publisher(url).close()

@@ -1,4 +1,4 @@
-"""`pillarbox lab kafka`: what Kafka's idempotence and acknowledgements promise, shown on real brokers."""
+"""`pillarbox lab kafka`: test Kafka's idempotent producer and `acks` settings on real brokers."""
 
 from __future__ import annotations
 
@@ -10,39 +10,38 @@ import typer
 from pillarbox.cli.command import CommandContext, Result, command
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option
+from pillarbox_lab.cli.options import KafkaVia
 
 
 @command()
 def kafka(
     context: CommandContext,
     broker: Annotated[
-        str | None, option("--broker URL", "kafka://host:port,…: the cluster for retries and sessions.")
+        str | None, option("--broker URL", "The cluster for the idempotence experiments: kafka://host:port,….")
     ] = None,
-    kafka_via: Annotated[
-        str | None, option("--kafka-via A=R,…", "What each broker advertises for the proxies, and where it really is.")
-    ] = None,
+    kafka_via: KafkaVia = None,
     kafka_home: Annotated[
-        Path | None, option("--kafka-home DIR", "A Kafka distribution, to start brokers that may be killed.")
+        Path | None, option("--kafka-home DIR", "A Kafka distribution from which to start brokers that can be killed.")
     ] = None,
-    rounds: Annotated[int, option("--rounds N", "Events of each experiment.", min=1, max=1_000)] = 20,
-    out: Annotated[Path | None, option("--out DIR", "Keep kafka.json there.")] = None,
+    rounds: Annotated[int, option("--rounds N", "The number of events per experiment.", min=1, max=1_000)] = 20,
+    out: Annotated[Path | None, option("--out DIR", "Write kafka.json to this folder.")] = None,
 ) -> Result:
-    """Count what Kafka doubles and loses: retries, sessions, and acks when the leader dies.
+    """Count the messages that Kafka duplicates or loses after retries, producer restarts and leader failures.
 
-    What cannot be run here is shown as expected, not run. Exit 1 when something came out otherwise than expected.
+    An experiment that needs a missing option shows only its expected result. Exits with 1 if a result is unexpected.
     """
     from pillarbox_lab.kafka.runner import run_trials
     from pillarbox_lab.kafka.trial import Trial, as_json, save_trials, table
-    from pillarbox_lab.results import make
+    from pillarbox_lab.results import create_folder
 
-    def tell(trial: Trial) -> None:
+    def print_result(trial: Trial) -> None:
         if trial.ran and not context.json:
             typer.echo(f"{trial.id} {trial.title}: {trial.sentence}", err=True)
 
     if out is not None:
-        make(out)
-    trials = run_trials(broker, via=kafka_via, home=kafka_home, events=rounds, show=tell)
+        create_folder(out)
+    trials = run_trials(broker, via=kafka_via, home=kafka_home, events=rounds, show=print_result)
     if out is not None:
         save_trials(out, trials)
-    code = ExitCode.FAILED if any(one.as_expected is False for one in trials) else ExitCode.OK
-    return Result({"experiments": [as_json(one) for one in trials]}, lambda: table(trials), code)
+    code = ExitCode.FAILED if any(trial.as_expected is False for trial in trials) else ExitCode.OK
+    return Result({"experiments": [as_json(trial) for trial in trials]}, lambda: table(trials), code)

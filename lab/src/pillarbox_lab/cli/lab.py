@@ -1,4 +1,7 @@
-"""`pillarbox lab run|list|report`: where a database and a broker disagree, shown on the reader's servers or on none."""
+"""The `pillarbox lab` command group, and its commands `run`, `list` and `report`.
+
+The commands import the lab only when they run, so that `pillarbox --help` stays fast.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +25,17 @@ if TYPE_CHECKING:
 
 app = group("Inject faults and count lost and duplicated messages.")
 
-Windows = Annotated[list[str] | None, option("--window ID", "Only this window (W1, B2, …); may be given again.")]
-RocketMQ = Annotated[str | None, option("--rocketmq URL", "rocketmq://proxy:8081?broker=host:10911, for S7.")]
+Windows = Annotated[list[str] | None, option("--window ID", "Select a window, such as W1 or B2. Can be repeated.")]
+RocketMQ = Annotated[
+    str | None, option("--rocketmq URL", "The RocketMQ server for S7: rocketmq://proxy:8081?broker=host:10911.")
+]
 Debezium = Annotated[
-    Path | None, option("--debezium DIR", "Kafka's libs/ and Debezium in plugins/, for S6d.", resolve_path=True)
+    Path | None,
+    option("--debezium DIR", "A folder with Kafka's libs/ and Debezium in plugins/, for S6d.", resolve_path=True),
 ]
 Strategies = Annotated[
     list[str] | None,
-    option("--strategy ID", "Only this way of sending (S1 …) or consuming (C0 …); may be given again."),
+    option("--strategy ID", "Select a sending (S1, …) or consuming (C0, …) strategy. Can be repeated."),
 ]
 
 
@@ -44,32 +50,33 @@ def run(
     rocketmq: RocketMQ = None,
     debezium: Debezium = None,
     kafka_via: KafkaVia = None,
-    rounds: Annotated[int, option("--rounds N", "Events of each cell.", min=1, max=1_000)] = 20,
-    seed: Annotated[int, option("--seed N", "The same seed strikes in the same order.")] = 7,
-    parallel: Annotated[int, option("--parallel N", "Cells that run at a time.", min=1, max=8)] = 2,
+    rounds: Annotated[int, option("--rounds N", "The number of events per cell.", min=1, max=1_000)] = 20,
+    seed: Annotated[int, option("--seed N", "The random seed that determines the order of the faults.")] = 7,
+    parallel: Annotated[int, option("--parallel N", "The number of cells to run at the same time.", min=1, max=8)] = 2,
     out: Annotated[
-        Path | None, option("--out DIR", "Where the report goes (default: a new pillarbox-lab-DATE here).")
+        Path | None, option("--out DIR", "The folder for the reports (default: ./pillarbox-lab-DATE).")
     ] = None,
 ) -> Result:
-    """Run the matrix of windows and strategies with real faults; write the report.
+    """Test each strategy in each failure window with real faults, and write a report.
 
-    Exit 0 when reality matched what is expected, 1 when something surprised or could not be finished. Needs no server.
-    Neither pillarbox.toml nor the environment is read. Ctrl-C keeps what was done.
+    Exits with 0 if all results are as expected, and with 1 if a cell has an unexpected result or does not finish.
+    Uses SQLite and the embedded broker by default, and ignores pillarbox.toml and environment variables. If you press
+    Ctrl-C, the finished cells are kept.
     """
-    from pillarbox_lab.cli.progress import progress
-    from pillarbox_lab.cli.views import overview
-    from pillarbox_lab.matrix.run import run_lab
+    from pillarbox_lab.cli.output import progress_display, run_result
+    from pillarbox_lab.matrix.run import RunProgress, run_lab
     from pillarbox_lab.matrix.schedule import LabOptions
-    from pillarbox_lab.report import write
-    from pillarbox_lab.results import check, prepare, save_cell, save_run
+    from pillarbox_lab.model import CellResult
+    from pillarbox_lab.report import write_reports
+    from pillarbox_lab.results import check_folder, prepare_folder, save_cell, save_run
     from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 
     folder = out or Path(time.strftime("pillarbox-lab-%Y%m%d-%H%M%S"))
     options = LabOptions(
-        _url(database),
-        _broker_url(broker),
-        _each(window),
-        _each(strategy),
+        _validate_database_url(database),
+        _validate_broker_url(broker),
+        _normalize_ids(window),
+        _normalize_ids(strategy),
         rounds,
         seed,
         folder,
@@ -78,18 +85,24 @@ def run(
         rocketmq=rocketmq,
         debezium=debezium,
     )
-    cells = _cells(options)
-    check(folder)
-    _reach(options)
+    total_cells = _count_cells(options)
+    check_folder(folder)
+    _check_servers(options)
     check_name_conflicts(options.database, options.broker)
-    # All that may be wrong has been looked at: from here on things are made.
+    # All checks have passed. Nothing has been created or changed before this point.
     remove_leftovers(options.database, options.broker)
-    prepare(folder)
-    save_run(folder, _begun(options))
-    with progress(cells) as show:
-        done = run_lab(options, lambda one: show(one, keep=lambda cell: save_cell(folder, cell)))
-    save_run(folder, done)
-    return overview(folder, done, write(folder), _exit_code(done))
+    prepare_folder(folder)
+    save_run(folder, _empty_run(options))
+    with progress_display(total_cells) as display:
+
+        def on_update(update: CellResult | RunProgress) -> None:
+            if isinstance(update, CellResult):
+                save_cell(folder, update)
+            display(update)
+
+        finished = run_lab(options, on_update)
+    save_run(folder, finished)
+    return run_result(folder, finished, write_reports(folder), _exit_code(finished))
 
 
 @app.command("list")
@@ -102,37 +115,41 @@ def list_cells(
     window: Windows = None,
     strategy: Strategies = None,
 ) -> Result:
-    """List windows and strategies: what would run, what is expected of it, what is impossible or not run, and why.
+    """List the windows, the strategies and the expected result of each cell.
 
-    The URLs only tell the kind of servers; nothing is connected to.
+    The URLs only determine the kind of server. This command does not connect to them.
     """
-    from pillarbox_lab.cli.views import plans_as_dict, plans_view
+    from pillarbox_lab.cli.output import plans_result
     from pillarbox_lab.matrix.run import matrix
     from pillarbox_lab.matrix.schedule import LabOptions
 
-    options = LabOptions(_url(database), _broker_url(broker), _each(window), _each(strategy), rocketmq=rocketmq)
-    _cells(options)
-    plans = matrix(options)
-    return Result(plans_as_dict(plans), lambda: plans_view(plans))
+    options = LabOptions(
+        _validate_database_url(database),
+        _validate_broker_url(broker),
+        _normalize_ids(window),
+        _normalize_ids(strategy),
+        rocketmq=rocketmq,
+    )
+    _count_cells(options)
+    return plans_result(matrix(options))
 
 
 @app.command("report")
 @command()
 def report(
     context: CommandContext,
-    folder: Annotated[Path, typer.Argument(metavar="DIR", help="The folder of a run, finished or not.")],
+    folder: Annotated[Path, typer.Argument(metavar="DIR", help="The folder of a finished or interrupted run.")],
 ) -> Result:
-    """Write the reports of a run again from what it kept, and print its table."""
-    from pillarbox_lab.cli.views import overview
-    from pillarbox_lab.report import write
+    """Regenerate the reports of an earlier run, and print its results."""
+    from pillarbox_lab.cli.output import run_result
+    from pillarbox_lab.report import write_reports
     from pillarbox_lab.results import load_run
 
-    found = load_run(folder)
-    return overview(folder, found, write(folder))
+    return run_result(folder, load_run(folder), write_reports(folder))
 
 
-def _reach(options: LabOptions) -> None:
-    """One attempt each. The lab itself has patience with a server that comes back; a mistyped port deserves none."""
+def _check_servers(options: LabOptions) -> None:
+    """Connect to each server once, so that a mistyped URL fails immediately instead of being retried by the lab."""
     from pillarbox_lab.cli.check_servers import check_broker, checked_database
     from pillarbox_lab.matrix.connector_faults import check_connect_home
     from pillarbox_lab.matrix.run import check_rocketmq
@@ -147,45 +164,44 @@ def _reach(options: LabOptions) -> None:
         check_connect_home(options.debezium)
 
 
-def _each(ids: list[str] | None) -> tuple[str, ...]:
-    """Given ids, each once, spelled as the lab spells them whatever their case."""
+def _normalize_ids(ids: list[str] | None) -> tuple[str, ...]:
+    """Remove repeated IDs and correct their case, so that `s5` selects `S5`."""
     from pillarbox_lab.consumers import WAYS
     from pillarbox_lab.strategies import STRATEGIES
     from pillarbox_lab.windows import WINDOWS
 
-    spelled = [*(one.id for one in WINDOWS), *(one.id for one in STRATEGIES), *(one.id for one in WAYS)]
-    known = {one.lower(): one for one in spelled}
-    return tuple(dict.fromkeys(known.get(one.lower(), one) for one in ids or ()))
+    known = {item.id.lower(): item.id for items in (WINDOWS, STRATEGIES, WAYS) for item in items}
+    return tuple(dict.fromkeys(known.get(id_.lower(), id_) for id_ in ids or ()))
 
 
-def _url(database: str | None) -> str | None:
-    """Refuse what cannot be a database of the lab's before anything is connected to."""
+def _validate_database_url(database: str | None) -> str | None:
+    """Reject a URL that the lab cannot use, without connecting to it."""
     from pillarbox.errors import InvalidUrlError
     from pillarbox.relay_factory import dialect_name
 
     if database is not None and dialect_name(database) == "sqlite":
-        raise InvalidUrlError("The lab makes its own SQLite files.", fix="Leave --database out, or name a server.")
+        raise InvalidUrlError("The lab creates its own SQLite files.", fix="Omit --database, or specify a server.")
     return database
 
 
-def _broker_url(broker: str | None) -> str | None:
+def _validate_broker_url(broker: str | None) -> str | None:
     from pillarbox.errors import InvalidUrlError
     from pillarbox.masking import mask_whole_url
     from pillarbox_lab.sandboxes import BROKERS
 
     scheme = "" if broker is None else broker.partition(":")[0].lower()
     if scheme == "embedded":
-        raise InvalidUrlError("The lab makes its own embedded log.", fix="Leave --broker out, or name a server.")
+        raise InvalidUrlError("The lab creates its own embedded broker.", fix="Omit --broker, or specify a server.")
     if broker is not None and scheme not in BROKERS:
         raise InvalidUrlError(
-            f"The lab has no broker for {mask_whole_url(broker)}.",
-            fix="Give kafka://host:9092 or amqp://host, or none; RocketMQ goes with --rocketmq.",
+            f"The lab does not support the broker {mask_whole_url(broker)}.",
+            fix="Use kafka://host:9092 or amqp://host, or omit --broker. For RocketMQ, use --rocketmq.",
         )
     return broker
 
 
-def _cells(options: LabOptions) -> int:
-    """How many cells will run; ConfigError where nothing at all is asked for."""
+def _count_cells(options: LabOptions) -> int:
+    """Count the cells that will run. Raises ConfigError if the options select no cell at all."""
     from pillarbox.errors import ConfigError
     from pillarbox_lab.matrix.run import matrix
     from pillarbox_lab.model import Planned
@@ -193,14 +209,15 @@ def _cells(options: LabOptions) -> int:
     plans = matrix(options)
     if not plans:
         raise ConfigError(
-            "There is no such cell: W4 and W4r go with ways of consuming (C0 …), the others with those of sending.",
+            "There is no such cell. W4 and W4r need a consuming strategy (C0, …), and the other windows need a sending "
+            "strategy (S1, …).",
             fix="`pillarbox lab list` shows every cell.",
         )
     return sum(isinstance(plan, Planned) for plan in plans.values())
 
 
-def _begun(options: LabOptions) -> Run:
-    """What is known before the first cell: with it, a run that is killed can be read all the same."""
+def _empty_run(options: LabOptions) -> Run:
+    """Create a run without cells. It is saved first, so that the folder is readable even if the lab is killed."""
     from pillarbox_lab.matrix.run import rerun_command
     from pillarbox_lab.model import Run, RunFacts
     from pillarbox_lab.versions import versions
@@ -209,12 +226,12 @@ def _begun(options: LabOptions) -> Run:
     return Run(facts, (), complete=False)
 
 
-def _exit_code(done: Run) -> ExitCode:
-    from pillarbox_lab.report.reading import as_expected
+def _exit_code(finished: Run) -> ExitCode:
+    from pillarbox_lab.report.analysis import as_expected
 
-    if not done.complete:
+    if not finished.complete:
         return ExitCode.INTERRUPTED
-    return ExitCode.OK if as_expected(done) else ExitCode.FAILED
+    return ExitCode.OK if as_expected(finished) else ExitCode.FAILED
 
 
 app.command("kafka")(lab_kafka.kafka)

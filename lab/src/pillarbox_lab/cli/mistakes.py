@@ -1,4 +1,4 @@
-"""`pillarbox lab mistakes`: what not to do, done, beside what to do instead."""
+"""`pillarbox lab mistakes`: demonstrate common mistakes next to the correct code."""
 
 from __future__ import annotations
 
@@ -27,11 +27,13 @@ def mistakes(
         typer.Argument(metavar="NAME", help="ddl, other-database, new-ids, swallow or huge (default: all)."),
     ] = None,
     database: LabDatabase = None,
-    rounds: Annotated[int, option("--rounds N", "Requests; for huge, thousands of events.", min=2, max=100)] = 20,
+    rounds: Annotated[
+        int, option("--rounds N", "The number of requests, or thousands of events for `huge`.", min=2, max=100)
+    ] = 20,
 ) -> Result:
-    """Make a common mistake, then do it right, and count what each leaves behind.
+    """Run a common mistake and the correct code, and compare the results.
 
-    Needs no server, but ddl does harm on MySQL and MariaDB only. Exit 1 when a result is not the expected one.
+    Uses SQLite by default, but `ddl` causes harm only on MySQL and MariaDB. Exits with 1 if a result is unexpected.
     """
     from rich.console import Group
 
@@ -39,18 +41,19 @@ def mistakes(
     from pillarbox_lab.mistakes import chosen, show
     from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 
-    wanted = chosen(names or ())
-    if database is not None and not database.startswith("sqlite"):  # which the next line refuses, with the reason
+    selected = chosen(names or ())
+    if database is not None and not database.startswith("sqlite"):  # the next check rejects SQLite and explains why
         checked_database(database)
     check_name_conflicts(database, None)
     remove_leftovers(database, None)
     logging.disable(logging.WARNING)  # handlers fail on purpose here
     try:
-        shown = [show(one, database, rounds) for one in wanted]
+        demonstrations = [show(mistake, database, rounds) for mistake in selected]
     finally:
         logging.disable(logging.NOTSET)
-    code = ExitCode.OK if all(one.as_expected for one in shown) else ExitCode.FAILED
-    return Result({"mistakes": [_as_json(one) for one in shown]}, lambda: Group(*map(_as_table, shown)), code)
+    code = ExitCode.OK if all(shown.as_expected for shown in demonstrations) else ExitCode.FAILED
+    data = {"mistakes": [_as_json(shown) for shown in demonstrations]}
+    return Result(data, lambda: Group(*map(_as_table, demonstrations)), code)
 
 
 def _as_json(shown: Shown) -> dict[str, Any]:
@@ -67,6 +70,6 @@ def _as_table(shown: Shown) -> Table:
     mistake, wrong, right = shown.mistake, shown.wrong, shown.right
     rows = [(name, str(value), str(right.figures[name])) for name, value in wrong.figures.items()]
     rows.append(("harm", wrong.harm or "none", right.harm or "none"))
-    where = "" if shown.applies else f" (it harms on {' and '.join(mistake.only_on)} only)"
-    title = f"\n{mistake.name} on {shown.database}{where}{'' if shown.as_expected else ': NOT AS EXPECTED'}"
+    note = "" if shown.applies else f" (harmful only on {' and '.join(mistake.only_on)})"
+    title = f"\n{mistake.name} on {shown.database}{note}{'' if shown.as_expected else ': NOT AS EXPECTED'}"
     return table(("", mistake.wrong, mistake.right), rows, title=title)

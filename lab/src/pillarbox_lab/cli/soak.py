@@ -1,4 +1,4 @@
-"""`pillarbox lab soak`: load, a storm of kills and cuts for minutes, and the account of every event afterwards."""
+"""`pillarbox lab soak`: inject random faults under load for several minutes, then verify every event."""
 
 from __future__ import annotations
 
@@ -31,47 +31,51 @@ if TYPE_CHECKING:
 @command()
 def soak(
     context: CommandContext,
-    minutes: Annotated[float, option("--minutes N", "How long the storm lasts.", min=0.02, max=1440)] = 10.0,
+    minutes: Annotated[float, option("--minutes N", "How long to inject faults.", min=0.02, max=1440)] = 10.0,
     kill_every: Annotated[
-        str, option("--kill-every TIME", "Mean time between two kills, over all roles: 2s, 500ms.")
+        str, option("--kill-every TIME", "The mean time between two kills of any process, such as 2s or 500ms.")
     ] = "2s",
     database: LabDatabase = None,
     broker: LabBroker = None,
     kafka_via: KafkaVia = None,
-    relays: Annotated[int, option("--relays N", "How many relay processes.", min=1, max=32)] = 3,
-    consumers: Annotated[int, option("--consumers N", "How many consumer processes.", min=1, max=32)] = 2,
-    writers: Annotated[int, option("--writers N", "How many processes write.", min=1, max=32)] = 2,
-    rate: Annotated[float, option("--rate N", "Events per second that are written.", min=1)] = 200.0,
-    keys: Annotated[int, option("--keys N", "How many keys the events have.", min=1, max=10_000)] = 40,
-    seed: Annotated[int, option("--seed N", "Decides what is struck, and when.")] = 7,
+    relays: Annotated[int, option("--relays N", "The number of relay processes.", min=1, max=32)] = 3,
+    consumers: Annotated[int, option("--consumers N", "The number of consumer processes.", min=1, max=32)] = 2,
+    writers: Annotated[int, option("--writers N", "The number of processes that add events.", min=1, max=32)] = 2,
+    rate: Annotated[float, option("--rate N", "The number of events to add per second.", min=1)] = 200.0,
+    keys: Annotated[int, option("--keys N", "The number of distinct ordering keys.", min=1, max=10_000)] = 40,
+    seed: Annotated[int, option("--seed N", "The random seed that determines the faults and their timing.")] = 7,
     disturb: Annotated[
-        list[str] | None, option("--disturb COMMAND", "Run this at random moments, e.g. a restart. May be repeated.")
+        list[str] | None,
+        option("--disturb COMMAND", "A command to run at random times, such as a server restart. Can be repeated."),
     ] = None,
     disturb_times: Annotated[
-        int | None, option("--disturb-times N", "How often in all; by default once a minute.", min=0, max=10_000)
+        int | None,
+        option("--disturb-times N", "The total number of such runs (default: one per minute).", min=0, max=10_000),
     ] = None,
     disturb_deadline: Annotated[
-        float, option("--disturb-deadline SECONDS", "Seconds after which such a command is ended.", min=1)
+        float, option("--disturb-deadline SECONDS", "The timeout of each --disturb command.", min=1)
     ] = 120.0,
     drain: Annotated[
-        float, option("--drain SECONDS", "Seconds after the last fault in which all has to be sent and applied.", min=1)
+        float,
+        option("--drain SECONDS", "The time allowed for publishing and applying all events after the faults.", min=1),
     ] = 180.0,
-    out: Annotated[Path | None, option("--out DIR", "Keep soak.json, soak.md and the processes' logs there.")] = None,
-    source: Annotated[Source, option("--source", "Where the relays find events.")] = Source.POLLING,
+    out: Annotated[Path | None, option("--out DIR", "Write soak.json, soak.md and the logs to this folder.")] = None,
+    source: Annotated[Source, option("--source", "How the relays read events.")] = Source.POLLING,
 ) -> Result:
-    """Kill writers, relays and consumers and break their connections for minutes, then account for every event.
+    """Kill writers, relays and consumers and break their connections for minutes, then verify every event.
 
-    Exit 0 when nothing was lost, invented, applied twice or out of order; 1 otherwise. Needs no server. Neither file
-    nor environment is read. Ctrl-C ends the storm early and goes on to the accounting, a second one leaves.
+    Exits with 1 if there is a ghost message or an event is lost, applied twice or out of order. Uses SQLite and the
+    embedded broker by default, and ignores pillarbox.toml and environment variables. The first Ctrl-C stops the faults
+    and starts the verification, and the second one exits.
     """
-    from pillarbox_lab.results import make
+    from pillarbox_lab.results import create_folder
     from pillarbox_lab.soak import SoakOptions, run_soak
     from pillarbox_lab.soak.report import as_json, terminal, write
     from pillarbox_lab.soak.storm import split
 
     options = SoakOptions(
         seconds=minutes * 60,
-        kill_every=_seconds(kill_every),
+        kill_every=_parse_duration(kill_every),
         database=database,
         broker=broker,
         relays=relays,
@@ -88,37 +92,37 @@ def soak(
         out=out,
         source=source.value,
     )
-    for one in options.disturb:
-        split(one)
+    for disturbance in options.disturb:
+        split(disturbance)
     screen = console(stderr=context.json)
-    # A URL is masked before it is quoted: its password may have a space.
-    words = [_mask_argument(argument) for argument in sys.argv[1:]]
-    command_line = shlex.join(["pillarbox", *words])
+    # Mask URLs before quoting them, because a password can contain a space.
+    arguments = [_mask_argument(argument) for argument in sys.argv[1:]]
+    command_line = shlex.join(["pillarbox", *arguments])
     if out is not None:
-        make(out)
-    with _unwinding(), _live(screen) as show:
+        create_folder(out)
+    with _exit_on_signals(), _status_line(screen) as show:
         result = run_soak(options, show, command=command_line)
     if out is not None:
         write(out, result)
     return Result(as_json(result), lambda: terminal(result), ExitCode.OK if result.passed else ExitCode.FAILED)
 
 
-def _seconds(text: str) -> float:
-    """``2s``, ``500ms``, ``1m`` or a number of seconds."""
-    found = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*(ms|s|m|)\s*", text)
-    if found is None:
-        raise typer.BadParameter(f"{text!r} is no time such as 2s or 500ms", param_hint="--kill-every")
-    return float(found[1]) * {"ms": 0.001, "s": 1.0, "m": 60.0, "": 1.0}[found[2]]
+def _parse_duration(text: str) -> float:
+    """Parse `2s`, `500ms`, `1m` or a plain number of seconds."""
+    match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*(ms|s|m|)\s*", text)
+    if match is None:
+        raise typer.BadParameter(f"{text!r} is not a duration such as 2s or 500ms", param_hint="--kill-every")
+    return float(match[1]) * {"ms": 0.001, "s": 1.0, "m": 60.0, "": 1.0}[match[2]]
 
 
 @contextmanager
-def _live(screen: Console) -> Iterator[Callable[[SoakProgress], None]]:
-    """One line that changes; on a pipe, nothing but the end result."""
+def _status_line(screen: Console) -> Iterator[Callable[[SoakProgress], None]]:
+    """Yield a callback that updates a status line. It does nothing if the output is not a terminal."""
     if not screen.is_terminal:
         yield lambda progress: None
         return
-    with screen.status("The servers are made ready …") as status:
-        yield lambda progress: status.update(_line(progress))
+    with screen.status("Preparing the servers …") as status:
+        yield lambda progress: status.update(_format_progress(progress))
 
 
 def _mask_argument(argument: str) -> str:
@@ -126,25 +130,26 @@ def _mask_argument(argument: str) -> str:
     return url[1] + mask_whole_url(url[2]) if url else mask_url(argument)
 
 
-def _line(now: SoakProgress) -> str:
-    if now.stage == "balance":
-        return "Every event is accounted for …"
+def _format_progress(progress: SoakProgress) -> str:
+    if progress.stage == "balance":
+        return "Verifying every event …"
     return (
-        f"{now.stage} {now.seconds:.0f} of {now.of:.0f} s: {now.kills:,} kills, {now.written:,} written,"
-        f" {now.waiting:,} waiting, {now.applied:,} applied"
+        f"{progress.stage} {progress.seconds:.0f} of {progress.of:.0f} s:"
+        f" {progress.kills:,} kills, {progress.written:,} written,"
+        f" {progress.waiting:,} waiting, {progress.applied:,} applied"
     )
 
 
 @contextmanager
-def _unwinding() -> Iterator[None]:
-    """SIGTERM and a closed terminal unwind the stack too, so that what was made on the servers is removed."""
+def _exit_on_signals() -> Iterator[None]:
+    """Raise SystemExit on SIGTERM and SIGHUP, so that the lab's databases and destinations are still removed."""
 
-    def leave(number: int, _frame: FrameType | None) -> None:
+    def exit_process(number: int, _frame: FrameType | None) -> None:
         sys.exit(128 + number)
 
-    before = {number: signal.signal(number, leave) for number in (signal.SIGTERM, signal.SIGHUP)}
+    previous_handlers = {number: signal.signal(number, exit_process) for number in (signal.SIGTERM, signal.SIGHUP)}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)

@@ -18,6 +18,7 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.registry import make_source
 from pillarbox.consumer import Received
 from pillarbox.faultpoints import reach
+from pillarbox.i18n import gettext
 from pillarbox_lab.alarms import AlarmRaised, lab_notification, plain_engine
 from pillarbox_lab.consumers.strategy import ConsumerConfig, ConsumerStrategy
 from pillarbox_lab.model import Freeze, Impossible, Kill, Outcome
@@ -104,72 +105,72 @@ _FREEZE_BEFORE_COMMIT: Final = Freeze("consumer.after-handler")
 APPLYING: Final = (
     ConsumerStrategy(
         id="C0",
-        name="no idempotency",
-        summary="INSERT the notification, COMMIT, acknowledge.",
+        name=gettext("no idempotency"),
+        summary=gettext("INSERT the notification, COMMIT, acknowledge."),
         run=partial(_consume, prefix="c0", handle=notify),
         plans={
             "W4": planned(
                 Kill("c0.committed"),
                 Outcome.APPLIED_TWICE,
-                why="The event was applied but not acknowledged, so it is delivered and applied again.",
+                why=gettext("The event was applied but not acknowledged, so it is delivered and applied again."),
             ),
             "W4r": planned(
                 Freeze("c0.received"),
                 Outcome.APPLIED_TWICE,
-                why="Both deliveries are applied, because the consumer does not check for duplicates.",
+                why=gettext("Both deliveries are applied, because the consumer does not check for duplicates."),
             ),
         },
     ),
     ConsumerStrategy(
         id="C1",
-        name="SELECT exists() first",
-        summary="Check whether the notification exists; if not, INSERT it, COMMIT, acknowledge.",
+        name=gettext("SELECT exists() first"),
+        summary=gettext("Check whether the notification exists; if not, INSERT it, COMMIT, acknowledge."),
         run=partial(_consume, prefix="c1", handle=_notify_once),
         plans={
             "W4": planned(
                 Kill("c1.committed"),
-                why="The event is delivered again, and the check finds the committed notification.",
+                why=gettext("The event is delivered again, and the check finds the committed notification."),
             ),
             "W4r": planned(
                 Freeze("c1.looked"),
                 Outcome.APPLIED_TWICE,
-                why="Both consumers check before either has committed, so both insert the notification.",
+                why=gettext("Both consumers check before either has committed, so both insert the notification."),
             ),
         },
     ),
     ConsumerStrategy(
         id="C2",
-        name="inbox",
-        summary="INSERT the inbox record and the notification, COMMIT, acknowledge.",
+        name=gettext("inbox"),
+        summary=gettext("INSERT the inbox record and the notification, COMMIT, acknowledge."),
         run=_consume_with_inbox,
         inbox=True,
         plans={
             "W4": planned(
                 Kill("consumer.after-commit"),
-                why="The event is delivered again, but skipped because its inbox record is committed.",
+                why=gettext("The event is delivered again, but skipped because its inbox record is committed."),
             ),
             "W4r": planned(
                 _FREEZE_BEFORE_COMMIT,
-                why="The second inbox INSERT waits for the first transaction, then finds a duplicate key.",
+                why=gettext("The second inbox INSERT waits for the first transaction, then finds a duplicate key."),
             ),
             "W4r on sqlite": planned(
                 _FREEZE_BEFORE_COMMIT,
-                why="SQLite allows one writer, so the second consumer waits and then finds the inbox record.",
+                why=gettext("SQLite allows one writer, so the second consumer waits and then finds the inbox record."),
             ),
         },
     ),
     ConsumerStrategy(
         id="CA",
-        name="acknowledge before handling",
-        summary="Acknowledge on delivery, then INSERT the notification and COMMIT.",
+        name=gettext("acknowledge before handling"),
+        summary=gettext("Acknowledge on delivery, then INSERT the notification and COMMIT."),
         run=partial(_consume, prefix="ca", handle=notify, auto_ack=True),
         plans={
             "W4": planned(
                 Kill("ca.acknowledged"),
                 Outcome.NOT_APPLIED,
-                why="The event was acknowledged but never applied, and the broker will not deliver it again.",
+                why=gettext("The event was acknowledged but never applied, and the broker will not deliver it again."),
             ),
-            "W4r": Impossible("A message acknowledged on delivery never reaches a second consumer."),
+            "W4r": Impossible(gettext("A message acknowledged on delivery never reaches a second consumer.")),
         },
     ),
 )

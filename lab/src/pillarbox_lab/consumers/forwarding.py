@@ -15,6 +15,7 @@ from pillarbox.consumer import Received
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event
 from pillarbox.faultpoints import reach
+from pillarbox.i18n import gettext
 from pillarbox.outbox import Outbox
 from pillarbox_lab.alarms import SECONDS, AlarmRaised, lab_notification, plain_engine
 from pillarbox_lab.consumers.applying import notify
@@ -73,34 +74,38 @@ def _with_inbox_and_outbox(config: ConsumerConfig, lab: LabConnection) -> None:
     consumer.run()
 
 
-_NOT_ROLLED_BACK: Final = (
+_NOT_ROLLED_BACK: Final = gettext(
     "Kafka aborts the output but cannot undo the row or the SMS, so the next consumer repeats them."
 )
-_ONE_TRANSACTION: Final = "The inbox record, row and output commit together, so a second delivery adds nothing."
+_ONE_TRANSACTION: Final = gettext(
+    "The inbox record, row and output commit together, so a second delivery adds nothing."
+)
 
 FORWARDING: Final = (
     ConsumerStrategy(
         id="C3",
-        name="Kafka transaction, to a topic",
-        summary="Begin, produce the output, commit it together with the offsets.",
+        name=gettext("Kafka transaction, to a topic"),
+        summary=gettext("Begin, produce the output, commit it together with the offsets."),
         run=partial(_in_kafka_transaction, side_effects=False),
         effects=("output",),
         needs="kafka",
         plans={
             "W4": planned(
                 Kill("c3.produced"),
-                why="The killed consumer's output is aborted, and its successor commits output and offsets.",
+                why=gettext("The killed consumer's output is aborted, and its successor commits output and offsets."),
             ),
             "W4r": planned(
                 Freeze("c3.produced"),
-                why="The second consumer fences the first, whose transaction can no longer commit.",
+                why=gettext("The second consumer fences the first, whose transaction can no longer commit."),
             ),
         },
     ),
     ConsumerStrategy(
         id="C4",
-        name="Kafka transaction, with row and SMS",
-        summary="Begin, produce the output, INSERT and COMMIT the notification, send an SMS, commit with the offsets.",
+        name=gettext("Kafka transaction, with row and SMS"),
+        summary=gettext(
+            "Begin, produce the output, INSERT and COMMIT the notification, send an SMS, commit with the offsets."
+        ),
         run=partial(_in_kafka_transaction, side_effects=True),
         effects=("row", "output", "sms"),
         needs="kafka",
@@ -111,8 +116,10 @@ FORWARDING: Final = (
     ),
     ConsumerStrategy(
         id="C5",
-        name="inbox and outbox",
-        summary="INSERT the inbox record, notification and output, COMMIT, acknowledge; a relay sends the output.",
+        name=gettext("inbox and outbox"),
+        summary=gettext(
+            "INSERT the inbox record, notification and output, COMMIT, acknowledge; a relay sends the output."
+        ),
         run=_with_inbox_and_outbox,
         effects=("row", "output"),
         inbox=True,

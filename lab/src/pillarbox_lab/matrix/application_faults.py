@@ -9,10 +9,11 @@ from dataclasses import asdict
 from typing import Final, assert_never
 
 from pillarbox.errors import LabError
+from pillarbox.i18n import gettext
 from pillarbox_lab.links import Link
 from pillarbox_lab.matrix.running_cell import RunningCell
 from pillarbox_lab.matrix.schedule import ScheduledAlarm
-from pillarbox_lab.model import Actor, CommitFails, EventId, Fail, Freeze, Kill, LoseResponse
+from pillarbox_lab.model import ACTOR_NAMES, Actor, CommitFails, EventId, Fail, Freeze, Kill, LoseResponse
 from pillarbox_lab.processes import Process, Reached
 
 RESPONSE_TIMEOUT: Final = 3.0
@@ -62,11 +63,11 @@ def _send_with_fault(cell: RunningCell, process: Process, scheduled: ScheduledAl
     time.sleep(scheduled.pause)
     match fault:
         case Kill():
-            cell.timeline.record_process_fault(process, "SIGKILL", event_id)
+            cell.timeline.record_process_fault(process, gettext("SIGKILL"), event_id)
             process.kill()
             return True
         case Fail():
-            cell.timeline.record_process_fault(process, "an exception is raised", event_id)
+            cell.timeline.record_process_fault(process, gettext("an exception is raised"), event_id)
             process.fail(reached)
             return False
         case LoseResponse(_, server):
@@ -76,7 +77,9 @@ def _send_with_fault(cell: RunningCell, process: Process, scheduled: ScheduledAl
             from pillarbox_lab.clients.kafka import fence
 
             fence(cell.broker.url, cell.transactional_id)
-            cell.timeline.record_fault(Actor.BROKER, "another producer takes over the transactional ID", event_id)
+            cell.timeline.record_fault(
+                Actor.BROKER, gettext("another producer takes over the transactional ID"), event_id
+            )
             process.resume(reached)
         case Freeze():
             raise LabError("The Freeze fault applies only to relays and consumers.")
@@ -91,7 +94,9 @@ def _drop_response(cell: RunningCell, process: Process, reached: Reached, link: 
     actor, event_id = Actor(server), reached.event_id
     lost_before = link.lost
     link.drop_responses()
-    cell.timeline.record_fault(actor, f"the lab starts dropping the {server}'s responses", event_id)
+    cell.timeline.record_fault(
+        actor, gettext("start dropping the responses of the {server}", server=ACTOR_NAMES[actor]), event_id
+    )
     process.resume(reached)
     if not cell.wait_until(lambda: link.lost > lost_before or process.has_exited, RESPONSE_TIMEOUT):
         raise LabError(f"{cell.key}: the {server} sent no response that could be dropped.")
@@ -100,10 +105,12 @@ def _drop_response(cell: RunningCell, process: Process, reached: Reached, link: 
             lambda: cell.database.facts([event_id], ())[0].business is not None, "the commit", interval=0.1
         )
     link.refuse()
-    cell.timeline.record_fault(actor, f"the link to the {server} is cut", event_id)
+    cell.timeline.record_fault(actor, gettext("the link to the {server} is cut", server=ACTOR_NAMES[actor]), event_id)
     next_report = process.reach("application.failed", "s3.failed", "s3.acknowledged", READY)
     link.heal()
-    cell.timeline.record_fault(actor, f"the link to the {server} is restored", event_id)
+    cell.timeline.record_fault(
+        actor, gettext("the link to the {server} is restored", server=ACTOR_NAMES[actor]), event_id
+    )
     if next_report is not None and next_report.point == READY:
         process.resume(next_report, alarm=None)
 

@@ -23,6 +23,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.db.event_rows import read_highest_id
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import LabError
+from pillarbox.i18n import gettext
 from pillarbox_lab.connect_worker import LocalWorker
 from pillarbox_lab.links import Link
 from pillarbox_lab.matrix.application_faults import inject_application_faults, send_alarms
@@ -126,7 +127,7 @@ class _Workers:
     def kill(self) -> None:
         """Kill the worker after it has sent all events but before it stores an offset, then start another."""
         self.deliver(self._mark_affected(self._cell.alarms))
-        self._cell.timeline.record_process_fault(self.process, "SIGKILL")
+        self._cell.timeline.record_process_fault(self.process, gettext("SIGKILL"))
         self.process.kill()
         self._start()
 
@@ -136,25 +137,27 @@ class _Workers:
         half = (len(self._mark_affected(cell.alarms)) + 1) // 2
         self.deliver(cell.alarms[:half])
         frozen.freeze()
-        cell.timeline.record_process_fault(frozen, f"SIGSTOP for longer than its lease of {SESSION_TIMEOUT} s")
+        cell.timeline.record_process_fault(
+            frozen, gettext("SIGSTOP, for longer than its lease of {seconds:g} s", seconds=SESSION_TIMEOUT)
+        )
         send_alarms(cell, cell.key.strategy, cell.alarms[half:])
         self._start()
         self._wait_for_records(cell.alarms)
         frozen.thaw()
-        cell.timeline.record_process_fault(frozen, "SIGCONT")
+        cell.timeline.record_process_fault(frozen, gettext("SIGCONT"))
         self._wait_until(connect.is_ready, "the frozen worker to resume")
 
     def drop_responses(self, link: Link) -> None:
         """Drop the broker's responses until it has stored some of the events, then cut and restore the link."""
         cell, before = self._cell, self._published_ids()
         link.drop_responses()
-        cell.timeline.record_fault(Actor.BROKER, "the lab starts dropping the broker's responses")
+        cell.timeline.record_fault(Actor.BROKER, gettext("start dropping the responses of the broker"))
         send_alarms(cell, cell.key.strategy, cell.alarms)
         self._wait_until(lambda: self._published_ids() > before, "a record whose acknowledgment is dropped")
         cell.affected_events.update(self._published_ids() - before)
         link.cut()
         link.heal()
-        cell.timeline.record_fault(Actor.BROKER, "the link to the broker is restored")
+        cell.timeline.record_fault(Actor.BROKER, gettext("the link to the broker is restored"))
 
     def _start(self) -> None:
         cell = self._cell

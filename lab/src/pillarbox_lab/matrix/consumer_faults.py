@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Final
 
 from pillarbox.errors import LabError
+from pillarbox.i18n import gettext
 from pillarbox_lab.consumers import CONSUMER_STRATEGY_BY_ID
 from pillarbox_lab.matrix.application_faults import send_alarms
 from pillarbox_lab.matrix.relay_faults import drain_outbox
@@ -105,7 +106,7 @@ def _check_running(cell: RunningCell, process: Process) -> None:
 def _kill(cell: RunningCell, strategy: str, wave: Sequence[ScheduledAlarm], point: str) -> None:
     """Kill the consumer when the wave's last event reaches the point, before the earlier ones are acknowledged."""
     consumer, reached = _pause_at_last_event(cell, strategy, wave, point)
-    cell.timeline.record_process_fault(consumer, "SIGKILL", reached.event_id)
+    cell.timeline.record_process_fault(consumer, gettext("SIGKILL"), reached.event_id)
     consumer.kill()
 
 
@@ -113,10 +114,10 @@ def _fence(cell: RunningCell, strategy: str, wave: Sequence[ScheduledAlarm], poi
     """Freeze a consumer in an open Kafka transaction, let another process the wave, then let the first commit."""
     first, reached = _pause_at_last_event(cell, strategy, wave, point)
     first.freeze()
-    cell.timeline.record_process_fault(first, "SIGSTOP")
+    cell.timeline.record_process_fault(first, gettext("SIGSTOP"))
     _finish(cell, strategy, cell.consumer(strategy))
     first.thaw()
-    cell.timeline.record_process_fault(first, "SIGCONT")
+    cell.timeline.record_process_fault(first, gettext("SIGCONT"))
     first.resume(reached)
     first.stop()
 
@@ -157,10 +158,10 @@ def _race(cell: RunningCell, strategy: str, wave: Sequence[ScheduledAlarm], poin
         cell.affected_events.update(report.event_id for report in paused if report.event_id is not None)
         time.sleep(wave[0].pause)
         first.freeze()
-        cell.timeline.record_process_fault(first, "SIGSTOP")
+        cell.timeline.record_process_fault(first, gettext("SIGSTOP"))
         if link is not None:
             link.cut()
-            cell.timeline.record_process_fault(first, "its connection is cut")
+            cell.timeline.record_process_fault(first, gettext("its connection is cut"))
         second = cell.consumer(strategy, workers=len(wave), limit=len(wave))
         # With an inbox, the second consumer blocks on the first one's transactions. On SQLite, it blocks even before
         # it receives a message.
@@ -171,7 +172,7 @@ def _race(cell: RunningCell, strategy: str, wave: Sequence[ScheduledAlarm], poin
         else:
             cell.wait_or_fail(lambda: cell.database.count_applied(name, ids) >= len(paused), "the second delivery")
         first.thaw()
-        cell.timeline.record_process_fault(first, "SIGCONT")
+        cell.timeline.record_process_fault(first, gettext("SIGCONT"))
         for report in paused:
             first.resume(report)
         _finish_thawed_consumer(first, len(paused))

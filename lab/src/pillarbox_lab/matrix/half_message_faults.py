@@ -7,6 +7,7 @@ from dataclasses import asdict
 from typing import Final
 
 from pillarbox.errors import LabError
+from pillarbox.i18n import gettext
 from pillarbox_lab.matrix.application_faults import READY, inject_application_faults, stop_application
 from pillarbox_lab.matrix.running_cell import RECOVERY_TIMEOUT, RunningCell
 from pillarbox_lab.matrix.schedule import ScheduledAlarm
@@ -48,17 +49,17 @@ def _inject_per_alarm(cell: RunningCell) -> None:
 
 def _kill(cell: RunningCell) -> None:
     process = _pause_all_requests(cell)
-    cell.timeline.record_process_fault(process, "SIGKILL")
+    cell.timeline.record_process_fault(process, gettext("SIGKILL"))
     process.kill()
 
 
 def _freeze(cell: RunningCell) -> None:
     process = _pause_all_requests(cell)
     process.freeze()
-    cell.timeline.record_process_fault(process, "SIGSTOP")
+    cell.timeline.record_process_fault(process, gettext("SIGSTOP"))
     _answer_check_backs(cell)
     process.thaw()
-    cell.timeline.record_process_fault(process, "SIGCONT")
+    cell.timeline.record_process_fault(process, gettext("SIGCONT"))
     _finish(cell, process)
     stop_application(process)
 
@@ -67,7 +68,7 @@ def _refuse_commits(cell: RunningCell) -> None:
     with cell.link_to("broker") as (link, url):
         process = _pause_all_requests(cell, url)
         link.refuse()
-        cell.timeline.record_fault(Actor.BROKER, "the link to the broker is cut")
+        cell.timeline.record_fault(Actor.BROKER, gettext("the link to the broker is cut"))
         _finish(cell, process)
         if process.count("s7.committed"):
             raise _proxy_bypassed_error(cell)
@@ -84,7 +85,7 @@ def _drop_response(cell: RunningCell, scheduled: ScheduledAlarm) -> None:
         reached = process.wait_for(point)
         link.drop_responses()
         cell.affected_events.add(event_id)
-        cell.timeline.record_fault(Actor.BROKER, "the lab starts dropping the broker's responses", event_id)
+        cell.timeline.record_fault(Actor.BROKER, gettext("start dropping the responses of the broker"), event_id)
         process.resume(reached)
         cell.wait_or_fail(
             lambda: event_id in {half.properties["id"] for half in _broker(cell).half_messages()}, "the half message"
@@ -92,7 +93,7 @@ def _drop_response(cell: RunningCell, scheduled: ScheduledAlarm) -> None:
         if not cell.wait_until(lambda: link.lost > 0, RECOVERY_TIMEOUT) or process.count("s7.inserted"):
             raise _proxy_bypassed_error(cell)
         link.heal()
-        cell.timeline.record_fault(Actor.BROKER, "the link to the broker is restored", event_id)
+        cell.timeline.record_fault(Actor.BROKER, gettext("the link to the broker is restored"), event_id)
         stop_application(process)
 
 

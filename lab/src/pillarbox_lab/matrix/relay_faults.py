@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final, assert_never
 
 from pillarbox.errors import LabError
+from pillarbox.i18n import gettext
 from pillarbox_lab.matrix.application_faults import send_alarms
 from pillarbox_lab.matrix.running_cell import RECOVERY_TIMEOUT, RunningCell
 from pillarbox_lab.matrix.schedule import schedule, waves
@@ -34,11 +35,11 @@ def inject_relay_faults(cell: RunningCell, strategy: str) -> None:
         time.sleep(wave[0].pause)
         match fault:
             case Kill():
-                cell.timeline.record_process_fault(relay, "SIGKILL")
+                cell.timeline.record_process_fault(relay, gettext("SIGKILL"))
                 relay.kill()
                 drain_outbox(cell, cell.relay())
             case Fail():
-                cell.timeline.record_process_fault(relay, "the response is discarded")
+                cell.timeline.record_process_fault(relay, gettext("the response is discarded"))
                 relay.fail(reached)
                 drain_outbox(cell, relay)
             case Freeze():
@@ -52,11 +53,13 @@ def inject_relay_faults(cell: RunningCell, strategy: str) -> None:
 def _freeze(cell: RunningCell, relay: Process, reached: Reached) -> None:
     """Freeze the relay until its lease expires and a second relay has published everything, then resume it."""
     relay.freeze()
-    cell.timeline.record_process_fault(relay, f"SIGSTOP for longer than its lease of {cell.lease:g} s")
+    cell.timeline.record_process_fault(
+        relay, gettext("SIGSTOP, for longer than its lease of {seconds:g} s", seconds=cell.lease)
+    )
     second = cell.relay()
     cell.wait_or_fail(lambda: cell.database.count_pending() == 0, "the second relay to drain the outbox")
     relay.thaw()
-    cell.timeline.record_process_fault(relay, "SIGCONT")
+    cell.timeline.record_process_fault(relay, gettext("SIGCONT"))
     relay.resume(reached)
     # The first relay publishes the batch that it claimed, and then finds that it may no longer settle it.
     confirmed = relay.count("relay.after-confirm")
@@ -87,7 +90,7 @@ def _drop_responses(cell: RunningCell, strategy: str) -> None:
         time.sleep(_ACK_LATENCY)
         lost_before = link.lost
         link.drop_responses()
-        cell.timeline.record_fault(Actor.BROKER, "the lab starts dropping the broker's responses")
+        cell.timeline.record_fault(Actor.BROKER, gettext("start dropping the responses of the broker"))
         cell.affected_events.update(EventId(scheduled.alarm.event_id) for scheduled in cell.alarms)
         claims = relay.count("relay.after-claim")
         relay.resume(reached)
@@ -95,7 +98,7 @@ def _drop_responses(cell: RunningCell, strategy: str) -> None:
             raise LabError(f"{cell.key}: the broker sent no response that could be dropped.")
         _run_relay_until(cell, relay, lambda: relay.count("relay.after-confirm") >= claims)
         link.heal()
-        cell.timeline.record_fault(Actor.BROKER, "the link to the broker is restored")
+        cell.timeline.record_fault(Actor.BROKER, gettext("the link to the broker is restored"))
         drain_outbox(cell, relay)
 
 

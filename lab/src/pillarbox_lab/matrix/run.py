@@ -13,6 +13,7 @@ from importlib.util import find_spec
 from typing import Final
 
 from pillarbox.errors import MissingDependencyError
+from pillarbox.i18n import gettext
 from pillarbox.masking import mask_whole_url
 from pillarbox.relay_factory import dialect_name
 from pillarbox_lab.clients import broker_name, client_module
@@ -122,9 +123,9 @@ def _for_debezium(plan: Plan, options: LabOptions) -> Plan:
     if not isinstance(plan, Planned):
         return plan
     if options.debezium is None or broker_name(options.broker) != "kafka":
-        return NotRun(plan.expected, plan.why, "Debezium requires a Kafka broker and the --debezium option.")
+        return NotRun(plan.expected, plan.why, gettext("Debezium requires a Kafka broker and the --debezium option."))
     if isinstance(plan.fault, LoseResponse) and plan.fault.server == "broker" and options.kafka_via is None:
-        return NotRun(plan.expected, plan.why, "Dropping a connector's responses requires --kafka-via.")
+        return NotRun(plan.expected, plan.why, gettext("Dropping a connector's responses requires --kafka-via."))
     return plan
 
 

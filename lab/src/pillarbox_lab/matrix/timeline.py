@@ -6,7 +6,8 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from pillarbox_lab.model import Actor, EventId, Exit, Facts, NotVisible, Row, TimelineEntry
+from pillarbox.i18n import gettext
+from pillarbox_lab.model import ACTOR_NAMES, Actor, EventId, Exit, Facts, NotVisible, Row, TimelineEntry
 from pillarbox_lab.points import POINT_DESCRIPTIONS
 from pillarbox_lab.processes import Process
 
@@ -20,7 +21,9 @@ class Timeline:
 
     def record_process_fault(self, process: Process, text: str, event_id: EventId | None = None) -> None:
         """Record a fault that was injected into ``process``."""
-        self.record_fault(Actor(process.role), f"{text} ({process.role} {process.pid})", event_id)
+        actor = Actor(process.role)
+        description = gettext("{fault} ({actor} {pid})", fault=text, actor=ACTOR_NAMES[actor], pid=process.pid)
+        self.record_fault(actor, description, event_id)
 
     def record_fault(self, actor: Actor, text: str, event_id: EventId | None = None) -> None:
         """Record a fault that affects ``actor``."""
@@ -44,8 +47,9 @@ def _process_entries(process: Process) -> Iterator[TimelineEntry]:
         if description is not None:
             yield TimelineEntry(reached.at, description.actor, description.text, reached.event_id)
     if process.exit is not None:
-        text = f"{process.role} {process.pid} exits: {process.exit.cause}"
-        yield TimelineEntry(process.exit.at, Actor(process.role), text, kind="end")
+        actor, cause = Actor(process.role), process.exit.cause
+        text = gettext("{actor} {pid} exits: {cause}", actor=ACTOR_NAMES[actor], pid=process.pid, cause=cause)
+        yield TimelineEntry(process.exit.at, actor, text, kind="end")
 
 
 def server_entries(
@@ -56,20 +60,21 @@ def server_entries(
     Broker records are skipped if the broker's clock offset is unknown.
     """
     for event in facts:
-        yield from _row_entries(event, event.business, Actor.DATABASE, "alarm row", database_offset)
+        yield from _row_entries(event, event.business, Actor.DATABASE, gettext("alarm row"), database_offset)
         outbox = event.outbox if isinstance(event.outbox, Row) else None
-        yield from _row_entries(event, outbox, Actor.DATABASE, "outbox row", database_offset)
+        yield from _row_entries(event, outbox, Actor.DATABASE, gettext("outbox row"), database_offset)
         for row in event.history:
             yield from _row_entries(event, row, Actor.RELAY, row.table, database_offset)
         for consumer, rows in (*event.inbox_records.items(), *event.effects.items()):
             for row in rows:
-                yield from _row_entries(event, row, Actor.CONSUMER, f"{row.table} of {consumer}", database_offset)
+                text = gettext("{table} of {consumer}", table=row.table, consumer=consumer)
+                yield from _row_entries(event, row, Actor.CONSUMER, text, database_offset)
         if isinstance(event.records, NotVisible) or isinstance(broker_offset, NotVisible):
             continue
         for record in event.records:
             if record.at is not None:
-                at = record.at - broker_offset
-                yield TimelineEntry(at, Actor.BROKER, f"record {record.position}", event.event_id, source="broker")
+                at, text = record.at - broker_offset, gettext("record {position}", position=record.position)
+                yield TimelineEntry(at, Actor.BROKER, text, event.event_id, source="broker")
 
 
 def _row_entries(event: Facts, row: Row | None, actor: Actor, text: str, offset: float) -> Iterator[TimelineEntry]:

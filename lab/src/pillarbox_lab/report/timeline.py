@@ -1,77 +1,107 @@
-"""One event's moments as a picture: a table with a lane for each participant, time going down.
+"""Build the sequence diagram of one event: a table with one column per actor, in which time runs downward.
 
-Moments stand at equal distances, since microseconds and leases share one picture; a longer pause is written into it.
+The rows are evenly spaced, because the gaps range from microseconds to whole leases. Long gaps get a label instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import pairwise
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import groupby, pairwise
 from typing import Final
 
-from pillarbox_lab.model import Actor, CellResult, RunFacts, TimelineEntry
-from pillarbox_lab.report.markup import Markup, cut, el, join
-from pillarbox_lab.report.reading import chosen, moments_of
-from pillarbox_lab.report.texts import Texts
-from pillarbox_lab.report.words import clock_lines, sentence
+from pillarbox_lab.model import Actor, CellResult, EventId, TimelineEntry
 
-LIMIT: Final = 60
-"""Moments in one picture; an event that was sent again and again may have more."""
+MAX_ROWS: Final = 60  # an event that is retried many times can have far more entries
 
-_LONG: Final = 0.5  # seconds: from here on a pause is shown
+_MIN_LABELED_GAP_SECONDS: Final = 0.5
 _PROCESSES: Final = frozenset({Actor.APPLICATION, Actor.RELAY, Actor.CONSUMER})
-_MARKS: Final = {"step": "●", "fault": "✕", "end": "■"}
 
 
-def story(texts: Texts, facts: RunFacts, cell: CellResult) -> Markup:
-    """What became of one of the worst events, step by step."""
-    verdicts = chosen(cell, 1)
-    moments = moments_of(cell, verdicts[0].event_id) if verdicts else ()
-    if not moments:
-        return join([el("h4", texts.timeline), el("p", texts.no_timeline, class_="quiet")])
-    left = len(moments) - LIMIT
-    said = [
-        texts.timeline_of(cut(verdicts[0].event_id, 80), len(cell.verdicts) - 1),
-        *clock_lines(texts, facts),
-        *([texts.left_out(left)] if left > 0 else []),
-    ]
-    return join([el("h4", texts.timeline), el("figure", picture(texts, moments), el("figcaption", " ".join(said)))])
+@dataclass(frozen=True, slots=True)
+class DiagramRow:
+    """One row of the diagram.
+
+    Attributes:
+        entry: The step or fault that the row shows.
+        occurrences: The number of identical consecutive entries that the row stands for.
+        elapsed: The formatted time since the first row.
+        gap: The seconds since the previous row, or None if the gap is too short for a label.
+        active: The actors that are working on the event at this time.
+    """
+
+    entry: TimelineEntry
+    occurrences: int
+    elapsed: str
+    gap: float | None
+    active: frozenset[Actor]
 
 
-def picture(texts: Texts, moments: Sequence[TimelineEntry]) -> Markup:
-    """The table of ``moments``, which are in order of time."""
-    shown = moments[:LIMIT]
-    alive = {lane: _alive(lane, shown) for lane in Actor}
-    rows, before = [], shown[0].at
-    for at, one in enumerate(shown):
-        if one.at - before >= _LONG:
-            rows.append(el("tr", el("td", f"… {texts.seconds(one.at - before)} …", colspan=8), class_="pause"))
-        before = one.at
-        lanes = [
-            el("td", _MARKS[one.kind] if one.actor is lane else None, class_="life" if at in alive[lane] else "lane")
-            for lane in Actor
-        ]
-        kind = {"fault": f"{texts.fault}: ", "end": f"{texts.end}: "}.get(one.kind)
-        what = el("td", el("b", kind) if kind else None, sentence(texts, cut(one.description, 400)))
-        time = el("th", relative(one.at - shown[0].at), scope="row")
-        rows.append(el("tr", time, lanes, what, el("td", texts.sources[one.source]), class_=one.kind))
-    heads = [el("th", one, scope="col") for one in (texts.time, *texts.lanes.values(), texts.what, texts.source)]
-    table = el("table", el("thead", el("tr", heads)), el("tbody", rows), class_="timeline")
-    return el("div", table, class_="scroll", tabindex=0)
+def build_diagram(cell: CellResult, event_id: EventId) -> tuple[list[DiagramRow], int]:
+    """Return the rows of an event's diagram, and the number of further rows that were omitted."""
+    merged = list(_merge_repeats(entries_for_event(cell, event_id)))
+    entries = [entry for entry, _ in merged[:MAX_ROWS]]
+    active_rows = {actor: _active_rows(actor, entries) for actor in Actor}
+    rows = []
+    for index, (entry, occurrences) in enumerate(merged[:MAX_ROWS]):
+        gap = entry.at - entries[max(0, index - 1)].at
+        active = frozenset(actor for actor in Actor if index in active_rows[actor])
+        elapsed = _format_elapsed(entry.at - entries[0].at)
+        rows.append(DiagramRow(entry, occurrences, elapsed, gap if gap >= _MIN_LABELED_GAP_SECONDS else None, active))
+    return rows, len(merged) - len(rows)
 
 
-def relative(seconds: float) -> str:
-    """Time since the first moment: microseconds to minutes, short."""
-    sign, size = ("-" if seconds < 0 else "+"), abs(seconds)
-    if size < 0.00005:
+def entries_for_event(cell: CellResult, event_id: EventId) -> list[TimelineEntry]:
+    """Return an event's timeline entries in chronological order, together with the shared entries that affect it.
+
+    A shared entry has no event ID. Examples are a kill, a process exit and a step of a relay's batch.
+    """
+    own = [entry for entry in cell.timeline if entry.event_id == event_id]
+    if not own:
+        return []
+    start = min(entry.at for entry in own)
+    ends = {actor: _end_of_involvement(cell, actor, own) for actor in Actor}
+    shared = [entry for entry in cell.timeline if entry.event_id is None and start <= entry.at <= ends[entry.actor]]
+    return sorted([*own, *shared], key=lambda entry: entry.at)
+
+
+def _end_of_involvement(cell: CellResult, actor: Actor, own: list[TimelineEntry]) -> float:
+    """Return the exit time of the actor's last process to handle the event.
+
+    If the event has no entry for this actor, return the time of the event's last entry.
+    """
+    times = [entry.at for entry in own if entry.actor is actor]
+    if not times:
+        return max(entry.at for entry in own)
+    last = max(times)
+    exits = [entry.at for entry in cell.timeline if entry.actor is actor and entry.kind == "end" and entry.at >= last]
+    return min(exits, default=last)
+
+
+def _merge_repeats(entries: list[TimelineEntry]) -> Iterator[tuple[TimelineEntry, int]]:
+    """Replace consecutive identical shared steps with the first one and their count."""
+    for _, group in groupby(entries, key=lambda entry: (entry.actor, entry.description, entry.event_id, entry.kind)):
+        repeats = list(group)
+        if repeats[0].event_id is None and repeats[0].kind == "step":
+            yield repeats[0], len(repeats)
+        else:
+            yield from ((entry, 1) for entry in repeats)
+
+
+def _active_rows(actor: Actor, entries: Sequence[TimelineEntry]) -> set[int]:
+    """Return the indexes of the rows in which an actor is active. A fault or an exit ends a process's activity."""
+    indexes = [index for index, entry in enumerate(entries) if entry.actor is actor]
+    return {
+        index
+        for first, last in pairwise(indexes)
+        if actor not in _PROCESSES or entries[first].kind == "step"
+        for index in range(first, last + 1)
+    }
+
+
+def _format_elapsed(seconds: float) -> str:
+    if seconds < 0.00005:
         return "0"
-    if size < 1:
-        return f"{sign}{size * 1000:.1f} ms"
-    return f"{sign}{size:.2f} s" if size < 100 else f"{sign}{size:.0f} s"
-
-
-def _alive(lane: Actor, moments: Sequence[TimelineEntry]) -> set[int]:
-    """The rows in which a participant is at work. A process is until it ends, or meets its fault."""
-    own = [at for at, one in enumerate(moments) if one.actor is lane]
-    going = [(a, b) for a, b in pairwise(own) if lane not in _PROCESSES or moments[a].kind == "step"]
-    return {at for first, last in going for at in range(first, last + 1)}
+    if seconds < 1:
+        return f"+{seconds * 1000:.1f} ms"
+    return f"+{seconds:.2f} s" if seconds < 100 else f"+{seconds:.0f} s"

@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from pillarbox_lab.model import NotVisible
-from pillarbox_lab.results import as_text, to_json, write_atomically
+from pillarbox_lab.results import dump_json, to_json, write_atomically
 from pillarbox_lab.soak.result import Evidence, SoakResult
 
 JSON_NAME: Final = "soak.json"
@@ -27,7 +27,7 @@ _MOST_LINES: Final = 40  # of a group of settings; a longer one stays one line
 def write(folder: Path, result: SoakResult) -> None:
     """Write both files into ``folder``, which is made."""
     folder.mkdir(parents=True, exist_ok=True)
-    write_atomically(folder / JSON_NAME, as_text(as_json(result)))
+    write_atomically(folder / JSON_NAME, dump_json(as_json(result)))
     write_atomically(folder / PAGE_NAME, page(result))
 
 

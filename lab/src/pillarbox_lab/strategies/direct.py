@@ -9,6 +9,7 @@ from sqlalchemy import event, insert
 from sqlalchemy.orm import Session
 
 from pillarbox.faultpoints import reach
+from pillarbox.i18n import gettext
 from pillarbox_lab.alarms import Alarm, lab_alarm
 from pillarbox_lab.model import CommitFails, Fail, Impossible, Kill, LoseResponse, Outcome, Plan
 from pillarbox_lab.plans import planned
@@ -18,11 +19,11 @@ _RETRY_DELAY: Final = 0.05  # seconds
 
 _WITHOUT_RELAY: Final[dict[str, Plan]] = {
     "W3r": NO_RELAY,
-    "B3": Impossible("This strategy does not use leases."),
+    "B3": Impossible(gettext("This strategy does not use leases.")),
     "B4": ONE_COMMIT,
 }
 _SENDS_AFTER_COMMIT: Final[dict[str, Plan]] = _WITHOUT_RELAY | {
-    "W1": Impossible("This strategy sends only after COMMIT, so a rollback cannot follow the send."),
+    "W1": Impossible(gettext("This strategy sends only after COMMIT, so a rollback cannot follow the send.")),
 }
 
 
@@ -87,86 +88,96 @@ def _send_in_kafka_transaction(shop: Shop, alarm: Alarm) -> None:
 DIRECT: Final = (
     Strategy(
         id="S1",
-        name="send inside the transaction",
-        summary="INSERT, send and wait for the broker's confirmation, COMMIT.",
+        name=gettext("send inside the transaction"),
+        summary=gettext("INSERT, send and wait for the broker's confirmation, COMMIT."),
         program=_send_in_transaction,
         plans=_WITHOUT_RELAY
         | {
             "W1": planned(
                 Fail("s1.acknowledged"),
                 Outcome.GHOST,
-                why="The row is rolled back, but the message stays in the broker.",
+                why=gettext("The row is rolled back, but the message stays in the broker."),
             ),
-            "W2": Impossible("This strategy sends before COMMIT, so the message is already in the broker."),
+            "W2": Impossible(gettext("This strategy sends before COMMIT, so the message is already in the broker.")),
             "W3": planned(
                 LoseResponse("s1.inserted", "broker"),
                 Outcome.GHOST,
-                why="The client reports an error and the transaction rolls back, but the broker has the message.",
+                why=gettext(
+                    "The client reports an error and the transaction rolls back, but the broker has the message."
+                ),
             ),
             "B1": planned(
                 Kill("s1.acknowledged"),
                 Outcome.GHOST,
-                why="The crash rolls back the transaction, but the message stays in the broker.",
+                why=gettext("The crash rolls back the transaction, but the message stays in the broker."),
             ),
             "B2": planned(
                 LoseResponse("s1.acknowledged", "database"),
-                why="The row and the message both exist, but the request fails and its caller may retry it.",
+                why=gettext("The row and the message both exist, but the request fails and its caller may retry it."),
             ),
         },
     ),
     Strategy(
         id="S2",
-        name="send after the commit",
-        summary="INSERT, COMMIT, then send and wait for the broker's confirmation.",
+        name=gettext("send after the commit"),
+        summary=gettext("INSERT, COMMIT, then send and wait for the broker's confirmation."),
         program=_send_after_commit,
         plans=_SENDS_AFTER_COMMIT
         | {
             "W2": planned(
                 Kill("s2.committed"),
                 Outcome.LOSS,
-                why="The row is committed, but the unsent message existed only in the killed process's memory.",
+                why=gettext(
+                    "The row is committed, but the unsent message existed only in the killed process's memory."
+                ),
             ),
             "W3": planned(
                 LoseResponse("s2.committed", "broker"),
-                why="The row and the message both exist, but the send reports an error. A retry would duplicate it.",
+                why=gettext(
+                    "The row and the message both exist, but the send reports an error. A retry would duplicate it."
+                ),
             ),
-            "B1": planned(Kill("s2.inserted"), why="The crash rolls back the transaction, and nothing was sent."),
+            "B1": planned(
+                Kill("s2.inserted"), why=gettext("The crash rolls back the transaction, and nothing was sent.")
+            ),
             "B2": planned(
                 LoseResponse("s2.inserted", "database"),
                 Outcome.LOSS,
-                why="The commit succeeds but raises an error, so the application never sends the message.",
+                why=gettext("The commit succeeds but raises an error, so the application never sends the message."),
             ),
         },
     ),
     Strategy(
         id="S3",
-        name="after-commit hook with retries",
-        summary="INSERT, COMMIT; a session hook sends the message and retries until the broker confirms it.",
+        name=gettext("after-commit hook with retries"),
+        summary=gettext("INSERT, COMMIT; a session hook sends the message and retries until the broker confirms it."),
         program=_send_from_hook,
         plans=_SENDS_AFTER_COMMIT
         | {
             "W2": planned(
-                Kill("s3.committed"), Outcome.LOSS, why="The pending send existed only in the killed process's memory."
+                Kill("s3.committed"),
+                Outcome.LOSS,
+                why=gettext("The pending send existed only in the killed process's memory."),
             ),
             "W3": planned(
                 LoseResponse("s3.committed", "broker"),
                 Outcome.DUPLICATE,
-                why="The hook treats the lost response as a failure and sends the message a second time.",
+                why=gettext("The hook treats the lost response as a failure and sends the message a second time."),
             ),
             "B1": planned(
-                Kill("s3.inserted"), why="The crash rolls back the transaction, and the hook is never called."
+                Kill("s3.inserted"), why=gettext("The crash rolls back the transaction, and the hook is never called.")
             ),
             "B2": planned(
                 LoseResponse("s3.inserted", "database"),
                 Outcome.LOSS,
-                why="The commit succeeds but raises an error, so the hook is never called.",
+                why=gettext("The commit succeeds but raises an error, so the hook is never called."),
             ),
         },
     ),
     Strategy(
         id="S4",
-        name="Kafka transaction, database first",
-        summary="Begin both transactions, INSERT and send, commit the database, then commit Kafka.",
+        name=gettext("Kafka transaction, database first"),
+        summary=gettext("Begin both transactions, INSERT and send, commit the database, then commit Kafka."),
         program=_send_in_kafka_transaction,
         transactional=True,
         needs="kafka",
@@ -174,27 +185,29 @@ DIRECT: Final = (
         | {
             "W1": planned(
                 Fail("s4.sent"),
-                why="Both transactions are aborted, so read_committed consumers never see the message.",
+                why=gettext("Both transactions are aborted, so read_committed consumers never see the message."),
             ),
             "W2": planned(
                 Kill("s4.database-committed"),
                 Outcome.LOSS,
-                why="The row is committed, but the Kafka transaction stays open until it times out and is aborted.",
+                why=gettext(
+                    "The row is committed, but the Kafka transaction stays open until it times out and is aborted."
+                ),
             ),
             "W3": planned(
                 LoseResponse("s4.database-committed", "broker"),
-                why="Both transactions are committed. Only Kafka's response is lost.",
+                why=gettext("Both transactions are committed. Only Kafka's response is lost."),
             ),
-            "B1": planned(Kill("s4.sent"), why="Neither transaction was committed, so both are aborted."),
+            "B1": planned(Kill("s4.sent"), why=gettext("Neither transaction was committed, so both are aborted.")),
             "B2": planned(
                 LoseResponse("s4.sent", "database"),
                 Outcome.LOSS,
-                why="The database commit succeeds but raises an error, so the Kafka transaction is aborted.",
+                why=gettext("The database commit succeeds but raises an error, so the Kafka transaction is aborted."),
             ),
             "B4": planned(
                 CommitFails("s4.database-committed"),
                 Outcome.LOSS,
-                why="The database commit cannot be undone when the Kafka commit fails afterwards.",
+                why=gettext("The database commit cannot be undone when the Kafka commit fails afterwards."),
             ),
         },
     ),

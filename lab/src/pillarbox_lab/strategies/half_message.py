@@ -13,6 +13,7 @@ from sqlalchemy import exists, insert, select
 from sqlalchemy.orm import Session
 
 from pillarbox.faultpoints import reach
+from pillarbox.i18n import gettext
 from pillarbox_lab.alarms import Alarm, lab_alarm
 from pillarbox_lab.model import CommitFails, Fail, Freeze, Kill, LoseResponse, Outcome
 from pillarbox_lab.plans import planned
@@ -60,42 +61,50 @@ _planned_with_check_back: Final = partial(planned, possible=frozenset({Outcome.D
 
 HALF_MESSAGE: Final = Strategy(
     id="S7",
-    name="RocketMQ half message",
-    summary="Send a half message, INSERT, COMMIT, commit the message; check-backs query the database.",
+    name=gettext("RocketMQ half message"),
+    summary=gettext("Send a half message, INSERT, COMMIT, commit the message; check-backs query the database."),
     program=_send_half_message,
     check_back=_check_back,
     transactional=True,
     needs="rocketmq",
     plans={
-        "W1": planned(Fail("s7.inserted"), why="The half message is rolled back with the row, so no consumer sees it."),
+        "W1": planned(
+            Fail("s7.inserted"), why=gettext("The half message is rolled back with the row, so no consumer sees it.")
+        ),
         "W2": _planned_with_check_back(
             Kill("s7.database-committed"),
-            why="The broker checks back with the next process, which finds the row and commits the message.",
+            why=gettext("The broker checks back with the next process, which finds the row and commits the message."),
         ),
         "W3": planned(
             LoseResponse("s7.begun", "broker"),
             Outcome.DUPLICATE,
-            why="The client resends the half message and commits the copy; a check-back commits the original.",
+            why=gettext("The client resends the half message and commits the copy; a check-back commits the original."),
         ),
         "W3r": NO_RELAY,
-        "B1": planned(Kill("s7.inserted"), why="No check-back finds a row, so the half message is never committed."),
+        "B1": planned(
+            Kill("s7.inserted"), why=gettext("No check-back finds a row, so the half message is never committed.")
+        ),
         "B2": _planned_with_check_back(
             LoseResponse("s7.inserted", "database"),
-            why="The application leaves the half message unresolved; a check-back finds the row and commits it.",
+            why=gettext(
+                "The application leaves the half message unresolved; a check-back finds the row and commits it."
+            ),
         ),
         "B3": planned(
             Freeze("s7.database-committed"),
             Outcome.DUPLICATE,
-            why="Another process commits the message in a check-back, and the resumed process commits it again.",
+            why=gettext(
+                "Another process commits the message in a check-back, and the resumed process commits it again."
+            ),
         ),
         "B4": _planned_with_check_back(
             CommitFails("s7.database-committed"),
-            why="The half message is already stored, so a check-back commits it later.",
+            why=gettext("The half message is already stored, so a check-back commits it later."),
         ),
         "B5": planned(
             Kill("s7.database-committed"),
             Outcome.LOSS,
-            why="After the last unanswered check-back, the broker moves the half message to a system topic.",
+            why=gettext("After the last unanswered check-back, the broker moves the half message to a system topic."),
         ),
     },
 )

@@ -8,6 +8,7 @@ from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
 from pillarbox.faultpoints import reach
+from pillarbox.i18n import gettext
 from pillarbox_lab.alarms import Alarm, lab_alarm
 from pillarbox_lab.model import Fail, Freeze, Kill, LoseResponse, Outcome, Plan
 from pillarbox_lab.plans import planned
@@ -24,51 +25,59 @@ def _with_outbox(shop: Shop, alarm: Alarm) -> None:
     reach("s5.committed")
 
 
-_SENT_AGAIN: Final = "The relay gets no response and publishes the event again. The inbox skips the duplicate."
+_SENT_AGAIN: Final = gettext("The relay gets no response and publishes the event again. The inbox skips the duplicate.")
 _RESPONSES_LOST: Final = LoseResponse("relay.after-claim", "broker")
 
 OUTBOX_POLLING: Final = Strategy(
     id="S5",
-    name="outbox with polling",
-    summary="INSERT the alarm and the event, COMMIT; a relay publishes the events of each key in order.",
+    name=gettext("outbox with polling"),
+    summary=gettext("INSERT the alarm and the event, COMMIT; a relay publishes the events of each key in order."),
     program=_with_outbox,
     needs_relay=True,
     plans={
         "W1": planned(
             Fail("s5.added"),
-            why="The event is rolled back with the alarm, so the relay never sees it.",
+            why=gettext("The event is rolled back with the alarm, so the relay never sees it."),
         ),
         "W2": planned(
             Kill("s5.committed"),
-            why="The event was committed with the alarm, so the relay publishes it despite the crash.",
+            why=gettext("The event was committed with the alarm, so the relay publishes it despite the crash."),
         ),
         "W3": planned(_RESPONSES_LOST, Outcome.DUPLICATE, why=_SENT_AGAIN),
         # RabbitMQ has no offsets, so the relay keeps a key's order by waiting for each confirm before the next send.
         "W3 on rabbitmq": planned(
-            _RESPONSES_LOST, Outcome.DUPLICATE, why=f"{_SENT_AGAIN} Only each key's first event was in flight."
+            _RESPONSES_LOST,
+            Outcome.DUPLICATE,
+            why=gettext("{explanation} Only each key's first event was in flight.", explanation=_SENT_AGAIN),
         ),
         "W3r": planned(
             Kill("relay.after-confirm"),
             Outcome.DUPLICATE,
-            why="The killed relay left no receipt, so the next relay publishes again. The inbox skips the duplicate.",
+            why=gettext(
+                "The killed relay left no receipt, so the next relay publishes again. The inbox skips the duplicate."
+            ),
         ),
-        "B1": planned(Kill("s5.added"), why="The crash rolls back both the alarm and the event."),
+        "B1": planned(Kill("s5.added"), why=gettext("The crash rolls back both the alarm and the event.")),
         "B2": planned(
             LoseResponse("outbox.before-commit", "database"),
-            why="The commit succeeded, so the relay publishes the event although the application saw an error.",
+            why=gettext(
+                "The commit succeeded, so the relay publishes the event although the application saw an error."
+            ),
         ),
         "B3": planned(
             Freeze("relay.after-claim"),
             Outcome.DUPLICATE,
-            why="The first relay is unaware that its lease expired, so both publish. Only the second can settle.",
+            why=gettext(
+                "The first relay is unaware that its lease expired, so both publish. Only the second can settle."
+            ),
         ),
         "B4": ONE_COMMIT,
     },
 )
 
 
-_ONLY_COMMITTED: Final = "Only committed events are read from the transaction log."
-_ALL_COMMITTED: Final = "The committed event is in the transaction log, whatever happens to the application."
+_ONLY_COMMITTED: Final = gettext("Only committed events are read from the transaction log.")
+_ALL_COMMITTED: Final = gettext("The committed event is in the transaction log, whatever happens to the application.")
 _CDC_PLANS: Final[dict[str, Plan]] = {
     "W1": planned(Fail("s5.added"), why=_ONLY_COMMITTED),
     "W2": planned(Kill("s5.committed"), why=_ALL_COMMITTED),
@@ -79,8 +88,8 @@ _CDC_PLANS: Final[dict[str, Plan]] = {
 
 OUTBOX_CDC: Final = Strategy(
     id="S6",
-    name="outbox with CDC",
-    summary="INSERT the alarm and the event, COMMIT; a relay reads the transaction log and publishes.",
+    name=gettext("outbox with CDC"),
+    summary=gettext("INSERT the alarm and the event, COMMIT; a relay reads the transaction log and publishes."),
     program=_with_outbox,
     needs_relay=True,
     needs_log=True,
@@ -89,8 +98,8 @@ OUTBOX_CDC: Final = Strategy(
 
 OUTBOX_DEBEZIUM: Final = Strategy(
     id="S6d",
-    name="outbox with Debezium",
-    summary="INSERT the alarm and the event, COMMIT; Debezium reads the transaction log and publishes.",
+    name=gettext("outbox with Debezium"),
+    summary=gettext("INSERT the alarm and the event, COMMIT; Debezium reads the transaction log and publishes."),
     program=_with_outbox,
     needs_relay=True,
     needs_log=True,
@@ -98,17 +107,19 @@ OUTBOX_DEBEZIUM: Final = Strategy(
         **_CDC_PLANS,
         "W3": planned(
             LoseResponse("connector.sending", "broker"),
-            why="The connector's idempotent producer keeps retrying, and the broker discards the duplicates.",
+            why=gettext("The connector's idempotent producer keeps retrying, and the broker discards the duplicates."),
         ),
         "W3r": planned(
             Kill("connector.confirmed"),
             Outcome.DUPLICATE,
-            why="The next worker resumes from the last stored offset and publishes the later events again.",
+            why=gettext("The next worker resumes from the last stored offset and publishes the later events again."),
         ),
         "B3": planned(
             Freeze("connector.confirmed"),
             Outcome.DUPLICATE,
-            why="Another worker resumes from the last stored offset, and the first is not fenced when it continues.",
+            why=gettext(
+                "Another worker resumes from the last stored offset, and the first is not fenced when it continues."
+            ),
         ),
     },
 )

@@ -12,14 +12,15 @@ from sqlalchemy import Engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import to_message
 from pillarbox.events.message import to_headers
+from pillarbox.i18n import gettext
 from pillarbox.outbox import Outbox
 from pillarbox_lab.alarms import Alarm
 from pillarbox_lab.clients import ClientSender
 from pillarbox_lab.model import Impossible
 from pillarbox_lab.plans import Column
 
-NO_RELAY: Final = Impossible("This strategy has no relay; the application sends the message.")
-ONE_COMMIT: Final = Impossible("This strategy does not use broker transactions.")
+NO_RELAY: Final = Impossible(gettext("This strategy has no relay; the application sends the message."))
+ONE_COMMIT: Final = Impossible(gettext("This strategy does not use broker transactions."))
 
 
 @dataclass(frozen=True, slots=True)
