@@ -1,4 +1,4 @@
-"""What every broker under the lab must do: the same tests on the embedded log, Kafka and RabbitMQ."""
+"""The behavior that all broker sandboxes share, tested on the embedded broker, Kafka and RabbitMQ."""
 
 import time
 from collections.abc import Iterator
@@ -42,7 +42,7 @@ def broker_name(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="module")
 def server(broker_name: str, request: pytest.FixtureRequest) -> Iterator[str | None]:
-    """The URL as it is given to the lab; None: embedded. RabbitMQ: a virtual host of this module's own."""
+    """The URL passed to the lab, or None for the embedded broker. RabbitMQ gets a virtual host for this module."""
     if broker_name == "embedded":
         yield None
     elif broker_name == "kafka":
@@ -55,8 +55,8 @@ def server(broker_name: str, request: pytest.FixtureRequest) -> Iterator[str | N
 
 @pytest.fixture
 def sandbox(server: str | None) -> Iterator[BrokerSandbox]:
-    with broker_sandbox(server, "W3-S1") as made:
-        yield made
+    with broker_sandbox(server, "W3-S1") as created:
+        yield created
 
 
 def _send(sandbox: BrokerSandbox, count: int) -> list[UUID]:
@@ -66,50 +66,50 @@ def _send(sandbox: BrokerSandbox, count: int) -> list[UUID]:
             to_message(
                 Event({"celsius": n}, type="lab.test", aggregate=("device", n)),
                 sandbox.destination,
-                event_id=one,
+                event_id=event_id,
                 occurred_at=datetime.now(UTC),
             )
-            for n, one in enumerate(ids)
+            for n, event_id in enumerate(ids)
         ]
-        assert all(isinstance(one, Confirmed) for one in publisher.publish(messages))
+        assert all(isinstance(result, Confirmed) for result in publisher.publish(messages))
     return ids
 
 
 def _read_and_acknowledge(sandbox: BrokerSandbox, consumer: str, count: int) -> None:
     source = make_source(sandbox.url, consumer, [sandbox.source(consumer)], sandbox.source_options())
     source.open()
-    until, seen = time.monotonic() + 30, 0
+    deadline, seen = time.monotonic() + 30, 0
     while seen < count:
-        assert time.monotonic() < until
+        assert time.monotonic() < deadline
         batch = source.poll(0.2, count)
         source.acknowledge(batch)
         seen += len(batch)
     source.close()
 
 
-def test_records_are_read_over_again_and_none_is_taken(sandbox: BrokerSandbox, broker_name: str) -> None:
+def test_reading_records_does_not_consume_them(sandbox: BrokerSandbox, broker_name: str) -> None:
     assert sandbox.records() == ()
-    began = time.time()
+    started = time.time()
     ids = _send(sandbox, 40)
-    found = sandbox.records()
-    assert {one.event_id for one in found} == set(map(str, ids))
-    assert all(one.headers["id"] == one.event_id for one in found)
-    assert len({one.position for one in found}) == 40
-    assert sandbox.records() == found
+    records = sandbox.records()
+    assert {record.event_id for record in records} == set(map(str, ids))
+    assert all(record.headers["id"] == record.event_id for record in records)
+    assert len({record.position for record in records}) == 40
+    assert sandbox.records() == records
     if broker_name == "kafka":
-        assert all(one.at is not None and began - 0.2 <= one.at <= time.time() + 0.2 for one in found)
+        assert all(record.at is not None and started - 0.2 <= record.at <= time.time() + 0.2 for record in records)
     else:
-        assert all(one.at is None for one in found)
+        assert all(record.at is None for record in records)
 
 
-def test_its_state_and_the_consumers_position_are_told(sandbox: BrokerSandbox, broker_name: str) -> None:
-    bell = f"{sandbox.destination.name}.bell"
-    sandbox.source(bell)
+def test_state_and_consumer_position_are_reported(sandbox: BrokerSandbox, broker_name: str) -> None:
+    consumer = f"{sandbox.destination.name}.bell"
+    sandbox.source(consumer)
     _send(sandbox, 4)
-    before, unread = sandbox.state(), sandbox.consumer_position(bell)
+    before, unread = sandbox.state(), sandbox.consumer_position(consumer)
     assert before["records"] == 4
-    _read_and_acknowledge(sandbox, bell, 4)
-    after = sandbox.consumer_position(bell)
+    _read_and_acknowledge(sandbox, consumer, 4)
+    after = sandbox.consumer_position(consumer)
     if broker_name == "rabbitmq":
         assert unread["ready"] == 4
         assert (after["ready"], after["unacknowledged"], after["consumers"]) == (0, 0, 0)
@@ -132,71 +132,71 @@ def test_its_state_and_the_consumers_position_are_told(sandbox: BrokerSandbox, b
         assert before["uncommitted_records"] == 0
 
 
-def test_its_settings_name_the_server_or_say_why_not(sandbox: BrokerSandbox, broker_name: str) -> None:
-    found = sandbox.settings()
-    assert found["broker"] == sandbox.name == broker_name
+def test_settings_include_the_server_version_if_it_is_visible(sandbox: BrokerSandbox, broker_name: str) -> None:
+    settings = sandbox.settings()
+    assert settings["broker"] == sandbox.name == broker_name
     if broker_name == "kafka":
-        assert isinstance(found["server_version"], NotVisible)
-        assert found["min.insync.replicas"] == "2"
-        assert found["brokers"] == 3
+        assert isinstance(settings["server_version"], NotVisible)
+        assert settings["min.insync.replicas"] == "2"
+        assert settings["brokers"] == 3
     elif broker_name == "rabbitmq":
-        assert found["server_version"][0].isdigit()
-        assert found["product"] == "RabbitMQ"
+        assert settings["server_version"][0].isdigit()
+        assert settings["product"] == "RabbitMQ"
     else:
-        assert found["server_version"].startswith("SQLite 3")
+        assert settings["server_version"].startswith("SQLite 3")
 
 
-def test_its_clock_is_near_ours_or_not_visible(sandbox: BrokerSandbox, broker_name: str) -> None:
-    found = sandbox.clock_offset()
+def test_clock_offset_is_small_or_not_visible(sandbox: BrokerSandbox, broker_name: str) -> None:
+    offset = sandbox.clock_offset()
     if broker_name == "rabbitmq":
-        assert isinstance(found, NotVisible)
+        assert isinstance(offset, NotVisible)
     else:
-        assert not isinstance(found, NotVisible)
-        assert abs(found) < 0.2
-        assert sandbox.records() == (), "asking for the time leaves nothing where the events go"
+        assert not isinstance(offset, NotVisible)
+        assert abs(offset) < 0.2
+        assert sandbox.records() == (), "reading the clock must not write to the cell's topic"
 
 
-def test_a_proxy_can_stand_before_it_or_the_reason_is_told(sandbox: BrokerSandbox, broker_name: str) -> None:
-    there = sandbox.url_through_proxy(20_001)
+def test_proxy_url_is_available_only_for_rabbitmq(sandbox: BrokerSandbox, broker_name: str) -> None:
+    proxy_url = sandbox.url_through_proxy(20_001)
     if broker_name != "rabbitmq":
         assert sandbox.address is None
-        assert isinstance(there, NotVisible)
+        assert isinstance(proxy_url, NotVisible)
         return
     assert isinstance(sandbox.address, Address)
-    assert isinstance(there, str)
-    assert "@127.0.0.1:20001/" in there
-    assert there.replace("127.0.0.1:20001", f"{sandbox.address.host}:{sandbox.address.port}") == sandbox.url
+    assert isinstance(proxy_url, str)
+    assert "@127.0.0.1:20001/" in proxy_url
+    assert proxy_url.replace("127.0.0.1:20001", f"{sandbox.address.host}:{sandbox.address.port}") == sandbox.url
 
 
-def test_a_run_that_lives_is_left_alone_and_is_no_stranger(server: str | None, sandbox: BrokerSandbox) -> None:
+def test_active_sandbox_is_neither_a_conflict_nor_a_leftover(server: str | None, sandbox: BrokerSandbox) -> None:
     ids = _send(sandbox, 1)
     check_name_conflicts(None, server)
     assert remove_leftovers(None, server) == []
     with broker_sandbox(server, "W3-S1") as other:
         assert other.destination != sandbox.destination
         assert other.records() == ()
-    assert [one.event_id for one in sandbox.records()] == [str(ids[0])]
+    assert [record.event_id for record in sandbox.records()] == [str(ids[0])]
 
 
-def test_nothing_is_left_also_after_an_error(server: str | None, broker_name: str) -> None:
+def test_sandbox_is_deleted_after_an_error(server: str | None, broker_name: str) -> None:
     names: list[str] = []
 
     def fail() -> None:
-        with broker_sandbox(server, "W3-S1") as made:
-            names.append(made.destination.name)
-            made.source(f"{made.destination.name}.bell")
+        with broker_sandbox(server, "W3-S1") as created:
+            names.append(created.destination.name)
+            created.source(f"{created.destination.name}.bell")
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
         fail()
     assert names[0].startswith(PREFIX)
-    until = time.monotonic() + 20
-    while server is not None and any(one.startswith(names[0]) for one in _names(server)):
-        assert time.monotonic() < until  # a Kafka broker that has not heard of the end yet may answer
+    deadline = time.monotonic() + 20
+    while server is not None and any(name.startswith(names[0]) for name in _list_names(server)):
+        assert time.monotonic() < deadline  # a Kafka broker's metadata may still list the deleted topic
 
 
 @pytest.mark.parametrize("broker_name", ["kafka"], indirect=True)
-def test_records_that_were_not_committed_are_counted_and_not_shown(server: str, sandbox: BrokerSandbox) -> None:
+def test_uncommitted_records_are_counted_but_not_returned(server: str, sandbox: BrokerSandbox) -> None:
     transactional = {"transactional.id": sandbox.destination.name, "transaction.timeout.ms": FOREVER * 1000}
     producer = Producer({"bootstrap.servers": bootstrap_of(server), **transactional})
     producer.init_transactions(20)
@@ -204,7 +204,7 @@ def test_records_that_were_not_committed_are_counted_and_not_shown(server: str, 
         producer.begin_transaction()
         for _ in range(count):
             producer.produce(sandbox.destination.name, b"{}", headers={"id": str(uuid4())})
-        assert producer.flush(20) == 0  # an abort throws away what was not sent yet
+        assert producer.flush(20) == 0  # an abort would discard unsent records
         if end is not None:
             end(20)
     assert len(sandbox.records()) == 1
@@ -216,43 +216,43 @@ def test_records_that_were_not_committed_are_counted_and_not_shown(server: str, 
 
 
 @pytest.mark.parametrize("broker_name", ["kafka"], indirect=True)
-def test_a_topic_of_somebody_else_is_foreign_and_left_alone(server: str, tmp_path: Path) -> None:
-    # Not the lab's own prefix: labs of other tests on this cluster would rightly refuse to run meanwhile.
+def test_another_applications_topic_is_a_conflict_and_is_not_deleted(server: str, tmp_path: Path) -> None:
+    # The topic does not use the lab's prefix, because that would stop other tests' labs on this cluster.
     from pillarbox_lab.sandboxes.kafka_admin import find_conflicting_names
     from tests.servers import create_topic
 
     admin = AdminClient({"bootstrap.servers": bootstrap_of(server), "log_level": 0})
     name = create_topic(admin, 1, 3, {})
     try:
-        until = time.monotonic() + 20
-        while not (found := find_conflicting_names(server, name)):  # a broker that has not heard of it yet may answer
-            assert time.monotonic() < until
-        assert found == [name]
+        deadline = time.monotonic() + 20
+        while not (conflicts := find_conflicting_names(server, name)):  # a broker's metadata may not list it yet
+            assert time.monotonic() < deadline
+        assert conflicts == [name]
         assert remove_leftovers(None, server) == []
-        assert name in _names(server)
+        assert name in _list_names(server)
     finally:
         admin.delete_topics([name])[name].result(20)
 
 
 @pytest.mark.parametrize("broker_name", ["kafka", "rabbitmq"], indirect=True)
-def test_its_own_are_known_by_their_mark_also_on_another_machine(
+def test_another_machine_recognizes_the_sandbox_by_its_marker(
     server: str, sandbox: BrokerSandbox, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sandbox.source(f"{sandbox.destination.name}.bell")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another machine"))
     check_name_conflicts(None, server)
-    assert remove_leftovers(None, server) == [], "it may live there"
+    assert remove_leftovers(None, server) == [], "the run may still be active on the other machine"
     assert sandbox.records() == ()
 
 
 @pytest.mark.parametrize("broker_name", ["rabbitmq"], indirect=True)
 @pytest.mark.parametrize("kind", ["queue", "exchange"])
-def test_a_namesake_on_rabbitmq_is_refused_by_name_and_left_alone(
+def test_conflicting_name_on_rabbitmq_is_reported_and_not_deleted(
     server: str, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sandboxes, "_PASSING_SECONDS", 0.2)
+    monkeypatch.setattr(sandboxes, "_RECHECK_TIMEOUT", 0.2)
     if "management=" not in server:
-        pytest.skip("without the management API no names can be listed")
+        pytest.skip("listing names requires the management API")
     name = unique("pillarbox_lab_orders")
     with closing(pika.BlockingConnection(pika.URLParameters(server.partition("?")[0]))) as connection:
         channel = connection.channel()
@@ -263,42 +263,42 @@ def test_a_namesake_on_rabbitmq_is_refused_by_name_and_left_alone(
         with pytest.raises(LabError, match=name):
             check_name_conflicts(None, server)
         assert remove_leftovers(None, server) == []
-        assert name in _names(server)
+        assert name in _list_names(server)
         channel.queue_delete(name) if kind == "queue" else channel.exchange_delete(name)
 
 
 @pytest.mark.parametrize("broker_name", ["rabbitmq"], indirect=True)
-def test_what_a_consumer_on_rabbitmq_holds_is_told_once_it_has_left_and_not_guessed_before(
+def test_unacknowledged_count_on_rabbitmq_is_only_reported_after_the_consumer_disconnects(
     server: str, sandbox: BrokerSandbox
 ) -> None:
-    bell = f"{sandbox.destination.name}.bell"
-    queue = sandbox.source(bell)
+    consumer = f"{sandbox.destination.name}.bell"
+    queue = sandbox.source(consumer)
     _send(sandbox, 2)
     with closing(pika.BlockingConnection(pika.URLParameters(server.partition("?")[0]))) as connection:
-        handed_out = connection.channel().consume(queue, inactivity_timeout=10)
-        assert all(next(handed_out)[0] is not None for _ in range(2))
-        during = sandbox.consumer_position(bell)
+        deliveries = connection.channel().consume(queue, inactivity_timeout=10)
+        assert all(next(deliveries)[0] is not None for _ in range(2))
+        during = sandbox.consumer_position(consumer)
         assert (during["ready"], during["consumers"]) == (0, 1)
         assert isinstance(during["unacknowledged"], NotVisible)
-    until = time.monotonic() + 10
-    while (after := sandbox.consumer_position(bell))["ready"] != 2:
-        assert time.monotonic() < until
+    deadline = time.monotonic() + 10
+    while (after := sandbox.consumer_position(consumer))["ready"] != 2:
+        assert time.monotonic() < deadline
     assert (after["unacknowledged"], after["consumers"]) == (0, 0)
 
 
 @pytest.mark.parametrize("broker_name", ["rabbitmq"], indirect=True)
-def test_what_a_consumer_makes_on_rabbitmq_is_removed_also_where_no_names_can_be_listed(server: str) -> None:
-    before = _names(server)
-    blind = f"{server.partition('?')[0]}?management=http://127.0.0.1:1"
-    with broker_sandbox(blind, "W4-C2") as made:
-        bell = f"{made.destination.name}.bell"
-        with closing(make_source(made.url, bell, [made.source(bell)], {})) as source:
+def test_consumer_queues_on_rabbitmq_are_deleted_without_the_management_api(server: str) -> None:
+    before = _list_names(server)
+    url_without_management = f"{server.partition('?')[0]}?management=http://127.0.0.1:1"
+    with broker_sandbox(url_without_management, "W4-C2") as created:
+        consumer = f"{created.destination.name}.bell"
+        with closing(make_source(created.url, consumer, [created.source(consumer)], {})) as source:
             source.open()
-            assert len(_names(server) - before) >= 5  # exchange, audit, queue, dead letters, retries
-    assert _names(server) == before
+            assert len(_list_names(server) - before) >= 5  # exchange, audit, queue, dead letters, retries
+    assert _list_names(server) == before
 
 
-def test_a_server_that_does_not_answer_leaves_nothing_to_be_removed() -> None:
+def test_unreachable_broker_leaves_no_journal() -> None:
     before = locally_claimed_names()
     with pytest.raises(BrokerUnavailableError), broker_sandbox("amqp://127.0.0.1:1/", "W3-S1"):
         pass
@@ -306,12 +306,12 @@ def test_a_server_that_does_not_answer_leaves_nothing_to_be_removed() -> None:
 
 
 @pytest.mark.parametrize("url", ["embedded:///tmp/events.log", "nats://127.0.0.1"])
-def test_a_broker_that_the_lab_does_not_make_places_on_is_refused(url: str) -> None:
+def test_unsupported_broker_url_is_rejected(url: str) -> None:
     with pytest.raises(InvalidUrlError), broker_sandbox(url, "W3-S1"):
         pass
 
 
-def _names(server: str) -> set[str]:
+def _list_names(server: str) -> set[str]:
     if server.startswith("kafka:"):
         return set(
             AdminClient({"bootstrap.servers": bootstrap_of(server), "log_level": 0}).list_topics(timeout=10).topics
@@ -323,5 +323,5 @@ def _names(server: str) -> set[str]:
     return {*api.names("queues"), *api.names("exchanges")}
 
 
-def test_the_mark_says_whose_it_is() -> None:
+def test_marker_names_pillarbox() -> None:
     assert "Pillarbox" in MARKER

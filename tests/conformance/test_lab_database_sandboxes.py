@@ -1,39 +1,52 @@
-"""What every database under the lab must do: the same tests on SQLite, PostgreSQL, MySQL and (long) MariaDB."""
+"""The behavior that all database sandboxes share, tested on SQLite, PostgreSQL, MySQL and MariaDB."""
 
-import re
-import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from pathlib import Path
-from uuid import UUID, uuid4
-
-import pytest
 from _pytest.mark import ParameterSet
-from sqlalchemy import Connection, Engine, create_engine, insert, make_url, text
-
-from pillarbox import Event, Inbox, Outbox, relay_for
+from collections.abc import Iterator
+from contextlib import ExitStack
+from contextlib import contextmanager
+from pathlib import Path
+from pillarbox import Event
+from pillarbox import Inbox
+from pillarbox import Outbox
+from pillarbox import relay_for
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import InvalidUrlError
 from pillarbox.testing.proxy import Address
-from pillarbox_lab.alarms import lab_alarm, lab_notification, plain_engine
-from pillarbox_lab.model import EventId, Facts, NotVisible, Record, Row
-from pillarbox_lab.sandboxes import (
-    BrokerSandbox,
-    DatabaseSandbox,
-    broker_sandbox,
-    check_name_conflicts,
-    database_sandbox,
-    remove_leftovers,
-)
-from pillarbox_lab.sandboxes.claims import MARKER, PREFIX
+from pillarbox_lab.alarms import lab_alarm
+from pillarbox_lab.alarms import lab_notification
+from pillarbox_lab.alarms import plain_engine
+from pillarbox_lab.model import EventId
+from pillarbox_lab.model import Facts
+from pillarbox_lab.model import NotVisible
+from pillarbox_lab.model import Record
+from pillarbox_lab.model import Row
+from pillarbox_lab.sandboxes import BrokerSandbox
+from pillarbox_lab.sandboxes import DatabaseSandbox
+from pillarbox_lab.sandboxes import broker_sandbox
+from pillarbox_lab.sandboxes import check_name_conflicts
+from pillarbox_lab.sandboxes import database_sandbox
+from pillarbox_lab.sandboxes import remove_leftovers
+from pillarbox_lab.sandboxes.claims import MARKER
+from pillarbox_lab.sandboxes.claims import PREFIX
 from pillarbox_lab.sandboxes.database import find_conflicting_databases
 from pillarbox_lab.sandboxes.dialects import Mysql
+from sqlalchemy import Connection
+from sqlalchemy import Engine
+from sqlalchemy import create_engine
+from sqlalchemy import insert
+from sqlalchemy import make_url
+from sqlalchemy import text
 from tests.servers import fresh_database
 from tests.services_fixtures import require_server
+from uuid import UUID
+from uuid import uuid4
+import pytest
+import re
+import time
 
 
 def long(name: str) -> ParameterSet:
-    """Among the tests that take minutes: making and removing two databases takes seconds on these."""
+    """Mark a parameter as long, because creating and dropping two databases takes seconds on that server."""
     return pytest.param(name, marks=pytest.mark.long)
 
 
@@ -51,15 +64,15 @@ def database_name(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="module")
 def server(database_name: str, request: pytest.FixtureRequest) -> str | None:
-    """The URL as it is given to the lab; None: SQLite."""
+    """The URL passed to the lab, or None for SQLite."""
     return None if database_name == "sqlite" else require_server(request, database_name).url
 
 
 @pytest.fixture(scope="module")
 def sandbox(server: str | None) -> Iterator[DatabaseSandbox]:
-    """One for all tests that only add events of their own."""
-    with database_sandbox(server, "W2-S5") as made:
-        yield made
+    """A sandbox shared by the tests that only add their own events."""
+    with database_sandbox(server, "W2-S5") as created:
+        yield created
 
 
 @pytest.fixture(scope="module")
@@ -71,11 +84,11 @@ def shop(sandbox: DatabaseSandbox) -> Iterator[Engine]:
 
 @pytest.fixture
 def broker() -> Iterator[BrokerSandbox]:
-    with broker_sandbox(None, "W2-S5") as made:
-        yield made
+    with broker_sandbox(None, "W2-S5") as created:
+        yield created
 
 
-def _id() -> EventId:
+def _new_event_id() -> EventId:
     return EventId(str(uuid4()))
 
 
@@ -89,14 +102,14 @@ def _raise_alarm(connection: Connection, event_id: EventId) -> None:
 
 
 class TestFacts:
-    def test_an_event_is_followed_from_its_row_to_its_effects(
+    def test_facts_cover_an_event_from_its_business_row_to_its_effects(
         self, sandbox: DatabaseSandbox, shop: Engine, broker: BrokerSandbox
     ) -> None:
-        event, began = _id(), time.time()
+        event, started = _new_event_id(), time.time()
         with shop.begin() as connection:
             _raise_alarm(connection, event)
-            told = Event({"celsius": 91}, type="lab.test", aggregate=("device", "boiler-7"), id=UUID(event))
-            Outbox().add(connection, told, to=broker.destination)
+            alarm_event = Event({"celsius": 91}, type="lab.test", aggregate=("device", "boiler-7"), id=UUID(event))
+            Outbox().add(connection, alarm_event, to=broker.destination)
         (before,) = sandbox.facts([event], broker.records())
         assert _status(before) == "PENDING"
         assert before.records == before.history == ()
@@ -123,100 +136,100 @@ class TestFacts:
         assert {name: len(rows) for name, rows in after.effects.items()} == {"bell": 1, "log": 2}
         for row in (after.business, *after.history, *after.inbox_records["bell"], *after.effects["log"]):
             assert row.at is not None
-            assert began - 0.1 <= row.at - sandbox.clock_offset() <= ended + 0.1, row
+            assert started - 0.1 <= row.at - sandbox.clock_offset() <= ended + 0.1, row
 
-    def test_what_was_rolled_back_is_not_there(self, sandbox: DatabaseSandbox, shop: Engine) -> None:
-        event = _id()
+    def test_rolled_back_event_has_no_rows(self, sandbox: DatabaseSandbox, shop: Engine) -> None:
+        event = _new_event_id()
         with shop.connect() as connection:
             _raise_alarm(connection, event)
             Outbox().add(connection, Event({}, type="lab.test", id=UUID(event)), to="alarms")
             connection.rollback()
-        (found,) = sandbox.facts([event], ())
-        assert found.business is None
-        assert found.outbox is None
-        assert found.history == ()
+        (facts,) = sandbox.facts([event], ())
+        assert facts.business is None
+        assert facts.outbox is None
+        assert facts.history == ()
 
-    def test_uncommitted_rows_of_a_session_that_is_still_open_are_not_seen_and_not_waited_for(
+    def test_uncommitted_rows_are_invisible_and_do_not_block_reading(
         self, sandbox: DatabaseSandbox, shop: Engine
     ) -> None:
-        event = _id()
+        event = _new_event_id()
         with shop.connect() as connection:
             _raise_alarm(connection, event)
-            (found,) = sandbox.facts([event], ())
-            assert found.business is None
+            (facts,) = sandbox.facts([event], ())
+            assert facts.business is None
 
-    def test_events_come_in_the_order_asked_for_and_then_those_that_only_the_broker_knows(
+    def test_requested_events_come_first_followed_by_events_found_only_in_the_broker(
         self, sandbox: DatabaseSandbox
     ) -> None:
-        first, second, ghost = _id(), _id(), _id()
+        first, second, ghost = _new_event_id(), _new_event_id(), _new_event_id()
         record = Record(ghost, "alarms[0]@0", {"id": ghost})
-        found = sandbox.facts([second, first], [record, Record(first, "alarms[0]@1", {}), record])
-        assert [one.event_id for one in found] == [second, first, ghost]
-        assert found[2].records == (record, record)
+        facts = sandbox.facts([second, first], [record, Record(first, "alarms[0]@1", {}), record])
+        assert [facts.event_id for facts in facts] == [second, first, ghost]
+        assert facts[2].records == (record, record)
 
-    def test_records_that_are_not_visible_stay_that(self, sandbox: DatabaseSandbox) -> None:
-        (found,) = sandbox.facts([_id()], NotVisible("no broker"))
-        assert found.records == NotVisible("no broker")
+    def test_not_visible_records_are_passed_through(self, sandbox: DatabaseSandbox) -> None:
+        (facts,) = sandbox.facts([_new_event_id()], NotVisible("no broker"))
+        assert facts.records == NotVisible("no broker")
 
     def test_a_thousand_events_are_read_at_once(self, sandbox: DatabaseSandbox, shop: Engine) -> None:
-        events = [_id() for _ in range(1_000)]
+        events = [_new_event_id() for _ in range(1_000)]
         with shop.begin() as connection:
-            connection.execute(insert(lab_alarm), [{"event_id": one, "device": "boiler-7"} for one in events])
-        assert all(one.business is not None for one in sandbox.facts(events, ()))
+            connection.execute(insert(lab_alarm), [{"event_id": event_id, "device": "boiler-7"} for event_id in events])
+        assert all(facts.business is not None for facts in sandbox.facts(events, ()))
 
-    def test_moments_are_as_fine_as_the_server_has_them(self, sandbox: DatabaseSandbox, shop: Engine) -> None:
-        events = [_id() for _ in range(3)]
+    def test_timestamps_keep_the_precision_of_the_database(self, sandbox: DatabaseSandbox, shop: Engine) -> None:
+        events = [_new_event_id() for _ in range(3)]
         for event in events:
             with shop.begin() as connection:
                 _raise_alarm(connection, event)
-        rows = [one.business for one in sandbox.facts(events, ())]
+        rows = [facts.business for facts in sandbox.facts(events, ())]
         finer_than_milliseconds = any(row and row.at and round(row.at * 1e6) % 1_000 for row in rows)
         assert finer_than_milliseconds == (sandbox.name != "sqlite")
 
 
 class TestSettings:
-    def test_it_says_what_it_is_and_what_an_application_gets(
+    def test_settings_describe_the_server_and_a_default_session(
         self, sandbox: DatabaseSandbox, database_name: str
     ) -> None:
-        found = sandbox.settings()
-        assert found["database"] == sandbox.name == database_name
-        assert re.match(r"\d+\.\d+", found["server_version"])
-        assert found["autocommit"] is False
+        settings = sandbox.settings()
+        assert settings["database"] == sandbox.name == database_name
+        assert re.match(r"\d+\.\d+", settings["server_version"])
+        assert settings["autocommit"] is False
         expected = {"sqlite": "SERIALIZABLE", "postgres": "READ COMMITTED"}
-        assert found["isolation_level"] == expected.get(database_name, "REPEATABLE READ")
-        assert found["relay_isolation_level"] == expected.get(database_name, "READ COMMITTED")
+        assert settings["isolation_level"] == expected.get(database_name, "REPEATABLE READ")
+        assert settings["relay_isolation_level"] == expected.get(database_name, "READ COMMITTED")
         durability = {
             "sqlite": {"journal_mode": "wal", "synchronous": "FULL"},
             "postgres": {"synchronous_commit": "on"},
         }
         for name, value in durability.get(database_name, {}).items():
-            assert found[name] == value
+            assert settings[name] == value
         if database_name in ("mysql", "mariadb"):
-            assert found["innodb_flush_log_at_trx_commit"] in ("0", "1", "2")
-            assert isinstance(found["sync_binlog"], str)
+            assert settings["innodb_flush_log_at_trx_commit"] in ("0", "1", "2")
+            assert isinstance(settings["sync_binlog"], str)
 
-    def test_its_clock_is_near_ours(self, sandbox: DatabaseSandbox) -> None:
+    def test_clock_offset_is_small(self, sandbox: DatabaseSandbox) -> None:
         assert abs(sandbox.clock_offset()) < 0.5
 
-    def test_a_proxy_can_stand_before_a_server_and_not_before_a_file(
+    def test_proxy_url_is_available_for_a_server_but_not_for_a_file(
         self, sandbox: DatabaseSandbox, database_name: str
     ) -> None:
-        there = sandbox.url_through_proxy(sandbox.shop_url, 20_001)
+        proxy_url = sandbox.url_through_proxy(sandbox.shop_url, 20_001)
         if database_name == "sqlite":
             assert sandbox.address is None
-            assert there == sandbox.shop_url
+            assert proxy_url == sandbox.shop_url
             return
         url = make_url(sandbox.shop_url)
         assert sandbox.address == Address(str(url.host), url.port or 0)
-        assert make_url(there) == url.set(host="127.0.0.1", port=20_001)
+        assert make_url(proxy_url) == url.set(host="127.0.0.1", port=20_001)
 
 
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres", *map(long, ("mysql", "mariadb"))], indirect=True)
-class TestTwoAtOnce:
-    def test_a_second_one_sees_and_removes_nothing_of_the_first_and_ends_also_after_an_error_with_locks_held_in_it(
+class TestIsolation:
+    def test_second_sandbox_is_isolated_and_is_dropped_after_an_error_despite_open_locks(
         self, server: str | None, sandbox: DatabaseSandbox, shop: Engine
     ) -> None:
-        event = _id()
+        event = _new_event_id()
         with shop.begin() as connection:
             _raise_alarm(connection, event)
         urls: list[str] = []
@@ -225,14 +238,14 @@ class TestTwoAtOnce:
             with database_sandbox(server, "W1-S1") as other:
                 urls.extend((other.shop_url, other.consumers_url))
                 assert other.facts([event], ())[0].business is None
-                locks = stack.enter_context(plain_engine(other.shop_url).connect())
-                stack.callback(locks.invalidate)
-                _raise_alarm(locks, event)
+                connection = stack.enter_context(plain_engine(other.shop_url).connect())
+                stack.callback(connection.invalidate)
+                _raise_alarm(connection, event)
                 raise ZeroDivisionError
 
         with ExitStack() as stack, pytest.raises(ZeroDivisionError):
             fail()
-        assert not any(map(_is_there, urls))
+        assert not any(map(_database_exists, urls))
         check_name_conflicts(server, None)
         assert remove_leftovers(server, None) == []
         assert sandbox.facts([event], ())[0].business is not None
@@ -240,48 +253,48 @@ class TestTwoAtOnce:
 
 class TestNames:
     @pytest.fixture(autouse=True)
-    def on_a_server(self, server: str | None) -> None:
+    def skip_sqlite(self, server: str | None) -> None:
         if server is None:
-            pytest.skip("a file has no names on a server")
+            pytest.skip("SQLite has no server on which names could conflict")
 
-    def test_a_namesake_is_foreign_and_left_alone(self, server: str) -> None:
-        # Not the lab's own prefix: labs of other tests on this server would rightly refuse to run meanwhile.
+    def test_another_applications_database_is_a_conflict_and_is_not_dropped(self, server: str) -> None:
+        # The database does not use the lab's prefix, because that would stop other tests' labs on this server.
         with fresh_database(server) as url:
             name = str(make_url(url).database)
             assert find_conflicting_databases(server, name) == [name]
             assert remove_leftovers(server, None) == []
-            assert _is_there(url)
+            assert _database_exists(url)
 
-    def test_its_own_are_known_by_their_mark_also_on_another_machine(
+    def test_another_machine_recognizes_the_sandbox_by_its_marker(
         self, server: str, sandbox: DatabaseSandbox, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another machine"))
         name = str(make_url(sandbox.shop_url).database)
         assert find_conflicting_databases(server, name) == []
-        assert remove_leftovers(server, None) == [], "it may live there"
-        assert _is_there(sandbox.shop_url)
+        assert remove_leftovers(server, None) == [], "the run may still be active on the other machine"
+        assert _database_exists(sandbox.shop_url)
 
-    def test_without_the_mark_a_name_is_its_own_by_the_journal_alone(
+    def test_database_without_a_marker_is_recognized_only_by_its_journal(
         self, server: str, sandbox: DatabaseSandbox, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         name = str(make_url(sandbox.consumers_url).database)
-        with _unmarked(sandbox.consumers_url, name):
+        with _marker_removed(sandbox.consumers_url, name):
             assert find_conflicting_databases(server, name) == []
             monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another machine"))
             assert find_conflicting_databases(server, name) == [name]
         assert find_conflicting_databases(server, name) == []
 
-    def test_names_have_the_prefix_and_a_part_of_their_own(self, sandbox: DatabaseSandbox) -> None:
-        for url, part in ((sandbox.shop_url, "shop"), (sandbox.consumers_url, "consumers")):
-            assert re.fullmatch(f"{PREFIX}[0-9a-f]{{12}}_{part}", str(make_url(url).database))
+    def test_names_consist_of_the_prefix_a_random_part_and_a_suffix(self, sandbox: DatabaseSandbox) -> None:
+        for url, suffix in ((sandbox.shop_url, "shop"), (sandbox.consumers_url, "consumers")):
+            assert re.fullmatch(f"{PREFIX}[0-9a-f]{{12}}_{suffix}", str(make_url(url).database))
 
 
-def test_sqlite_files_are_made_by_the_lab_alone() -> None:
+def test_sqlite_url_is_rejected() -> None:
     with pytest.raises(InvalidUrlError, match="its own SQLite files"), database_sandbox("sqlite:///shop.db", "W1-S1"):
         pass
 
 
-def _is_there(url: str) -> bool:
+def _database_exists(url: str) -> bool:
     parsed = make_url(url)
     if parsed.get_backend_name() == "sqlite":
         return Path(str(parsed.database)).exists()
@@ -290,27 +303,27 @@ def _is_there(url: str) -> bool:
         parsed.set(database="postgres" if parsed.get_backend_name() == "postgresql" else "information_schema")
     )
     with engine.connect() as connection:
-        found = set(connection.scalars(text(names)))
+        databases = set(connection.scalars(text(names)))
     engine.dispose()
-    return parsed.database in found
+    return parsed.database in databases
 
 
 @contextmanager
-def _unmarked(url: str, name: str) -> Iterator[None]:
-    """As if it had been killed before it set the mark; for a moment only, since other labs would refuse to run."""
+def _marker_removed(url: str, name: str) -> Iterator[None]:
+    """Simulate a run killed before it set the marker. Keep this brief, because other labs would refuse to run."""
     postgres = url.startswith("postgresql")
     engine = create_engine(url)
     with engine.begin() as connection:
-        unmark = f'COMMENT ON DATABASE "{name}" IS NULL' if postgres else f"DROP TABLE {Mysql.marker}"
+        unmark = f'COMMENT ON DATABASE "{name}" IS NULL' if postgres else f"DROP TABLE {Mysql.marker_table}"
         connection.exec_driver_sql(unmark)
     try:
         yield
     finally:
-        mark = MARKER.replace("'", "''")
+        marker_table = MARKER.replace("'", "''")
         with engine.begin() as connection:
             connection.exec_driver_sql(
-                f"COMMENT ON DATABASE \"{name}\" IS '{mark}'"
+                f"COMMENT ON DATABASE \"{name}\" IS '{marker_table}'"
                 if postgres
-                else f"CREATE TABLE {Mysql.marker} (one INT PRIMARY KEY) COMMENT = '{mark}'"
+                else f"CREATE TABLE {Mysql.marker_table} (one INT PRIMARY KEY) COMMENT = '{marker_table}'"
             )
         engine.dispose()

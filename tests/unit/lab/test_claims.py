@@ -1,4 +1,4 @@
-"""Names that the lab takes, and how it knows its own again."""
+"""The names that the lab claims, and the journals that record them."""
 
 import os
 import subprocess
@@ -25,83 +25,83 @@ def state_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
 
 
-def test_a_name_that_is_in_use_is_not_abandoned_and_its_journal_ends_with_it() -> None:
-    with claim("kafka", "W1-S1") as taken:
-        assert taken.name.startswith(PREFIX)
-        assert locally_claimed_names() == {taken.name}
-        with abandoned_claims("kafka") as left:
-            assert left == ()
+def test_active_claim_is_not_abandoned_and_its_journal_is_deleted_on_exit() -> None:
+    with claim("kafka", "W1-S1") as claimed:
+        assert claimed.name.startswith(PREFIX)
+        assert locally_claimed_names() == {claimed.name}
+        with abandoned_claims("kafka") as abandoned:
+            assert abandoned == ()
     assert locally_claimed_names() == frozenset()
 
 
-def test_a_killed_process_leaves_its_names_to_be_found_by_their_kind() -> None:
+def test_claims_of_a_killed_process_are_found_by_kind() -> None:
     program = (
         "import os, signal\nfrom pillarbox_lab.sandboxes.claims import claim\n"
-        "with claim('kafka', 'W1-S1') as one, claim('folder', 'W1-S1'):\n"
-        "    print(one.name, flush=True)\n    os.kill(os.getpid(), signal.SIGKILL)\n"
+        "with claim('kafka', 'W1-S1') as claimed, claim('folder', 'W1-S1'):\n"
+        "    print(claimed.name, flush=True)\n    os.kill(os.getpid(), signal.SIGKILL)\n"
     )
     killed = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=30)
     assert killed.returncode == -9
-    with abandoned_claims("kafka") as left:
-        assert [(one.name, one.cell) for one in left] == [(killed.stdout.strip(), "W1-S1")]
+    with abandoned_claims("kafka") as abandoned:
+        assert [(claimed.name, claimed.cell) for claimed in abandoned] == [(killed.stdout.strip(), "W1-S1")]
         with abandoned_claims("kafka") as again:
-            assert again == (), "held by whoever looked first"
-        delete_journal(left[0].name)
-    with abandoned_claims("kafka") as left:
-        assert left == ()
-    assert len(locally_claimed_names()) == 1, "the folder's is still there"
+            assert again == (), "the first caller holds the lock"
+        delete_journal(abandoned[0].name)
+    with abandoned_claims("kafka") as abandoned:
+        assert abandoned == ()
+    assert len(locally_claimed_names()) == 1, "the folder's journal must remain"
 
 
-def test_an_error_leaves_the_journal_for_the_next_look() -> None:
+def test_journal_is_kept_after_an_error() -> None:
     with pytest.raises(ZeroDivisionError), claim("database", "W1-S1"):
         raise ZeroDivisionError
-    with abandoned_claims("database") as left:
-        assert len(left) == 1
+    with abandoned_claims("database") as abandoned:
+        assert len(abandoned) == 1
 
 
-def test_a_server_that_lets_nothing_be_removed_costs_no_result(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_cleanup_keeps_the_result_and_the_journal(caplog: pytest.LogCaptureFixture) -> None:
     def run() -> str:
-        with claim("database", "W1-S1") as taken:
+        with claim("database", "W1-S1") as claimed:
             try:
                 return "result"
             finally:
-                with taken.removing():
+                with claimed.cleanup():
                     raise DatabaseUnavailableError("Lost connection to MySQL server during query.")
 
     assert run() == "result"
     assert "Lost connection" in caplog.text
-    with abandoned_claims("database") as left:
-        assert len(left) == 1
+    with abandoned_claims("database") as abandoned:
+        assert len(abandoned) == 1
 
 
-def test_a_journal_that_makes_no_sense_is_passed_over() -> None:
+def test_invalid_journal_is_ignored() -> None:
     journal_folder().mkdir(parents=True)
     (journal_folder() / f"{PREFIX}0123456789ab.json").write_text('{"kind": "kafka"')
     (journal_folder() / f"{PREFIX}0123456789ac.json").write_text(
         '{"kind": "kafka", "name": "orders", "cell": "", "folder": "/"}'
     )
-    with abandoned_claims("kafka") as left:
-        assert left == ()
+    with abandoned_claims("kafka") as abandoned:
+        assert abandoned == ()
 
 
-def test_a_journal_of_a_month_ago_is_of_a_server_that_is_gone() -> None:
-    with pytest.raises(ZeroDivisionError), claim("database", "W1-S1") as taken:
+def test_journal_older_than_30_days_is_deleted() -> None:
+    with pytest.raises(ZeroDivisionError), claim("database", "W1-S1") as claimed:
         raise ZeroDivisionError
     long_ago = time.time() - 31 * 86_400
-    os.utime(journal_folder() / f"{taken.name}.json", (long_ago, long_ago))
-    with abandoned_claims("kafka") as left:
-        assert left == ()
+    os.utime(journal_folder() / f"{claimed.name}.json", (long_ago, long_ago))
+    with abandoned_claims("kafka") as abandoned:
+        assert abandoned == ()
     assert locally_claimed_names() == frozenset()
 
 
-def test_where_no_journal_can_be_written_the_lab_works_and_says_what_that_means(
+def test_unwritable_journal_folder_only_causes_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "file").write_text("")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "file"))
-    with claim("kafka", "W1-S1") as taken:
-        assert taken.name
-    assert "by hand" in caplog.text
+    with claim("kafka", "W1-S1") as claimed:
+        assert claimed.name
+    assert "delete its leftovers from the servers manually" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -115,5 +115,5 @@ def test_where_no_journal_can_be_written_the_lab_works_and_says_what_that_means(
         ("orders", None),
     ],
 )
-def test_a_name_says_from_which_claim_it_was_made(name: str, base: str | None) -> None:
+def test_claimed_name_is_extracted_from_a_derived_name(name: str, base: str | None) -> None:
     assert claimed_base_name(name) == base

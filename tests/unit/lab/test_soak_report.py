@@ -1,4 +1,4 @@
-"""The soak's report says what was found: as one sentence, as a page, as JSON, and in a terminal."""
+"""The soak test's report in all its formats: verdict, Markdown, JSON and terminal."""
 
 import json
 from io import StringIO
@@ -12,40 +12,40 @@ from typer.testing import CliRunner
 import pillarbox_lab.soak
 from pillarbox.cli.app import make_app
 from pillarbox_lab.model import EventId, Facts, NotVisible, Row, Verdict
-from pillarbox_lab.soak.balance import Finding, KeyRecord, ServerRows, balance
+from pillarbox_lab.soak.balance import Finding, KeyRecord, ServerRows, verify
 from pillarbox_lab.soak.reading import Sample
-from pillarbox_lab.soak.report import as_json, page, terminal, verdict
-from pillarbox_lab.soak.result import Evidence, Happened, SoakResult
+from pillarbox_lab.soak.report import as_json, render_markdown, render_terminal, verdict
+from pillarbox_lab.soak.result import Evidence, SoakResult, TimelineEntry
 
-BALANCE = balance(ServerRows({"a": "k"}, {"a": 1}, {}, ["a"], [KeyRecord("a", "k", 1, "t[0]@0")] * 2, ["a"], ["a"]))
+VERIFICATION = verify(ServerRows({"a": "k"}, {"a": 1}, {}, ["a"], [KeyRecord("a", "k", 1, "t[0]@0")] * 2, ["a"], ["a"]))
 
 GOOD = SoakResult(
     command="pillarbox lab soak --minutes 1",
-    began=1_790_000_000.0,
+    started_at=1_790_000_000.0,
     seconds=75.0,
     options={"drain": 180.0, "broker": None},
     versions={"Python": "3.11.7"},
-    servers={"broker": {"version": NotVisible("it does not say")}},
+    servers={"broker": {"version": NotVisible("not reported")}},
     machine={"cores": 2, "load_before": (1.0, 2.0, 3.0)},
-    happened=(
-        Happened(1_790_000_001.0, "kill", "relay-0", "relay.after-confirm"),
-        Happened(1_790_000_002.0, "kill", "relay-2", "anywhere"),
-        Happened(1_790_000_003.0, "freeze", "consumer-1", "anywhere", 2.5),
-        Happened(1_790_000_004.0, "link", "shop", "lose answers", 1.0),
-        Happened(1_790_000_005.0, "disturb", "restart it", "status 0", 3.0),
-        Happened(1_790_000_006.0, "stage", "soak", "the faults end"),
+    timeline=(
+        TimelineEntry(1_790_000_001.0, "kill", "relay-0", "relay.after-confirm"),
+        TimelineEntry(1_790_000_002.0, "kill", "relay-2", "anywhere"),
+        TimelineEntry(1_790_000_003.0, "freeze", "consumer-1", "anywhere", 2.5),
+        TimelineEntry(1_790_000_004.0, "link", "shop", "drop_responses", 1.0),
+        TimelineEntry(1_790_000_005.0, "disturb", "restart it", "status 0", 3.0),
+        TimelineEntry(1_790_000_006.0, "stage", "soak", "fault injection ended"),
     ),
     samples=(Sample(1_790_000_000.0, 3, 10, 5), Sample(1_790_000_010.0, 1_234, 2_000, 700)),
-    balance=BALANCE,
+    verification=VERIFICATION,
     drained=True,
     drain_seconds=4.25,
-    links_absent={"broker": "a file, no network"},
+    unavailable_links={"broker": "a file, no network"},
 )
 
-FINDING = Finding("loss", "b", "The business row is committed, the broker never got it, nothing waits.")
+FINDING = Finding("loss", "b", "The business row is committed, but its event was lost.")
 BAD = replace(
     GOOD,
-    balance=replace(BALANCE, findings=(FINDING,)),
+    verification=replace(VERIFICATION, findings=(FINDING,)),
     evidence=(
         Evidence(
             FINDING,
@@ -58,70 +58,70 @@ BAD = replace(
 
 def printed(result: SoakResult) -> str:
     console = Console(file=StringIO(), width=160)
-    console.print(terminal(result))
+    console.print(render_terminal(result))
     return console.file.getvalue()  # type: ignore[attr-defined,no-any-return]
 
 
-def test_a_soak_passes_when_everything_was_accounted_for_and_drained() -> None:
+def test_drained_soak_without_findings_passes() -> None:
     assert GOOD.passed
-    assert verdict(GOOD) == "2 kills, 1 events: none lost, none invented, none applied twice."
+    assert verdict(GOOD) == "2 kills, 1 events: no losses, no ghost messages, and no event applied twice."
 
 
-def test_a_finding_fails_it_and_its_chain_is_shown() -> None:
+def test_finding_fails_the_soak_and_its_evidence_is_shown() -> None:
     assert not BAD.passed
-    assert "a promise was broken" in verdict(BAD)
-    for text in (page(BAD), printed(BAD)):
+    assert "a guarantee was violated" in verdict(BAD)
+    for text in (render_markdown(BAD), printed(BAD)):
         assert "loss: The business row is committed" in text
         assert "Nobody will be told." in text
-    assert '"device": "d1"' in page(BAD)
+    assert '"device": "d1"' in render_markdown(BAD)
 
 
-def test_what_was_not_drained_in_time_fails_it_even_without_a_finding() -> None:
+def test_soak_that_did_not_drain_in_time_fails_without_a_finding() -> None:
     late = replace(GOOD, drained=False)
     assert not late.passed
     assert "within 180 s" in verdict(late)
 
 
-def test_the_page_counts_kills_by_role_and_point_and_all_faults() -> None:
-    text = page(GOOD)
+def test_markdown_counts_kills_by_role_and_point_and_lists_all_faults() -> None:
+    text = render_markdown(GOOD)
     assert "| relay | `relay.after-confirm` | 1 |" in text
     assert "| freeze consumer | 1 |" in text
-    assert "| link shop: lose answers | 1 |" in text
+    assert "| link shop: drop_responses | 1 |" in text
     assert "| disturb restart it: status 0 | 1 |" in text
-    assert "The link to broker was not broken: a file, no network." in text
+    assert "No network faults were injected on the broker connection: a file, no network." in text
     assert "| peak backlog | 1,234 |" in text
-    assert "| broker version | not visible: it does not say |" in text
+    assert "| broker version | not visible: not reported |" in text
 
 
-def test_the_page_draws_kills_and_backlog_over_time() -> None:
-    lines = [line for line in page(GOOD).splitlines() if line.startswith(("kills ", "backlog "))]
+def test_markdown_charts_kills_and_backlog_over_time() -> None:
+    lines = [line for line in render_markdown(GOOD).splitlines() if line.startswith(("kills ", "backlog "))]
     assert len(lines) == 2
     assert "█" in lines[0]
     assert "at most 1,234" in lines[1]
 
 
-def test_the_json_is_json_and_has_the_figures_and_the_timeline() -> None:
+def test_json_includes_the_figures_and_the_timeline() -> None:
     data = json.loads(json.dumps(as_json(BAD)))
     assert data["passed"] is False
     assert data["figures"]["kills"] == 2
-    assert data["figures"]["duplicates on the wire"] == 1
+    assert data["figures"]["duplicates in the broker"] == 1
     assert data["kills_by_point"] == {"relay anywhere": 1, "relay relay.after-confirm": 1}
-    assert len(data["happened"]) == len(BAD.happened)
+    assert len(data["timeline"]) == len(BAD.timeline)
 
 
-@pytest.mark.parametrize(("result", "code"), [(GOOD, 0), (BAD, 1)], ids=["kept", "broken"])
-def test_the_command_ends_with_one_when_a_promise_was_broken(
+@pytest.mark.parametrize(("result", "code"), [(GOOD, 0), (BAD, 1)], ids=["passed", "failed"])
+def test_command_exits_with_1_only_if_a_guarantee_was_violated(
     result: SoakResult, code: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(pillarbox_lab.soak, "run_soak", lambda *_args, **_names: result)
-    done = CliRunner().invoke(make_app(), ["lab", "soak", "--out", str(tmp_path)])
-    assert done.exit_code == code
-    assert verdict(result) in " ".join(done.output.split())
+    invocation = CliRunner().invoke(make_app(), ["lab", "soak", "--out", str(tmp_path)])
+    assert invocation.exit_code == code
+    assert verdict(result) in " ".join(invocation.output.split())
     assert (tmp_path / "soak.json").exists()
 
 
 @pytest.mark.parametrize("time", ["soon", "-2s", "2 hours"])
-def test_what_is_no_time_between_kills_is_refused(time: str) -> None:
-    done = CliRunner().invoke(make_app(), ["lab", "soak", f"--kill-every={time}"])
-    assert done.exit_code == 2
-    assert "--kill-every" in done.output
+def test_invalid_kill_interval_is_rejected(time: str) -> None:
+    invocation = CliRunner().invoke(make_app(), ["lab", "soak", f"--kill-every={time}"])
+    assert invocation.exit_code == 2
+    assert "--kill-every" in invocation.output

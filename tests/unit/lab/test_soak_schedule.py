@@ -1,89 +1,109 @@
-"""The soak's schedule is repeatable by its seed, and does what the options ask for."""
+"""The soak test's fault schedule is determined by its seed and follows its options."""
 
 from collections import Counter
+from typing import get_args
 
 import pytest
 
 from pillarbox.errors import ConfigError
+from pillarbox.testing.proxy import FaultProxy
+from pillarbox_lab.kafka.proxies import KafkaVia
 from pillarbox_lab.soak.schedule import (
-    PAST_TIMEOUTS,
+    LONG_FREEZE,
     POINTS,
-    BreakLink,
-    Due,
-    HitProcess,
+    NetworkFault,
+    NetworkFaultKind,
+    ProcessFault,
     RunCommand,
+    ScheduledFault,
     SoakOptions,
-    schedule,
+    build_schedule,
 )
-from pillarbox_lab.soak.storm import split
+from pillarbox_lab.soak.storm import split_command
 
 
-def kills(due: tuple[Due, ...]) -> list[Due]:
-    return [one for one in due if isinstance(one.fault, HitProcess) and one.fault.what == "kill"]
+def kills(schedule: tuple[ScheduledFault, ...]) -> list[ScheduledFault]:
+    return [
+        scheduled
+        for scheduled in schedule
+        if isinstance(scheduled.fault, ProcessFault) and scheduled.fault.action == "kill"
+    ]
 
 
-def test_a_seed_makes_the_moments_and_targets_of_all_faults_repeatable() -> None:
+def test_same_seed_gives_the_same_schedule() -> None:
     options = SoakOptions(seconds=120, kill_every=0.5, seed=11, disturb=("restart one", "restart two"))
-    assert schedule(options) == schedule(options)
+    assert build_schedule(options) == build_schedule(options)
 
 
-def test_another_seed_is_another_schedule() -> None:
-    assert schedule(SoakOptions(seed=1)) != schedule(SoakOptions(seed=2))
+def test_different_seeds_give_different_schedules() -> None:
+    assert build_schedule(SoakOptions(seed=1)) != build_schedule(SoakOptions(seed=2))
 
 
-def test_commands_leave_the_other_faults_of_a_seed_as_they_were() -> None:
-    without = schedule(SoakOptions(seconds=120))
-    with_ = schedule(SoakOptions(seconds=120, disturb=("restart",)))
-    assert tuple(one for one in with_ if not isinstance(one.fault, RunCommand)) == without
+def test_adding_commands_does_not_change_the_other_faults() -> None:
+    without = build_schedule(SoakOptions(seconds=120))
+    with_commands = build_schedule(SoakOptions(seconds=120, disturb=("restart",)))
+    assert tuple(scheduled for scheduled in with_commands if not isinstance(scheduled.fault, RunCommand)) == without
 
 
-def test_half_a_second_over_ten_minutes_is_more_than_a_thousand_kills() -> None:
-    assert 1150 <= len(kills(schedule(SoakOptions(seconds=600, kill_every=0.5)))) <= 1250
+def test_kill_every_half_second_for_ten_minutes_gives_about_1200_kills() -> None:
+    assert 1150 <= len(kills(build_schedule(SoakOptions(seconds=600, kill_every=0.5)))) <= 1250
 
 
-def test_all_faults_are_within_the_time_and_in_order() -> None:
-    due = schedule(SoakOptions(seconds=90, kill_every=0.7, disturb=("restart",)))
-    moments = [one.at for one in due]
-    assert moments == sorted(moments)
-    assert moments[0] > 0
-    assert moments[-1] < 90
+def test_faults_are_in_order_and_within_the_duration() -> None:
+    schedule = build_schedule(SoakOptions(seconds=90, kill_every=0.7, disturb=("restart",)))
+    times = [scheduled.at for scheduled in schedule]
+    assert times == sorted(times)
+    assert times[0] > 0
+    assert times[-1] < 90
 
 
-def test_every_role_is_killed_at_each_of_its_points_and_anywhere_else() -> None:
+def test_every_role_is_killed_at_each_fault_point_and_at_arbitrary_moments() -> None:
     options = SoakOptions(seconds=600, kill_every=0.5)
-    hit = Counter((one.fault.role, one.fault.point) for one in kills(schedule(options)))  # type: ignore[union-attr]
-    assert set(hit) == {(role, point) for role, points in POINTS.items() for point in (*points, None)}
+    targets = Counter((scheduled.fault.role, scheduled.fault.point) for scheduled in kills(build_schedule(options)))  # type: ignore[union-attr]
+    assert set(targets) == {(role, point) for role, points in POINTS.items() for point in (*points, None)}
 
 
-def test_targets_exist() -> None:
+def test_faults_only_target_existing_processes() -> None:
     options = SoakOptions(seconds=300, kill_every=0.5, relays=1, consumers=4, writers=2)
-    for one in schedule(options):
-        if isinstance(one.fault, HitProcess):
-            assert one.fault.index < options.members[one.fault.role]
+    for scheduled in build_schedule(options):
+        if isinstance(scheduled.fault, ProcessFault):
+            assert scheduled.fault.index < options.process_counts[scheduled.fault.role]
 
 
-def test_some_processes_are_frozen_for_longer_than_a_lease_and_some_beyond_every_time_out() -> None:
+def test_some_freezes_outlast_a_lease_and_some_outlast_all_timeouts() -> None:
     frozen = [
-        one.fault.seconds
-        for one in schedule(SoakOptions(seconds=300))
-        if isinstance(one.fault, HitProcess) and one.fault.seconds
+        scheduled.fault.seconds
+        for scheduled in build_schedule(SoakOptions(seconds=300))
+        if isinstance(scheduled.fault, ProcessFault) and scheduled.fault.seconds
     ]
     assert min(frozen) < 3.0 < sorted(frozen)[len(frozen) // 2]
-    assert max(frozen) == PAST_TIMEOUTS
+    assert max(frozen) == LONG_FREEZE
 
 
-def test_each_link_is_broken_in_each_way() -> None:
-    links = [one.fault for one in schedule(SoakOptions(seconds=3600)) if isinstance(one.fault, BreakLink)]
-    assert len({(one.link, one.how) for one in links}) == 3 * 5
+def test_each_link_gets_each_kind_of_network_fault() -> None:
+    links = [
+        scheduled.fault
+        for scheduled in build_schedule(SoakOptions(seconds=3600))
+        if isinstance(scheduled.fault, NetworkFault)
+    ]
+    assert len({(fault.link, fault.kind) for fault in links}) == 3 * 5
 
 
-def test_commands_are_run_in_turn_and_as_often_as_asked() -> None:
+@pytest.mark.parametrize("kind", get_args(NetworkFaultKind))
+def test_each_kind_of_network_fault_is_a_method_of_the_proxies(kind: str) -> None:
+    assert callable(getattr(FaultProxy, kind))
+    assert callable(getattr(KafkaVia, kind))
+
+
+def test_commands_run_in_turn_the_requested_number_of_times() -> None:
     options = SoakOptions(seconds=100, disturb=("one", "two"), disturb_times=5)
-    numbers = [one.fault.command for one in schedule(options) if isinstance(one.fault, RunCommand)]
+    numbers = [
+        scheduled.fault.command for scheduled in build_schedule(options) if isinstance(scheduled.fault, RunCommand)
+    ]
     assert numbers == [0, 1, 0, 1, 0]
 
 
-def test_without_a_number_each_command_is_run_once_at_least_and_one_a_minute() -> None:
+def test_by_default_commands_run_once_a_minute_and_each_at_least_once() -> None:
     assert SoakOptions(seconds=30, disturb=("one", "two")).disturbances == 2
     assert SoakOptions(seconds=600, disturb=("one", "two")).disturbances == 10
     assert SoakOptions(seconds=600).disturbances == 0
@@ -96,17 +116,17 @@ def test_without_a_number_each_command_is_run_once_at_least_and_one_a_minute() -
         {"kill_every": 0.01},
         {"relays": 0},
         {"rate": 0},
-        {"withdrawn": 1.0},
+        {"rollback_ratio": 1.0},
         {"drain": 0},
         {"seconds": 86_400, "rate": 1000},
     ],
 )
-def test_options_that_make_no_sense_are_refused(wrong: dict[str, object]) -> None:
+def test_invalid_options_are_rejected(wrong: dict[str, object]) -> None:
     with pytest.raises(ConfigError):
         SoakOptions(**wrong)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("command", ["", "  ", "sh -c 'unfinished"])
-def test_a_command_without_words_is_refused(command: str) -> None:
+def test_empty_or_unparsable_command_is_rejected(command: str) -> None:
     with pytest.raises(ConfigError, match="--disturb"):
-        split(command)
+        split_command(command)

@@ -1,5 +1,4 @@
-"""Kafka by itself: what its idempotent producer and its acknowledgements promise, and where that ends.
+"""Experiments that show the guarantees and limits of Kafka's idempotent producer and its ``acks`` settings.
 
-``via`` puts proxies before all brokers, ``idempotence`` and ``replicas`` are the experiments, ``running`` runs those
-that can be run here. ``trial`` has what they give: plain values.
+``idempotence`` and ``replicas`` define the experiments, ``runner`` runs them, and ``experiment`` holds their results.
 """

@@ -1,7 +1,7 @@
-"""What Kafka's idempotent producer takes care of, and what it does not: retries of one session, and nothing beyond it.
+"""Experiments showing that Kafka's idempotent producer removes duplicates only within one producer session.
 
-In all three trials the broker stores each record and its answer is lost on the way: the proxies let requests pass and
-swallow what brokers say. That a record is stored is asked of the broker itself, past the proxies.
+In all three experiments, the proxies forward requests but drop responses, so the broker stores each record without the
+producer learning of it. The lab checks that a record is stored by asking the broker directly.
 """
 
 from __future__ import annotations
@@ -19,139 +19,149 @@ from msgspec.structs import replace
 
 from pillarbox.errors import LabError
 from pillarbox_lab.kafka.proxies import KafkaVia
-from pillarbox_lab.kafka.topics import Sending, length, sync, told, trial_topic, wait_for
-from pillarbox_lab.kafka.trial import Setting, Trial
+from pillarbox_lab.kafka.topics import (
+    TrackingProducer,
+    count_records,
+    read_outcomes,
+    replica_state,
+    temporary_topic,
+    wait_for,
+)
+from pillarbox_lab.kafka.trial import Experiment, Setting
 
-_LOST: Final = "the answer to each record is lost, then the connection is reset; the client tries again by itself"
-_STORED = 20.0  # seconds for a broker to store what it was sent
-_SESSION = 60.0  # seconds for a session to become ready, and for its events to find an outcome
+_RETRY_FAULT: Final = "each record's response is dropped and the connection is reset, so the client retries"
+_STORE_TIMEOUT = 20.0  # seconds for a broker to store a record
+_SESSION_TIMEOUT = 60.0  # seconds for a producer process to start, and to get an outcome for all its events
 
-_PATIENT: Final[Mapping[str, Setting]] = {
+_PRODUCER_SETTINGS: Final[Mapping[str, Setting]] = {
     "acks": "all",
     "message.timeout.ms": 60_000,
-    "socket.timeout.ms": 20_000,  # longer than the strike: it is the cut that ends the connection, not a deadline
+    "socket.timeout.ms": 20_000,  # longer than the fault, so that the reset ends the connection before a timeout does
     "reconnect.backoff.ms": 20,
     "reconnect.backoff.max.ms": 200,
     "retry.backoff.ms": 20,
 }
 
-RETRIED_PLAIN: Final = Trial(
+RETRIED_PLAIN: Final = Experiment(
     id="K1",
     title="Retry within one session, without idempotence",
-    fault=_LOST,
-    why="The broker has no way to recognise the second copy: the client's own retry is a new record.",
-    expect_doubled="all",
-    settings={**_PATIENT, "enable.idempotence": False},
+    fault=_RETRY_FAULT,
+    explanation="The broker cannot recognize the retry, so it stores a second record.",
+    expect_duplicated="all",
+    settings={**_PRODUCER_SETTINGS, "enable.idempotence": False},
 )
-RETRIED_IDEMPOTENT: Final = Trial(
+RETRIED_IDEMPOTENT: Final = Experiment(
     id="K2",
     title="Retry within one session, with idempotence",
-    fault=_LOST,
-    why="The broker knows the producer's id and sequence number, and answers with the record that it has.",
-    settings={**_PATIENT, "enable.idempotence": True},
+    fault=_RETRY_FAULT,
+    explanation="The broker recognizes the producer ID and sequence number, and returns the existing record's offset.",
+    settings={**_PRODUCER_SETTINGS, "enable.idempotence": True},
 )
-SENT_AGAIN: Final = Trial(
+SENT_AGAIN: Final = Experiment(
     id="K3",
-    title="Sent again by the next session, with idempotence",
-    fault="the answers are lost, the process is killed; started again, it sends what it has no answer for",
-    why="The new process is a new producer: for the broker its records have nothing to do with those of the old one.",
-    expect_doubled="all",
-    settings={**_PATIENT, "enable.idempotence": True},
+    title="Resend from a new session, with idempotence",
+    fault="the responses are dropped and the process is killed; a new process resends the unacknowledged events",
+    explanation="The new process has a new producer ID, so the broker cannot match its records to the earlier ones.",
+    expect_duplicated="all",
+    settings={**_PRODUCER_SETTINGS, "enable.idempotence": True},
 )
 
 
-SESSIONS: Final = (RETRIED_PLAIN, RETRIED_IDEMPOTENT, SENT_AGAIN)
+IDEMPOTENCE_EXPERIMENTS: Final = (RETRIED_PLAIN, RETRIED_IDEMPOTENT, SENT_AGAIN)
 
-Told = dict[str, int | None]
+Offsets = dict[str, int | None]
 _SPAWN: Final = multiprocessing.get_context("spawn")
 
 
-def run_session(trial: Trial, direct: str, via: KafkaVia, events: int = 20) -> Trial:
-    """Run one of :data:`SESSIONS`; ``direct``: the brokers' addresses past the proxies."""
-    begin = time.monotonic()
+def run_idempotence_experiment(experiment: Experiment, direct: str, proxies: KafkaVia, events: int = 20) -> Experiment:
+    """Run one of :data:`IDEMPOTENCE_EXPERIMENTS`. ``direct`` has the broker addresses that bypass the proxies."""
+    started = time.monotonic()
     event_ids = [str(uuid4()) for _ in range(events)]
-    with trial_topic(direct, trial.id) as topic:
-        before = sync(direct, topic, "before")
-        send = _send_again if trial is SENT_AGAIN else _retry
-        acknowledged, notes = send(trial, direct, via, topic, event_ids)
+    with temporary_topic(direct, experiment.id) as topic:
+        before = replica_state(direct, topic, "before")
+        send = _send_from_two_processes if experiment is SENT_AGAIN else _send_with_retries
+        acknowledged, notes = send(experiment, direct, proxies, topic, event_ids)
         return replace(
-            trial,
-            events=told(direct, topic, event_ids, acknowledged),
-            sync=(before, sync(direct, topic, "after")),
+            experiment,
+            events=read_outcomes(direct, topic, event_ids, acknowledged),
+            replica_states=(before, replica_state(direct, topic, "after")),
             notes=notes,
-            seconds=time.monotonic() - begin,
+            seconds=time.monotonic() - started,
         )
 
 
-def _retry(
-    trial: Trial, direct: str, via: KafkaVia, topic: str, event_ids: Sequence[str]
-) -> tuple[Told, tuple[str, ...]]:
-    sending = Sending(via.bootstrap, topic, trial.settings)
-    sending.warm_up()
+def _send_with_retries(
+    experiment: Experiment, direct: str, proxies: KafkaVia, topic: str, event_ids: Sequence[str]
+) -> tuple[Offsets, tuple[str, ...]]:
+    producer = TrackingProducer(proxies.bootstrap, topic, experiment.settings)
+    producer.warm_up()
     for event_id in event_ids:
-        with _answers_lost(direct, via, topic, 1):
-            sending.send(event_id)
-        sending.flush(_STORED)
-    return sending.told, ()
+        with _responses_dropped(direct, proxies, topic, 1):
+            producer.send(event_id)
+        producer.flush(_STORE_TIMEOUT)
+    return producer.offsets, ()
 
 
-def _send_again(
-    trial: Trial, direct: str, via: KafkaVia, topic: str, event_ids: Sequence[str]
-) -> tuple[Told, tuple[str, ...]]:
-    """Two processes, of which the first is killed with SIGKILL."""
-    orders = via.bootstrap, topic, trial.settings, event_ids
-    with _sender(*orders) as (first, connection):
-        with _answers_lost(direct, via, topic, len(event_ids)):
+def _send_from_two_processes(
+    experiment: Experiment, direct: str, proxies: KafkaVia, topic: str, event_ids: Sequence[str]
+) -> tuple[Offsets, tuple[str, ...]]:
+    """Send the events from one process, kill it with SIGKILL, and send them again from a second process."""
+    args = proxies.bootstrap, topic, experiment.settings, event_ids
+    with _producer_process(*args) as (first, connection):
+        with _responses_dropped(direct, proxies, topic, len(event_ids)):
             connection.send("go")
         first.kill()
         first.join(10)
-    with _sender(*orders) as (_, connection):
+    with _producer_process(*args) as (_, connection):
         connection.send("go")
-        return _hear(connection), (f"the first process ended by signal {-(first.exitcode or 0)}, told of no record",)
+        note = f"the first process was killed by signal {-(first.exitcode or 0)} before any acknowledgment"
+        return _receive(connection), (note,)
 
 
 @contextmanager
-def _answers_lost(direct: str, via: KafkaVia, topic: str, records: int) -> Iterator[None]:
-    """What is sent in the block is stored, and nobody is told; then the connections are reset."""
-    stored = length(direct, topic)
-    via.drop_responses()
+def _responses_dropped(direct: str, proxies: KafkaVia, topic: str, records: int) -> Iterator[None]:
+    """Drop the brokers' responses until the records sent in the block are stored, and then reset the connections."""
+    stored = count_records(direct, topic)
+    proxies.drop_responses()
     yield
-    wait_for(lambda: length(direct, topic) >= stored + records, "the records are stored", _STORED)
-    via.cut()
-    via.heal()
+    wait_for(lambda: count_records(direct, topic) >= stored + records, "the records are stored", _STORE_TIMEOUT)
+    proxies.cut()
+    proxies.heal()
 
 
 @contextmanager
-def _sender(*orders: Any) -> Iterator[tuple[BaseProcess, Connection]]:
-    """A process with a producer of its own, ready to send: it does at a word, and answers what it was told."""
-    connection, theirs = _SPAWN.Pipe()
-    process = _SPAWN.Process(target=_send, args=(theirs, *orders), daemon=True)
+def _producer_process(*args: Any) -> Iterator[tuple[BaseProcess, Connection]]:
+    """Start a producer process. On any message, it sends its events and replies with the acknowledged offsets."""
+    connection, child_connection = _SPAWN.Pipe()
+    process = _SPAWN.Process(target=_producer_main, args=(child_connection, *args), daemon=True)
     process.start()
-    theirs.close()
+    child_connection.close()
     try:
-        _hear(connection)
+        _receive(connection)
         yield process, connection
     finally:
         process.kill()
         process.join(10)
 
 
-def _send(lab: Connection, bootstrap: str, topic: str, settings: Mapping[str, Setting], event_ids: list[str]) -> None:
-    sending = Sending(bootstrap, topic, settings)
-    sending.warm_up()
+def _producer_main(
+    lab: Connection, bootstrap: str, topic: str, settings: Mapping[str, Setting], event_ids: list[str]
+) -> None:
+    producer = TrackingProducer(bootstrap, topic, settings)
+    producer.warm_up()
     lab.send("ready")
-    with suppress(EOFError):  # the lab has gone
+    with suppress(EOFError):  # the lab has exited
         lab.recv()
         for event_id in event_ids:
-            sending.send(event_id)
-        sending.flush(_SESSION)
-        lab.send(sending.told)
+            producer.send(event_id)
+        producer.flush(_SESSION_TIMEOUT)
+        lab.send(producer.offsets)
 
 
-def _hear(connection: Connection) -> Any:
+def _receive(connection: Connection) -> Any:
     try:
-        if connection.poll(_SESSION):
+        if connection.poll(_SESSION_TIMEOUT):
             return connection.recv()
     except EOFError:
         pass
-    raise LabError("A sender of the lab has ended early, or says nothing.")
+    raise LabError("A producer process of the lab exited early or is not responding.")

@@ -1,163 +1,164 @@
-"""Proxies in front of all brokers of a Kafka cluster.
+"""Fault proxies in front of all brokers of a Kafka cluster.
 
-A Kafka client asks one broker for the addresses of all, and goes there: so a proxy can only stand in between when its
-address is the one that the broker advertises. Brokers do that on a listener of their own, which costs them nothing::
+A Kafka client gets the addresses of all brokers from the first one, and then connects to them directly. A proxy is
+therefore only used if the broker advertises the proxy's address. An additional listener does this without affecting
+other clients::
 
     listeners=PLAINTEXT://:9092,LAB://127.0.0.1:9192
     advertised.listeners=PLAINTEXT://broker1:9092,LAB://127.0.0.1:9292
     listener.security.protocol.map=PLAINTEXT:PLAINTEXT,LAB:PLAINTEXT,CONTROLLER:PLAINTEXT
 
-Nobody listens on 9292 until the lab's proxy does, and it goes on to 9192: ``127.0.0.1:9292=127.0.0.1:9192``.
+With the mapping ``127.0.0.1:9292=127.0.0.1:9192``, the lab's proxy listens on port 9292 and forwards to port 9192.
 """
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from pillarbox.errors import ConfigError, LabError, ListenError
 from pillarbox.testing.proxy import Address, FaultProxy
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-HOW: Final = (
-    "Give each broker a listener that advertises a port of this machine, and name all of them with "
+SETUP_HINT: Final = (
+    "Give each broker a listener that advertises a port on this machine, and list all of them with "
     "--kafka-via ADVERTISED=REAL,… (docs/testing-with-the-lab.md#kafka-through-the-proxy)."
 )
-_HERE = ("127.0.0.1", "localhost")
-_ANSWER_DEADLINE = 10.0  # seconds for the cluster to say which addresses it advertises
+_LOCAL_HOSTS = ("127.0.0.1", "localhost")
+_METADATA_TIMEOUT = 10.0  # seconds
 
 
 @dataclass(frozen=True, slots=True)
-class Detour:
-    """One broker: at ``advertised``, where clients are told to go, the proxy listens; at ``real`` the broker itself."""
+class ProxyRoute:
+    """The addresses for one broker. The proxy listens on ``advertised`` and forwards to the broker at ``real``."""
 
     advertised: Address
     real: Address
 
 
-def parse_via(text: str) -> tuple[Detour, ...]:
-    """``advertised=real`` of every broker, separated by commas; raises ConfigError (PB-001) for anything else.
+def parse_via(mapping: str) -> tuple[ProxyRoute, ...]:
+    """Parse comma-separated ``advertised=real`` pairs, one per broker, or raise ConfigError (PB-001).
 
-    >>> [detour.real.port for detour in parse_via("127.0.0.1:9292=10.0.0.5:9192, localhost:9293=10.0.0.6:9192")]
+    >>> [route.real.port for route in parse_via("127.0.0.1:9292=10.0.0.5:9192, localhost:9293=10.0.0.6:9192")]
     [9192, 9192]
     """
-    detours = tuple(_detour(part.strip()) for part in text.split(",") if part.strip())
-    if not detours or len({detour.advertised.port for detour in detours}) < len(detours):
-        raise ConfigError(f"kafka_via names no broker, or one port twice: {text!r}.", fix=HOW)
-    return detours
+    routes = tuple(_parse_route(part.strip()) for part in mapping.split(",") if part.strip())
+    if not routes or len({route.advertised.port for route in routes}) < len(routes):
+        raise ConfigError(f"kafka_via lists no broker, or lists a port twice: {mapping!r}.", fix=SETUP_HINT)
+    return routes
 
 
-def proxy_unavailable_reason(text: str) -> str | None:
-    """Why no proxy can stand before the brokers named by ``text`` now, or None when one can.
+def proxy_unavailable_reason(mapping: str) -> str | None:
+    """Return why the proxies cannot be used right now, or None if every broker's real address is reachable.
 
-    A listener that was configured but is not there yet (brokers that run since before) is such a reason.
+    A common reason is that the brokers have not been restarted since the listener was configured.
     """
-    for detour in parse_via(text):
+    for route in parse_via(mapping):
         try:
-            socket.create_connection((detour.real.host, detour.real.port), timeout=2).close()
+            socket.create_connection((route.real.host, route.real.port), timeout=2).close()
         except OSError as error:
-            return f"no broker listens on {_said(detour.real)} ({error}); was it restarted with that listener?"
+            return f"no broker listens on {_format_address(route.real)} ({error}); was it restarted with that listener?"
     return None
 
 
-def _on_all(order: Callable[[FaultProxy], None]) -> Callable[[KafkaVia], None]:
-    def strike(via: KafkaVia) -> None:
-        for proxy in via.proxies:
-            order(proxy)
+def _for_all_proxies(method: Callable[[FaultProxy], None]) -> Callable[[KafkaVia], None]:
+    def call_all(cluster: KafkaVia) -> None:
+        for proxy in cluster.proxies:
+            method(proxy)
 
-    return strike
+    return call_all
 
 
 class KafkaVia:
-    """The proxies of all brokers, used like a single FaultProxy. ``bootstrap`` and ``url`` lead through them."""
+    """The proxies of all brokers, with the interface of one FaultProxy. ``bootstrap`` and ``url`` point to them."""
 
-    def __init__(self, detours: Sequence[Detour], proxies: Sequence[FaultProxy]) -> None:
-        self.detours = tuple(detours)
+    def __init__(self, routes: Sequence[ProxyRoute], proxies: Sequence[FaultProxy]) -> None:
+        self.routes = tuple(routes)
         self.proxies = tuple(proxies)
-        self.bootstrap: str = ",".join(_said(detour.advertised) for detour in detours)
-        # A client connects to a partition's leader when it first sends to it. While answers are lost that could not
-        # succeed, and the message would never arrive: so it connects to all brokers as soon as it knows them.
+        self.bootstrap: str = ",".join(_format_address(route.advertised) for route in routes)
+        # By default, a client connects to a partition's leader on its first send. That would fail while responses are
+        # dropped, and the message would never reach the broker. This option connects to all brokers up front.
         self.url = f"kafka://{self.bootstrap}?enable.sparse.connections=false"
 
     @property
     def lost(self) -> int:
-        """Bytes of answers that no client got since the start."""
+        """The total number of response bytes that the proxies have dropped."""
         return sum(proxy.lost for proxy in self.proxies)
 
-    cut = _on_all(FaultProxy.cut)
-    drop_responses = _on_all(FaultProxy.drop_responses)
-    freeze = _on_all(FaultProxy.freeze)
-    thaw = _on_all(FaultProxy.thaw)
-    refuse = _on_all(FaultProxy.refuse)
-    half_open = _on_all(FaultProxy.half_open)
-    heal = _on_all(FaultProxy.heal)
+    cut = _for_all_proxies(FaultProxy.cut)
+    drop_responses = _for_all_proxies(FaultProxy.drop_responses)
+    freeze = _for_all_proxies(FaultProxy.freeze)
+    thaw = _for_all_proxies(FaultProxy.thaw)
+    refuse = _for_all_proxies(FaultProxy.refuse)
+    half_open = _for_all_proxies(FaultProxy.half_open)
+    heal = _for_all_proxies(FaultProxy.heal)
 
 
 @contextmanager
-def kafka_via(text: str) -> Iterator[KafkaVia]:
-    """Open the proxies for every broker of ``text`` (see :func:`parse_via`), and see that clients stay behind them.
+def kafka_via(mapping: str) -> Iterator[KafkaVia]:
+    """Start a proxy for each broker in ``mapping`` (see :func:`parse_via`), and check that clients cannot bypass them.
 
-    The advertised ports are fixed, so there is one of these at a time: cells that strike through it take turns.
+    The advertised ports are fixed, so only one caller at a time can use the proxies of a cluster.
 
-    Raises LabError (PB-100) when a broker does not answer through its proxy, or advertises an address that is no
-    proxy's: then a client would go past them, and a fault would strike nobody.
+    Raises:
+        LabError: A broker does not respond through its proxy, or advertises an address that is not a proxy's (PB-100).
     """
-    detours = parse_via(text)
+    routes = parse_via(mapping)
     with ExitStack() as stack:
-        proxies = [stack.enter_context(_proxy(detour)) for detour in detours]
-        via = KafkaVia(detours, proxies)
-        _refuse_others(via)
-        yield via
+        proxies = [stack.enter_context(_start_proxy(route)) for route in routes]
+        cluster = KafkaVia(routes, proxies)
+        _check_advertised_addresses(cluster)
+        yield cluster
 
 
-def _proxy(detour: Detour) -> FaultProxy:
+def _start_proxy(route: ProxyRoute) -> FaultProxy:
     try:
-        return FaultProxy(detour.real.host, detour.real.port, listen_on=detour.advertised.port)
+        return FaultProxy(route.real.host, route.real.port, listen_on=route.advertised.port)
     except ListenError as error:
-        raise LabError(f"{error.message} It is what a Kafka broker advertises; does another lab run?") from error
+        raise LabError(f"{error.message} A Kafka broker advertises this port. Is another lab running?") from error
 
 
-def _refuse_others(via: KafkaVia) -> None:
+def _check_advertised_addresses(cluster: KafkaVia) -> None:
     from confluent_kafka import KafkaException
     from confluent_kafka.admin import AdminClient
 
-    known = {detour.advertised.port for detour in via.detours}
-    for detour in via.detours:
-        client = AdminClient({"bootstrap.servers": _said(detour.advertised), "log_level": 0})
+    proxy_ports = {route.advertised.port for route in cluster.routes}
+    for route in cluster.routes:
+        client = AdminClient({"bootstrap.servers": _format_address(route.advertised), "log_level": 0})
         try:
-            brokers = client.list_topics(timeout=_ANSWER_DEADLINE).brokers.values()
+            brokers = client.list_topics(timeout=_METADATA_TIMEOUT).brokers.values()
         except KafkaException as error:
-            raise LabError(f"No broker answers at {_said(detour.real)} through the proxy: {error}.", fix=HOW) from error
+            address = _format_address(route.real)
+            raise LabError(f"No broker responds at {address} through the proxy: {error}.", fix=SETUP_HINT) from error
         for broker in brokers:
-            if broker.host not in _HERE or broker.port not in known:
+            if broker.host not in _LOCAL_HOSTS or broker.port not in proxy_ports:
                 raise LabError(
-                    f"Broker {broker.id} advertises {broker.host}:{broker.port}, which is none of the proxies: "
-                    "clients would go past them.",
-                    fix=HOW,
+                    f"Broker {broker.id} advertises {broker.host}:{broker.port}, which is not a proxy's address. "
+                    "Clients would bypass the proxies.",
+                    fix=SETUP_HINT,
                 )
 
 
-def _detour(text: str) -> Detour:
+def _parse_route(text: str) -> ProxyRoute:
     advertised, equals, real = text.partition("=")
     if not equals:
-        raise ConfigError(f"kafka_via takes ADVERTISED=REAL, not {text!r}.", fix=HOW)
-    detour = Detour(_address(advertised), _address(real))
-    if detour.advertised.host not in _HERE:
-        raise ConfigError(f"The proxy listens on 127.0.0.1, so a broker cannot advertise {advertised!r}.", fix=HOW)
-    return detour
+        raise ConfigError(f"kafka_via expects ADVERTISED=REAL, got {text!r}.", fix=SETUP_HINT)
+    route = ProxyRoute(_parse_address(advertised), _parse_address(real))
+    if route.advertised.host not in _LOCAL_HOSTS:
+        raise ConfigError(
+            f"The proxy listens on 127.0.0.1, so a broker cannot advertise {advertised!r}.", fix=SETUP_HINT
+        )
+    return route
 
 
-def _address(text: str) -> Address:
+def _parse_address(text: str) -> Address:
     host, _, port = text.strip().rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) < 65_536:
-        raise ConfigError(f"kafka_via takes host:port, not {text!r}.", fix=HOW)
+        raise ConfigError(f"kafka_via expects host:port, got {text!r}.", fix=SETUP_HINT)
     return Address(host.strip("[]"), int(port))
 
 
-def _said(address: Address) -> str:
+def _format_address(address: Address) -> str:
     return f"{address.host}:{address.port}"

@@ -1,7 +1,7 @@
-"""What an acknowledgement is worth when the leader dies: acks 0, 1 and all, with frozen followers.
+"""Experiments showing which acknowledged records survive the loss of the leader, with acks=0, acks=1 and acks=all.
 
-Two strikes on one cluster, followers frozen. *Early*: the leader is killed while they still count as in sync. *Late*:
-it is killed after the cluster has taken them out, when it is the only replica in sync.
+Both followers are frozen, and then the leader is killed. In the *early* experiments, the followers still count as in
+sync at that point. In the *late* experiments, the leader is the only in-sync replica left.
 """
 
 from __future__ import annotations
@@ -16,150 +16,168 @@ from uuid import uuid4
 from msgspec.structs import replace
 
 from pillarbox_lab.kafka.cluster import BROKERS, Cluster
-from pillarbox_lab.kafka.topics import Sending, length, sync, told, trial_topic, wait_for
-from pillarbox_lab.kafka.trial import Setting, Sync, Trial
+from pillarbox_lab.kafka.topics import (
+    TrackingProducer,
+    count_records,
+    read_outcomes,
+    replica_state,
+    temporary_topic,
+    wait_for,
+)
+from pillarbox_lab.kafka.trial import Experiment, ReplicaState, Setting
 
 LEADER, *FOLLOWERS = BROKERS
-_MOVE: Final = 30.0  # seconds for the cluster to take a silent broker out or to choose another leader
-_QUESTIONS: Final = 1.0  # seconds, five times what the leader lets a follower's question wait
+_FAILOVER_TIMEOUT: Final = 30.0  # seconds for the cluster to drop an unresponsive broker or elect a new leader
+_FETCH_DRAIN_TIME: Final = 1.0  # seconds; five times replica.fetch.wait.max.ms
 _UNCLEAN: Final = "unclean.leader.election.enable"
-_WITHOUT: Final[Mapping[str, Setting]] = {"enable.idempotence": False, "message.timeout.ms": 60_000}
-_WITH: Final[Mapping[str, Setting]] = {"acks": "all", "enable.idempotence": True, "message.timeout.ms": 60_000}
-_EARLY: Final = "both followers are frozen, and the leader is killed before the cluster has noticed"
-_LATE: Final = "both followers are frozen until they are out of the in-sync set, then the leader is killed"
+_TOPIC_SETTINGS: Final = ("min.insync.replicas", _UNCLEAN)  # all other settings are for the producer
+_NOT_IDEMPOTENT: Final[Mapping[str, Setting]] = {"enable.idempotence": False, "message.timeout.ms": 60_000}
+_IDEMPOTENT: Final[Mapping[str, Setting]] = {"acks": "all", "enable.idempotence": True, "message.timeout.ms": 60_000}
+_EARLY_FAULT: Final = "both followers are frozen, and the leader is killed while they still count as in sync"
+_LATE_FAULT: Final = "both followers are frozen until they leave the in-sync set, and then the leader is killed"
 
-ACKS_0: Final = Trial(
+ACKS_0: Final = Experiment(
     id="K4",
-    title="acks=0, the leader dies early",
-    fault=_EARLY,
-    why="The client does not wait for any answer: 'delivered' means that it was handed to the network.",
-    expect_gone="all",
-    settings={**_WITHOUT, "acks": "0", "min.insync.replicas": 1},
+    title="acks=0, leader killed early",
+    fault=_EARLY_FAULT,
+    explanation="The client does not wait for a response. 'Delivered' only means that the record was sent.",
+    expect_lost="all",
+    settings={**_NOT_IDEMPOTENT, "acks": "0", "min.insync.replicas": 1},
 )
-ACKS_1: Final = Trial(
+ACKS_1: Final = Experiment(
     id="K5",
-    title="acks=1, the leader dies early",
-    fault=_EARLY,
-    why="The leader alone had it. A follower that counted as in sync, and had not fetched it yet, is the next leader.",
-    expect_gone="all",
-    settings={**_WITHOUT, "acks": "1", "min.insync.replicas": 1},
+    title="acks=1, leader killed early",
+    fault=_EARLY_FAULT,
+    explanation="Only the leader had the records. The new leader counted as in sync but had not fetched them yet.",
+    expect_lost="all",
+    settings={**_NOT_IDEMPOTENT, "acks": "1", "min.insync.replicas": 1},
 )
-ACKS_ALL: Final = Trial(
+ACKS_ALL: Final = Experiment(
     id="K6",
-    title="acks=all, the leader dies early",
-    fault=_EARLY,
-    why="Nothing is acknowledged while in-sync followers lack it, whatever min.insync.replicas is."
-    " The client sends it again to the next leader.",
-    settings={**_WITH, "min.insync.replicas": 1},
+    title="acks=all, leader killed early",
+    fault=_EARLY_FAULT,
+    explanation="A record is only acknowledged once all in-sync followers have it, regardless of min.insync.replicas."
+    " The client resends it to the new leader.",
+    settings={**_IDEMPOTENT, "min.insync.replicas": 1},
 )
-ALONE: Final = Trial(
+MIN_ISR_1: Final = Experiment(
     id="K7",
-    title="acks=all with min.insync.replicas=1, the leader dies late and comes back",
-    fault=_LATE,
-    why="The last in-sync replica acknowledges alone. Without it nobody may lead: the topic is away until it is back.",
-    settings={**_WITH, "min.insync.replicas": 1, _UNCLEAN: False},
+    title="acks=all with min.insync.replicas=1, leader killed late and restarted",
+    fault=_LATE_FAULT,
+    explanation="The leader acknowledges as the only in-sync replica. No other replica may become leader,"
+    " so the topic is unavailable until the leader restarts.",
+    settings={**_IDEMPOTENT, "min.insync.replicas": 1, _UNCLEAN: False},
 )
-ALONE_UNCLEAN: Final = Trial(
+MIN_ISR_1_UNCLEAN: Final = Experiment(
     id="K8",
-    title="acks=all with min.insync.replicas=1, and a replica that was behind may lead",
-    fault=_LATE,
-    why="The last in-sync replica acknowledges alone, dies, and one that has nothing of it leads on.",
-    expect_gone="all",
-    settings={**_WITH, "min.insync.replicas": 1, _UNCLEAN: True},
+    title="acks=all with min.insync.replicas=1 and unclean leader election, leader killed late",
+    fault=_LATE_FAULT,
+    explanation="The leader acknowledges as the only in-sync replica. A replica without the records then replaces it.",
+    expect_lost="all",
+    settings={**_IDEMPOTENT, "min.insync.replicas": 1, _UNCLEAN: True},
 )
-TWO: Final = Trial(
+MIN_ISR_2: Final = Experiment(
     id="K9",
-    title="acks=all with min.insync.replicas=2, the leader dies late",
-    fault=_LATE,
-    why="One replica in sync is too few, and the leader refuses: it is still the sender's to send.",
+    title="acks=all with min.insync.replicas=2, leader killed late",
+    fault=_LATE_FAULT,
+    explanation="The leader rejects the records because too few replicas are in sync, so the producer can resend them.",
     expect_acknowledged="none",
-    settings={**_WITH, "message.timeout.ms": 3_000, "min.insync.replicas": 2, _UNCLEAN: False},
+    settings={**_IDEMPOTENT, "message.timeout.ms": 3_000, "min.insync.replicas": 2, _UNCLEAN: False},
 )
 EARLY: Final = (ACKS_0, ACKS_1, ACKS_ALL)
-LATE: Final = (ALONE, ALONE_UNCLEAN, TWO)
+LATE: Final = (MIN_ISR_1, MIN_ISR_1_UNCLEAN, MIN_ISR_2)
 
 
 @dataclass(slots=True)
-class _TrialRun:
-    trial: Trial
+class _ExperimentRun:
+    experiment: Experiment
     topic: str
-    sending: Sending
+    producer: TrackingProducer
     event_ids: list[str]
-    sync: list[Sync] = field(default_factory=list)
+    replica_states: list[ReplicaState] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
 
-def strike(cluster: Cluster, planned: Sequence[Trial], events: int = 20) -> tuple[Trial, ...]:
-    """Run :data:`EARLY` or :data:`LATE` with one strike; the cluster is whole again afterwards."""
-    begin, early = time.monotonic(), planned is EARLY
-    leader, others = cluster.address(LEADER), ",".join(map(cluster.address, FOLLOWERS))
-    with _running(cluster, planned, events) as trials:
+def run_leader_failure(cluster: Cluster, experiments: Sequence[Experiment], events: int = 20) -> tuple[Experiment, ...]:
+    """Run the :data:`EARLY` or :data:`LATE` experiments with one leader failure, and then restore the cluster."""
+    started, early = time.monotonic(), experiments is EARLY
+    leader, followers = cluster.address(LEADER), ",".join(map(cluster.address, FOLLOWERS))
+    with _prepare_runs(cluster, experiments, events) as runs:
         cluster.freeze(*FOLLOWERS)
         if early:
-            # A follower has asked already for what comes next. Thawed, it would find the answer in its socket, and have
-            # the events of a leader that is dead by then. The leader answers with nothing after
-            # replica.fetch.wait.max.ms.
-            time.sleep(_QUESTIONS)
+            # Each follower has a fetch request pending. If the leader answered it with the new records, the follower
+            # would read them from its socket when it resumes. Wait until the leader has sent empty responses instead.
+            time.sleep(_FETCH_DRAIN_TIME)
         else:
-            alone = (LEADER,)
-            wait_for(lambda: all(sync(leader, one.topic, "").in_sync == alone for one in trials), "one in sync", _MOVE)
-        for one in trials:
-            for event_id in one.event_ids:
-                one.sending.send(event_id)
-        for one in trials:
-            one.sending.flush(0.2 if one.trial is ACKS_ALL else 10)  # that one waits for a follower, in vain
-        _look(leader, trials, "when it was sent")
-        for one in trials:
-            errors = one.sending.errors
-            refused = f", {len(errors)} refused ({', '.join(sorted(set(errors.values())))})" if errors else ""
-            one.notes.append(f"when the leader died: {len(one.sending.told)} acknowledged{refused}")
+            leader_only = (LEADER,)
+            wait_for(
+                lambda: all(replica_state(leader, run.topic, "").in_sync == leader_only for run in runs),
+                "only the leader is in sync",
+                _FAILOVER_TIMEOUT,
+            )
+        for run in runs:
+            for event_id in run.event_ids:
+                run.producer.send(event_id)
+        for run in runs:
+            run.producer.flush(0.2 if run.experiment is ACKS_ALL else 10)  # acks=all waits for the frozen followers
+        _record_replica_states(leader, runs, "after sending")
+        for run in runs:
+            errors = run.producer.errors
+            rejected = f", {len(errors)} rejected ({', '.join(sorted(set(errors.values())))})" if errors else ""
+            run.notes.append(f"when the leader was killed: {len(run.producer.offsets)} acknowledged{rejected}")
         cluster.kill(LEADER)
         cluster.thaw(*FOLLOWERS)
-        led = [one for one in trials if early or one.trial is ALONE_UNCLEAN]
-        wait_for(lambda: all(sync(others, one.topic, "").leader in FOLLOWERS for one in led), "a new leader", _MOVE)
-        _look(others, trials, "after the leader's death")
+        electable = [run for run in runs if early or run.experiment is MIN_ISR_1_UNCLEAN]
+        wait_for(
+            lambda: all(replica_state(followers, run.topic, "").leader in FOLLOWERS for run in electable),
+            "a new leader is elected",
+            _FAILOVER_TIMEOUT,
+        )
+        _record_replica_states(followers, runs, "after the kill")
         if early:
-            for one in trials:
-                one.sending.flush(60)
-        # The dead leader returns and takes over what the others have; only then is counted what is left.
+            for run in runs:
+                run.producer.flush(60)
+        # Count the surviving records only after the old leader has restarted and synchronized with the others.
         cluster.start(LEADER)
         bootstrap = cluster.bootstrap
-        wait_for(lambda: all(sync(bootstrap, one.topic, "").in_sync == BROKERS for one in trials), "all in sync again")
-        _look(bootstrap, trials, "after its return")
+        wait_for(
+            lambda: all(replica_state(bootstrap, run.topic, "").in_sync == BROKERS for run in runs),
+            "all replicas are in sync again",
+        )
+        _record_replica_states(bootstrap, runs, "after the restart")
         return tuple(
             replace(
-                one.trial,
-                events=told(bootstrap, one.topic, one.event_ids, one.sending.told),
-                sync=tuple(one.sync),
-                notes=tuple(one.notes),
-                seconds=time.monotonic() - begin,
+                run.experiment,
+                events=read_outcomes(bootstrap, run.topic, run.event_ids, run.producer.offsets),
+                replica_states=tuple(run.replica_states),
+                notes=tuple(run.notes),
+                seconds=time.monotonic() - started,
             )
-            for one in trials
+            for run in runs
         )
 
 
 @contextmanager
-def _running(cluster: Cluster, trials: Sequence[Trial], events: int) -> Iterator[list[_TrialRun]]:
+def _prepare_runs(cluster: Cluster, experiments: Sequence[Experiment], events: int) -> Iterator[list[_ExperimentRun]]:
     with ExitStack() as stack:
-        running = []
-        for trial in trials:
-            config = {name: str(value).lower() for name, value in trial.settings.items() if name in _OF_THE_TOPIC}
-            made = trial_topic(cluster.bootstrap, trial.id, replicas=BROKERS, config=config)
-            topic = stack.enter_context(made)
-            settings = {name: value for name, value in trial.settings.items() if name not in _OF_THE_TOPIC}
-            # Bootstrapped from the leader: it is never sent to a broker that is frozen.
-            sending = Sending(cluster.address(LEADER), topic, settings)
-            running.append(_TrialRun(trial, topic, sending, [str(uuid4()) for _ in range(events)]))
-        for one in running:
-            one.sending.warm_up()
-            wait_for(lambda topic=one.topic: length(cluster.bootstrap, topic) == 1, "the warm-up is replicated")  # type: ignore[misc]
-        _look(cluster.bootstrap, running, "before")
-        yield running
+        runs = []
+        for experiment in experiments:
+            config = {
+                name: str(value).lower() for name, value in experiment.settings.items() if name in _TOPIC_SETTINGS
+            }
+            new_topic = temporary_topic(cluster.bootstrap, experiment.id, replicas=BROKERS, config=config)
+            topic = stack.enter_context(new_topic)
+            settings = {name: value for name, value in experiment.settings.items() if name not in _TOPIC_SETTINGS}
+            # Bootstrap from the leader, so that the producer never contacts a frozen broker.
+            producer = TrackingProducer(cluster.address(LEADER), topic, settings)
+            runs.append(_ExperimentRun(experiment, topic, producer, [str(uuid4()) for _ in range(events)]))
+        for run in runs:
+            run.producer.warm_up()
+            wait_for(lambda topic=run.topic: count_records(cluster.bootstrap, topic) == 1, "the warm-up is replicated")  # type: ignore[misc]
+        _record_replica_states(cluster.bootstrap, runs, "before")
+        yield runs
 
 
-_OF_THE_TOPIC: Final = ("min.insync.replicas", _UNCLEAN)
-
-
-def _look(bootstrap: str, trials: Sequence[_TrialRun], moment: str) -> None:
-    for one in trials:
-        one.sync.append(sync(bootstrap, one.topic, moment))
+def _record_replica_states(bootstrap: str, runs: Sequence[_ExperimentRun], stage: str) -> None:
+    for run in runs:
+        run.replica_states.append(replica_state(bootstrap, run.topic, stage))

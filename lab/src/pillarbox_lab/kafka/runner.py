@@ -1,4 +1,4 @@
-"""All experiments with Kafka alone, in their order; what cannot be run here says why, and what is expected of it."""
+"""Run all Kafka experiments that the given servers allow, and give the reason for each one that is skipped."""
 
 from __future__ import annotations
 
@@ -11,61 +11,69 @@ from msgspec.structs import replace
 
 from pillarbox.errors import ConfigError
 from pillarbox_lab.kafka.cluster import private_cluster
-from pillarbox_lab.kafka.idempotence import SESSIONS, run_session
+from pillarbox_lab.kafka.experiment import Experiment
+from pillarbox_lab.kafka.idempotence import IDEMPOTENCE_EXPERIMENTS, run_idempotence_experiment
 from pillarbox_lab.kafka.proxies import kafka_via, proxy_unavailable_reason
-from pillarbox_lab.kafka.replicas import EARLY, LATE, strike
-from pillarbox_lab.kafka.trial import Trial
+from pillarbox_lab.kafka.replicas import EARLY, LATE, run_leader_failure
 
-NEEDS_HOME: Final = "it kills brokers, so it needs a cluster of the lab's own: give --kafka-home DIR (a distribution)."
+NEEDS_HOME: Final = "this experiment kills brokers, so the lab must start its own cluster. Use --kafka-home DIR."
 NEEDS_VIA: Final = (
-    "proxies must stand before the brokers: give --broker with --kafka-via ADVERTISED=REAL,… or --kafka-home DIR."
+    "this experiment needs proxies in front of the brokers."
+    " Use --broker with --kafka-via ADVERTISED=REAL,…, or use --kafka-home DIR."
 )
 
-Show = Callable[[Trial], None]
+ResultCallback = Callable[[Experiment], None]
 
 
-def run_trials(
+def run_experiments(
     broker: str | None = None,
     *,
     via: str | None = None,
     home: Path | None = None,
     events: int = 20,
-    show: Show = lambda trial: None,
-) -> tuple[Trial, ...]:
-    """Run what can be run; ``show`` hears of each trial as soon as it is over.
+    on_result: ResultCallback = lambda experiment: None,
+) -> tuple[Experiment, ...]:
+    """Run the experiments and return their results, including those that were skipped.
 
-    ``broker`` is the URL of a cluster (``kafka://…``) for the trials of idempotence, whose answers are lost on the way
-    ``via`` the proxies. ``home`` is a Kafka distribution, from which a cluster is started for the trials that kill
-    brokers, and for the others if there is no ``broker``. Raises LabError (PB-100) when a cluster does not do what a
-    trial waits for, ConfigError (PB-001) for a ``via`` that cannot be read.
+    Args:
+        broker: The ``kafka://`` URL of a cluster for the idempotence experiments.
+        via: The ``advertised=real`` addresses for the proxies in front of that cluster.
+        home: A Kafka distribution from which to start a temporary cluster. The experiments that kill brokers need it.
+            The idempotence experiments also use it unless ``broker`` and ``via`` are given.
+        events: The number of events per experiment.
+        on_result: Called with each result as soon as it is available.
+
+    Raises:
+        LabError: The cluster did not reach a state that an experiment needs (PB-100).
+        ConfigError: ``broker`` or ``via`` is invalid (PB-001).
     """
-    done: list[Trial] = []
+    results: list[Experiment] = []
 
-    def tell(trial: Trial) -> None:
-        done.append(trial)
-        show(trial)
+    def report(experiment: Experiment) -> None:
+        results.append(experiment)
+        on_result(experiment)
 
-    direct = None if broker is None or via is None else _bootstrap(broker)
+    direct = None if broker is None or via is None else _parse_bootstrap(broker)
     with private_cluster(home) if home is not None else nullcontext() as cluster:
         if cluster is not None and direct is None:
             direct, via = cluster.bootstrap, cluster.via
         reason = NEEDS_VIA if direct is None or via is None else proxy_unavailable_reason(via)
         if direct is None or via is None or reason is not None:
-            for trial in SESSIONS:
-                tell(replace(trial, reason=reason))
+            for experiment in IDEMPOTENCE_EXPERIMENTS:
+                report(replace(experiment, reason=reason))
         else:
             with kafka_via(via) as proxies:
-                for trial in SESSIONS:
-                    tell(run_session(trial, direct, proxies, events))
-        for planned in (EARLY, LATE):
-            left_out = [replace(one, reason=NEEDS_HOME) for one in planned]
-            for trial in left_out if cluster is None else strike(cluster, planned, events):
-                tell(trial)
-    return tuple(done)
+                for experiment in IDEMPOTENCE_EXPERIMENTS:
+                    report(run_idempotence_experiment(experiment, direct, proxies, events))
+        for group in (EARLY, LATE):
+            skipped = [replace(experiment, reason=NEEDS_HOME) for experiment in group]
+            for experiment in skipped if cluster is None else run_leader_failure(cluster, group, events):
+                report(experiment)
+    return tuple(results)
 
 
-def _bootstrap(url: str) -> str:
+def _parse_bootstrap(url: str) -> str:
     scheme, _, rest = url.partition("://")
     if scheme != "kafka" or not rest or "@" in rest or "?" in rest:
-        raise ConfigError("The lab's Kafka experiments take --broker kafka://host:port,… without user and options.")
+        raise ConfigError("The Kafka experiments need --broker kafka://host:port,… without credentials or options.")
     return rest.rstrip("/")

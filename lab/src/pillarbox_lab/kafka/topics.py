@@ -1,4 +1,4 @@
-"""A topic of one partition for one trial: made, watched, read to its end, and removed. Always past the proxies."""
+"""Create, inspect and write to the single-partition topic of an experiment."""
 
 from __future__ import annotations
 
@@ -14,102 +14,114 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
 )
 
 from pillarbox.errors import LabError
-from pillarbox_lab.kafka.trial import SentEvent, Setting, Sync
+from pillarbox_lab.kafka.trial import ReplicaState, SentEvent, Setting
 from pillarbox_lab.sandboxes.claims import claim
 from pillarbox_lab.sandboxes.kafka import last_stable_offsets, read_committed
 from pillarbox_lab.sandboxes.kafka_admin import CLAIM_KIND, marker_config
 
-_ASK = 5.0  # seconds for one question
-_DEADLINE = 60.0  # seconds for the cluster to come to a state
+_REQUEST_TIMEOUT = 5.0  # seconds
+_WAIT_TIMEOUT = 60.0  # seconds for the cluster to reach an expected state
 
 
-def admin(bootstrap: str) -> AdminClient:
+def admin_client(bootstrap: str) -> AdminClient:
     return AdminClient({"bootstrap.servers": bootstrap, "log_level": 0})
 
 
 @contextmanager
-def trial_topic(
+def temporary_topic(
     bootstrap: str, cell: str, *, replicas: Sequence[int] | None = None, config: Mapping[str, str] | None = None
 ) -> Iterator[str]:
-    """A new topic; ``replicas`` are its brokers, the preferred leader first (default: up to three, as Kafka chooses).
+    """Create a topic, wait until all its replicas are in sync, and delete it on exit.
 
-    Returns when all replicas are in sync.
+    ``replicas`` lists the topic's brokers, with the preferred leader first. By default, Kafka chooses up to three.
     """
-    client = admin(bootstrap)
+    client = admin_client(bootstrap)
     with claim(CLAIM_KIND, cell) as claimed:
-        count = len(replicas or client.list_topics(timeout=_ASK).brokers)
-        shape = {"replica_assignment": [list(replicas)]} if replicas else {"replication_factor": min(count, 3)}
-        topic = NewTopic(claimed.name, 1, config={**marker_config(claimed.name), **(config or {})}, **shape)
+        count = len(replicas or client.list_topics(timeout=_REQUEST_TIMEOUT).brokers)
+        placement = {"replica_assignment": [list(replicas)]} if replicas else {"replication_factor": min(count, 3)}
+        topic = NewTopic(claimed.name, 1, config={**marker_config(claimed.name), **(config or {})}, **placement)
         client.create_topics([topic], operation_timeout=20)[claimed.name].result(30)
         try:
-            wait_for(lambda: len(sync(bootstrap, claimed.name, "").in_sync) == min(count, 3), "all replicas in sync")
+            wait_for(
+                lambda: len(replica_state(bootstrap, claimed.name, "").in_sync) == min(count, 3),
+                "all replicas are in sync",
+            )
             yield claimed.name
         finally:
             client.delete_topics([claimed.name], operation_timeout=20)[claimed.name].result(30)
 
 
-def sync(bootstrap: str, topic: str, moment: str) -> Sync:
-    """Leader and in-sync replicas now. A client of its own: an old one may go on asking a broker that is stopped."""
+def replica_state(bootstrap: str, topic: str, stage: str) -> ReplicaState:
+    """Return the current leader and in-sync replicas, using a new client: an old one may query a frozen broker."""
     try:
-        found = admin(bootstrap).list_topics(topic, timeout=_ASK).topics[topic]
+        metadata = admin_client(bootstrap).list_topics(topic, timeout=_REQUEST_TIMEOUT).topics[topic]
     except KafkaException:
-        return Sync(moment, -1, ())
-    partition = found.partitions.get(0)
-    return Sync(moment, -1, ()) if partition is None else Sync(moment, partition.leader, tuple(sorted(partition.isrs)))
+        return ReplicaState(stage, -1, ())
+    partition = metadata.partitions.get(0)
+    return (
+        ReplicaState(stage, -1, ())
+        if partition is None
+        else ReplicaState(stage, partition.leader, tuple(sorted(partition.isrs)))
+    )
 
 
-def length(bootstrap: str, topic: str) -> int:
-    """How many records consumers can see."""
+def count_records(bootstrap: str, topic: str) -> int:
+    """Count the records that are visible to consumers."""
     return last_stable_offsets({"bootstrap.servers": bootstrap}, topic)[0]
 
 
-def wait_for(condition: Callable[[], bool], what: str, seconds: float = _DEADLINE) -> None:
-    """Until the condition holds; LabError (PB-100) when it does not in time."""
+def wait_for(condition: Callable[[], bool], description: str, seconds: float = _WAIT_TIMEOUT) -> None:
+    """Wait until the condition is true, or raise LabError (PB-100) after ``seconds``."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
-            raise LabError(f"The Kafka cluster did not come to this within {seconds:g} s: {what}.")
+            raise LabError(f"Timed out after {seconds:g} s while waiting for Kafka until {description}.")
         time.sleep(0.01)
 
 
-class Sending:
-    """One producer and what it was told of each event. Raw confluent-kafka, with the settings as they are given."""
+class TrackingProducer:
+    """A plain confluent-kafka producer with the given settings that records the outcome of each event."""
 
     def __init__(self, bootstrap: str, topic: str, settings: Mapping[str, Setting]) -> None:
-        self.told: dict[str, int | None] = {}
-        """The acknowledged events, with the offset that the client named; -1 of a client that knows none is None."""
+        self.offsets: dict[str, int | None] = {}
+        """The offset of each acknowledged event, or None if the client does not know it (acks=0)."""
         self.errors: dict[str, str] = {}
         self._topic = topic
         self._producer = Producer({"bootstrap.servers": bootstrap, "log_level": 0, **settings})
 
     def warm_up(self) -> None:
-        """Send one record while all is well: the fault is to meet an open connection. It is never counted."""
+        """Send one record that is not counted, so that the connection is already open when the fault starts."""
         self._producer.produce(self._topic, value=b"")
-        self.flush(_DEADLINE)
+        self.flush(_WAIT_TIMEOUT)
 
     def send(self, event_id: str) -> None:
-        """Hand one event to the client, which sends it in its own thread."""
+        """Queue an event, which the client sends in the background."""
         headers: dict[str, str | bytes | None] = {"id": event_id}
-        self._producer.produce(self._topic, key=event_id.encode(), value=b"{}", headers=headers, on_delivery=self._note)
+        self._producer.produce(
+            self._topic, key=event_id.encode(), value=b"{}", headers=headers, on_delivery=self._on_delivery
+        )
         self._producer.poll(0)
 
     def flush(self, seconds: float) -> bool:
-        """Wait for the outcome of everything that was sent; False when some is still open."""
+        """Wait for the outcomes of all events. Return False if some are still unknown after ``seconds``."""
         return int(self._producer.flush(seconds)) == 0
 
-    def _note(self, error: KafkaError | None, record: Message) -> None:
+    def _on_delivery(self, error: KafkaError | None, record: Message) -> None:
         event_id, offset = str(record.key() or b"", "ascii"), record.offset()
         if error is None:
-            self.told[event_id] = offset if offset is not None and offset >= 0 else None
+            self.offsets[event_id] = offset if offset is not None and offset >= 0 else None
         else:
             self.errors[event_id] = error.name()
 
 
-def told(
+def read_outcomes(
     bootstrap: str, topic: str, event_ids: Sequence[str], acknowledged: Mapping[str, int | None]
 ) -> tuple[SentEvent, ...]:
-    """Both sides of every event, in the order of sending."""
-    places: defaultdict[str, tuple[str, ...]] = defaultdict(tuple)
+    """Combine each event's acknowledgment with its records in the topic, in sending order."""
+    positions: defaultdict[str, tuple[str, ...]] = defaultdict(tuple)
     for record in read_committed({"bootstrap.servers": bootstrap}, topic):
-        places[record.event_id] += (record.position,)
-    return tuple(SentEvent(one, one in acknowledged, acknowledged.get(one), places[one]) for one in event_ids)
+        positions[record.event_id] += (record.position,)
+    return tuple(
+        SentEvent(event_id, event_id in acknowledged, acknowledged.get(event_id), positions[event_id])
+        for event_id in event_ids
+    )

@@ -1,4 +1,4 @@
-"""What an experiment with Kafka alone is, and what came out of it: as values, as ``kafka.json``, and as a table."""
+"""The definition and result of a Kafka experiment, with its JSON and terminal formats."""
 
 from __future__ import annotations
 
@@ -8,147 +8,167 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 import msgspec
-from rich.table import Table
+from rich.render_table import Table
 
 from pillarbox_lab.model import Model
 from pillarbox_lab.results import to_json
 
-FILE: Final = "kafka.json"
+FILE_NAME: Final = "kafka.json"
 
 Share = Literal["none", "all"]
-"""Of how many events: of none or of all of them."""
+"""How many of an experiment's events are expected to have an outcome."""
 
 Setting = str | int | bool | None
 
 
 class SentEvent(Model, frozen=True):
-    """One event: which offset its producer was told, and where it is in the topic.
+    """The outcome of one event, as seen by the producer and as found in the topic.
 
-    ``acknowledged``: the client called it delivered. ``told`` is the offset that it named (None with acks=0, which
-    knows none). ``places`` are ``topic[partition]@offset`` of all records that bear its id, read after all was over.
+    Attributes:
+        event_id: The event's ID.
+        acknowledged: Whether the client reported the event as delivered.
+        offset: The offset that the client reported. With acks=0, it reports none.
+        positions: The ``topic[partition]@offset`` of each record with this ID at the end of the experiment.
     """
 
     event_id: str
     acknowledged: bool
-    told: int | None
-    places: tuple[str, ...]
+    offset: int | None
+    positions: tuple[str, ...]
 
 
-class Sync(Model, frozen=True):
-    """The in-sync replicas of the topic's partition at one moment, as the cluster said. ``leader`` -1: nobody leads."""
+class ReplicaState(Model, frozen=True):
+    """The partition's leader and in-sync replicas at one stage of an experiment. ``leader`` is -1 if there is none."""
 
-    moment: str
+    stage: str
     leader: int
     in_sync: tuple[int, ...]
 
 
-class Trial(Model, frozen=True):
-    """One experiment: what was set, what was done, what was expected, and what was found.
+class Experiment(Model, frozen=True):
+    """An experiment's setup and expectations and, once it has run, its results.
 
-    Expected of the events, none or all: that the client calls them delivered (``expect_acknowledged``), that the topic
-    has them twice (``expect_doubled``), that they are gone although they were acknowledged (``expect_gone``).
-    ``reason`` is set when it was not run ("expected, not run"); then nothing was found.
+    Attributes:
+        id: The experiment's ID, such as ``K1``.
+        title: A short description.
+        fault: A description of the injected fault.
+        explanation: Why the expected outcome occurs.
+        expect_duplicated: How many events should be in the topic more than once.
+        expect_lost: How many events should be acknowledged but missing from the topic.
+        expect_acknowledged: How many events the client should report as delivered.
+        settings: The settings of the producer and the topic.
+        events: The outcome of each event.
+        replica_states: The leader and in-sync replicas at each stage.
+        notes: Further observations.
+        seconds: How long the experiment took.
+        reason: Why the experiment was skipped, or None.
     """
 
     id: str
     title: str
     fault: str
-    why: str
-    expect_doubled: Share = "none"
-    expect_gone: Share = "none"
+    explanation: str
+    expect_duplicated: Share = "none"
+    expect_lost: Share = "none"
     expect_acknowledged: Share = "all"
     settings: Mapping[str, Setting] = {}
     events: tuple[SentEvent, ...] = ()
-    sync: tuple[Sync, ...] = ()
+    replica_states: tuple[ReplicaState, ...] = ()
     notes: tuple[str, ...] = ()
     seconds: float = 0.0
     reason: str | None = None
 
     @property
     def ran(self) -> bool:
-        """True when there is something to judge."""
+        """Whether the experiment was run rather than skipped."""
         return self.reason is None
 
     @property
     def acknowledged(self) -> int:
-        """How many events the client called delivered."""
-        return sum(one.acknowledged for one in self.events)
+        """The number of events that the client reported as delivered."""
+        return sum(event.acknowledged for event in self.events)
 
     @property
     def records(self) -> int:
-        """How many records of these events the topic holds."""
-        return sum(len(one.places) for one in self.events)
+        """The number of records in the topic for these events."""
+        return sum(len(event.positions) for event in self.events)
 
     @property
-    def doubled(self) -> int:
-        """How many events the topic holds more than once."""
-        return sum(len(one.places) > 1 for one in self.events)
+    def duplicated(self) -> int:
+        """The number of events that are in the topic more than once."""
+        return sum(len(event.positions) > 1 for event in self.events)
 
     @property
-    def gone(self) -> int:
-        """How many events were acknowledged and are in no record."""
-        return sum(one.acknowledged and not one.places for one in self.events)
+    def lost(self) -> int:
+        """The number of events that were acknowledged but are missing from the topic."""
+        return sum(event.acknowledged and not event.positions for event in self.events)
 
     @property
     def counts(self) -> tuple[int, ...]:
-        """Events sent, acknowledged, records, doubled, gone."""
-        return len(self.events), self.acknowledged, self.records, self.doubled, self.gone
+        """The numbers of sent events, acknowledged events, records, duplicated events and lost events."""
+        return len(self.events), self.acknowledged, self.records, self.duplicated, self.lost
 
     @property
     def as_expected(self) -> bool | None:
-        """Whether it came out as expected; None when it was not run. A surprise is shown, not hidden."""
+        """Whether the results match the expectations, or None if the experiment was skipped."""
         if not self.ran:
             return None
-        whole = {"none": 0, "all": len(self.events)}
-        found = (self.acknowledged, self.doubled, self.gone)
-        return found == (whole[self.expect_acknowledged], whole[self.expect_doubled], whole[self.expect_gone])
+        expected_count = {"none": 0, "all": len(self.events)}
+        actual = (self.acknowledged, self.duplicated, self.lost)
+        return actual == (
+            expected_count[self.expect_acknowledged],
+            expected_count[self.expect_duplicated],
+            expected_count[self.expect_lost],
+        )
 
     @property
-    def sentence(self) -> str:
-        """What came out, in one sentence."""
+    def summary(self) -> str:
+        """The results in one sentence."""
         if not self.ran:
             return f"Expected, not run: {self.reason}"
         return (
             f"{len(self.events)} sent, {self.acknowledged} acknowledged, {self.records} records: "
-            f"{self.doubled} doubled, {self.gone} acknowledged and gone."
+            f"{self.duplicated} duplicated, {self.lost} acknowledged but lost."
         )
 
 
-def as_json(trial: Trial) -> dict[str, Any]:
-    """Everything about one trial, its counts and its judgement included."""
-    counts = {name: getattr(trial, name) for name in ("acknowledged", "records", "doubled", "gone", "as_expected")}
-    data: dict[str, Any] = to_json(trial)
-    return data | counts | {"sentence": trial.sentence}
+def as_json(experiment: Experiment) -> dict[str, Any]:
+    """Return an experiment and its computed counts as JSON data."""
+    counts = {
+        name: getattr(experiment, name) for name in ("acknowledged", "records", "duplicated", "lost", "as_expected")
+    }
+    data: dict[str, Any] = to_json(experiment)
+    return data | counts | {"summary": experiment.summary}
 
 
-def save_trials(folder: Path, trials: Sequence[Trial]) -> Path:
-    """Write ``kafka.json`` into ``folder``, which is made."""
+def save_experiments(folder: Path, experiments: Sequence[Experiment]) -> Path:
+    """Write ``kafka.json`` into ``folder``, creating the folder if necessary."""
     folder.mkdir(parents=True, exist_ok=True)
-    path = folder / FILE
-    path.write_text(json.dumps([as_json(one) for one in trials], indent=1) + "\n", encoding="utf-8")
+    path = folder / FILE_NAME
+    path.write_text(json.dumps([as_json(experiment) for experiment in experiments], indent=1) + "\n", encoding="utf-8")
     return path
 
 
-def load_trials(folder: Path) -> tuple[Trial, ...]:
-    """What :func:`save_trials` wrote; empty when the folder has none."""
-    path = folder / FILE
+def load_experiments(folder: Path) -> tuple[Experiment, ...]:
+    """Read ``kafka.json`` from ``folder``. Return an empty tuple if the file does not exist."""
+    path = folder / FILE_NAME
     if not path.exists():
         return ()
-    return msgspec.json.decode(path.read_bytes(), type=tuple[Trial, ...])
+    return msgspec.json.decode(path.read_bytes(), type=tuple[Experiment, ...])
 
 
-def table(trials: Sequence[Trial]) -> Table:
-    """One line each: what was done, what came out, and whether that was expected."""
-    shown = Table("", "experiment", "sent", "acknowledged", "records", "doubled", "gone", "expected", box=None)
-    for one in trials:
-        numbers = [f"{count:,}" if one.ran else "-" for count in one.counts]
-        expected = {True: "yes", False: "NO", None: "not run"}[one.as_expected]
-        shown.add_row(one.id, f"{one.title}\n{_below(one)}", *numbers, expected)
-    return shown
+def render_table(experiments: Sequence[Experiment]) -> Table:
+    """Render a table with each experiment's counts and whether they were expected."""
+    table = Table("", "experiment", "sent", "acknowledged", "records", "duplicated", "lost", "expected", box=None)
+    for experiment in experiments:
+        numbers = [f"{count:,}" if experiment.ran else "-" for count in experiment.counts]
+        expected = {True: "yes", False: "NO", None: "not run"}[experiment.as_expected]
+        table.add_row(experiment.id, f"{experiment.title}\n{_details(experiment)}", *numbers, expected)
+    return table
 
 
-def _below(one: Trial) -> str:
-    if not one.ran:
-        return f"  expected: {one.why} Not run: {one.reason}"
-    sync = "; ".join(f"{at.moment} {list(at.in_sync)}" for at in one.sync)
-    return "\n".join(f"  {line}" for line in (one.why, f"in sync: {sync}", *one.notes))
+def _details(experiment: Experiment) -> str:
+    if not experiment.ran:
+        return f"  expected: {experiment.explanation} Not run: {experiment.reason}"
+    replica_states = "; ".join(f"{state.stage} {list(state.in_sync)}" for state in experiment.replica_states)
+    return "\n".join(f"  {line}" for line in (experiment.explanation, f"in sync: {replica_states}", *experiment.notes))

@@ -1,1 +1,1 @@
-"""The same store in memory, for tests: the executable specification."""
+"""An in-memory implementation of the relay's store, used in tests as the reference for the SQL stores."""

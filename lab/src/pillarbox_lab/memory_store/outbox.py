@@ -1,7 +1,7 @@
-"""An outbox in memory: what the tables hold, and the transactions that write to it. Nothing durable, one process.
+"""In-memory versions of the outbox tables, and of the transactions that write to them.
 
-:class:`.memory_ordered.MemoryStore` works on it; together they are the executable specification of
-:class:`..ports.Store`, which tests hold the databases to.
+:class:`~.store.MemoryStore` operates on these tables. Together they are the executable specification of
+:class:`pillarbox.relay.store.Store`, and tests check that the SQL stores behave in the same way.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class ReadyRow:
 
 @dataclass(slots=True)
 class ParkedRow:
-    """A row of outbox_parked; ``due_at`` is None for HELD and DEAD."""
+    """A row of outbox_parked. ``due_at`` is None in the states HELD and DEAD."""
 
     ordering_key: OrderingKey
     state: str
@@ -59,7 +59,7 @@ class HoldRow:
 
 @dataclass(slots=True)
 class PartitionRow:
-    """A row of outbox_partition; ``lease`` in seconds: an end further away than this is impossible."""
+    """A row of outbox_partition. ``lease`` is the lease's duration in seconds."""
 
     owner: str = ""
     token: int = 0
@@ -72,12 +72,15 @@ class PartitionRow:
     crashes: int = 0
 
     def is_free(self, now: datetime) -> bool:
-        """Released, expired, or with an end that no lease can have (a clock was set back, a hand wrote it)."""
+        """Return whether the lease is released, expired or invalid.
+
+        A lease is invalid if it ends more than its duration from now, after a clock change or a manual edit.
+        """
         return not self.owner or self.leased_until <= now or self.leased_until > now + timedelta(seconds=self.lease)
 
 
 class MemoryReceipt(NamedTuple):
-    """What was sent, by whom, under which token, and to where."""
+    """The relay and fencing token that published a delivery, and its position in the broker."""
 
     relay: str
     token: int
@@ -87,7 +90,7 @@ class MemoryReceipt(NamedTuple):
 
 @dataclass(slots=True)
 class Tables:
-    """All rows, and the lock that makes a transaction of whatever is done while it is held."""
+    """All rows of the outbox. Changes made while holding ``lock`` act as one transaction."""
 
     lock: threading.RLock = field(default_factory=threading.RLock)
     ids: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
@@ -97,44 +100,46 @@ class Tables:
     parked: dict[DeliveryKey, ParkedRow] = field(default_factory=dict)
     holds: dict[OrderingKey, HoldRow] = field(default_factory=dict)
     partitions: dict[int, PartitionRow] = field(default_factory=dict)
-    relays: dict[str, datetime] = field(default_factory=dict)  # until when each counts as living
+    relays: dict[str, datetime] = field(default_factory=dict)  # when each relay's registration expires
     receipts: dict[DeliveryKey, MemoryReceipt] = field(default_factory=dict)
-    open: dict[str, int] = field(default_factory=dict)  # transactions that drew ids and have not ended
+    open: dict[str, int] = field(default_factory=dict)  # open transactions that have allocated row IDs
 
     def hold_on(self, ordering_key: OrderingKey) -> HoldRow | None:
-        """The hold of a key: its own, or that of its whole destination."""
+        """Return the key's own hold, or else the hold on its whole destination."""
         return self.holds.get(ordering_key) or self.holds.get(ordering_key._replace(key_hash=EVERY_KEY))
 
-    def waiting(self, ordering_key: OrderingKey) -> list[tuple[DeliveryKey, ParkedRow]]:
-        """What is parked under a hold as HELD or RETRY; under EVERY_KEY, of keys that have no hold of their own."""
-        found = [(key, row) for key, row in self.parked.items() if row.state in ("HELD", "RETRY")]
+    def parked_under_hold(self, ordering_key: OrderingKey) -> list[tuple[DeliveryKey, ParkedRow]]:
+        """Return the HELD and RETRY rows under a hold. A hold on EVERY_KEY excludes keys that have their own hold."""
+        rows = [(key, row) for key, row in self.parked.items() if row.state in ("HELD", "RETRY")]
         if ordering_key.key_hash != EVERY_KEY:
-            return sorted(((k, r) for k, r in found if r.ordering_key == ordering_key), key=lambda one: one[0])
-        mine = [
-            (k, r)
-            for k, r in found
-            if r.ordering_key._replace(key_hash=EVERY_KEY) == ordering_key and r.ordering_key not in self.holds
+            return sorted(
+                ((key, row) for key, row in rows if row.ordering_key == ordering_key), key=lambda item: item[0]
+            )
+        matching = [
+            (key, row)
+            for key, row in rows
+            if row.ordering_key._replace(key_hash=EVERY_KEY) == ordering_key and row.ordering_key not in self.holds
         ]
-        return sorted(mine, key=lambda one: (one[1].ordering_key.key_hash, one[0]))
+        return sorted(matching, key=lambda item: (item[1].ordering_key.key_hash, item[0]))
 
     def due(self, partition_nos: Collection[int], now: datetime) -> list[tuple[DeliveryKey, ParkedRow]]:
-        """What may leave the parked table now, the longest due first: nothing holds it."""
-        found = [
+        """Return the parked rows that are due and not blocked by a hold, earliest first."""
+        rows = [
             (row.due_at, key, row)
             for key, row in self.parked.items()
             if key.partition_no in partition_nos and row.state in ("RETRY", "SCHEDULED")
             if row.due_at is not None and row.due_at <= now and self.hold_on(row.ordering_key) is None
         ]
-        return [(key, row) for _, key, row in sorted(found, key=lambda one: one[:2])]
+        return [(key, row) for _, key, row in sorted(rows, key=lambda item: item[:2])]
 
     def message(self, key: DeliveryKey) -> Message | None:
-        """The message of a work row; None for an orphan."""
+        """Return a delivery's message, or None if the delivery is an orphan."""
         messages = self.events.get(key.id, ())
         return messages[key.destination_no] if key.destination_no < len(messages) else None
 
 
 class MemoryTransaction:
-    """A writer's transaction: ids are drawn by ``add``, seen by others after ``commit``."""
+    """A writer's transaction. ``add`` allocates row IDs, and ``commit`` makes the rows visible."""
 
     def __init__(self, tables: Tables, clock: Clock, partitions: int, name: str) -> None:
         self.name = name
@@ -146,41 +151,44 @@ class MemoryTransaction:
     def add(
         self,
         messages: Sequence[Message],
-        more: Sequence[Destination] = (),
+        extra_destinations: Sequence[Destination] = (),
         *,
         available_in: float | None = None,
         ordered: bool = True,
     ) -> list[int]:
-        """Write events for their own destination and ``more``; returns their row ids."""
+        """Add events, each for its own destination and for ``extra_destinations``, and return their row IDs."""
         with self._tables.lock:
-            numbers = [next(self._tables.ids) for _ in messages]
-            if numbers:
-                self._tables.open[self.name] = numbers[0]
-        for number, message in zip(numbers, messages, strict=True):
-            others = (message._replace(destination=one.name, routing_key=one.routing_key) for one in more)
-            self._written.append((number, (message, *others), available_in, ordered))
-        return numbers
+            row_ids = [next(self._tables.ids) for _ in messages]
+            if row_ids:
+                self._tables.open[self.name] = row_ids[0]
+        for row_id, message in zip(row_ids, messages, strict=True):
+            others = (
+                message._replace(destination=destination.name, routing_key=destination.routing_key)
+                for destination in extra_destinations
+            )
+            self._written.append((row_id, (message, *others), available_in, ordered))
+        return row_ids
 
     def commit(self) -> None:
-        """Let others see it."""
+        """Make the added events visible."""
         with self._tables.lock:
             for written in self._written:
                 self._insert(*written)
             self.rollback()
 
     def rollback(self) -> None:
-        """Forget it; its ids are not used again."""
+        """Discard the added events. Their row IDs are not reused."""
         with self._tables.lock:
             self._written = []
             self._tables.open.pop(self.name, None)
 
-    def _insert(self, number: int, messages: tuple[Message, ...], available_in: float | None, ordered: bool) -> None:
+    def _insert(self, row_id: int, messages: tuple[Message, ...], available_in: float | None, ordered: bool) -> None:
         first = messages[0]
         key_hash = key_hash_of(first.key, first.event_id, ordered=ordered)
         partition_no = partition_of(key_hash, self._partitions)
-        self._tables.events[number] = messages
+        self._tables.events[row_id] = messages
         for destination_no, message in enumerate(messages):
-            key = DeliveryKey(partition_no, number, destination_no)
+            key = DeliveryKey(partition_no, row_id, destination_no)
             if available_in is None:
                 self._tables.ready[key] = ReadyRow(key_hash)
                 continue
@@ -190,11 +198,11 @@ class MemoryTransaction:
 
 
 class MemoryOutbox:
-    """The shared state that stores of relays work on. Safe between threads.
+    """A thread-safe in-memory outbox that the stores of several relays can share.
 
-    >>> made = datetime(2026, 1, 1, tzinfo=UTC)
+    >>> now = datetime(2026, 1, 1, tzinfo=UTC)
     >>> outbox = MemoryOutbox()
-    >>> outbox.add([Message("id-1", "t", 1, None, None, "k", made, None, "text/plain", b"x", "orders", None)])
+    >>> outbox.add([Message("id-1", "t", 1, None, None, "k", now, None, "text/plain", b"x", "orders", None)])
     [1]
     >>> outbox.states()
     {(1, 0): 'PENDING'}
@@ -205,18 +213,18 @@ class MemoryOutbox:
         self.partitions = partitions
         self.tables = Tables()
         self._names = itertools.count(1)
-        for number in range(partitions):
-            self.tables.partitions[number] = PartitionRow()
+        for partition_no in range(partitions):
+            self.tables.partitions[partition_no] = PartitionRow()
 
     # Writing ------------------------------------------------------------------------------------------------------
 
     def begin(self) -> MemoryTransaction:
-        """A transaction that stays open until its ``commit`` or ``rollback``."""
+        """Begin a transaction, which the caller must commit or roll back."""
         return MemoryTransaction(self.tables, self.clock, self.partitions, f"writer-{next(self._names)}")
 
     @contextmanager
     def transaction(self) -> Iterator[MemoryTransaction]:
-        """Committed at the end of the block, rolled back when that raises."""
+        """Yield a transaction that commits when the block ends, or rolls back if the block raises."""
         transaction = self.begin()
         try:
             yield transaction
@@ -228,70 +236,71 @@ class MemoryOutbox:
     def add(
         self,
         messages: Sequence[Message],
-        more: Sequence[Destination] = (),
+        extra_destinations: Sequence[Destination] = (),
         *,
         available_in: float | None = None,
         ordered: bool = True,
     ) -> list[int]:
-        """Commit events; returns their row ids. ``available_in`` seconds from now they may go."""
+        """Add and commit events, and return their row IDs. ``available_in`` delays them by that many seconds."""
         with self.transaction() as transaction:
-            return transaction.add(messages, more, available_in=available_in, ordered=ordered)
+            return transaction.add(messages, extra_destinations, available_in=available_in, ordered=ordered)
 
-    def forget_event(self, number: int) -> None:
-        """Delete the event but not its work rows: they are orphans then."""
+    def delete_event_row(self, row_id: int) -> None:
+        """Delete an event but not its deliveries, which become orphans."""
         with self.tables.lock:
-            del self.tables.events[number]
+            del self.tables.events[row_id]
 
-    # An operator's hand -------------------------------------------------------------------------------------------
+    # Operator actions ---------------------------------------------------------------------------------------------
 
-    def replay(self, number: int, destination_no: int = 0) -> None:
-        """Let a dead event go again, attempts from zero: due now, and if it is the head of a hold, that drains."""
+    def replay(self, row_id: int, destination_no: int = 0) -> None:
+        """Make a dead letter due now with zero attempts. If it caused a hold, the hold starts draining."""
         with self.tables.lock:
-            _, row = self._dead(number, destination_no)
+            _, row = self._find_dead_letter(row_id, destination_no)
             row.state, row.due_at, row.attempts, row.claims = "RETRY", self.clock.now(), 0, 0
-            self._go_on(row.ordering_key, number)
+            self._start_draining(row.ordering_key, row_id)
 
-    def discard(self, number: int, destination_no: int = 0) -> None:
-        """Give a dead event up for good; a hold on its key drains then."""
+    def discard(self, row_id: int, destination_no: int = 0) -> None:
+        """Discard a dead letter. If it caused a hold, the hold starts draining."""
         with self.tables.lock:
-            _, row = self._dead(number, destination_no)
+            _, row = self._find_dead_letter(row_id, destination_no)
             row.state = "DISCARDED"
-            self._go_on(row.ordering_key, number)
+            self._start_draining(row.ordering_key, row_id)
 
     def drain(self, ordering_key: OrderingKey) -> None:
-        """Let what waits under a hold go, whatever happened to its head."""
+        """Release the events that wait under a hold, regardless of the event that caused it."""
         with self.tables.lock:
             self.tables.holds[ordering_key].mode = "drain"
 
-    def _go_on(self, ordering_key: OrderingKey, head_id: int) -> None:
+    def _start_draining(self, ordering_key: OrderingKey, head_id: int) -> None:
         hold = self.tables.hold_on(ordering_key)
         if hold is not None and hold.head_id == head_id:
             hold.mode, hold.due_at = "drain", None
 
-    def _dead(self, number: int, destination_no: int) -> tuple[DeliveryKey, ParkedRow]:
+    def _find_dead_letter(self, row_id: int, destination_no: int) -> tuple[DeliveryKey, ParkedRow]:
         return next(
             (key, row)
             for key, row in self.tables.parked.items()
-            if (key.id, key.destination_no, row.state) == (number, destination_no, "DEAD")
+            if (key.id, key.destination_no, row.state) == (row_id, destination_no, "DEAD")
         )
 
-    # Looking ------------------------------------------------------------------------------------------------------
+    # Inspection ---------------------------------------------------------------------------------------------------
 
     def states(self) -> dict[tuple[int, int], str]:
-        """The state of each (event row id, destination): PENDING, SENT, or what it is parked as."""
+        """Return PENDING, SENT or the parked state of each delivery, by row ID and destination number."""
         with self.tables.lock:
-            found = {(key.id, key.destination_no): "SENT" for key in self.tables.receipts}
-            found |= {(key.id, key.destination_no): row.state for key, row in self.tables.parked.items()}
-            return found | {(key.id, key.destination_no): "PENDING" for key in self.tables.ready}
+            states = {(key.id, key.destination_no): "SENT" for key in self.tables.receipts}
+            states |= {(key.id, key.destination_no): row.state for key, row in self.tables.parked.items()}
+            return states | {(key.id, key.destination_no): "PENDING" for key in self.tables.ready}
 
     def receipts(self) -> dict[tuple[int, int], MemoryReceipt]:
-        """All receipts, by event row id and destination."""
+        """Return all receipts, by row ID and destination number."""
         with self.tables.lock:
             return {(key.id, key.destination_no): receipt for key, receipt in self.tables.receipts.items()}
 
     def parked(self) -> dict[tuple[int, int], tuple[str, int, str]]:
-        """State, attempts and error of all parked rows, by event row id and destination."""
+        """Return the state, attempts and error of each parked delivery, by row ID and destination number."""
         with self.tables.lock:
             return {
-                (k.id, k.destination_no): (row.state, row.attempts, row.error) for k, row in self.tables.parked.items()
+                (key.id, key.destination_no): (row.state, row.attempts, row.error)
+                for key, row in self.tables.parked.items()
             }

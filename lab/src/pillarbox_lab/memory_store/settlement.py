@@ -1,4 +1,4 @@
-"""Settling a batch in memory: what ports.Settlement means, row by row."""
+"""Apply a :class:`~pillarbox.relay.store.Settlement` to the in-memory tables."""
 
 from __future__ import annotations
 
@@ -13,70 +13,98 @@ from pillarbox_lab.memory_store.outbox import HoldRow, MemoryReceipt, ParkedRow,
 
 @dataclass(slots=True)
 class MemorySettlement:
-    """One settlement, inside the lock. ``ours``: tokens of the partitions that are still the relay's."""
+    """Applies one settlement. The caller must hold the tables' lock.
+
+    ``tokens`` has the fencing token of each partition that the relay still owns.
+    """
 
     tables: Tables
     relay_id: str
-    ours: Mapping[int, int]
+    tokens: Mapping[int, int]
     now: datetime
     vanished: list[DeliveryKey] = field(default_factory=list)
-    gone: set[tuple[int, int]] = field(default_factory=set)  # heads that are not there: their holds are old news
+    # Deliveries that no longer exist, as (partition, row ID). Holds that they caused are obsolete and not written.
+    missing_heads: set[tuple[int, int]] = field(default_factory=set)
 
     def write(self, settlement: Settlement) -> SettleResult:
-        """Write what belongs to partitions that are ours."""
-        ready, waiting = self.tables.ready, self.tables.parked
-        sent = sum([self._sent(one, ready) for one in settlement.sent if self._mine(one.key)])
-        sent += sum([self._sent(one, waiting) for one in settlement.sent_parked if self._mine(one.key)])
-        parked = sum([self._park(one, ready) for one in settlement.parked if self._mine(one.key)])
-        parked += sum([self._park(one, waiting) for one in settlement.parked_again if self._mine(one.key)])
+        """Write the outcomes for the partitions that the relay still owns."""
+        ready, parked_rows = self.tables.ready, self.tables.parked
+        sent = sum([self._record_sent(outcome, ready) for outcome in settlement.sent if self._is_owned(outcome.key)])
+        sent += sum(
+            [
+                self._record_sent(outcome, parked_rows)
+                for outcome in settlement.sent_parked
+                if self._is_owned(outcome.key)
+            ]
+        )
+        parked = sum([self._park(outcome, ready) for outcome in settlement.parked if self._is_owned(outcome.key)])
+        parked += sum(
+            [self._park(outcome, parked_rows) for outcome in settlement.parked_again if self._is_owned(outcome.key)]
+        )
         for hold in settlement.holds:
             if (
-                hold.ordering_key.partition_no in self.ours
-                and (hold.ordering_key.partition_no, hold.head_id) not in self.gone
+                hold.ordering_key.partition_no in self.tokens
+                and (hold.ordering_key.partition_no, hold.head_id) not in self.missing_heads
             ):
-                self._hold(hold)
-        kept = [one for one in settlement.freed if one.partition_no in self.ours and not self._free(one)]
+                self._write_hold(hold)
+        kept = [
+            ordering_key
+            for ordering_key in settlement.freed
+            if ordering_key.partition_no in self.tokens and not self._release_hold(ordering_key)
+        ]
         return SettleResult(sent, parked, (), tuple(sorted(self.vanished)), tuple(kept))
 
-    def _mine(self, key: DeliveryKey) -> bool:
-        return key.partition_no in self.ours
+    def _is_owned(self, key: DeliveryKey) -> bool:
+        return key.partition_no in self.tokens
 
-    def _sent(self, one: Sent | SentParked, rows: dict[DeliveryKey, ReadyRow] | dict[DeliveryKey, ParkedRow]) -> bool:
-        """True when it counts as sent: its row was there, or our own receipt tells of an earlier attempt."""
-        token = self.ours[one.key.partition_no]
-        there = rows.pop(one.key, None) is not None
-        before = self.tables.receipts.get(one.key)
-        if not there and before is not None and (before.relay, before.token) == (self.relay_id, token):
+    def _record_sent(
+        self, outcome: Sent | SentParked, rows: dict[DeliveryKey, ReadyRow] | dict[DeliveryKey, ParkedRow]
+    ) -> bool:
+        """Write a receipt. Return whether the row existed, or an earlier try of this settlement wrote the receipt."""
+        token = self.tokens[outcome.key.partition_no]
+        existed = rows.pop(outcome.key, None) is not None
+        previous = self.tables.receipts.get(outcome.key)
+        if not existed and previous is not None and (previous.relay, previous.token) == (self.relay_id, token):
             return True
-        self.tables.receipts[one.key] = MemoryReceipt(self.relay_id, token, one.partition, one.offset)
-        if not there:
-            self.vanished.append(one.key)
-        return there
+        self.tables.receipts[outcome.key] = MemoryReceipt(self.relay_id, token, outcome.partition, outcome.offset)
+        if not existed:
+            self.vanished.append(outcome.key)
+        return existed
 
-    def _park(self, one: Parked, rows: dict[DeliveryKey, ReadyRow] | dict[DeliveryKey, ParkedRow]) -> bool:
-        """True when it lies where it should: moved there now, or by an earlier attempt."""
-        due_at = None if one.due_in is None else self.now + timedelta(seconds=one.due_in)
-        row = ParkedRow(one.ordering_key, one.state, due_at, min(one.attempts, MAX_ATTEMPTS), sanitize_error(one.error))
-        before = rows.get(one.key)
-        if before is not None and not (isinstance(before, ParkedRow) and before.state == "DISCARDED"):
-            del rows[one.key]
-            self.tables.parked[one.key] = row
+    def _park(self, outcome: Parked, rows: dict[DeliveryKey, ReadyRow] | dict[DeliveryKey, ParkedRow]) -> bool:
+        """Park a delivery. Return whether it was parked now, or by an earlier try of this settlement."""
+        due_at = None if outcome.due_in is None else self.now + timedelta(seconds=outcome.due_in)
+        row = ParkedRow(
+            outcome.ordering_key,
+            outcome.state,
+            due_at,
+            min(outcome.attempts, MAX_ATTEMPTS),
+            sanitize_error(outcome.error),
+        )
+        previous = rows.get(outcome.key)
+        if previous is not None and not (isinstance(previous, ParkedRow) and previous.state == "DISCARDED"):
+            del rows[outcome.key]
+            self.tables.parked[outcome.key] = row
             return True
-        self.gone.add((one.key.partition_no, one.key.id))
-        found = self.tables.parked.get(one.key)
-        if found is not None and (found.state, found.attempts, found.error) == (row.state, row.attempts, row.error):
+        self.missing_heads.add((outcome.key.partition_no, outcome.key.id))
+        current = self.tables.parked.get(outcome.key)
+        if current is not None and (current.state, current.attempts, current.error) == (
+            row.state,
+            row.attempts,
+            row.error,
+        ):
             return True
-        self.vanished.append(one.key)
+        self.vanished.append(outcome.key)
         return False
 
-    def _hold(self, one: Hold) -> None:
-        due_at = None if one.due_in is None else self.now + timedelta(seconds=one.due_in)
-        self.tables.holds[one.ordering_key] = HoldRow(
-            one.mode, one.head_id, due_at, one.destination, sanitize_error(one.reason)
+    def _write_hold(self, hold: Hold) -> None:
+        due_at = None if hold.due_in is None else self.now + timedelta(seconds=hold.due_in)
+        self.tables.holds[hold.ordering_key] = HoldRow(
+            hold.mode, hold.head_id, due_at, hold.destination, sanitize_error(hold.reason)
         )
 
-    def _free(self, ordering_key: OrderingKey) -> bool:
-        if self.tables.waiting(ordering_key):
+    def _release_hold(self, ordering_key: OrderingKey) -> bool:
+        if self.tables.parked_under_hold(ordering_key):
             return False
         self.tables.holds.pop(ordering_key, None)
         return True

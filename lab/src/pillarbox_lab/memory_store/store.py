@@ -1,6 +1,6 @@
-"""The in-memory store of the relay: ports.Store as an executable specification, for tests.
+"""An in-memory :class:`~pillarbox.relay.store.Store`. That protocol documents the public methods.
 
-Each call is one transaction, made by the lock of the tables.
+Each method holds the tables' lock, so it acts as one transaction.
 """
 
 from __future__ import annotations
@@ -30,18 +30,23 @@ from pillarbox.relay.store import (
 from pillarbox_lab.memory_store.outbox import NEVER, MemoryOutbox, PartitionRow, ReadyRow
 from pillarbox_lab.memory_store.settlement import MemorySettlement
 
-Fault = Callable[[str, Literal["before", "after"]], None]
-"""Called with the name of each method before and after its transaction; what it raises, the method raises."""
+FaultHook = Callable[[str, Literal["before", "after"]], None]
+"""Called with a method's name before and after its transaction. Exceptions propagate to the method's caller."""
 
 R = TypeVar("R")
 _Row = tuple[DeliveryKey, int, int, int]  # key, key_hash, attempts, claims
 
 
 class MemoryStore:
-    """A ports.Store on a MemoryOutbox, its own unless given. A crash is to forget it. ``lease`` in seconds.
+    """A relay's store on a :class:`~.outbox.MemoryOutbox`. To simulate a crash, stop using the store.
 
-    ``fault`` lets tests cut the connection: raised "after", the transaction is committed and its answer lost.
-    ``knows_writers`` False: as on a server where the relay may not see the transactions of others.
+    Args:
+        outbox: The outbox to work on. Defaults to a new, empty one.
+        relay_id: The name of the relay.
+        lease: The duration of a lease, in seconds.
+        fault: Simulates connection failures. If it raises in the ``"after"`` phase, the transaction has committed but
+            its response is lost.
+        sees_transactions: False simulates a database on which the relay may not list other sessions' transactions.
 
     >>> store = MemoryStore(MemoryOutbox(), relay_id="a")
     >>> store.register(10.0)
@@ -55,13 +60,13 @@ class MemoryStore:
         *,
         relay_id: str = "memory",
         lease: float = 60.0,
-        fault: Fault | None = None,
-        knows_writers: bool = True,
+        fault: FaultHook | None = None,
+        sees_transactions: bool = True,
     ) -> None:
         self.relay_id = relay_id
         self.lease = lease
         self.fault = fault
-        self.knows_writers = knows_writers
+        self.sees_transactions = sees_transactions
         self.outbox = outbox or MemoryOutbox()
         self._tables = self.outbox.tables
 
@@ -74,132 +79,138 @@ class MemoryStore:
             self.fault(name, "after")
         return result
 
-    # ports.Ownership ----------------------------------------------------------------------------------------------
+    # Ownership ----------------------------------------------------------------------------------------------------
 
     def register(self, seconds: float) -> None:
-        """See ports.Ownership.enter."""
-        self._call("register", lambda: self._enter(seconds))
+        """Register the relay, and create any missing partitions."""
+        self._call("register", lambda: self._initialize(seconds))
 
     def renew(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
-        """See ports.Ownership.stay."""
-        return self._call("renew", lambda: self._stay(seconds, leases))
+        """Renew the registration and the leases, and return the leases that were lost."""
+        return self._call("renew", lambda: self._renew_all(seconds, leases))
 
     def deregister(self) -> None:
-        """See ports.Ownership.leave."""
+        """Remove the relay's registration."""
         self._call("deregister", lambda: self._tables.relays.pop(self.relay_id, None))
 
     def members(self) -> Members:
-        """See ports.Ownership.members."""
-        return self._call("members", lambda: Members(self._living(), [*self._states()]))
+        """Return the active relays and the state of each partition."""
+        return self._call("members", lambda: Members(self._active_relays(), [*self._partition_states()]))
 
     def acquire(self, partition_nos: Sequence[int]) -> Sequence[Partition]:
-        """See ports.Ownership.acquire."""
+        """Claim those of these partitions that are free."""
         now = self.outbox.clock.now()
 
-        def take() -> list[Partition]:
+        def claim_free() -> list[Partition]:
             rows = self._tables.partitions
-            free = [(n, rows[n]) for n in sorted(set(partition_nos)) if rows[n].is_free(now)]
-            at_work = {row.owner for row in rows.values() if row.in_flight_max_id}
+            free = [(number, rows[number]) for number in sorted(set(partition_nos)) if rows[number].is_free(now)]
+            owners_with_events_in_flight = {row.owner for row in rows.values() if row.in_flight_max_id}
             for _, row in free:
-                # Its owner died with nothing on its way: no event kills relays.
-                if row.crashes >= ISOLATION_THRESHOLD and row.owner and row.owner not in at_work:
+                # The owner crashed with no events in flight, so the crashes were not caused by a poison event.
+                if row.crashes >= ISOLATION_THRESHOLD and row.owner and row.owner not in owners_with_events_in_flight:
                     row.crashes = row.recovery_max_id = 0
-            return [self._take(number, row) for number, row in free]
+            return [self._claim_partition(number, row) for number, row in free]
 
-        return self._call("acquire", take)
+        return self._call("acquire", claim_free)
 
     def release(self, progress: Sequence[Progress]) -> None:
-        """See ports.Ownership.release."""
-        self._call("release", lambda: [*map(self._let_go, progress)])
+        """Save the progress of these partitions and release them."""
+        self._call("release", lambda: [*map(self._release_partition, progress)])
 
-    # ports.Deliveries -------------------------------------------------------------------------------------------
+    # Deliveries ---------------------------------------------------------------------------------------------------
 
     def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> ReadResult:
-        """See ports.Deliveries.read."""
+        """Read the ready deliveries in these spans, from the partitions that the relay owns."""
 
         def rows() -> list[_Row]:
-            found = _ready_in(self._tables.ready, spans)
-            mine = ((key, self._tables.ready[key]) for key in sorted(found) if self._owns(key.partition_no))
-            return [(key, row.key_hash, row.attempts, row.claims) for key, row in mine]
+            keys = _ready_in(self._tables.ready, spans)
+            owned = ((key, self._tables.ready[key]) for key in sorted(keys) if self._owns(key.partition_no))
+            return [(key, row.key_hash, row.attempts, row.claims) for key, row in owned]
 
-        return self._call("read", lambda: self._reading(rows(), limit, max_bytes, frozenset(held)))
+        return self._call("read", lambda: self._read_result(rows(), limit, max_bytes, frozenset(held)))
 
     def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> ReadResult:
-        """See ports.Deliveries.read_parked."""
+        """Read the deliveries that wait under a hold."""
 
         def rows() -> Iterator[_Row]:
-            for key, row in self._tables.waiting(ordering_key) if self._owns(ordering_key.partition_no) else ():
+            for key, row in (
+                self._tables.parked_under_hold(ordering_key) if self._owns(ordering_key.partition_no) else ()
+            ):
                 yield key, row.ordering_key.key_hash, row.attempts, row.claims
 
-        return self._call("read_parked", lambda: self._reading([*rows()], limit, max_bytes, frozenset()))
+        return self._call("read_parked", lambda: self._read_result([*rows()], limit, max_bytes, frozenset()))
 
     def holds(self, partition_nos: Sequence[int], *, drain_only: bool) -> Sequence[Hold]:
-        """See ports.Deliveries.holds."""
+        """Return the holds of these partitions, or only those that are draining."""
         wanted = set(partition_nos)
         return self._call(
             "holds", lambda: [hold for hold in self._holds(wanted) if hold.mode == "drain" or not drain_only]
         )
 
     def has_work(self, spans: Sequence[Span]) -> PendingWork:
-        """See ports.Deliveries.has_work."""
+        """Report whether there are ready deliveries, due deliveries or draining holds."""
 
-        def look() -> PendingWork:
-            numbers, now = {span.partition_no for span in spans}, self.outbox.clock.now()
+        def check() -> PendingWork:
+            partition_nos, now = {span.partition_no for span in spans}, self.outbox.clock.now()
             ready = any(_ready_in(self._tables.ready, spans))
-            drain = any(hold.mode == "drain" for hold in self._holds(numbers))
-            return PendingWork(ready, bool(self._tables.due(numbers, now)), drain, len(self._living()))
+            drain = any(hold.mode == "drain" for hold in self._holds(partition_nos))
+            return PendingWork(ready, bool(self._tables.due(partition_nos, now)), drain, len(self._active_relays()))
 
-        return self._call("has_work", look)
+        return self._call("has_work", check)
 
     def find_stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
-        """See ports.Deliveries.stragglers."""
-        low = {span.partition_no: span.after for span in spans}
+        """Return the partitions that have ready deliveries at or below their low watermark."""
+        watermarks = {span.partition_no: span.after for span in spans}
         ready = self._tables.ready
         return self._call(
-            "find_stragglers", lambda: sorted({k.partition_no for k in ready if k.id <= low.get(k.partition_no, -1)})
+            "find_stragglers",
+            lambda: sorted({key.partition_no for key in ready if key.id <= watermarks.get(key.partition_no, -1)}),
         )
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
-        """See ports.Deliveries.move_due. The partition's ``low_watermark`` falls below what is moved at once."""
+        """Move due deliveries to the ready table, and lower their partitions' low watermarks to include them."""
         return self._call("move_due", lambda: self._move_due(leases, limit))
 
     def open_transactions(self) -> frozenset[str] | None:
-        """See ports.Deliveries.writers."""
-        return self._call("open_transactions", lambda: frozenset(self._tables.open) if self.knows_writers else None)
+        """Return the writers' open transactions, or None if the relay may not list them."""
+        return self._call("open_transactions", lambda: frozenset(self._tables.open) if self.sees_transactions else None)
 
     def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
-        """See ports.Deliveries.charge. 0 when the partition is lost or the row is gone: then it must not be sent."""
+        """Increment and return a delivery's claim count.
 
-        def add_one() -> int:
+        Return 0 if the lease is lost or the row no longer exists. The delivery must not be published in that case.
+        """
+
+        def increment() -> int:
             row = (self._tables.parked if parked else self._tables.ready).get(key)
-            if row is None or not self._is_ours(lease):
+            if row is None or not self._holds_lease(lease):
                 return 0
             row.claims += 1
             return row.claims
 
-        return self._call("increment_claims", add_one)
+        return self._call("increment_claims", increment)
 
     def settle(self, settlement: Settlement) -> SettleResult:
-        """See ports.Deliveries.settle."""
+        """Record the outcomes of a batch, and renew the leases that are still valid."""
 
         def write() -> SettleResult:
-            lost = [one.lease for one in settlement.progress if not self._is_ours(one.lease)]
-            kept = [one for one in settlement.progress if one.lease not in lost]
+            lost = [progress.lease for progress in settlement.progress if not self._holds_lease(progress.lease)]
+            kept = [progress for progress in settlement.progress if progress.lease not in lost]
             for progress in kept:
-                self._advance(progress)
-                self._renew(self._tables.partitions[progress.lease.partition_no])
-            ours = {one.lease.partition_no: one.lease.token for one in kept}
-            written = MemorySettlement(self._tables, self.relay_id, ours, self.outbox.clock.now()).write(settlement)
+                self._save_progress(progress)
+                self._extend_lease(self._tables.partitions[progress.lease.partition_no])
+            tokens = {progress.lease.partition_no: progress.lease.token for progress in kept}
+            written = MemorySettlement(self._tables, self.relay_id, tokens, self.outbox.clock.now()).write(settlement)
             return written._replace(lost=tuple(lost))
 
         return self._call("settle", write)
 
     def close(self) -> None:
-        """Nothing to return."""
+        """Do nothing, because there are no connections to close."""
 
-    # Under the lock: ownership ------------------------------------------------------------------------------------
+    # Ownership helpers (the caller holds the lock) ----------------------------------------------------------------
 
-    def _enter(self, seconds: float) -> None:
+    def _initialize(self, seconds: float) -> None:
         for number in range(self.outbox.partitions):
             self._tables.partitions.setdefault(number, PartitionRow())
         self._register(seconds)
@@ -207,40 +218,39 @@ class MemoryStore:
     def _register(self, seconds: float) -> None:
         self._tables.relays[self.relay_id] = self.outbox.clock.now() + timedelta(seconds=seconds)
 
-    def _stay(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
+    def _renew_all(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
         self._register(seconds)
         for lease in leases:
-            if self._is_ours(lease):
-                self._renew(self._tables.partitions[lease.partition_no])
-        return [lease for lease in leases if not self._is_ours(lease)]
+            if self._holds_lease(lease):
+                self._extend_lease(self._tables.partitions[lease.partition_no])
+        return [lease for lease in leases if not self._holds_lease(lease)]
 
-    def _living(self) -> list[str]:
+    def _active_relays(self) -> list[str]:
         now = self.outbox.clock.now()
-        return sorted(name for name, alive_until in self._tables.relays.items() if alive_until > now)
+        return sorted(name for name, expires_at in self._tables.relays.items() if expires_at > now)
 
-    def _states(self) -> Iterator[PartitionState]:
+    def _partition_states(self) -> Iterator[PartitionState]:
         now = self.outbox.clock.now()
         for number, row in sorted(self._tables.partitions.items()):
             free = row.is_free(now)
             yield PartitionState(number, row.owner, free, 0.0 if free else (row.leased_until - now).total_seconds())
 
-    def _take(self, number: int, row: PartitionRow) -> Partition:
+    def _claim_partition(self, number: int, row: PartitionRow) -> Partition:
         last_event = max(self._tables.events, default=0)
-        if row.owner and row.in_flight_max_id:  # not released, with events on their way: its owner crashed, or lost it
+        if row.owner and row.in_flight_max_id:  # the owner crashed or lost its lease with events in flight
             row.crashes += 1
             row.recovery_max_id = max(row.recovery_max_id, min(row.in_flight_max_id, last_event))
         row.in_flight_max_id = 0
-        row.low_watermark = (
-            row.low_watermark if row.low_watermark <= last_event else 0
-        )  # ids are used again after a restore
+        if row.low_watermark > last_event:  # row IDs are reused after a database restore
+            row.low_watermark = 0
         row.owner, row.token, row.nonce = self.relay_id, row.token + 1, next(self._tables.nonces)
-        self._renew(row)
+        self._extend_lease(row)
         lease = Lease(number, row.token, row.nonce)
         return Partition(lease, row.low_watermark, row.recovery_max_id, row.crashes, [*self._holds({number})])
 
-    def _let_go(self, progress: Progress) -> None:
-        if self._is_ours(progress.lease):
-            self._advance(progress)
+    def _release_partition(self, progress: Progress) -> None:
+        if self._holds_lease(progress.lease):
+            self._save_progress(progress)
             row = self._tables.partitions[progress.lease.partition_no]
             row.owner, row.leased_until = "", NEVER
 
@@ -248,21 +258,21 @@ class MemoryStore:
         row = self._tables.partitions.get(partition_no)
         return row is not None and row.owner == self.relay_id
 
-    def _is_ours(self, lease: Lease) -> bool:
+    def _holds_lease(self, lease: Lease) -> bool:
         row = self._tables.partitions.get(lease.partition_no)
         return row is not None and (row.owner, row.token, row.nonce) == (self.relay_id, lease.token, lease.nonce)
 
-    def _renew(self, row: PartitionRow) -> None:
+    def _extend_lease(self, row: PartitionRow) -> None:
         row.leased_until, row.lease = self.outbox.clock.now() + timedelta(seconds=self.lease), self.lease
 
-    def _advance(self, progress: Progress) -> None:
+    def _save_progress(self, progress: Progress) -> None:
         row = self._tables.partitions[progress.lease.partition_no]
         row.low_watermark, row.in_flight_max_id = progress.low_watermark, progress.in_flight_max_id
         row.recovery_max_id, row.crashes = progress.recovery_max_id, progress.crashes
 
-    # Under the lock: the queue ------------------------------------------------------------------------------------
+    # Delivery helpers (the caller holds the lock) -----------------------------------------------------------------
 
-    def _reading(self, rows: list[_Row], limit: int, max_bytes: int, held: frozenset[int]) -> ReadResult:
+    def _read_result(self, rows: list[_Row], limit: int, max_bytes: int, held: frozenset[int]) -> ReadResult:
         deliveries: list[Delivery] = []
         orphans: list[OrphanDelivery] = []
         taken = size = 0
@@ -282,15 +292,15 @@ class MemoryStore:
 
     def _holds(self, partition_nos: Collection[int]) -> Iterable[Hold]:
         now = self.outbox.clock.now()
-        for ordering_key, row in sorted(self._tables.holds.items(), key=lambda one: one[0]):
+        for ordering_key, row in sorted(self._tables.holds.items(), key=lambda item: item[0]):
             if ordering_key.partition_no in partition_nos:
                 due_in = None if row.due_at is None else max(0.0, (row.due_at - now).total_seconds())
                 yield Hold(ordering_key, row.mode, row.head_id, due_in, row.destination, row.reason)
 
     def _move_due(self, leases: Sequence[Lease], limit: int) -> dict[int, int]:
         lowest: dict[int, int] = {}
-        mine = {one.partition_no for one in leases if self._is_ours(one)}
-        for key, row in self._tables.due(mine, self.outbox.clock.now())[:limit]:
+        owned = {lease.partition_no for lease in leases if self._holds_lease(lease)}
+        for key, row in self._tables.due(owned, self.outbox.clock.now())[:limit]:
             del self._tables.parked[key]
             self._tables.ready.setdefault(key, ReadyRow(row.ordering_key.key_hash, row.attempts, row.claims))
             lowest[key.partition_no] = min(key.id, lowest.get(key.partition_no, key.id))

@@ -1,6 +1,6 @@
-"""The balance of a soak: every event by its id, in all places. Pure.
+"""Verify a soak test by comparing event IDs across the databases and the broker.
 
-What counts is only what the servers hold when all has come to rest. The processes' own words are not asked.
+Only the data that the servers hold at the end counts. The processes' own reports are ignored. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -15,47 +15,61 @@ FindingKind = Literal["ghost", "loss", "not applied", "applied twice", "order", 
 
 
 class KeyRecord(NamedTuple):
-    """One record in the broker, in the order in which the broker keeps its key's records.
+    """A record in the broker, with its ordering key.
 
-    ``number`` counts the events of ``key`` from 1, in the order of the transactions that wrote them.
+    ``number`` is the event's sequence number within its key. It starts at 1 and follows the commit order.
     """
 
     event_id: str
     key: str
     number: int
-    place: str
+    position: str
 
 
 class ServerRows(Model, frozen=True):
-    """What the servers hold. Ids as often as there are rows.
+    """The data that the databases and the broker hold. The sequences repeat an event ID once for each row.
 
-    ``business``: event id and key of each business row. ``outbox``: event id and row id of each event. ``waiting``:
-    event id and state of what is neither sent nor settled. ``sent``: a receipt for each. ``applied``: the consumer's
-    rows, ``marks`` its inbox.
+    Attributes:
+        business: The ordering key of each business row, by event ID.
+        outbox: The row ID of each event in the outbox, by event ID.
+        pending: The state of each ready or parked delivery, by event ID.
+        sent: The event ID of each receipt.
+        records: The broker's records. The records of one key are in the broker's order.
+        inbox: The event ID of each inbox record.
+        applied: The event ID of each row that the consumer's handler wrote.
     """
 
     business: Mapping[str, str]
     outbox: Mapping[str, int]
-    waiting: Mapping[str, str]
+    pending: Mapping[str, str]
     sent: Sequence[str]
-    told: Sequence[KeyRecord]
-    marks: Sequence[str]
+    records: Sequence[KeyRecord]
+    inbox: Sequence[str]
     applied: Sequence[str]
 
 
 class Finding(Model, frozen=True):
-    """One thing that is wrong with one event, in a sentence."""
+    """A violated guarantee, and the event that it affects."""
 
     kind: FindingKind
     event_id: str
-    sentence: str
+    message: str
 
 
-class Balance(Model, frozen=True):
-    """Counts, and what is wrong. ``findings`` is empty when every promise was kept.
+class Verification(Model, frozen=True):
+    """The counts and findings of a soak test.
 
-    ``duplicates`` are records beyond the first of each event, ``repeated`` how many events had any, ``most`` how often
-    the most repeated one was sent.
+    Attributes:
+        business: The number of business rows.
+        events: The number of events in the outbox.
+        records: The number of records in the broker.
+        duplicates: The number of records beyond the first of each event.
+        repeated: The number of events that have duplicates.
+        max_copies: The highest number of records for one event.
+        inbox: The number of inbox records.
+        applied: The number of rows that the consumer's handler wrote.
+        keys: The number of distinct ordering keys.
+        findings: The violated guarantees.
     """
 
     business: int
@@ -63,107 +77,107 @@ class Balance(Model, frozen=True):
     records: int
     duplicates: int
     repeated: int
-    most: int
-    marks: int
+    max_copies: int
+    inbox: int
     applied: int
     keys: int
     findings: tuple[Finding, ...] = ()
 
     @property
-    def balanced(self) -> bool:
-        """True when every promise was kept."""
+    def passed(self) -> bool:
+        """Whether all guarantees held."""
         return not self.findings
 
     def count(self, kind: FindingKind) -> int:
-        """How many findings of a kind."""
-        return sum(one.kind == kind for one in self.findings)
+        """Count the findings of one kind."""
+        return sum(finding.kind == kind for finding in self.findings)
 
 
-def balance(rows: ServerRows) -> Balance:
-    """Compare event ids and orders.
+def verify(rows: ServerRows) -> Verification:
+    """Check for ghost messages, losses, repeated effects, inconsistent tables and events out of order.
 
-    >>> told = [KeyRecord("a", "k", 1, "t[0]@0"), KeyRecord("a", "k", 1, "t[0]@1")]
-    >>> found = balance(ServerRows({"a": "k"}, {"a": 1}, {}, ["a"], told, ["a"], ["a"]))
-    >>> found.balanced, found.duplicates
+    >>> records = [KeyRecord("a", "k", 1, "t[0]@0"), KeyRecord("a", "k", 1, "t[0]@1")]
+    >>> verification = verify(ServerRows({"a": "k"}, {"a": 1}, {}, ["a"], records, ["a"], ["a"]))
+    >>> verification.passed, verification.duplicates
     (True, 1)
     """
-    times = Counter(one.event_id for one in rows.told)
+    copies = Counter(record.event_id for record in rows.records)
     findings = (
-        *_ghosts(rows),
-        *_losses(rows, times),
-        *_applied(rows, times),
-        *_tables(rows),
-        *_order_breaks(rows.told),
+        *_find_ghosts(rows),
+        *_find_losses(rows, copies),
+        *_check_effects(rows, copies),
+        *_check_tables(rows),
+        *_check_order(rows.records),
     )
-    return Balance(
+    return Verification(
         business=len(rows.business),
         events=len(rows.outbox),
-        records=len(rows.told),
-        duplicates=len(rows.told) - len(times),
-        repeated=sum(count > 1 for count in times.values()),
-        most=max(times.values(), default=0),
-        marks=len(rows.marks),
+        records=len(rows.records),
+        duplicates=len(rows.records) - len(copies),
+        repeated=sum(count > 1 for count in copies.values()),
+        max_copies=max(copies.values(), default=0),
+        inbox=len(rows.inbox),
         applied=len(rows.applied),
         keys=len(set(rows.business.values())),
         findings=findings,
     )
 
 
-def _ghosts(rows: ServerRows) -> Iterator[Finding]:
-    for event_id in sorted({one.event_id for one in rows.told} - rows.business.keys()):
-        yield Finding("ghost", event_id, "The broker has it, and no business row was committed.")
+def _find_ghosts(rows: ServerRows) -> Iterator[Finding]:
+    for event_id in sorted({record.event_id for record in rows.records} - rows.business.keys()):
+        yield Finding("ghost", event_id, "The broker has the event, but no business row was committed.")
     for event_id in sorted(set(rows.applied) - rows.business.keys()):
-        yield Finding("ghost", event_id, "A consumer applied it, and no business row was committed.")
+        yield Finding("ghost", event_id, "A consumer applied the event, but no business row was committed.")
 
 
-def _losses(rows: ServerRows, times: Mapping[str, int]) -> Iterator[Finding]:
+def _find_losses(rows: ServerRows, copies: Mapping[str, int]) -> Iterator[Finding]:
     for event_id in rows.business:
-        # What waits in the outbox, or was set aside there, is not lost: that is another finding.
-        if event_id not in times and event_id not in rows.waiting:
-            yield Finding("loss", event_id, "The business row is committed, the broker never got it, nothing waits.")
+        # An event that is still pending or dead-lettered is not lost. It is reported as unfinished instead.
+        if event_id not in copies and event_id not in rows.pending:
+            yield Finding("loss", event_id, "The business row is committed, but its event was lost.")
 
 
-def _applied(rows: ServerRows, times: Mapping[str, int]) -> Iterator[Finding]:
-    done = Counter(rows.applied)
+def _check_effects(rows: ServerRows, copies: Mapping[str, int]) -> Iterator[Finding]:
+    effects = Counter(rows.applied)
     for event_id in rows.business:
-        if event_id in times and event_id not in done:
-            yield Finding("not applied", event_id, "The broker has it, and the consumer never applied it.")
-    for event_id, count in done.items():
+        if event_id in copies and event_id not in effects:
+            yield Finding("not applied", event_id, "The broker has the event, but the consumer never applied it.")
+    for event_id, count in effects.items():
         if count > 1:
-            yield Finding("applied twice", event_id, f"The consumer applied it {count} times.")
+            yield Finding("applied twice", event_id, f"The consumer applied the event {count} times.")
 
 
-def _tables(rows: ServerRows) -> Iterator[Finding]:
-    """Rows that must come in pairs."""
-    yield from _differences(rows.business.keys(), rows.outbox.keys(), "a business row", "an outbox row")
-    yield from _differences(set(rows.applied), set(rows.marks), "an effect", "an inbox mark")
-    for event_id, state in rows.waiting.items():
-        yield Finding("unfinished", event_id, f"It is {state} in the outbox after everything came to rest.")
+def _check_tables(rows: ServerRows) -> Iterator[Finding]:
+    """Find unfinished deliveries, and rows whose counterpart in another table is missing."""
+    yield from _find_unpaired(rows.business.keys(), rows.outbox.keys(), "a business row", "an outbox row")
+    yield from _find_unpaired(set(rows.applied), set(rows.inbox), "an effect", "an inbox record")
+    for event_id, state in rows.pending.items():
+        yield Finding("unfinished", event_id, f"The event is still {state} in the outbox at the end of the test.")
     receipts = Counter(rows.sent)
     for event_id in rows.outbox:
-        if event_id not in rows.waiting and receipts[event_id] != 1:
-            yield Finding("tables", event_id, f"It does not wait, and has {receipts[event_id]} receipts.")
+        if event_id not in rows.pending and receipts[event_id] != 1:
+            yield Finding("tables", event_id, f"The event is not pending, but has {receipts[event_id]} receipts.")
 
 
-def _differences(these: Set[str], those: Set[str], one: str, other: str) -> Iterator[Finding]:
-    for event_id in sorted(these - those):
-        yield Finding("tables", event_id, f"There is {one} and not {other}.")
-    for event_id in sorted(those - these):
-        yield Finding("tables", event_id, f"There is {other} and not {one}.")
+def _find_unpaired(left: Set[str], right: Set[str], left_name: str, right_name: str) -> Iterator[Finding]:
+    for event_id in sorted(left - right):
+        yield Finding("tables", event_id, f"The event has {left_name} without {right_name}.")
+    for event_id in sorted(right - left):
+        yield Finding("tables", event_id, f"The event has {right_name} without {left_name}.")
 
 
-def _order_breaks(told: Sequence[KeyRecord]) -> Iterator[Finding]:
-    """First occurrences of each key have to be 1, 2, 3, …; what is missing is a loss and not told twice."""
+def _check_order(records: Sequence[KeyRecord]) -> Iterator[Finding]:
+    """Check that the first copies of each key's events are in ascending order. Gaps are reported as losses instead."""
     highest: dict[str, int] = defaultdict(int)
     seen: set[str] = set()
-    for one in told:
-        if one.event_id in seen:
+    for record in records:
+        if record.event_id in seen:
             continue
-        seen.add(one.event_id)
-        if one.number < highest[one.key]:
+        seen.add(record.event_id)
+        if record.number < highest[record.key]:
             yield Finding(
                 "order",
-                one.event_id,
-                f"Number {one.number} of {one.key} came at {one.place}, after number {highest[one.key]}.",
+                record.event_id,
+                f"Event {record.number} of key {record.key} is at {record.position}, after event {highest[record.key]}.",
             )
-        highest[one.key] = max(highest[one.key], one.number)
+        highest[record.key] = max(highest[record.key], record.number)

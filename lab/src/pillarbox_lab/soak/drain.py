@@ -1,4 +1,4 @@
-"""After the storm: until everything has been sent, settled and applied."""
+"""Wait until all events have been published, settled and applied, after the faults have ended."""
 
 from __future__ import annotations
 
@@ -13,79 +13,90 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.events.destination import Destination
 from pillarbox.ops.dead_letters import list_dead_letters
 from pillarbox.ops.sql.repair import replay
-from pillarbox_lab.soak.members import Members
-from pillarbox_lab.soak.reading import Gauge
-from pillarbox_lab.soak.roles import adding, device_names, engine_for
+from pillarbox_lab.soak.members import Supervisor
+from pillarbox_lab.soak.reading import ProgressMonitor
+from pillarbox_lab.soak.roles import application_engine, device_names, transaction_writer
 
 CRASH_LOOP: Final = "crash-loop"
-"""How the reason of a dead letter begins that is a suspect."""
+"""The prefix of the error of a dead letter that a relay suspects of being a poison event."""
 
-_SUSPECTS_EVERY: Final = 5.0  # seconds between looks for them
-_LOOK: Final = 0.05
+_REPLAY_INTERVAL: Final = 5.0  # seconds
+_POLL_INTERVAL: Final = 0.05
 
 
 def drain(
-    gauge: Gauge, members: Members, shop_url: str, bound: float, show: Callable[[float], None]
+    monitor: ProgressMonitor,
+    supervisor: Supervisor,
+    shop_url: str,
+    timeout: float,
+    on_progress: Callable[[float], None],
 ) -> tuple[bool, float, int]:
-    """Wait until all is sent and applied; whether it was within ``bound`` seconds, when, and how many were replayed."""
-    spent, suspects = 0.0, 0
+    """Wait up to ``timeout`` seconds until all events are published and applied, replaying suspects meanwhile.
 
-    def show_all(seconds: float) -> None:
-        show(spent + seconds)
+    Returns:
+        Whether the outbox drained in time, the seconds spent waiting, and the number of replayed events.
+    """
+    elapsed, replayed = 0.0, 0
 
-    while spent < bound:
-        done, seconds = _wait(gauge, members, min(_SUSPECTS_EVERY, bound - spent), show_all)
-        spent += seconds
+    def report_total(seconds: float) -> None:
+        on_progress(elapsed + seconds)
+
+    while elapsed < timeout:
+        done, seconds = _wait_until_drained(monitor, supervisor, min(_REPLAY_INTERVAL, timeout - elapsed), report_total)
+        elapsed += seconds
         if done:
-            return True, spent, suspects
-        suspects += replay_suspects(shop_url)
-    return False, spent, suspects
+            return True, elapsed, replayed
+        replayed += replay_suspects(shop_url)
+    return False, elapsed, replayed
 
 
-def close(
-    gauge: Gauge,
-    members: Members,
+def drain_final_events(
+    monitor: ProgressMonitor,
+    supervisor: Supervisor,
     shop_url: str,
     keys: int,
     to: Destination,
-    bound: float,
-    show: Callable[[float], None],
+    timeout: float,
+    on_progress: Callable[[float], None],
 ) -> bool:
-    """Write one last event for each key, and wait for them: then all that the broker had before them was applied, too.
+    """Write one final event per key, and return whether all of them were applied within ``timeout`` seconds.
 
-    Without them, a second copy that still lies unread in the broker would be missing from the count of what was applied
-    twice.
+    Once these events are applied, the consumers have also handled every earlier record. Otherwise, a duplicate that is
+    still unread in the broker could hide an event that would be applied twice.
     """
-    engine = engine_for(shop_url)
-    add, names = adding(engine, to), device_names(keys)
-    for at in range(0, len(names), 20):
-        add(names[at : at + 20])
+    engine = application_engine(shop_url)
+    add, names = transaction_writer(engine, to), device_names(keys)
+    for start in range(0, len(names), 20):
+        add(names[start : start + 20])
     engine.dispose()
-    return _wait(gauge, members, bound, show)[0]
+    return _wait_until_drained(monitor, supervisor, timeout, on_progress)[0]
 
 
-def _wait(gauge: Gauge, members: Members, seconds: float, show: Callable[[float], None]) -> tuple[bool, float]:
-    """Tend the processes until everything is sent and applied; whether it was within ``seconds``, and when."""
-    began = time.monotonic()
-    due = 0.0
-    while (now := time.monotonic() - began) < seconds:
-        if now >= due:
-            due = now + 0.5
-            show(now)
-            if gauge.at_rest():
+def _wait_until_drained(
+    monitor: ProgressMonitor, supervisor: Supervisor, seconds: float, on_progress: Callable[[float], None]
+) -> tuple[bool, float]:
+    """Keep the processes running until the outbox has drained. Return whether it did, and the seconds spent."""
+    started = time.monotonic()
+    next_check = 0.0
+    while (now := time.monotonic() - started) < seconds:
+        if now >= next_check:
+            next_check = now + 0.5
+            on_progress(now)
+            if monitor.is_drained():
                 return True, now
-        members.tend(_LOOK)
+        supervisor.poll(_POLL_INTERVAL)
     return False, seconds
 
 
 def replay_suspects(shop_url: str) -> int:
-    """Replay events that relays have set aside because, by chance, several were killed while they sent just these.
+    """Replay the events that relays mistook for poison events, and return their number.
 
-    That is what protects an outbox from an event that kills every relay that sends it, and to a few innocent events a
-    storm of random kills looks like that. They are dead letters: kept, shown, and replayed by an operator, which is
-    what happens here. Dead letters for any other reason are left alone, and are findings.
+    A relay dead-letters an event when several relays have crashed while publishing only that event. Random kills
+    occasionally produce the same pattern for a harmless event. An operator would replay such an event, and so does this
+    function. Other dead letters are not replayed and become findings.
 
-    Returns how many. Raises DatabaseUnavailableError (PB-004).
+    Raises:
+        DatabaseUnavailableError: The database is unreachable (PB-004).
     """
     engine = relay_engine(shop_url, pool_size=1)
     try:
@@ -95,9 +106,11 @@ def replay_suspects(shop_url: str) -> int:
 
 
 def _replay(connection: Connection) -> int:
-    found = list_dead_letters(connection, limit=500)
-    suspects = [one.event_id for one in found if one.state == "DEAD" and one.error.startswith(CRASH_LOOP)]
+    dead_letters = list_dead_letters(connection, limit=500)
+    suspects = [
+        letter.event_id for letter in dead_letters if letter.state == "DEAD" and letter.error.startswith(CRASH_LOOP)
+    ]
     if not suspects:
         return 0
-    reason = "its relays were killed at random, not by this event"
+    reason = "the soak test killed the relays; this event did not crash them"
     return replay(connection, suspects, by="pillarbox lab soak", reason=reason)

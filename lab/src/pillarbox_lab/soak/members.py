@@ -1,4 +1,4 @@
-"""The processes of a soak: started, killed, frozen, thawed, and started again, as a supervisor would."""
+"""A supervisor that starts, kills, freezes, resumes and restarts the processes of a soak test."""
 
 from __future__ import annotations
 
@@ -12,168 +12,168 @@ from typing import Final
 
 from pillarbox_lab.processes import Launcher, Process
 from pillarbox_lab.processes.child import Task
-from pillarbox_lab.soak.result import Happened
-from pillarbox_lab.soak.schedule import HitProcess, RoleName
+from pillarbox_lab.soak.result import TimelineEntry
+from pillarbox_lab.soak.schedule import ProcessFault, RoleName
 
-PATIENCE: Final = 1.0
-"""Seconds in which a process has to pass the point where it is to be hit; then it is hit wherever it is."""
+FAULT_POINT_TIMEOUT: Final = 1.0
+"""Seconds to wait for a process to reach the fault point. After that, it is signaled wherever it is."""
 
-START_AGAIN: Final = (0.0, 0.4)
-"""Seconds from a death to the next start: a supervisor is not faster."""
+RESTART_DELAY: Final = (0.0, 0.4)
+"""The range of seconds between a kill and the restart. A real supervisor would not be faster."""
 
-AWAY_PAUSE: Final = 0.5  # seconds until a process that ended by itself is started again
-STOP_DEADLINE: Final = 20.0  # seconds that a process may take to end when it is asked to
+EXIT_RESTART_DELAY: Final = 0.5  # seconds before a process that exited unexpectedly is restarted
+STOP_TIMEOUT: Final = 20.0  # seconds that a graceful shutdown may take
 
-TaskOf = Callable[[RoleName, int, int], Task]
-"""What a process is told: by its role, its index, and how often it was started before."""
+TaskFactory = Callable[[RoleName, int, int], Task]
+"""Builds a process's task from its role, its index and the number of earlier starts."""
 
 
 @dataclass(slots=True)
-class Member:
-    """One place, and the process that fills it at the moment."""
+class Slot:
+    """One supervised instance of a role, such as ``relay-2``, and its current process."""
 
     role: RoleName
     index: int
     process: Process | None = None
     starts: int = 0
-    due: float | None = 0.0  # when it is to be started; None: not at all
+    start_at: float | None = 0.0  # None means that the process is not restarted
     thaw_at: float | None = None
-    fault: HitProcess | None = None  # what is about to happen to it
-    until: float = 0.0  # when that happens wherever it is
-    forced: bool = False  # it did not pass the point by then, and was sent the signal
+    fault: ProcessFault | None = None  # the pending fault
+    force_at: float = 0.0  # when to inject the pending fault even if its fault point was not reached
+    forced: bool = False  # whether the signal was sent without waiting for the fault point
 
     @property
     def name(self) -> str:
         return f"{self.role}-{self.index}"
 
     @property
-    def runs(self) -> bool:
-        """It runs, and nothing is planned for it."""
+    def is_running(self) -> bool:
+        """Whether the process is running and has no pending fault."""
         return self.process is not None and self.process.pid > 0 and not self.process.has_exited and self.fault is None
 
 
-class Members:
-    """Keeps ``counts`` processes of each role running. Not thread-safe: call :meth:`tend` again and again.
+class Supervisor:
+    """Keeps ``counts`` processes of each role running, and injects faults into them.
 
-    ``tell`` is told whatever happened, once it has.
+    The caller must call :meth:`poll` repeatedly, from a single thread. ``record`` is called after each kill, freeze and
+    unexpected exit.
     """
 
     def __init__(
         self,
         launcher: Launcher,
         counts: Mapping[RoleName, int],
-        task_of: TaskOf,
+        make_task: TaskFactory,
         folder: Path,
-        tell: Callable[[Happened], None],
+        record: Callable[[TimelineEntry], None],
         *,
         seed: int,
     ) -> None:
-        self.all = [Member(role, index) for role, count in counts.items() for index in range(count)]
+        self.slots = [Slot(role, index) for role, count in counts.items() for index in range(count)]
         self._launcher = launcher
-        self._task_of = task_of
+        self._make_task = make_task
         self._folder = folder
-        self._tell = tell
-        self._dice = Random(f"{seed} starts")
+        self._record = record
+        self._rng = Random(f"{seed} starts")
 
-    def tend(self, seconds: float) -> None:
-        """Wait so long, then do what is due: start, thaw, hit who did not pass its point."""
+    def poll(self, seconds: float) -> None:
+        """Sleep for ``seconds``, and then perform the starts, resumptions and faults that are due."""
         time.sleep(seconds)
         now = time.monotonic()
-        for member in self.all:
-            self._tend(member, now)
+        for slot in self.slots:
+            self._update(slot, now)
 
-    def hit(self, fault: HitProcess) -> bool:
-        """Do this to the named process, or to another one of its role; False when none can be hit now."""
-        mates = [one for one in self.all if one.role == fault.role]
-        running = [one for one in mates[fault.index :] + mates[: fault.index] if one.runs]
-        member = next((one for one in running if one.thaw_at is None), None)
-        if member is None and fault.what == "kill":  # one that is frozen dies as well
-            member = next(iter(running), None)
-        if member is None or member.process is None:
+    def inject(self, fault: ProcessFault) -> bool:
+        """Inject a fault into its target, or into another process of that role. Return False if none is available."""
+        candidates = [slot for slot in self.slots if slot.role == fault.role]
+        running = [slot for slot in candidates[fault.index :] + candidates[: fault.index] if slot.is_running]
+        slot = next((slot for slot in running if slot.thaw_at is None), None)
+        if slot is None and fault.action == "kill":  # a frozen process can still be killed
+            slot = next(iter(running), None)
+        if slot is None or slot.process is None:
             return False
-        member.fault, member.until, member.forced = fault, time.monotonic(), False
-        if fault.point is None or member.thaw_at is not None:
-            self._force(member)
+        slot.fault, slot.force_at, slot.forced = fault, time.monotonic(), False
+        if fault.point is None or slot.thaw_at is not None:
+            self._signal_now(slot)
         else:
-            member.until += PATIENCE
-            member.process.signal_at(fault.point, _number(fault))
+            slot.force_at += FAULT_POINT_TIMEOUT
+            slot.process.signal_at(fault.point, _signal_number(fault))
         return True
 
     def thaw_all(self) -> None:
-        """Let everybody go on who is frozen."""
-        for member in self.all:
-            if member.thaw_at is not None:
-                member.thaw_at = 0.0
-        self.tend(0.0)
+        """Resume all frozen processes."""
+        for slot in self.slots:
+            if slot.thaw_at is not None:
+                slot.thaw_at = 0.0
+        self.poll(0.0)
 
-    def end(self, *, kill: bool = False) -> None:
-        """End all processes for good: in good order within a deadline, or at once by SIGKILL."""
-        processes = [one.process for one in self.all if one.process is not None]
+    def stop(self, *, kill: bool = False) -> None:
+        """Stop all processes without restarting them: gracefully, or with SIGKILL if ``kill`` is true."""
+        processes = [slot.process for slot in self.slots if slot.process is not None]
         for process in processes:
             process.thaw()
             if not kill:
                 process.request_stop()
         for process in processes:
-            process.wait_or_kill(0.0 if kill else STOP_DEADLINE)
-        for member in self.all:
-            member.process = member.due = member.thaw_at = member.fault = None
+            process.wait_or_kill(0.0 if kill else STOP_TIMEOUT)
+        for slot in self.slots:
+            slot.process = slot.start_at = slot.thaw_at = slot.fault = None
 
-    def begin(self, roles: Sequence[RoleName]) -> None:
-        """Start these roles' processes, all of them."""
-        for member in self.all:
-            if member.role in roles and member.process is None:
-                member.due = 0.0
-        self.tend(0.0)
+    def start(self, roles: Sequence[RoleName]) -> None:
+        """Start all processes of these roles."""
+        for slot in self.slots:
+            if slot.role in roles and slot.process is None:
+                slot.start_at = 0.0
+        self.poll(0.0)
 
-    def _tend(self, member: Member, now: float) -> None:
-        process = member.process
+    def _update(self, slot: Slot, now: float) -> None:
+        process = slot.process
         if process is None:
-            if member.due is not None and now >= member.due:
-                task, log = self._task_of(member.role, member.index, member.starts), f"{member.name}.log"
-                member.process = self._launcher.start(member.role, task, log=self._folder / log, report_points=False)
-                member.starts += 1
+            if slot.start_at is not None and now >= slot.start_at:
+                task, log = self._make_task(slot.role, slot.index, slot.starts), f"{slot.name}.log"
+                slot.process = self._launcher.start(slot.role, task, log=self._folder / log, report_points=False)
+                slot.starts += 1
         elif process.exit is not None:
-            self._ended(member, process.exit.cause, now)
-        elif process.frozen and member.thaw_at is None:
-            self._stopped(member, process, now)
-        elif member.thaw_at is not None and now >= member.thaw_at:
-            member.thaw_at = None
+            self._on_exit(slot, process.exit.cause, now)
+        elif process.frozen and slot.thaw_at is None:
+            self._on_frozen(slot, process, now)
+        elif slot.thaw_at is not None and now >= slot.thaw_at:
+            slot.thaw_at = None
             process.thaw()
-        elif member.fault is not None and now >= member.until and not member.forced:
-            self._force(member)
+        elif slot.fault is not None and now >= slot.force_at and not slot.forced:
+            self._signal_now(slot)
 
-    def _stopped(self, member: Member, process: Process, now: float) -> None:
-        fault = member.fault
-        if (
-            fault is None or fault.seconds is None
-        ):  # frozen elsewhere before, it passes the point that it was told about
+    def _on_frozen(self, slot: Slot, process: Process, now: float) -> None:
+        fault = slot.fault
+        if fault is None or fault.seconds is None:
+            # The process was already frozen by force, and has only now reached the fault point of that same fault.
             process.thaw()
             return
-        self._tell(Happened(time.time(), "freeze", member.name, _where(member), fault.seconds))
-        member.fault, member.thaw_at = None, now + fault.seconds
+        self._record(TimelineEntry(time.time(), "freeze", slot.name, _fault_location(slot), fault.seconds))
+        slot.fault, slot.thaw_at = None, now + fault.seconds
 
-    def _ended(self, member: Member, how: str, now: float) -> None:
-        killed = how == "signal 9" and member.fault is not None and member.fault.what == "kill"
+    def _on_exit(self, slot: Slot, cause: str, now: float) -> None:
+        killed = cause == "signal 9" and slot.fault is not None and slot.fault.action == "kill"
         if killed:
-            self._tell(Happened(time.time(), "kill", member.name, _where(member)))
+            self._record(TimelineEntry(time.time(), "kill", slot.name, _fault_location(slot)))
         else:
-            self._tell(Happened(time.time(), "ended by itself", member.name, how.partition(":")[0]))
-        member.due = now + (self._dice.uniform(*START_AGAIN) if killed else AWAY_PAUSE)
-        member.process = member.thaw_at = member.fault = None
+            self._record(TimelineEntry(time.time(), "unexpected exit", slot.name, cause.partition(":")[0]))
+        slot.start_at = now + (self._rng.uniform(*RESTART_DELAY) if killed else EXIT_RESTART_DELAY)
+        slot.process = slot.thaw_at = slot.fault = None
 
-    def _force(self, member: Member) -> None:
-        assert member.process is not None
-        assert member.fault is not None
-        member.forced = True
-        member.process.signal(_number(member.fault))
-
-
-def _number(fault: HitProcess) -> int:
-    return signal.SIGKILL if fault.what == "kill" else signal.SIGSTOP
+    def _signal_now(self, slot: Slot) -> None:
+        assert slot.process is not None
+        assert slot.fault is not None
+        slot.forced = True
+        slot.process.signal(_signal_number(slot.fault))
 
 
-def _where(member: Member) -> str:
-    if member.thaw_at is not None:
+def _signal_number(fault: ProcessFault) -> int:
+    return signal.SIGKILL if fault.action == "kill" else signal.SIGSTOP
+
+
+def _fault_location(slot: Slot) -> str:
+    if slot.thaw_at is not None:
         return "frozen"
-    point = member.fault.point if member.fault is not None else None
-    return "anywhere" if point is None or member.forced else point
+    point = slot.fault.point if slot.fault is not None else None
+    return "anywhere" if point is None or slot.forced else point

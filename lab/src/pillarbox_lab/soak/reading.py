@@ -1,6 +1,6 @@
-"""What a soak's databases hold: every row at the end, which :mod:`.balance` compares, and counts while it runs.
+"""Query the databases of a soak test: progress counts while it runs, and all rows at the end.
 
-The counts are asked past the proxies, while the rest breaks.
+The queries bypass the fault proxies, so network faults do not affect them.
 """
 
 from __future__ import annotations
@@ -30,26 +30,26 @@ _SENT = (
     "SELECT e.event_id FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id UNION ALL"
     f" SELECT e.event_id FROM outbox_event e WHERE {range_column('last_id')} IS NOT NULL"
 )
-_MARKS = "SELECT event_id FROM inbox_event WHERE consumer = :consumer"
+_INBOX = "SELECT event_id FROM inbox_event WHERE consumer = :consumer"
 _APPLIED = "SELECT event_id FROM lab_notification WHERE consumer = :consumer"
 
 
 def read_rows(shop_url: str, consumers_url: str, consumer: str, records: Sequence[Record]) -> ServerRows:
-    """All rows of both databases, joined with nothing. Raises DatabaseUnavailableError (PB-004) when one does not answer."""
-    with _reading(shop_url) as shop, _reading(consumers_url) as consumers:
+    """Read the rows that the verification needs, or raise DatabaseUnavailableError (PB-004)."""
+    with _connect(shop_url) as shop, _connect(consumers_url) as consumers:
         return ServerRows(
-            business=dict(_rows(shop, _BUSINESS)),
-            outbox={event_id: int(number) for event_id, number in _rows(shop, _OUTBOX)},
-            waiting=dict([*_rows(shop, _READY), *_rows(shop, _PARKED)]),
-            sent=[event_id for (event_id,) in _rows(shop, _SENT)],
-            told=[_told(record) for record in records],
-            marks=[event_id for (event_id,) in _rows(consumers, _MARKS, consumer=consumer)],
-            applied=[event_id for (event_id,) in _rows(consumers, _APPLIED, consumer=consumer)],
+            business=dict(_fetch_rows(shop, _BUSINESS)),
+            outbox={event_id: int(row_id) for event_id, row_id in _fetch_rows(shop, _OUTBOX)},
+            pending=dict([*_fetch_rows(shop, _READY), *_fetch_rows(shop, _PARKED)]),
+            sent=[event_id for (event_id,) in _fetch_rows(shop, _SENT)],
+            records=[_to_key_record(record) for record in records],
+            inbox=[event_id for (event_id,) in _fetch_rows(consumers, _INBOX, consumer=consumer)],
+            applied=[event_id for (event_id,) in _fetch_rows(consumers, _APPLIED, consumer=consumer)],
         )
 
 
-def _told(record: Record) -> KeyRecord:
-    """What the balance wants of a record; one without the soak's headers is nobody's, and shows as a ghost."""
+def _to_key_record(record: Record) -> KeyRecord:
+    """Extract the key and sequence number. A record without these headers is later reported as a ghost message."""
     return KeyRecord(
         record.event_id,
         record.headers.get(KEY_HEADER, ""),
@@ -59,7 +59,7 @@ def _told(record: Record) -> KeyRecord:
 
 
 @contextmanager
-def _reading(url: str) -> Iterator[Connection]:
+def _connect(url: str) -> Iterator[Connection]:
     engine = relay_engine(url, pool_size=1, timeouts=Timeouts(statement=120))
     try:
         with engine.connect().execution_options(**{BEGIN_OPTION: "DEFERRED"}) as connection:
@@ -70,20 +70,21 @@ def _reading(url: str) -> Iterator[Connection]:
         engine.dispose()
 
 
-def _rows(connection: Connection, sql: str, **values: str) -> Iterator[Any]:
+def _fetch_rows(connection: Connection, sql: str, **values: str) -> Iterator[Any]:
     yield from connection.execute(text(sql), values)
 
 
-# Narrow tables, or the end of a primary key: asking twice a second must not be a load of its own.
+# These queries run twice a second, so they only read narrow tables or the end of a primary key.
 _WAITING = "SELECT (SELECT COUNT(*) FROM outbox_ready) + (SELECT COUNT(*) FROM outbox_parked)"
 _LAST_WRITTEN = "SELECT COALESCE(MAX(id), 0) FROM outbox_event"
 _LAST_APPLIED = "SELECT COALESCE(MAX(id), 0) FROM lab_notification"
 
 
 class Sample(Model, frozen=True):
-    """At a moment (seconds since 1970): events that wait in the outbox, the highest event row and effect row.
+    """The progress of a soak test at the Unix time ``at``.
 
-    The latter two count transactions that were rolled back on some servers: progress, not an account.
+    ``waiting`` is the number of events in the backlog. ``written`` and ``applied`` are the highest row IDs of the
+    events and the effects. They are approximate, because rolled-back transactions also use up IDs on some databases.
     """
 
     at: float
@@ -92,50 +93,52 @@ class Sample(Model, frozen=True):
     applied: int
 
 
-class Gauge:
-    """Samples on a thread of its own while the ``with`` block lasts; a database that does not answer leaves a gap."""
+class ProgressMonitor:
+    """A context manager that collects samples in a background thread. It skips a sample if a database is down."""
 
-    def __init__(self, shop_url: str, consumers_url: str, *, every: float = 0.5) -> None:
+    def __init__(self, shop_url: str, consumers_url: str, *, interval: float = 0.5) -> None:
         self.samples: list[Sample] = []
-        self._every = every
-        limits = Timeouts(connect=2, statement=10)
-        self._shop = relay_engine(shop_url, pool_size=2, timeouts=limits)
-        self._consumers = relay_engine(consumers_url, pool_size=2, timeouts=limits)
-        self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="gauge", daemon=True)
+        self._interval = interval
+        timeouts = Timeouts(connect=2, statement=10)
+        self._shop = relay_engine(shop_url, pool_size=2, timeouts=timeouts)
+        self._consumers = relay_engine(consumers_url, pool_size=2, timeouts=timeouts)
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="progress-monitor", daemon=True)
 
-    def __enter__(self) -> Gauge:
+    def __enter__(self) -> ProgressMonitor:
         self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._ended.set()
+        self._stopped.set()
         self._thread.join(15)
         self._shop.dispose()
         self._consumers.dispose()
 
-    def at_rest(self) -> bool:
-        """Everything that was committed is sent, settled and applied; False while a database does not answer."""
+    def is_drained(self) -> bool:
+        """Return whether all committed events are published, settled and applied. False if a database is down."""
         with suppress(SQLAlchemyError):
-            # Applied first: an event that is committed in between must not look as if it were applied.
-            applied = _ask(self._consumers, "SELECT COUNT(DISTINCT event_id) FROM lab_notification")
-            return applied >= _ask(self._shop, "SELECT COUNT(*) FROM lab_alarm") and _waiting(self._shop) == 0
+            # Count the effects first, so that an event committed between the two queries does not count as applied.
+            applied = _fetch_int(self._consumers, "SELECT COUNT(DISTINCT event_id) FROM lab_notification")
+            return (
+                applied >= _fetch_int(self._shop, "SELECT COUNT(*) FROM lab_alarm") and _count_waiting(self._shop) == 0
+            )
         return False
 
     def _run(self) -> None:
-        while not self._ended.wait(self._every):
+        while not self._stopped.wait(self._interval):
             with suppress(SQLAlchemyError):
-                waiting, written = _waiting(self._shop), _ask(self._shop, _LAST_WRITTEN)
-                self.samples.append(Sample(time.time(), waiting, written, _ask(self._consumers, _LAST_APPLIED)))
+                waiting, written = _count_waiting(self._shop), _fetch_int(self._shop, _LAST_WRITTEN)
+                self.samples.append(Sample(time.time(), waiting, written, _fetch_int(self._consumers, _LAST_APPLIED)))
 
 
-def _waiting(engine: Engine) -> int:
-    """In the log first: from there an event may move into the tables."""
+def _count_waiting(engine: Engine) -> int:
+    """Count the backlog. The transaction log is counted first, because events move from there into the tables."""
     with engine.connect().execution_options(**{BEGIN_OPTION: "DEFERRED"}) as connection:
         return estimate_log_backlog(connection).events + int(connection.execute(text(_WAITING)).scalar_one())
 
 
-def _ask(engine: Engine, sql: str) -> int:
-    # DEFERRED: on SQLite a reader must not wait for the write lock, which a frozen process may hold.
+def _fetch_int(engine: Engine, sql: str) -> int:
+    # DEFERRED avoids waiting for SQLite's write lock, which a frozen process may hold.
     with engine.connect().execution_options(**{BEGIN_OPTION: "DEFERRED"}) as connection:
         return int(connection.execute(text(sql)).scalar_one())

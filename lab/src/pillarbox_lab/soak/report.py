@@ -1,132 +1,141 @@
-"""The soak's report: JSON for tools, Markdown to keep, a table for the terminal. All from one result."""
+"""Render the result of a soak test as JSON, as Markdown and as tables for the terminal."""
 
 from __future__ import annotations
-
-import json
-from collections.abc import Iterator, Mapping
-from datetime import UTC, datetime
+from collections.abc import Iterator
+from collections.abc import Mapping
+from datetime import UTC
+from datetime import datetime
 from pathlib import Path
-from typing import Any, Final
-
+from pillarbox_lab.model import NotVisible
+from pillarbox_lab.results import dump_json
+from pillarbox_lab.results import to_json
+from pillarbox_lab.results import write_atomically
+from pillarbox_lab.soak.result import Evidence
+from pillarbox_lab.soak.result import SoakResult
 from rich.console import Group
 from rich.table import Table
 from rich.text import Text
-
-from pillarbox_lab.model import NotVisible
-from pillarbox_lab.results import dump_json, to_json, write_atomically
-from pillarbox_lab.soak.result import Evidence, SoakResult
+from typing import Any
+from typing import Final
+import json
 
 JSON_NAME: Final = "soak.json"
-PAGE_NAME: Final = "soak.md"
+MARKDOWN_NAME: Final = "soak.md"
 
 _BARS: Final = " ▁▂▃▄▅▆▇█"
 _COLUMNS: Final = 60
-_MOST_LINES: Final = 40  # of a group of settings; a longer one stays one line
+_MAX_SETTING_ROWS: Final = 40  # a group with more settings than this is shown in a single row
 
 
-def write(folder: Path, result: SoakResult) -> None:
-    """Write both files into ``folder``, which is made."""
+def write_report(folder: Path, result: SoakResult) -> None:
+    """Write the JSON and Markdown reports into ``folder``, creating it if necessary."""
     folder.mkdir(parents=True, exist_ok=True)
     write_atomically(folder / JSON_NAME, dump_json(as_json(result)))
-    write_atomically(folder / PAGE_NAME, page(result))
+    write_atomically(folder / MARKDOWN_NAME, render_markdown(result))
 
 
 def as_json(result: SoakResult) -> dict[str, Any]:
-    """Everything, and the figures that are computed from it."""
+    """Return the whole result and its summary figures as JSON data."""
     data: dict[str, Any] = to_json(result)
     data["figures"] = dict(figures(result))
-    data["kills_by_point"] = {f"{role} {point}": n for (role, point), n in result.kills_by_point.items()}
+    data["kills_by_point"] = {f"{role} {point}": count for (role, point), count in result.kills_by_point.items()}
     data["passed"] = result.passed
     return data
 
 
 def figures(result: SoakResult) -> Iterator[tuple[str, Any]]:
-    """The figures that sum it up, by name."""
-    found = result.balance
+    """Yield the name and value of each summary figure."""
+    verification = result.verification
     yield "kills", result.kills
     yield "freezes", result.count("freeze")
-    yield "links broken", result.count("link")
+    yield "network faults", result.count("link")
     yield "commands run", result.count("disturb")
-    yield "events committed", found.business
-    yield "records in the broker", found.records
-    yield "duplicates on the wire", found.duplicates
-    yield "events sent more than once", found.repeated
-    yield "most copies of one event", found.most
-    yield "applied", found.applied
-    yield "ghosts", found.count("ghost")
-    yield "losses", found.count("loss")
-    yield "not applied", found.count("not applied")
-    yield "applied twice", found.count("applied twice")
-    yield "order breaks", found.count("order")
-    yield "not finished", found.count("unfinished")
-    yield "rows that do not fit", found.count("tables")
-    yield "taken for poison and replayed", result.suspects
+    yield "events committed", verification.business
+    yield "records in the broker", verification.records
+    yield "duplicates in the broker", verification.duplicates
+    yield "events sent more than once", verification.repeated
+    yield "most copies of one event", verification.most
+    yield "applied", verification.applied
+    yield "ghosts", verification.count("ghost")
+    yield "losses", verification.count("loss")
+    yield "not applied", verification.count("not applied")
+    yield "applied twice", verification.count("applied twice")
+    yield "out of order", verification.count("order")
+    yield "unfinished", verification.count("unfinished")
+    yield "inconsistent rows", verification.count("tables")
+    yield "suspected poison events replayed", result.suspects
     yield "peak backlog", result.peak_backlog
     yield "seconds to drain", round(result.drain_seconds, 1)
 
 
 def verdict(result: SoakResult) -> str:
-    """One sentence."""
+    """Summarize the result in one sentence."""
     if not result.drained:
-        return f"Not everything was sent and applied within {result.options['drain']:g} s after the last fault."
+        return f"Some events were not published and applied within {result.options['drain']:g} s of the last fault."
     if result.passed:
-        events = f"{result.balance.business:,} events"
-        return f"{result.kills:,} kills, {events}: none lost, none invented, none applied twice."
-    return f"{len(result.balance.findings):,} findings: a promise was broken."
+        events = f"{result.verification.business:,} events"
+        return f"{result.kills:,} kills, {events}: no losses, no ghost messages, and no event applied twice."
+    return f"{len(result.verification.findings):,} findings: a guarantee was violated."
 
 
-def terminal(result: SoakResult) -> Group:
-    """For a person at a terminal."""
-    counts = Table(title="Soak", title_justify="left")
-    counts.add_column("what")
-    counts.add_column("how many", justify="right")
+def render_terminal(result: SoakResult) -> Group:
+    """Render the figures, the kills, the findings and the verdict for a terminal."""
+    counts = Table(title="Soak test", title_justify="left")
+    counts.add_column("figure")
+    counts.add_column("value", justify="right")
     for name, value in figures(result):
         counts.add_row(name, f"{value:,}")
     kills = Table(title="Kills", title_justify="left")
-    for column in ("role", "at"):
+    for column in ("role", "fault point"):
         kills.add_column(column)
     kills.add_column("times", justify="right")
     for (role, point), times in result.kills_by_point.items():
         kills.add_row(role, point, str(times))
-    last = Text(verdict(result), style="green" if result.passed else "bold red")
-    return Group(counts, kills, *(Text(_sentence(one)) for one in result.evidence), last)
+    summary = Text(verdict(result), style="green" if result.passed else "bold red")
+    return Group(counts, kills, *(Text(_describe_evidence(evidence)) for evidence in result.evidence), summary)
 
 
-def page(result: SoakResult) -> str:
-    """A page that can be kept and read by itself."""
-    return "\n".join(_page(result)) + "\n"
+def render_markdown(result: SoakResult) -> str:
+    """Render a self-contained Markdown report."""
+    return "\n".join(_markdown_lines(result)) + "\n"
 
 
-def _page(result: SoakResult) -> Iterator[str]:
-    began = datetime.fromtimestamp(result.began, UTC).strftime("%Y-%m-%d %H:%M UTC")
-    yield from ("# Soak", "", f"**{verdict(result)}**", "", f"Begun {began}, {result.seconds:.0f} s in all.")
+def _markdown_lines(result: SoakResult) -> Iterator[str]:
+    started_at = datetime.fromtimestamp(result.started_at, UTC).strftime("%Y-%m-%d %H:%M UTC")
+    yield from (
+        "# Soak test",
+        "",
+        f"**{verdict(result)}**",
+        "",
+        f"Started {started_at} and took {result.seconds:.0f} s.",
+    )
     if not result.complete:
-        yield "The storm was ended before its time."
+        yield "Fault injection was interrupted early."
     yield from ("", "```sh", result.command or "pillarbox lab soak", "```", "")
-    yield from _table("What there is", ("what", "how many"), ((name, f"{value:,}") for name, value in figures(result)))
+    yield from _table("Summary", ("figure", "value"), ((name, f"{value:,}") for name, value in figures(result)))
     rows = ((role, f"`{point}`", str(times)) for (role, point), times in result.kills_by_point.items())
-    yield from _table("Kills", ("role", "at", "times"), rows)
+    yield from _table("Kills", ("role", "fault point", "times"), rows)
     yield from _table("All faults", ("fault", "times"), ((name, str(times)) for name, times in result.faults.items()))
-    for link, why in result.links_absent.items():
-        yield f"The link to {link} was not broken: {why}."
+    for link, reason in result.unavailable_links.items():
+        yield f"No network faults were injected on the {link} connection: {reason}."
     yield ""
-    yield from _over_time(result)
+    yield from _timeline_chart(result)
     if result.evidence:
         yield from ("## Evidence", "")
-        for one in result.evidence:
-            yield from (f"### {one.finding.event_id}", "", _sentence(one), "", "```json")
-            yield from (json.dumps(to_json(one.facts), ensure_ascii=False, indent=1), "```", "")
-    about = [
-        *_flat("machine", result.machine),
-        *_flat("version", result.versions),
-        *_flat("", result.servers),
-        *_flat("option", result.options),
-        *_flat("processes started", result.starts),
+        for evidence in result.evidence:
+            yield from (f"### {evidence.finding.event_id}", "", _describe_evidence(evidence), "", "```json")
+            yield from (json.dumps(to_json(evidence.facts), ensure_ascii=False, indent=1), "```", "")
+    settings = [
+        *_flatten("machine", result.machine),
+        *_flatten("version", result.versions),
+        *_flatten("", result.servers),
+        *_flatten("option", result.options),
+        *_flatten("processes started", result.starts),
     ]
-    yield from _table("How it was run", ("what", "value"), about)
+    yield from _table("Environment and options", ("name", "value"), settings)
 
 
-def _over_time(result: SoakResult) -> Iterator[str]:
+def _timeline_chart(result: SoakResult) -> Iterator[str]:
     if not result.samples:
         return
     first, last = result.samples[0].at, max(result.samples[-1].at, result.samples[0].at + 1)
@@ -135,9 +144,9 @@ def _over_time(result: SoakResult) -> Iterator[str]:
         return min(_COLUMNS - 1, max(0, int((at - first) / (last - first) * _COLUMNS)))
 
     kills, waiting = [0] * _COLUMNS, [0] * _COLUMNS
-    for one in result.happened:
-        if one.kind == "kill":
-            kills[column(one.at)] += 1
+    for entry in result.timeline:
+        if entry.kind == "kill":
+            kills[column(entry.at)] += 1
     for sample in result.samples:
         at = column(sample.at)
         waiting[at] = max(waiting[at], sample.waiting)
@@ -148,33 +157,34 @@ def _over_time(result: SoakResult) -> Iterator[str]:
 
 
 def _bars(values: list[int]) -> str:
-    most = max(values) or 1
-    return "".join(_BARS[-(-value * (len(_BARS) - 1) // most)] for value in values)
+    peak = max(values) or 1
+    return "".join(_BARS[-(-value * (len(_BARS) - 1) // peak)] for value in values)
 
 
-def _sentence(one: Evidence) -> str:
-    return f"{one.finding.kind}: {one.finding.sentence} ({one.finding.event_id}) {one.verdict.sentence}".strip()
+def _describe_evidence(evidence: Evidence) -> str:
+    finding = evidence.finding
+    return f"{finding.kind}: {finding.message} ({finding.event_id}) {evidence.verdict.sentence}".strip()
 
 
-def _table(title: str, head: tuple[str, ...], rows: Any) -> Iterator[str]:
-    yield from (f"## {title}", "", "| " + " | ".join(head) + " |", "|" + " --- |" * len(head))
+def _table(title: str, headers: tuple[str, ...], rows: Any) -> Iterator[str]:
+    yield from (f"## {title}", "", "| " + " | ".join(headers) + " |", "|" + " --- |" * len(headers))
     for row in rows:
         yield "| " + " | ".join(str(cell).replace("|", "\\|") for cell in row) + " |"
     yield ""
 
 
-def _flat(name: str, values: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _flatten(name: str, values: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     for key, value in values.items():
         path = f"{name} {key}".strip()
-        if isinstance(value, Mapping) and len(value) <= _MOST_LINES:
-            yield from _flat(path, value)
+        if isinstance(value, Mapping) and len(value) <= _MAX_SETTING_ROWS:
+            yield from _flatten(path, value)
         else:
-            yield path, _shown(value)
+            yield path, _format_value(value)
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, NotVisible):
         return f"not visible: {value.why}"
     if isinstance(value, tuple | list):
-        return ", ".join(_shown(one) for one in value)
+        return ", ".join(_format_value(item) for item in value)
     return (f"{value:g}" if isinstance(value, float) else str(value))[:300]

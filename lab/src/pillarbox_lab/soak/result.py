@@ -1,4 +1,4 @@
-"""What a soak found, whole: for the report, and as JSON."""
+"""The result of a soak test."""
 
 from __future__ import annotations
 
@@ -7,32 +7,37 @@ from collections.abc import Mapping
 from typing import Any, Literal
 
 from pillarbox_lab.model import Facts, Model, Verdict
-from pillarbox_lab.soak.balance import Balance, Finding
+from pillarbox_lab.soak.balance import Finding, Verification
 from pillarbox_lab.soak.reading import Sample
 
-HappenedKind = Literal["kill", "freeze", "link", "disturb", "ended by itself", "missed", "stage"]
+EntryKind = Literal["kill", "freeze", "link", "disturb", "unexpected exit", "skipped", "stage"]
 
 
-class Happened(Model, frozen=True):
-    """``at`` in seconds since 1970, ``who`` a process, link or command, ``what`` the fault point, fault or outcome.
+class TimelineEntry(Model, frozen=True):
+    """A fault or other occurrence during a soak test.
 
-    ``seconds`` is how long it lasted, where it lasts.
+    Attributes:
+        at: The Unix time.
+        kind: The kind of occurrence.
+        target: The affected process, connection or command.
+        detail: The fault point, the network fault or the outcome.
+        seconds: The duration, if it has one.
     """
 
     at: float
-    kind: HappenedKind
-    who: str
-    what: str
+    kind: EntryKind
+    target: str
+    detail: str
     seconds: float | None = None
 
     @property
     def role(self) -> str:
-        """The role of a process: ``relay`` of ``relay-2``."""
-        return self.who.partition("-")[0]
+        """The role of the target process, such as ``relay`` for ``relay-2``."""
+        return self.target.partition("-")[0]
 
 
 class Evidence(Model, frozen=True):
-    """A finding with the chain of what every server holds of its event."""
+    """A finding, with all rows and records of its event."""
 
     finding: Finding
     facts: Facts
@@ -40,73 +45,87 @@ class Evidence(Model, frozen=True):
 
 
 class SoakResult(Model, frozen=True):
-    """Times in seconds, moments in seconds since 1970.
+    """The setup, timeline and findings of a soak test.
 
-    ``drained`` False: not everything was sent and applied within the bound. ``drain_seconds`` is from the end of the
-    faults until it was. ``complete`` False: the storm was ended before its time. ``machine`` is the load average at the
-    beginning and the end, and the number of cores: figures mean little without it. ``suspects`` were set aside by the
-    relays because several relays died while they sent just these, and were replayed after the storm.
+    Attributes:
+        command: The command line that started the test.
+        started_at: The Unix time of the start.
+        seconds: The duration of the whole test.
+        options: The options, with passwords masked.
+        versions: The versions of Python and the libraries.
+        servers: The settings of the database and the broker.
+        machine: The number of cores and the load average before and after the test, which put the figures in context.
+        timeline: The faults and stages, in order.
+        samples: The progress over time.
+        verification: The counts and findings.
+        drained: Whether all events were published and applied within the drain timeout.
+        drain_seconds: How long that took after the faults ended.
+        complete: False if fault injection was interrupted early.
+        evidence: The details of the first findings.
+        unavailable_links: The connections that could not be given network faults, each with the reason.
+        starts: The number of process starts per role.
+        suspects: The number of events that were dead-lettered as suspected poison events and then replayed.
     """
 
     command: str
-    began: float
+    started_at: float
     seconds: float
     options: Mapping[str, Any]
     versions: Mapping[str, str]
     servers: Mapping[str, Any]
     machine: Mapping[str, Any]
-    happened: tuple[Happened, ...]
+    timeline: tuple[TimelineEntry, ...]
     samples: tuple[Sample, ...]
-    balance: Balance
+    verification: Verification
     drained: bool
     drain_seconds: float
     complete: bool = True
     evidence: tuple[Evidence, ...] = ()
-    links_absent: Mapping[str, str] = {}
+    unavailable_links: Mapping[str, str] = {}
     starts: Mapping[str, int] = {}
     suspects: int = 0
 
     @property
     def passed(self) -> bool:
-        """Everything was accounted for, and nothing was wrong."""
-        return self.balance.balanced and self.drained
+        """Whether the outbox drained and all guarantees held."""
+        return self.verification.passed and self.drained
 
     @property
     def peak_backlog(self) -> int:
-        """The most events that waited in the outbox at one look."""
-        return max((one.waiting for one in self.samples), default=0)
+        """The largest backlog in any sample."""
+        return max((sample.waiting for sample in self.samples), default=0)
 
     def count(self, kind: str) -> int:
-        """How many things of a kind happened."""
-        return sum(one.kind == kind for one in self.happened)
+        """Count the timeline entries of one kind."""
+        return sum(entry.kind == kind for entry in self.timeline)
 
     @property
     def kills(self) -> int:
-        """How many processes were killed."""
+        """The number of killed processes."""
         return self.count("kill")
 
     @property
     def faults(self) -> Mapping[str, int]:
-        """Everything that was done, by what it was: ``kill relay``, ``freeze consumer``, ``link broker: cut`` …"""
-        found: Counter[str] = Counter()
-        for one in self.happened:
-            match one.kind:
+        """The number of faults by label, such as ``kill relay`` or ``link broker: cut``."""
+        counts: Counter[str] = Counter()
+        for entry in self.timeline:
+            match entry.kind:
                 case "kill" | "freeze":
-                    found[f"{one.kind} {one.role}"] += 1
+                    counts[f"{entry.kind} {entry.role}"] += 1
                 case "link":
-                    found[f"link {one.who}: {one.what}"] += 1
+                    counts[f"link {entry.target}: {entry.detail}"] += 1
                 case "disturb":
-                    found[f"disturb {one.who}: {one.what}"] += 1
-                case "ended by itself":
-                    found[f"{one.role} ended by itself: {one.what}"] += 1
-                case "missed":
-                    found[f"missed: {one.what}"] += 1
+                    counts[f"disturb {entry.target}: {entry.detail}"] += 1
+                case "unexpected exit":
+                    counts[f"{entry.role} exited unexpectedly: {entry.detail}"] += 1
+                case "skipped":
+                    counts[f"skipped {entry.detail}"] += 1
                 case "stage":
                     continue
-        return dict(sorted(found.items()))
+        return dict(sorted(counts.items()))
 
     @property
     def kills_by_point(self) -> Mapping[tuple[str, str], int]:
-        """How often each role was killed at each point (``anywhere``: wherever it was), in their order."""
-        found = Counter((one.role, one.what) for one in self.happened if one.kind == "kill")
-        return dict(sorted(found.items()))
+        """The number of kills by role and fault point. The point ``anywhere`` stands for an arbitrary moment."""
+        counts = Counter((entry.role, entry.detail) for entry in self.timeline if entry.kind == "kill")
+        return dict(sorted(counts.items()))

@@ -1,4 +1,4 @@
-"""The three programs of a soak: who writes, who relays, who consumes. Each runs as a process, and is killed."""
+"""The programs that a soak test runs as separate processes: the writer, the relay and the consumer."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from pillarbox_lab.soak.schedule import LinkName, RoleName, SoakOptions
 
 KEY_HEADER: Final = "soak-key"
 NUMBER_HEADER: Final = "soak-number"
-"""Which alarm of its device an event tells of, counted from 1 without gaps: what order is judged by."""
+"""The header with an event's sequence number within its device. It starts at 1 and is used to verify the order."""
 
 _log = get_logger("pillarbox_lab")
 
@@ -40,143 +40,145 @@ soak_device = Table(
     "soak_device",
     MetaData(),
     Column("name", String(40), primary_key=True),
-    Column("number", BigInteger, nullable=False),  # of the device's last alarm; counts without gaps
+    Column("number", BigInteger, nullable=False),  # the sequence number of the device's latest alarm
 )
-"""The aggregates, which writers lock: one row for each key."""
+"""The aggregates that writers lock, one row per ordering key."""
 
 
 @event_type("soak.alarm-raised", version=1)
 @dataclass(frozen=True, slots=True)
 class NumberedAlarm:
-    """What the consumers are told."""
+    """The payload of the soak test's events."""
 
     device: str
     number: int
 
 
-class Withdrawn(Exception):
-    """The application changes its mind when all is written: everything is rolled back."""
+class IntentionalRollbackError(Exception):
+    """Raised to roll back a transaction after its rows and events have been written."""
 
 
 def device_names(keys: int) -> list[str]:
-    """The keys of all events."""
+    """Return the names of the devices, which are the events' ordering keys."""
     return [f"d{number:04d}" for number in range(keys)]
 
 
-def make_devices(engine: Engine, keys: int) -> None:
-    """Create their table, with so many of them."""
+def create_devices(engine: Engine, keys: int) -> None:
+    """Create the device table with one row per key."""
     soak_device.create(engine)
     with engine.begin() as connection:
         connection.execute(soak_device.insert(), [{"name": name, "number": 0} for name in device_names(keys)])
 
 
 def writer(task: Task, lab: LabConnection) -> None:
-    """Write transactions of one to five events at a pace, until told to end: business rows and events together."""
-    ended = threading.Event()
-    lab.on_stop_request(ended.set)
-    engine = engine_for(task["shop_url"])
-    dice = Random(task["seed"])
+    """Write transactions of one to five business rows and their events, at a steady rate, until asked to stop."""
+    stop_requested = threading.Event()
+    lab.on_stop_request(stop_requested.set)
+    engine = application_engine(task["shop_url"])
+    rng = Random(task["seed"])
     devices = device_names(task["keys"])
-    add = adding(engine, Destination(*task["destination"]))
-    # A driver's own error comes as it is where a new connection is being set up.
-    drivers_own: type[Exception] = engine.dialect.import_dbapi().Error
-    due = time.monotonic()
-    while not ended.is_set():
-        chosen = dice.sample(devices, k=min(len(devices), dice.randint(1, 5)))
+    add = transaction_writer(engine, Destination(*task["destination"]))
+    # SQLAlchemy does not wrap some driver errors that occur while it sets up a new connection.
+    driver_error: type[Exception] = engine.dialect.import_dbapi().Error
+    next_write_at = time.monotonic()
+    while not stop_requested.is_set():
+        chosen = rng.sample(devices, k=min(len(devices), rng.randint(1, 5)))
         try:
-            add(chosen, withdraw=dice.random() < task["withdrawn"])
-        except Withdrawn:
+            add(chosen, roll_back=rng.random() < task["rollback_ratio"])
+        except IntentionalRollbackError:
             pass
-        except (SQLAlchemyError, PillarboxError, drivers_own) as error:
-            # Committed or not, the tables will tell. A real application tells its user that it does not know.
-            _log.warning("a transaction failed: %s: %s", type(error).__name__, str(error)[:300])
+        except (SQLAlchemyError, PillarboxError, driver_error) as error:
+            # The transaction may or may not have committed. The verification reads the outcome from the tables.
+            _log.warning("A transaction failed: %s: %s", type(error).__name__, str(error)[:300])
             engine.dispose()
-            ended.wait(0.2)
-        due = max(due + len(chosen) / task["rate"], time.monotonic() - 1.0)  # catches up, but not for long
-        ended.wait(max(0.0, due - time.monotonic()))
+            stop_requested.wait(0.2)
+        # After a delay, catch up on at most one second of writes.
+        next_write_at = max(next_write_at + len(chosen) / task["rate"], time.monotonic() - 1.0)
+        stop_requested.wait(max(0.0, next_write_at - time.monotonic()))
 
 
-def adding(engine: Engine, to: Destination) -> Callable[..., None]:
-    """The function that writes one transaction."""
+def transaction_writer(engine: Engine, to: Destination) -> Callable[..., None]:
+    """Return a function that writes an alarm and its event for each given device, in one transaction."""
     outbox, ids = Outbox(bind=engine), EventIds()
 
     def event(device: str, number: int) -> Event[NumberedAlarm]:
         headers = {KEY_HEADER: device, NUMBER_HEADER: str(number)}
         return Event(NumberedAlarm(device, number), aggregate=("device", device), headers=headers, id=ids.new())
 
-    def add(devices: list[str], *, withdraw: bool = False) -> None:
+    def add(devices: list[str], *, roll_back: bool = False) -> None:
         with Session(engine) as session, session.begin():
             numbers = _next_numbers(session.connection(), devices)
             events = [event(device, number) for device, number in numbers.items()]
             session.execute(insert(lab_alarm), [{"event_id": str(e.id), "device": e.payload.device} for e in events])
             outbox.add_all(session, events, to=to)
-            if withdraw:
+            if roll_back:
                 session.flush()
-                raise Withdrawn
+                raise IntentionalRollbackError
 
     return add
 
 
 def _next_numbers(connection: Connection, devices: Sequence[str]) -> dict[str, int]:
-    """Lock these devices until the end of the transaction, and count each up by one.
+    """Lock these devices until the transaction ends, and increment and return their sequence numbers.
 
-    In the order of their names, so that two writers never wait for one another. The lock is what makes the order of a
-    key's events well defined, as in any application: the next one can only be written when this one is committed.
+    The rows are locked in name order to prevent deadlocks. As in any application, the lock defines the order of a key's
+    events: the next event can only be written after this transaction has ended.
     """
     name, number = soak_device.c.name, soak_device.c.number
     for device in sorted(devices):
         connection.execute(update(soak_device).where(name == device).values(number=number + 1))
-    return {one: int(count) for one, count in connection.execute(select(name, number).where(name.in_(devices)))}
+    return {device: int(count) for device, count in connection.execute(select(name, number).where(name.in_(devices)))}
 
 
-def engine_for(url: str) -> Engine:
-    """An engine as an application has it: READ COMMITTED, with deadlines."""
+def application_engine(url: str) -> Engine:
+    """Create an engine like an application's, with READ COMMITTED isolation and timeouts."""
     if url.startswith("sqlite"):
         return sqlite_engine(url)
     return relay_engine(url, pool_size=1, timeouts=Timeouts(statement=10))
 
 
 def relay(task: Task, lab: LabConnection) -> None:
-    """The product's relay, as an application embeds it.
+    """Run a Pillarbox relay.
 
-    Short leases, so that a killed relay's work goes on within seconds; many attempts: the storm is no event's fault.
+    The lease is short, so that another relay takes over within seconds of a kill. The retry limit is high, so that
+    injected faults do not dead-letter events.
     """
     retry = RetryPolicy(base=0.5, cap=5.0, max_attempts=100)
     settings = RelaySettings(lease=3.0, broker_deadline=1.4, batch=200, retry=retry)
-    working = relay_for(task["shop_url"], task["broker_url"], settings)
-    lab.on_stop_request(working.stop)
-    working.run()
+    instance = relay_for(task["shop_url"], task["broker_url"], settings)
+    lab.on_stop_request(instance.stop)
+    instance.run()
 
 
 def consumer(task: Task, lab: LabConnection) -> None:
-    """The product's consumer with its inbox, as an application writes it."""
+    """Run a Pillarbox consumer with an inbox."""
     name = task["consumer"]
-    consuming = Consumer(
+    instance = Consumer(
         name,
         database=task["consumers_url"],
         broker=task["broker_url"],
         sources=[task["source"]],
-        # Handlers fail here only because their database is disturbed: such a fault must not end in a dead letter.
+        # Handlers only fail because of injected database faults, which must not dead-letter an event.
         failures=FailurePolicy(retry=RetryPolicy(cap=5.0, max_attempts=1000)),
         broker_options=task["options"],
         settings=ConsumerSettings(prefetch=50, shutdown_timeout=5.0),
     )
 
-    @consuming.on(NumberedAlarm)
+    @instance.on(NumberedAlarm)
     def notify(event: Received[NumberedAlarm], connection: Connection) -> None:
         connection.execute(insert(lab_notification), [{"consumer": name, "event_id": event.id}])
 
-    lab.on_stop_request(consuming.stop)
-    consuming.run()
+    lab.on_stop_request(instance.stop)
+    instance.run()
 
 
 ROLES: Final[Mapping[str, Role]] = {"writer": writer, "relay": relay, "consumer": consumer}
 
 
-def tasks(
+def task_factory(
     options: SoakOptions, broker: BrokerSandbox, urls: Mapping[LinkName, str], consumer: str
 ) -> Callable[[RoleName, int, int], Task]:
-    """The function that says what a process is told, by role, index and number of starts before."""
+    """Return a function that builds a process's task from its role, its index and the number of earlier starts."""
     source = broker.source(consumer)
     common: dict[str, Any] = {
         "shop_url": urls["shop"],
@@ -187,11 +189,11 @@ def tasks(
         "source": source,
         "keys": options.keys,
         "rate": options.rate / options.writers,
-        "withdrawn": options.withdrawn,
+        "rollback_ratio": options.rollback_ratio,
     }
 
-    def task_of(role: RoleName, index: int, starts: int) -> Task:
-        own = {"seed": f"{options.seed} {role} {index} {starts}"}
-        return common | own | {"options": broker.source_options(f"{consumer}-{index}")}
+    def make_task(role: RoleName, index: int, starts: int) -> Task:
+        seed = {"seed": f"{options.seed} {role} {index} {starts}"}
+        return common | seed | {"options": broker.source_options(f"{consumer}-{index}")}
 
-    return task_of
+    return make_task

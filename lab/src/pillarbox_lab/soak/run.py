@@ -1,4 +1,4 @@
-"""A soak from its beginning to its end: sandboxes, processes, storm, calm, balance."""
+"""Run a soak test: create the sandboxes, start the processes, inject faults, drain the outbox and verify the events."""
 
 from __future__ import annotations
 
@@ -25,23 +25,27 @@ from pillarbox_lab.sandboxes import (
     remove_leftovers,
 )
 from pillarbox_lab.sandboxes.claims import temporary_folder
-from pillarbox_lab.soak.balance import Finding, balance
-from pillarbox_lab.soak.drain import close, drain
-from pillarbox_lab.soak.members import Members
-from pillarbox_lab.soak.reading import Gauge, read_rows
-from pillarbox_lab.soak.result import Evidence, Happened, SoakResult
-from pillarbox_lab.soak.roles import make_devices, tasks
-from pillarbox_lab.soak.schedule import SoakOptions, schedule
-from pillarbox_lab.soak.storm import Commands, Links, Storm, linked
+from pillarbox_lab.soak.balance import Finding, verify
+from pillarbox_lab.soak.drain import drain, drain_final_events
+from pillarbox_lab.soak.members import Supervisor
+from pillarbox_lab.soak.reading import ProgressMonitor, read_rows
+from pillarbox_lab.soak.result import Evidence, SoakResult, TimelineEntry
+from pillarbox_lab.soak.roles import create_devices, task_factory
+from pillarbox_lab.soak.schedule import SoakOptions, build_schedule
+from pillarbox_lab.soak.storm import CommandRunner, FaultInjector, NetworkLinks, open_links
 from pillarbox_lab.verdict import judge
 from pillarbox_lab.versions import versions
 
-SHOWN_FINDINGS: Final = 10
-BEGIN_DEADLINE: Final = 60.0  # seconds until the first event has gone all the way
+MAX_FINDINGS_WITH_EVIDENCE: Final = 10
+STARTUP_TIMEOUT: Final = 60.0  # seconds until the first event must have been applied
 
 
 class SoakProgress(Model, frozen=True):
-    """What is to be seen while it runs: ``stage`` is storm, drain, closing or balance."""
+    """The progress of a running soak test.
+
+    ``stage`` is ``faults``, ``drain``, ``final events`` or ``verification``. The stage has run for ``seconds`` out of a
+    maximum ``of``.
+    """
 
     stage: str
     seconds: float = 0.0
@@ -52,163 +56,180 @@ class SoakProgress(Model, frozen=True):
     applied: int = 0
 
 
-Show = Callable[[SoakProgress], None]
+ProgressCallback = Callable[[SoakProgress], None]
 
 
 @dataclass(slots=True)
-class _Soak:
-    """What comes of a soak while it runs."""
+class _SoakState:
+    """The setup of a running soak test, and the results collected so far."""
 
     options: SoakOptions
     database: DatabaseSandbox
     broker: BrokerSandbox
     folder: Path
-    show: Show
-    happened: list[Happened] = field(default_factory=list)
+    on_progress: ProgressCallback
+    timeline: list[TimelineEntry] = field(default_factory=list)
     complete: bool = True
     drained: bool = False
     drain_seconds: float = 0.0
     suspects: int = 0
 
-    def tell(self, happened: Happened) -> None:
-        self.happened.append(happened)
+    def record(self, entry: TimelineEntry) -> None:
+        self.timeline.append(entry)
 
-    def note(self, what: str) -> None:
-        self.tell(Happened(time.time(), "stage", "soak", what))
+    def record_stage(self, description: str) -> None:
+        self.record(TimelineEntry(time.time(), "stage", "soak", description))
 
-    def showing(self, stage: str, of: float, gauge: Gauge) -> Callable[[float], None]:
-        """A function that shows this stage after so many seconds."""
+    def progress_reporter(self, stage: str, duration: float, monitor: ProgressMonitor) -> Callable[[float], None]:
+        """Return a function that takes the elapsed seconds and reports the progress of this stage."""
 
-        def show(seconds: float) -> None:
-            last = gauge.samples[-1] if gauge.samples else None
-            kills = sum(one.kind == "kill" for one in self.happened)
-            found = (last.waiting, last.written, last.applied) if last else ()
-            self.show(SoakProgress(stage, seconds, of, kills, *found))
+        def report(seconds: float) -> None:
+            last = monitor.samples[-1] if monitor.samples else None
+            kills = sum(entry.kind == "kill" for entry in self.timeline)
+            counts = (last.waiting, last.written, last.applied) if last else ()
+            self.on_progress(SoakProgress(stage, seconds, duration, kills, *counts))
 
-        return show
+        return report
 
 
-def run_soak(options: SoakOptions, show: Show = lambda _: None, *, command: str = "") -> SoakResult:
-    """Run it, and return what was found. What was made on the servers is removed at the end, also after an error.
+def run_soak(options: SoakOptions, on_progress: ProgressCallback = lambda _: None, *, command: str = "") -> SoakResult:
+    """Run a soak test and return its result. The sandboxes are deleted afterwards, even after an error.
 
-    One KeyboardInterrupt ends the storm early and goes on to the balance. Raises InvalidUrlError, AccessDeniedError,
-    DatabaseUnavailableError, BrokerUnavailableError or LabError when it cannot begin, or not come to its end.
+    The first KeyboardInterrupt ends fault injection early, and the test continues with draining and verification.
+
+    Args:
+        options: The servers, the load and the faults.
+        on_progress: Called a few times per second.
+        command: The command line to show in the report.
+
+    Raises:
+        InvalidUrlError: The lab cannot use the database or broker URL.
+        AccessDeniedError: The user may not create databases.
+        DatabaseUnavailableError: The database is unreachable.
+        BrokerUnavailableError: The broker is unreachable.
+        LabError: The test cannot start or finish for another reason.
     """
     if not hasattr(os, "fork"):
-        raise LabError("The soak kills and freezes processes with POSIX signals, which this system does not have.")
-    began, load = time.time(), os.getloadavg()
+        raise LabError("The soak test needs POSIX signals to kill and freeze processes, which this system lacks.")
+    started_at, load = time.time(), os.getloadavg()
     check_name_conflicts(options.database, options.broker)
     remove_leftovers(options.database, options.broker)
     with (
-        _folder(options) as folder,
+        _log_folder(options) as folder,
         database_sandbox(options.database, "soak") as database,
         broker_sandbox(options.broker, "soak") as broker,
     ):
-        soak = _Soak(options, database, broker, folder, show)
+        soak = _SoakState(options, database, broker, folder, on_progress)
         consumer = f"{broker.destination.name}.notifier"
         shop = relay_engine(database.shop_url, pool_size=2)
-        make_devices(shop, options.keys)
+        create_devices(shop, options.keys)
         if options.source == "log":
             use_log(shop)
         shop.dispose()
         servers = {"database": dict(database.settings()), "broker": dict(broker.settings()) | dict(broker.state())}
         with (
-            linked(database, broker, soak.tell, kafka_via=options.kafka_via) as links,
-            Gauge(database.shop_url, database.consumers_url) as gauge,
+            open_links(database, broker, soak.record, kafka_via=options.kafka_via) as links,
+            ProgressMonitor(database.shop_url, database.consumers_url) as monitor,
             Launcher("pillarbox_lab.soak.roles", modules_for(options.database, options.broker)) as launcher,
         ):
-            task_of = tasks(options, broker, links.urls, consumer)
-            members = Members(launcher, options.members, task_of, folder, soak.tell, seed=options.seed)
-            _run(soak, members, links, gauge)
-        show(SoakProgress("balance"))
+            make_task = task_factory(options, broker, links.urls, consumer)
+            supervisor = Supervisor(launcher, options.process_counts, make_task, folder, soak.record, seed=options.seed)
+            _run_stages(soak, supervisor, links, monitor)
+        on_progress(SoakProgress("verification"))
         records = broker.records()
-        found = balance(read_rows(database.shop_url, database.consumers_url, consumer, records))
+        verification = verify(read_rows(database.shop_url, database.consumers_url, consumer, records))
         return SoakResult(
             command=command,
-            began=began,
-            seconds=time.time() - began,
-            options=_plain(options),
+            started_at=started_at,
+            seconds=time.time() - started_at,
+            options=_masked_options(options),
             versions=versions(),
             servers=servers,
             machine={"cores": os.cpu_count(), "load_before": load, "load_after": os.getloadavg()},
-            happened=tuple(soak.happened),
-            samples=tuple(gauge.samples),
-            balance=found,
+            timeline=tuple(soak.timeline),
+            samples=tuple(monitor.samples),
+            verification=verification,
             drained=soak.drained,
             drain_seconds=soak.drain_seconds,
             complete=soak.complete,
-            evidence=_evidence(database, found.findings[:SHOWN_FINDINGS], records, consumer),
-            links_absent=links.absent,
-            starts={role: sum(one.starts for one in members.all if one.role == role) for role in options.members},
+            evidence=_collect_evidence(database, verification.findings[:MAX_FINDINGS_WITH_EVIDENCE], records, consumer),
+            unavailable_links=links.unavailable,
+            starts={
+                role: sum(slot.starts for slot in supervisor.slots if slot.role == role)
+                for role in options.process_counts
+            },
             suspects=soak.suspects,
         )
 
 
-def _run(soak: _Soak, members: Members, links: Links, gauge: Gauge) -> None:
+def _run_stages(soak: _SoakState, supervisor: Supervisor, links: NetworkLinks, monitor: ProgressMonitor) -> None:
     options, shop_url = soak.options, soak.database.shop_url
-    with Commands(
-        options.disturb, soak.folder / "disturb.log", soak.tell, deadline=options.disturb_deadline
+    with CommandRunner(
+        options.disturb, soak.folder / "disturb.log", soak.record, deadline=options.disturb_deadline
     ) as commands:
-        storm = Storm(members, links, commands, soak.tell, soak.showing("storm", options.seconds, gauge))
-        _wait_for_work(members, gauge)
-        soak.note("the storm begins")
+        report = soak.progress_reporter("faults", options.seconds, monitor)
+        injector = FaultInjector(supervisor, links, commands, soak.record, report)
+        _wait_for_first_effect(supervisor, monitor)
+        soak.record_stage("fault injection started")
         try:
-            storm.rage(schedule(options), options.seconds)
+            injector.run(build_schedule(options), options.seconds)
         except KeyboardInterrupt:
             soak.complete = False
-        soak.note("the faults end")
-        storm.calm()
-    # A last kill of everybody: what comes after is a start after a power cut, without any fault.
-    members.end(kill=True)
-    soak.note("everything was killed and is started again, without the writers")
-    members.begin(("relay", "consumer"))
+        soak.record_stage("fault injection ended")
+        injector.stop()
+    # Kill all processes once more, so that draining is like a restart after a power failure.
+    supervisor.stop(kill=True)
+    soak.record_stage("killed all processes; restarting the relays and consumers")
+    supervisor.start(("relay", "consumer"))
     soak.drained, soak.drain_seconds, soak.suspects = drain(
-        gauge, members, shop_url, options.drain, soak.showing("drain", options.drain, gauge)
+        monitor, supervisor, shop_url, options.drain, soak.progress_reporter("drain", options.drain, monitor)
     )
     if soak.suspects:
-        soak.note(f"{soak.suspects} events had been set aside as suspects of a crash loop, and were replayed")
-    soak.note("drained" if soak.drained else "not drained within the bound")
+        soak.record_stage(f"replayed {soak.suspects} events that were dead-lettered as suspected poison events")
+    soak.record_stage("drained" if soak.drained else "not drained within the timeout")
     if soak.drained:
-        show = soak.showing("closing", options.drain, gauge)
+        report = soak.progress_reporter("final events", options.drain, monitor)
         to = soak.broker.destination
-        soak.drained = close(gauge, members, shop_url, options.keys, to, options.drain, show)
-    members.end()
+        soak.drained = drain_final_events(monitor, supervisor, shop_url, options.keys, to, options.drain, report)
+    supervisor.stop()
 
 
-def _wait_for_work(members: Members, gauge: Gauge) -> None:
-    """Until the first event is applied: before that, a kill would hit nobody at work."""
-    deadline = time.monotonic() + BEGIN_DEADLINE
-    while not (gauge.samples and gauge.samples[-1].applied):
-        members.tend(0.05)
+def _wait_for_first_effect(supervisor: Supervisor, monitor: ProgressMonitor) -> None:
+    """Wait until the first event is applied. Earlier faults would only hit processes that are still starting."""
+    deadline = time.monotonic() + STARTUP_TIMEOUT
+    while not (monitor.samples and monitor.samples[-1].applied):
+        supervisor.poll(0.05)
         if time.monotonic() > deadline:
             raise LabError(
-                f"Nothing was written, sent and applied within {BEGIN_DEADLINE:g} s, without any fault.",
-                fix="Run it with --out and read the processes' logs there.",
+                f"No event was written, published and applied within {STARTUP_TIMEOUT:g} s, even without faults.",
+                fix="Run the test with --out DIR and read the logs in DIR/logs.",
             )
 
 
-def _evidence(
+def _collect_evidence(
     database: DatabaseSandbox, findings: Sequence[Finding], records: Sequence[Record], consumer: str
 ) -> tuple[Evidence, ...]:
-    ids = dict.fromkeys(EventId(one.event_id) for one in findings)
-    theirs = [one for one in records if one.event_id in ids]
-    facts = {str(one.event_id): one for one in database.facts([*ids], theirs)} if findings else {}
-    return tuple(Evidence(one, facts[one.event_id], judge(facts[one.event_id], [consumer])) for one in findings)
+    event_ids = dict.fromkeys(EventId(finding.event_id) for finding in findings)
+    affected = [record for record in records if record.event_id in event_ids]
+    by_id = {str(facts.event_id): facts for facts in database.facts([*event_ids], affected)} if findings else {}
+    return tuple(
+        Evidence(finding, by_id[finding.event_id], judge(by_id[finding.event_id], [consumer])) for finding in findings
+    )
 
 
-def _plain(options: SoakOptions) -> dict[str, Any]:
-    """Options as the report shows them: without passwords."""
-    found = asdict(options)
+def _masked_options(options: SoakOptions) -> dict[str, Any]:
+    """Return the options for the report, with passwords masked."""
+    values = asdict(options)
     for name in ("database", "broker"):
-        if found[name] is not None:
-            found[name] = mask_whole_url(found[name])
-    found["out"] = None if options.out is None else str(options.out)
-    return found
+        if values[name] is not None:
+            values[name] = mask_whole_url(values[name])
+    values["out"] = None if options.out is None else str(options.out)
+    return values
 
 
 @contextmanager
-def _folder(options: SoakOptions) -> Iterator[Path]:
-    """Where the processes' logs go: kept below ``out``, else gone at the end."""
+def _log_folder(options: SoakOptions) -> Iterator[Path]:
+    """Yield the folder for the processes' logs. It is temporary unless ``options.out`` is set."""
     if options.out is None:
         with temporary_folder("soak") as folder:
             yield folder

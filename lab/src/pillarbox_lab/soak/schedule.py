@@ -1,7 +1,7 @@
-"""What a soak is asked to do, and what is therefore done to whom, and when: a pure function of options and seed.
+"""The options of a soak test, and the schedule of faults that is computed from them and the seed.
 
-What comes of it depends on the machine: a process that is just starting when its kill is due is not there to be killed,
-and another one of its role takes its place. The report says what was really done.
+The schedule is deterministic, but its execution is not. For example, if a process is still starting when its kill is
+due, another process of the same role is killed instead. The report lists the faults that were actually injected.
 """
 
 from __future__ import annotations
@@ -17,22 +17,34 @@ from pillarbox_lab.model import Model
 
 RoleName = Literal["relay", "consumer", "writer"]
 
-MOST_EVENTS = 2_000_000
-"""More do not fit into the memory of the balance, which keeps every event until the end."""
+MAX_EVENTS = 2_000_000
+"""The limit on events per test. The verification keeps all of them in memory."""
 
 
 @dataclass(frozen=True, slots=True)
 class SoakOptions:
-    """All times in seconds. Without ``database`` and ``broker``: SQLite files and an embedded log.
+    """The options of a soak test. All durations are in seconds.
 
-    ``kill_every`` is the mean time from one SIGKILL to the next, over all roles. Frozen processes and broken links come
-    beside them, at a pace that follows it. ``disturb`` are commands (words as in a shell, but no shell runs them) that
-    are run one after the other at random moments, each with ``disturb_deadline``, ``disturb_times`` in all (None: one
-    a minute, and each command once at least). ``rate`` is events per second. ``keys`` is how many aggregates there are;
-    ``withdrawn`` the share of transactions that are rolled back on purpose, after their events were written.
-    ``drain`` bounds the time from the last fault until everything has been sent and applied. ``kafka_via`` puts proxies
-    before Kafka's brokers (``advertised=real`` of each): only so can its links be broken.
-    ``source``: polling, or the database's log.
+    Attributes:
+        seconds: How long faults are injected.
+        kill_every: The mean interval between kills, across all roles. The intervals between freezes and between network
+            faults are derived from it.
+        database: The database server's URL. Defaults to SQLite files.
+        broker: The broker's URL. Defaults to the embedded broker.
+        relays: The number of relay processes.
+        consumers: The number of consumer processes.
+        writers: The number of writer processes.
+        rate: Events written per second.
+        keys: The number of ordering keys.
+        rollback_ratio: The fraction of transactions that are rolled back on purpose after writing their events.
+        seed: The seed of the fault schedule.
+        disturb: Commands to run in turn at random times. They are split like shell commands, but run without a shell.
+        disturb_deadline: How long each command may run.
+        disturb_times: The total number of command runs. Defaults to one per minute, and at least one per command.
+        drain: The time allowed after the last fault for publishing and applying all events.
+        kafka_via: ``advertised=real`` addresses of all Kafka brokers. Required for network faults on Kafka.
+        out: A folder in which to keep the processes' logs.
+        source: Where relays find events: ``"polling"`` or ``"log"``.
 
     >>> SoakOptions(seconds=600, kill_every=0.5).kills
     1200
@@ -47,7 +59,7 @@ class SoakOptions:
     writers: int = 2
     rate: float = 200.0
     keys: int = 40
-    withdrawn: float = 0.08
+    rollback_ratio: float = 0.08
     seed: int = 7
     disturb: tuple[str, ...] = ()
     disturb_deadline: float = 120.0
@@ -59,63 +71,73 @@ class SoakOptions:
 
     def __post_init__(self) -> None:
         if not 1 <= self.seconds <= 24 * 3600 or not 0.1 <= self.kill_every <= 3600:
-            raise ConfigError("A soak takes 1 second to 24 hours, and kills every 0.1 to 3600 seconds.")
+            raise ConfigError("A soak test must last 1 second to 24 hours, with a kill every 0.1 to 3600 seconds.")
         if not (1 <= self.relays <= 32 and 1 <= self.consumers <= 32 and 1 <= self.writers <= 32):
-            raise ConfigError("A soak takes 1 to 32 processes of each role.")
-        if not 1 <= self.keys <= 10_000 or not 0 <= self.withdrawn < 1 or self.rate <= 0:
-            raise ConfigError("A soak takes 1 to 10,000 keys, a withdrawn share below 1 and a positive rate.")
-        if self.rate * self.seconds > MOST_EVENTS:
+            raise ConfigError("A soak test needs 1 to 32 processes of each role.")
+        if not 1 <= self.keys <= 10_000 or not 0 <= self.rollback_ratio < 1 or self.rate <= 0:
+            raise ConfigError("A soak test needs 1 to 10,000 keys, a rollback ratio below 1 and a positive rate.")
+        if self.rate * self.seconds > MAX_EVENTS:
             raise ConfigError(
-                f"{self.rate:g} events per second for {self.seconds:g} s are more than {MOST_EVENTS:,} events.",
+                f"{self.rate:g} events per second for {self.seconds:g} s are more than {MAX_EVENTS:,} events.",
                 fix="Lower --rate or --minutes.",
             )
         if self.drain <= 0 or self.disturb_deadline <= 0 or (self.disturb_times or 0) < 0:
-            raise ConfigError("Deadlines are positive, and the number of disturbances is not negative.")
+            raise ConfigError("--drain and --disturb-deadline must be positive, and --disturb-times not negative.")
 
     @property
     def kills(self) -> int:
-        """How many kills fit into the time."""
+        """The expected number of kills."""
         return max(1, int(self.seconds / self.kill_every))
 
     @property
-    def members(self) -> dict[RoleName, int]:
-        """How many processes each role has."""
+    def process_counts(self) -> dict[RoleName, int]:
+        """The number of processes per role."""
         return {"relay": self.relays, "consumer": self.consumers, "writer": self.writers}
 
     @property
     def disturbances(self) -> int:
-        """How often one of the commands is run."""
+        """The total number of command runs."""
         if not self.disturb:
             return 0
-        wanted = max(len(self.disturb), int(self.seconds // 60))
-        return wanted if self.disturb_times is None else self.disturb_times
+        default = max(len(self.disturb), int(self.seconds // 60))
+        return default if self.disturb_times is None else self.disturb_times
 
 
 LinkName = Literal["shop", "consumers", "broker"]
-LinkFault = Literal["cut", "freeze", "lose answers", "half open", "refuse"]
+NetworkFaultKind = Literal["cut", "freeze", "drop_responses", "half_open", "refuse"]
+"""The names of the ``FaultProxy`` methods that inject the faults."""
 
 POINTS: Final[dict[RoleName, tuple[str, ...]]] = {
     "relay": ("relay.after-claim", "relay.after-confirm", "relay.after-settle"),
     "consumer": ("consumer.received", "consumer.after-handler", "consumer.after-commit", "consumer.after-ack"),
     "writer": ("outbox.before-commit", "outbox.after-commit"),
 }
-"""Where in its work a process of each role can be hit: the product's own fault points."""
+"""The Pillarbox fault points at which a process of each role can be killed or frozen."""
 
 LINKS: Final[tuple[LinkName, ...]] = ("shop", "consumers", "broker")
 
-_SHARE: Final[dict[RoleName, float]] = {"relay": 0.45, "consumer": 0.35, "writer": 0.2}
-_AT_A_POINT: Final = 0.7
-_FAULTS: Final[Sequence[LinkFault]] = ("cut", "freeze", "lose answers", "lose answers", "half open", "refuse")
-PAST_TIMEOUTS: Final = 25.0
-"""Seconds. The servers end the sessions of a process that is frozen for so long, and give its locks to others."""
+_ROLE_WEIGHTS: Final[dict[RoleName, float]] = {"relay": 0.45, "consumer": 0.35, "writer": 0.2}
+_FAULT_POINT_PROBABILITY: Final = 0.7
+_NETWORK_FAULTS: Final[Sequence[NetworkFaultKind]] = (
+    "cut",
+    "freeze",
+    "drop_responses",
+    "drop_responses",
+    "half_open",
+    "refuse",
+)
+LONG_FREEZE: Final = 25.0
+"""A freeze, in seconds, that is long enough for the servers to end the process's sessions and release its locks."""
 
-_LULL: Final = 0.05  # of the time at either end: something has to be under way, and the last fault has to be over
+# The fraction of the time without faults at each end, so that work is in flight first and the last fault can finish.
+_QUIET_FRACTION: Final = 0.05
 
 
-class HitProcess(Model, frozen=True):
-    """SIGKILL, at the next passage of ``point``, or wherever the process is when ``point`` is None.
+class ProcessFault(Model, frozen=True):
+    """Kill or freeze a process when it next reaches ``point``, or immediately if ``point`` is None.
 
-    With ``seconds`` likewise SIGSTOP, and SIGCONT after them: longer than a lease in about half of the cases.
+    Without ``seconds``, the process gets SIGKILL. Otherwise it gets SIGSTOP, and SIGCONT after that many seconds. About
+    half of the freezes last longer than a lease.
     """
 
     role: RoleName
@@ -124,84 +146,89 @@ class HitProcess(Model, frozen=True):
     seconds: float | None = None
 
     @property
-    def what(self) -> Literal["kill", "freeze"]:
-        """In a word."""
+    def action(self) -> Literal["kill", "freeze"]:
+        """Whether the process is killed or frozen."""
         return "kill" if self.seconds is None else "freeze"
 
 
-class BreakLink(Model, frozen=True):
-    """A network fault on the way to a server, over after ``seconds`` (a cut is over at once)."""
+class NetworkFault(Model, frozen=True):
+    """A fault on the connection to a server, lasting ``seconds``. A cut has no duration."""
 
     link: LinkName
-    how: LinkFault
+    kind: NetworkFaultKind
     seconds: float
 
 
 class RunCommand(Model, frozen=True):
-    """Run the command with this number."""
+    """Run the command at this index of ``SoakOptions.disturb``."""
 
     command: int
 
 
-SoakFault = HitProcess | BreakLink | RunCommand
+SoakFault = ProcessFault | NetworkFault | RunCommand
 
 
-class Due(Model, frozen=True):
-    """A fault and its moment, in seconds from the beginning of the load."""
+class ScheduledFault(Model, frozen=True):
+    """A fault and its time, in seconds after fault injection starts."""
 
     at: float
     fault: SoakFault
 
 
-def schedule(options: SoakOptions) -> tuple[Due, ...]:
-    """All faults of a soak, in the order of their moments.
+def build_schedule(options: SoakOptions) -> tuple[ScheduledFault, ...]:
+    """Return all faults of a soak test in chronological order.
 
-    >>> schedule(SoakOptions(seconds=60, seed=1)) == schedule(SoakOptions(seconds=60, seed=1))
+    >>> build_schedule(SoakOptions(seconds=60, seed=1)) == build_schedule(SoakOptions(seconds=60, seed=1))
     True
     """
     longest = min(7.0, options.seconds / 4)
-    # One stream of chance for each kind: another option for one of them leaves the others as they were.
+    # Each kind of fault has its own random generator, so changing its options does not affect the other kinds.
     streams = [
-        _hits(options, Random(f"{options.seed} kills"), options.kill_every),
-        _hits(options, Random(f"{options.seed} freezes"), max(1.5, options.kill_every * 4), longest=longest),
-        _links(options, Random(f"{options.seed} links")),
+        _process_faults(options, Random(f"{options.seed} kills"), options.kill_every),
+        _process_faults(options, Random(f"{options.seed} freezes"), max(1.5, options.kill_every * 4), longest=longest),
+        _network_faults(options, Random(f"{options.seed} links")),
         _commands(options, Random(f"{options.seed} disturbances")),
     ]
-    return tuple(sorted((due for stream in streams for due in stream), key=lambda due: due.at))
+    return tuple(sorted((scheduled for stream in streams for scheduled in stream), key=lambda scheduled: scheduled.at))
 
 
-def _hits(options: SoakOptions, dice: Random, every: float, *, longest: float | None = None) -> Iterator[Due]:
-    for number, at in enumerate(_moments(options.seconds, every, dice), start=1):
-        (role,) = dice.choices(tuple(_SHARE), tuple(_SHARE.values()))
-        seconds = None if longest is None else round(dice.uniform(0.3, longest), 3)
-        if longest is not None and options.seconds >= 4 * PAST_TIMEOUTS and number % 10 == 0:
-            seconds = PAST_TIMEOUTS
-        index = dice.randrange(options.members[role])
-        yield Due(
-            at, HitProcess(role, index, dice.choice(POINTS[role]) if dice.random() < _AT_A_POINT else None, seconds)
+def _process_faults(
+    options: SoakOptions, rng: Random, interval: float, *, longest: float | None = None
+) -> Iterator[ScheduledFault]:
+    for number, at in enumerate(_random_times(options.seconds, interval, rng), start=1):
+        (role,) = rng.choices(tuple(_ROLE_WEIGHTS), tuple(_ROLE_WEIGHTS.values()))
+        seconds = None if longest is None else round(rng.uniform(0.3, longest), 3)
+        if longest is not None and options.seconds >= 4 * LONG_FREEZE and number % 10 == 0:
+            seconds = LONG_FREEZE
+        index = rng.randrange(options.process_counts[role])
+        yield ScheduledFault(
+            at,
+            ProcessFault(
+                role, index, rng.choice(POINTS[role]) if rng.random() < _FAULT_POINT_PROBABILITY else None, seconds
+            ),
         )
 
 
-def _links(options: SoakOptions, dice: Random) -> Iterator[Due]:
+def _network_faults(options: SoakOptions, rng: Random) -> Iterator[ScheduledFault]:
     longest = min(3.0, options.seconds / 6)
-    for at in _moments(options.seconds, max(3.0, options.kill_every * 6), dice):
-        how = dice.choice(_FAULTS)
-        seconds = 0.0 if how == "cut" else round(dice.uniform(0.2, longest), 3)
-        yield Due(at, BreakLink(dice.choice(LINKS), how, seconds))
+    for at in _random_times(options.seconds, max(3.0, options.kill_every * 6), rng):
+        kind = rng.choice(_NETWORK_FAULTS)
+        seconds = 0.0 if kind == "cut" else round(rng.uniform(0.2, longest), 3)
+        yield ScheduledFault(at, NetworkFault(rng.choice(LINKS), kind, seconds))
 
 
-def _commands(options: SoakOptions, dice: Random) -> Iterator[Due]:
+def _commands(options: SoakOptions, rng: Random) -> Iterator[ScheduledFault]:
     count = options.disturbances
     for number in range(count):
-        # Evenly spread, each at random within its share of the time: two restarts on top of one another test less.
-        share = options.seconds * (1 - 2 * _LULL) / count
-        at = options.seconds * _LULL + share * (number + dice.random() * 0.6)
-        yield Due(at, RunCommand(number % len(options.disturb)))
+        # Give each run its own time slot, because overlapping restarts would test less than separate ones.
+        time_slot = options.seconds * (1 - 2 * _QUIET_FRACTION) / count
+        at = options.seconds * _QUIET_FRACTION + time_slot * (number + rng.random() * 0.6)
+        yield ScheduledFault(at, RunCommand(number % len(options.disturb)))
 
 
-def _moments(seconds: float, mean: float, dice: Random) -> Iterator[float]:
-    """About ``seconds / mean`` of them, at distances from half to one and a half of the mean."""
-    at = min(seconds * _LULL, 2.0)
+def _random_times(seconds: float, mean: float, rng: Random) -> Iterator[float]:
+    """Yield about ``seconds / mean`` times, at intervals between 0.5 and 1.5 times ``mean``."""
+    at = min(seconds * _QUIET_FRACTION, 2.0)
     last = seconds - at / 2
-    while (at := at + dice.uniform(0.5, 1.5) * mean) < last:
+    while (at := at + rng.uniform(0.5, 1.5) * mean) < last:
         yield round(at, 4)

@@ -1,4 +1,4 @@
-"""The storm: the schedule carried out on the processes, the links and the servers, one fault after the other."""
+"""Execute a soak test's schedule: inject process faults and network faults, and run the ``--disturb`` commands."""
 
 from __future__ import annotations
 
@@ -19,108 +19,116 @@ from pillarbox.errors import ConfigError
 from pillarbox_lab.links import Link, broker_link, database_link
 from pillarbox_lab.model import NotVisible
 from pillarbox_lab.sandboxes import BrokerSandbox, DatabaseSandbox
-from pillarbox_lab.soak.members import Members
-from pillarbox_lab.soak.result import Happened
-from pillarbox_lab.soak.schedule import BreakLink, Due, HitProcess, LinkName, RunCommand, SoakFault
+from pillarbox_lab.soak.members import Supervisor
+from pillarbox_lab.soak.result import TimelineEntry
+from pillarbox_lab.soak.schedule import LinkName, NetworkFault, ProcessFault, RunCommand, ScheduledFault, SoakFault
 
 
-class Commands:
-    """Runs ``commands`` by number; what they print goes into ``log``. At the end whatever still runs is ended."""
+class CommandRunner:
+    """Runs commands one at a time in a background thread, appending their output to ``log``.
+
+    A command is killed after ``deadline`` seconds, or when the ``with`` block ends.
+    """
 
     def __init__(
-        self, commands: Sequence[str], log: Path, tell: Callable[[Happened], None], *, deadline: float
+        self, commands: Sequence[str], log: Path, record: Callable[[TimelineEntry], None], *, deadline: float
     ) -> None:
-        self._commands = [(command, split(command)) for command in commands]
+        self._commands = [(command, split_command(command)) for command in commands]
         self._log = log
-        self._tell = tell
+        self._record = record
         self._deadline = deadline
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="lab-commands")
         self._last: Future[None] | None = None
         self._process: subprocess.Popen[bytes] | None = None
 
-    def __enter__(self) -> Commands:
+    def __enter__(self) -> CommandRunner:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._thread.shutdown(wait=False, cancel_futures=True)
-        self._end()
+        self._kill()
         self._thread.shutdown()
 
     @property
     def busy(self) -> bool:
-        """Something runs, or waits to be run."""
+        """Whether a command is running or queued."""
         return self._last is not None and not self._last.done()
 
     def run(self, number: int) -> None:
-        """Run this command, after those that were asked for before."""
+        """Queue the command at this index."""
         self._last = self._thread.submit(self._run, number)
 
     def _run(self, number: int) -> None:
-        (command, words), began = self._commands[number], time.monotonic()
+        (command, words), started = self._commands[number], time.monotonic()
         try:
             with self._log.open("ab") as log:
                 self._process = subprocess.Popen(
                     words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
                 )
         except OSError as error:
-            self._tell(Happened(time.time(), "disturb", command, f"cannot be run: {error.strerror}"))
+            self._record(TimelineEntry(time.time(), "disturb", command, f"failed to start: {error.strerror}"))
             return
         try:
-            what = f"status {self._process.wait(self._deadline)}"
+            outcome = f"status {self._process.wait(self._deadline)}"
         except subprocess.TimeoutExpired:
-            self._end()
-            what = f"not done after {self._deadline:g} s, ended"
-        self._tell(Happened(time.time(), "disturb", command, what, round(time.monotonic() - began, 3)))
+            self._kill()
+            outcome = f"killed after {self._deadline:g} s"
+        self._record(TimelineEntry(time.time(), "disturb", command, outcome, round(time.monotonic() - started, 3)))
 
-    def _end(self) -> None:
-        # The whole group: a script that is killed alone leaves what it started.
+    def _kill(self) -> None:
+        # Kill the whole process group, because a script's children would otherwise keep running.
         if self._process is not None and self._process.poll() is None:
             with suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait(10)
 
 
-def split(command: str) -> list[str]:
-    """The words of a command. ConfigError (PB-001) for none, or a quote without its end."""
+def split_command(command: str) -> list[str]:
+    """Split a command into arguments. Raise ConfigError (PB-001) if it is empty or has an unclosed quote."""
     try:
         words = shlex.split(command)
     except ValueError as error:
-        raise ConfigError(f"--disturb {command!r} cannot be split into words: {error}.") from error
+        raise ConfigError(f"Cannot parse --disturb {command!r}: {error}.") from error
     if not words:
         raise ConfigError("--disturb is empty.", fix="Give a command, for instance --disturb 'docker restart broker'.")
     return words
 
 
-class Links:
-    """``urls`` go through the links; ``absent`` says of which there is none, and why."""
+class NetworkLinks:
+    """The proxied connections to the servers, into which network faults can be injected.
 
-    def __init__(self, urls: dict[LinkName, str], tell: Callable[[Happened], None]) -> None:
+    Attributes:
+        urls: The URL that the processes use for each server.
+        unavailable: The connections that have no proxy, each with the reason.
+    """
+
+    def __init__(self, urls: dict[LinkName, str], record: Callable[[TimelineEntry], None]) -> None:
         self.urls = urls
-        self.absent: dict[str, str] = {}
+        self.unavailable: dict[str, str] = {}
         self._links: dict[LinkName, Link] = {}
-        self._tell = tell
+        self._record = record
         self._heal_at: dict[LinkName, float] = {}
 
-    def add(self, name: LinkName, found: tuple[Link, str] | NotVisible) -> None:
-        """From here on this one can be broken, if it is there."""
-        if isinstance(found, NotVisible):
-            self.absent[name] = found.why
+    def add(self, name: LinkName, opened: tuple[Link, str] | NotVisible) -> None:
+        """Register a connection's proxy and URL, or the reason why it has no proxy."""
+        if isinstance(opened, NotVisible):
+            self.unavailable[name] = opened.why
         else:
-            self._links[name], self.urls[name] = found
+            self._links[name], self.urls[name] = opened
 
-    def hit(self, fault: BreakLink) -> bool:
-        """Break the link; False where it cannot be broken, or is broken already."""
+    def inject(self, fault: NetworkFault) -> bool:
+        """Inject a network fault. Return False if the connection has no proxy or already has a fault."""
         link = self._links.get(fault.link)
         if link is None or fault.link in self._heal_at:
             return False
-        getattr(link, fault.how.replace(" ", "_"))()
-        if fault.how != "cut":
+        getattr(link, fault.kind)()
+        if fault.kind != "cut":
             self._heal_at[fault.link] = time.monotonic() + fault.seconds
-        self._tell(Happened(time.time(), "link", fault.link, fault.how, fault.seconds or None))
+        self._record(TimelineEntry(time.time(), "link", fault.link, fault.kind, fault.seconds or None))
         return True
 
-    def tend(self) -> None:
-        """Heal what is due."""
+    def poll(self) -> None:
+        """End the faults whose duration has elapsed."""
         now = time.monotonic()
         for link, at in list(self._heal_at.items()):
             if now >= at:
@@ -128,18 +136,22 @@ class Links:
                 self._links[link].heal()
 
     def heal_all(self) -> None:
-        """As new."""
+        """End all network faults."""
         self._heal_at.clear()
         for link in self._links.values():
             link.heal()
 
 
 @contextmanager
-def linked(
-    database: DatabaseSandbox, broker: BrokerSandbox, tell: Callable[[Happened], None], *, kafka_via: str | None = None
-) -> Iterator[Links]:
-    """Proxies in front of whatever has a network address. ``kafka_via``: see :mod:`pillarbox_lab.kafka.proxies`."""
-    links = Links({"shop": database.shop_url, "consumers": database.consumers_url, "broker": broker.url}, tell)
+def open_links(
+    database: DatabaseSandbox,
+    broker: BrokerSandbox,
+    record: Callable[[TimelineEntry], None],
+    *,
+    kafka_via: str | None = None,
+) -> Iterator[NetworkLinks]:
+    """Start a proxy for each server with a network address. See :mod:`~.kafka.proxies` for ``kafka_via``."""
+    links = NetworkLinks({"shop": database.shop_url, "consumers": database.consumers_url, "broker": broker.url}, record)
     with ExitStack() as cleanup:
         links.add("shop", cleanup.enter_context(database_link(database, database.shop_url)))
         links.add("consumers", cleanup.enter_context(database_link(database, database.consumers_url)))
@@ -147,69 +159,69 @@ def linked(
         yield links
 
 
-_LOOK: Final = 0.05  # seconds between looks at what is due
-_KEPT_FOR: Final = 1.0  # seconds that a fault waits for somebody whom it can hit
+_POLL_INTERVAL: Final = 0.05  # seconds
+_TARGET_TIMEOUT: Final = 1.0  # seconds that a process fault waits for a running process before it is skipped
 
 
 @dataclass(slots=True)
-class Storm:
-    """``show`` is called about four times a second with the seconds since the beginning."""
+class FaultInjector:
+    """Injects scheduled faults. ``on_progress`` receives the elapsed seconds about four times per second."""
 
-    members: Members
-    links: Links
-    commands: Commands
-    tell: Callable[[Happened], None]
-    show: Callable[[float], None]
+    supervisor: Supervisor
+    links: NetworkLinks
+    commands: CommandRunner
+    record: Callable[[TimelineEntry], None]
+    on_progress: Callable[[float], None]
 
-    def rage(self, due: Sequence[Due], seconds: float) -> None:
-        """Carry out all faults, for so long. KeyboardInterrupt passes through."""
-        began = time.monotonic()
-        coming = deque(due)
-        waiting: deque[Due] = deque()  # their time has come, and nobody could be hit
-        shown = 0.0
-        while (now := time.monotonic() - began) < seconds:
-            while coming and coming[0].at <= now:
-                waiting.append(coming.popleft())
-            for one in [waiting.popleft() for _ in range(len(waiting))]:
-                if self._hit(one.fault):
+    def run(self, schedule: Sequence[ScheduledFault], seconds: float) -> None:
+        """Inject the scheduled faults for ``seconds``. KeyboardInterrupt is not caught."""
+        started = time.monotonic()
+        upcoming = deque(schedule)
+        overdue: deque[ScheduledFault] = deque()  # due, but not injected yet
+        reported_at = 0.0
+        while (now := time.monotonic() - started) < seconds:
+            while upcoming and upcoming[0].at <= now:
+                overdue.append(upcoming.popleft())
+            for scheduled in [overdue.popleft() for _ in range(len(overdue))]:
+                if self._inject(scheduled.fault):
                     continue
-                if now - one.at < _KEPT_FOR and isinstance(one.fault, HitProcess):
-                    waiting.append(one)
+                if now - scheduled.at < _TARGET_TIMEOUT and isinstance(scheduled.fault, ProcessFault):
+                    overdue.append(scheduled)
                 else:
-                    self.tell(Happened(time.time(), "missed", *_missed(one.fault)))
-            self._tend(min(_LOOK, max(0.0, coming[0].at - now)) if coming else _LOOK)
-            if now - shown >= 0.25:
-                shown = now
-                self.show(now)
+                    self.record(TimelineEntry(time.time(), "skipped", *_describe_skipped(scheduled.fault)))
+            self._poll(min(_POLL_INTERVAL, max(0.0, upcoming[0].at - now)) if upcoming else _POLL_INTERVAL)
+            if now - reported_at >= 0.25:
+                reported_at = now
+                self.on_progress(now)
 
-    def calm(self) -> None:
-        """End all faults, and wait for the command that still runs (which has a deadline of its own)."""
+    def stop(self) -> None:
+        """End all faults, and wait until the remaining commands have finished or timed out."""
         self.links.heal_all()
         while self.commands.busy:
-            self._tend(_LOOK)
-        self.members.thaw_all()
+            self._poll(_POLL_INTERVAL)
+        self.supervisor.thaw_all()
 
-    def _tend(self, seconds: float) -> None:
-        self.members.tend(seconds)
-        self.links.tend()
+    def _poll(self, seconds: float) -> None:
+        self.supervisor.poll(seconds)
+        self.links.poll()
 
-    def _hit(self, fault: SoakFault) -> bool:
+    def _inject(self, fault: SoakFault) -> bool:
         match fault:
-            case HitProcess():
-                return self.members.hit(fault)
-            case BreakLink():
-                return self.links.hit(fault)
+            case ProcessFault():
+                return self.supervisor.inject(fault)
+            case NetworkFault():
+                return self.links.inject(fault)
             case RunCommand(command):
                 self.commands.run(command)
                 return True
 
 
-def _missed(fault: SoakFault) -> tuple[str, str]:
-    """Who was to be hit, and what came in the way."""
+def _describe_skipped(fault: SoakFault) -> tuple[str, str]:
+    """Return the target of a skipped fault, and the reason why it was skipped."""
     match fault:
-        case HitProcess(role, index):
-            return f"{role}-{index}", f"{fault.what}: nobody of this role could be hit"
-        case BreakLink(link, how):
-            return link, f"{how}: no such link, or it is broken already"
+        case ProcessFault(role, index):
+            return f"{role}-{index}", f"{fault.action}: no process of this role was available"
+        case NetworkFault(link, kind):
+            return link, f"{kind}: the connection has no proxy or already has a fault"
         case RunCommand(command):
             return str(command), "disturb"
