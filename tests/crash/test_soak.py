@@ -12,7 +12,7 @@ from pillarbox.events.destination import Topic
 from pillarbox_lab.sandboxes import broker_sandbox, database_sandbox
 from pillarbox_lab.soak import SoakOptions, SoakResult, run_soak, verify
 from pillarbox_lab.soak.drain import replay_suspects
-from pillarbox_lab.soak.reading import read_rows
+from pillarbox_lab.soak.queries import read_rows
 from pillarbox_lab.soak.report import JSON_NAME, MARKDOWN_NAME, render_markdown
 from pillarbox_lab.soak.roles import IntentionalRollbackError, application_engine, create_devices, transaction_writer
 from tests.soak_servers import PAIRS

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 from pillarbox.errors import ConfigError, LabError
 from pillarbox.testing.proxy import Address
 from pillarbox_lab.kafka.cluster import Cluster, private_cluster
+from pillarbox_lab.kafka.experiment import Experiment
 from pillarbox_lab.kafka.idempotence import RETRIED_IDEMPOTENT, RETRIED_PLAIN, SENT_AGAIN, run_idempotence_experiment
 from pillarbox_lab.kafka.proxies import KafkaVia, ProxyRoute, kafka_via, parse_via, proxy_unavailable_reason
 from pillarbox_lab.kafka.replicas import EARLY, LATE, run_leader_failure
 from pillarbox_lab.kafka.runner import run_experiments
-from pillarbox_lab.kafka.trial import Experiment
 from pillarbox_lab.ports import free_port
 from services.kafka import kafka_jars
 from services.layout import Layout, locked
@@ -220,7 +220,7 @@ def test_folder_without_kafka_is_rejected(tmp_path: Path) -> None:
 def test_results_are_saved_loaded_and_rendered(tmp_path: Path) -> None:
     from rich.console import Console
 
-    from pillarbox_lab.kafka.trial import (
+    from pillarbox_lab.kafka.experiment import (
         ReplicaState,
         SentEvent,
         as_json,
@@ -249,7 +249,7 @@ def test_results_are_saved_loaded_and_rendered(tmp_path: Path) -> None:
 
 
 def test_unexpected_results_are_detected() -> None:
-    from pillarbox_lab.kafka.trial import SentEvent
+    from pillarbox_lab.kafka.experiment import SentEvent
 
     once, twice = SentEvent("a", True, 0, ("t[0]@0",)), SentEvent("b", True, 2, ("t[0]@1", "t[0]@2"))
     assert replace(RETRIED_IDEMPOTENT, events=(once,)).as_expected

@@ -12,10 +12,10 @@ from typer.testing import CliRunner
 import pillarbox_lab.soak
 from pillarbox.cli.app import make_app
 from pillarbox_lab.model import EventId, Facts, NotVisible, Row, Verdict
-from pillarbox_lab.soak.balance import Finding, KeyRecord, ServerRows, verify
-from pillarbox_lab.soak.reading import Sample
+from pillarbox_lab.soak.queries import Sample
 from pillarbox_lab.soak.report import as_json, render_markdown, render_terminal, verdict
 from pillarbox_lab.soak.result import Evidence, SoakResult, TimelineEntry
+from pillarbox_lab.soak.verification import Finding, KeyRecord, ServerRows, verify
 
 VERIFICATION = verify(ServerRows({"a": "k"}, {"a": 1}, {}, ["a"], [KeyRecord("a", "k", 1, "t[0]@0")] * 2, ["a"], ["a"]))
 

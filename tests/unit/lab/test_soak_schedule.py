@@ -8,6 +8,7 @@ import pytest
 from pillarbox.errors import ConfigError
 from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.kafka.proxies import KafkaVia
+from pillarbox_lab.soak.injector import split_command
 from pillarbox_lab.soak.schedule import (
     LONG_FREEZE,
     POINTS,
@@ -19,7 +20,6 @@ from pillarbox_lab.soak.schedule import (
     SoakOptions,
     build_schedule,
 )
-from pillarbox_lab.soak.storm import split_command
 
 
 def kills(schedule: tuple[ScheduledFault, ...]) -> list[ScheduledFault]:

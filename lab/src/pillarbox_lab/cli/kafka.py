@@ -1,16 +1,15 @@
 """`pillarbox lab kafka`: test Kafka's idempotent producer and `acks` settings on real brokers."""
 
 from __future__ import annotations
-
 from pathlib import Path
-from typing import Annotated
-
-import typer
-
-from pillarbox.cli.command import CommandContext, Result, command
+from pillarbox.cli.command import CommandContext
+from pillarbox.cli.command import Result
+from pillarbox.cli.command import command
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option
 from pillarbox_lab.cli.options import KafkaVia
+from typing import Annotated
+import typer
 
 
 @command()
@@ -30,8 +29,8 @@ def kafka(
 
     An experiment that needs a missing option shows only its expected result. Exits with 1 if a result is unexpected.
     """
-    from pillarbox_lab.kafka.runner import run_trials
-    from pillarbox_lab.kafka.trial import Trial, as_json, save_trials, table
+    from pillarbox_lab.kafka.experiment import Trial, as_json, save_experiments, table
+    from pillarbox_lab.kafka.runner import run_experiments
     from pillarbox_lab.results import create_folder
 
     def print_result(trial: Trial) -> None:
@@ -40,8 +39,8 @@ def kafka(
 
     if out is not None:
         create_folder(out)
-    trials = run_trials(broker, via=kafka_via, home=kafka_home, events=rounds, show=print_result)
+    trials = run_experiments(broker, via=kafka_via, home=kafka_home, events=rounds, show=print_result)
     if out is not None:
-        save_trials(out, trials)
+        save_experiments(out, trials)
     code = ExitCode.FAILED if any(trial.as_expected is False for trial in trials) else ExitCode.OK
     return Result({"experiments": [as_json(trial) for trial in trials]}, lambda: table(trials), code)

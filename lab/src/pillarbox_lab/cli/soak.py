@@ -70,8 +70,8 @@ def soak(
     """
     from pillarbox_lab.results import create_folder
     from pillarbox_lab.soak import SoakOptions, run_soak
+    from pillarbox_lab.soak.injector import split
     from pillarbox_lab.soak.report import as_json, terminal, write
-    from pillarbox_lab.soak.storm import split
 
     options = SoakOptions(
         seconds=minutes * 60,

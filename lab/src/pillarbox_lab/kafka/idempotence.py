@@ -18,6 +18,7 @@ from uuid import uuid4
 from msgspec.structs import replace
 
 from pillarbox.errors import LabError
+from pillarbox_lab.kafka.experiment import Experiment, Setting
 from pillarbox_lab.kafka.proxies import KafkaVia
 from pillarbox_lab.kafka.topics import (
     TrackingProducer,
@@ -27,7 +28,6 @@ from pillarbox_lab.kafka.topics import (
     temporary_topic,
     wait_for,
 )
-from pillarbox_lab.kafka.trial import Experiment, Setting
 
 _RETRY_FAULT: Final = "each record's response is dropped and the connection is reset, so the client retries"
 _STORE_TIMEOUT = 20.0  # seconds for a broker to store a record

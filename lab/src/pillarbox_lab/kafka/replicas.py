@@ -16,6 +16,7 @@ from uuid import uuid4
 from msgspec.structs import replace
 
 from pillarbox_lab.kafka.cluster import BROKERS, Cluster
+from pillarbox_lab.kafka.experiment import Experiment, ReplicaState, Setting
 from pillarbox_lab.kafka.topics import (
     TrackingProducer,
     count_records,
@@ -24,7 +25,6 @@ from pillarbox_lab.kafka.topics import (
     temporary_topic,
     wait_for,
 )
-from pillarbox_lab.kafka.trial import Experiment, ReplicaState, Setting
 
 LEADER, *FOLLOWERS = BROKERS
 _FAILOVER_TIMEOUT: Final = 30.0  # seconds for the cluster to drop an unresponsive broker or elect a new leader

@@ -14,7 +14,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
 )
 
 from pillarbox.errors import LabError
-from pillarbox_lab.kafka.trial import ReplicaState, SentEvent, Setting
+from pillarbox_lab.kafka.experiment import ReplicaState, SentEvent, Setting
 from pillarbox_lab.sandboxes.claims import claim
 from pillarbox_lab.sandboxes.kafka import last_stable_offsets, read_committed
 from pillarbox_lab.sandboxes.kafka_admin import CLAIM_KIND, marker_config

@@ -1,11 +1,14 @@
 """Write the report of a lab run as HTML (in English and Chinese), Markdown and JSON."""
 
 from __future__ import annotations
-
 from pathlib import Path
-
-from pillarbox_lab.report.rendering import HTML_FILES, render_html, render_markdown
-from pillarbox_lab.results import dump_json, load_run, to_json, write_atomically
+from pillarbox_lab.report.rendering import HTML_FILES
+from pillarbox_lab.report.rendering import render_html
+from pillarbox_lab.report.rendering import render_markdown
+from pillarbox_lab.results import dump_json
+from pillarbox_lab.results import load_run
+from pillarbox_lab.results import to_json
+from pillarbox_lab.results import write_atomically
 
 
 def write_reports(folder: Path) -> tuple[Path, ...]:
@@ -17,9 +20,9 @@ def write_reports(folder: Path) -> tuple[Path, ...]:
     Raises:
         ConfigError: The folder does not contain a run (PB-001).
     """
-    from pillarbox_lab.kafka.trial import load_trials
+    from pillarbox_lab.kafka.experiment import load_experiments
 
-    run, trials = load_run(folder), load_trials(folder)
+    run, trials = load_run(folder), load_experiments(folder)
     reports = {name: render_html(run, language, trials) for language, name in HTML_FILES.items()}
     reports |= {"report.md": render_markdown(run), "report.json": dump_json(to_json(run))}
     for name, text in reports.items():

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from pillarbox_lab.soak.balance import Finding, Verification, verify
 from pillarbox_lab.soak.result import SoakResult
 from pillarbox_lab.soak.run import run_soak
 from pillarbox_lab.soak.schedule import SoakOptions
+from pillarbox_lab.soak.verification import Finding, Verification, verify
 
 __all__ = ["Finding", "SoakOptions", "SoakResult", "Verification", "run_soak", "verify"]

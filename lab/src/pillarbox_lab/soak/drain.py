@@ -13,9 +13,9 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.events.destination import Destination
 from pillarbox.ops.dead_letters import list_dead_letters
 from pillarbox.ops.sql.repair import replay
-from pillarbox_lab.soak.members import Supervisor
-from pillarbox_lab.soak.reading import ProgressMonitor
+from pillarbox_lab.soak.queries import ProgressMonitor
 from pillarbox_lab.soak.roles import application_engine, device_names, transaction_writer
+from pillarbox_lab.soak.supervisor import Supervisor
 
 CRASH_LOOP: Final = "crash-loop"
 """The prefix of the error of a dead letter that a relay suspects of being a poison event."""

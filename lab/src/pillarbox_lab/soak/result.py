@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import Any, Literal
 
 from pillarbox_lab.model import Facts, Model, Verdict
-from pillarbox_lab.soak.balance import Finding, Verification
-from pillarbox_lab.soak.reading import Sample
+from pillarbox_lab.soak.queries import Sample
+from pillarbox_lab.soak.verification import Finding, Verification
 
 EntryKind = Literal["kill", "freeze", "link", "disturb", "unexpected exit", "skipped", "stage"]
 

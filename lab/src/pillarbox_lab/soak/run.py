@@ -25,14 +25,14 @@ from pillarbox_lab.sandboxes import (
     remove_leftovers,
 )
 from pillarbox_lab.sandboxes.claims import temporary_folder
-from pillarbox_lab.soak.balance import Finding, verify
 from pillarbox_lab.soak.drain import drain, drain_final_events
-from pillarbox_lab.soak.members import Supervisor
-from pillarbox_lab.soak.reading import ProgressMonitor, read_rows
+from pillarbox_lab.soak.injector import CommandRunner, FaultInjector, NetworkLinks, open_links
+from pillarbox_lab.soak.queries import ProgressMonitor, read_rows
 from pillarbox_lab.soak.result import Evidence, SoakResult, TimelineEntry
 from pillarbox_lab.soak.roles import create_devices, task_factory
 from pillarbox_lab.soak.schedule import SoakOptions, build_schedule
-from pillarbox_lab.soak.storm import CommandRunner, FaultInjector, NetworkLinks, open_links
+from pillarbox_lab.soak.supervisor import Supervisor
+from pillarbox_lab.soak.verification import Finding, verify
 from pillarbox_lab.verdict import judge
 from pillarbox_lab.versions import versions
 

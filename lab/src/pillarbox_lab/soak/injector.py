@@ -19,9 +19,9 @@ from pillarbox.errors import ConfigError
 from pillarbox_lab.links import Link, broker_link, database_link
 from pillarbox_lab.model import NotVisible
 from pillarbox_lab.sandboxes import BrokerSandbox, DatabaseSandbox
-from pillarbox_lab.soak.members import Supervisor
 from pillarbox_lab.soak.result import TimelineEntry
 from pillarbox_lab.soak.schedule import LinkName, NetworkFault, ProcessFault, RunCommand, ScheduledFault, SoakFault
+from pillarbox_lab.soak.supervisor import Supervisor
 
 
 class CommandRunner:

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from pillarbox_lab.soak.balance import Finding, KeyRecord, ServerRows, verify
+from pillarbox_lab.soak.verification import Finding, KeyRecord, ServerRows, verify
 
 GOOD = ServerRows(
     business={"a": "k", "b": "k", "c": "l"},

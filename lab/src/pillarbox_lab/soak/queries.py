@@ -19,8 +19,8 @@ from pillarbox.db.errors import translate_error
 from pillarbox.db.ranges import estimate_log_backlog
 from pillarbox.db.status_view import range_column
 from pillarbox_lab.model import Model, Record
-from pillarbox_lab.soak.balance import KeyRecord, ServerRows
 from pillarbox_lab.soak.roles import KEY_HEADER, NUMBER_HEADER
+from pillarbox_lab.soak.verification import KeyRecord, ServerRows
 
 _BUSINESS = "SELECT event_id, device FROM lab_alarm"
 _OUTBOX = "SELECT event_id, id FROM outbox_event"
