@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 import msgspec
-from rich.render_table import Table
+from rich.table import Table
 
 from pillarbox_lab.model import Model
 from pillarbox_lab.results import to_json

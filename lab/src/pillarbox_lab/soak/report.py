@@ -54,7 +54,7 @@ def figures(result: SoakResult) -> Iterator[tuple[str, Any]]:
     yield "records in the broker", verification.records
     yield "duplicates in the broker", verification.duplicates
     yield "events sent more than once", verification.repeated
-    yield "most copies of one event", verification.most
+    yield "most copies of one event", verification.max_copies
     yield "applied", verification.applied
     yield "ghosts", verification.count("ghost")
     yield "losses", verification.count("loss")
