@@ -1,48 +1,35 @@
 """The behavior that all database sandboxes share, tested on SQLite, PostgreSQL, MySQL and MariaDB."""
 
-from _pytest.mark import ParameterSet
+import re
+import time
 from collections.abc import Iterator
-from contextlib import ExitStack
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from pillarbox import Event
-from pillarbox import Inbox
-from pillarbox import Outbox
-from pillarbox import relay_for
+from uuid import UUID, uuid4
+
+import pytest
+from _pytest.mark import ParameterSet
+from sqlalchemy import Connection, Engine, create_engine, insert, make_url, text
+
+from pillarbox import Event, Inbox, Outbox, relay_for
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import InvalidUrlError
 from pillarbox.testing.proxy import Address
-from pillarbox_lab.alarms import lab_alarm
-from pillarbox_lab.alarms import lab_notification
-from pillarbox_lab.alarms import plain_engine
-from pillarbox_lab.model import EventId
-from pillarbox_lab.model import Facts
-from pillarbox_lab.model import NotVisible
-from pillarbox_lab.model import Record
-from pillarbox_lab.model import Row
-from pillarbox_lab.sandboxes import BrokerSandbox
-from pillarbox_lab.sandboxes import DatabaseSandbox
-from pillarbox_lab.sandboxes import broker_sandbox
-from pillarbox_lab.sandboxes import check_name_conflicts
-from pillarbox_lab.sandboxes import database_sandbox
-from pillarbox_lab.sandboxes import remove_leftovers
-from pillarbox_lab.sandboxes.claims import MARKER
-from pillarbox_lab.sandboxes.claims import PREFIX
+from pillarbox_lab.alarms import lab_alarm, lab_notification, plain_engine
+from pillarbox_lab.model import EventId, Facts, NotVisible, Record, Row
+from pillarbox_lab.sandboxes import (
+    BrokerSandbox,
+    DatabaseSandbox,
+    broker_sandbox,
+    check_name_conflicts,
+    database_sandbox,
+    remove_leftovers,
+)
+from pillarbox_lab.sandboxes.claims import MARKER, PREFIX
 from pillarbox_lab.sandboxes.database import find_conflicting_databases
 from pillarbox_lab.sandboxes.dialects import Mysql
-from sqlalchemy import Connection
-from sqlalchemy import Engine
-from sqlalchemy import create_engine
-from sqlalchemy import insert
-from sqlalchemy import make_url
-from sqlalchemy import text
 from tests.servers import fresh_database
 from tests.services_fixtures import require_server
-from uuid import UUID
-from uuid import uuid4
-import pytest
-import re
-import time
 
 
 def long(name: str) -> ParameterSet:

@@ -315,11 +315,14 @@ def test_replaying_a_dead_letter_drains_its_hold(outbox: MemoryOutbox) -> None:
     outbox.replay(1)
     assert store.has_work([Span(0, 2)]).drain
     (draining,) = store.holds([0], drain_only=True)
-    assert [one.key.id for one in store.read_parked(draining.ordering_key, 10, 1_000).deliveries] == [1, 2]
+    assert [delivery.key.id for delivery in store.read_parked(draining.ordering_key, 10, 1_000).deliveries] == [1, 2]
 
 
 def test_event_has_one_delivery_per_destination(outbox: MemoryOutbox) -> None:
     outbox.add([message(1)], [Destination("audit", None)])
     store = registered_store(outbox)
     acquire_partition(store)
-    assert [(one.key.destination_no, one.message.destination) for one in read(store)] == [(0, "orders"), (1, "audit")]
+    assert [(delivery.key.destination_no, delivery.message.destination) for delivery in read(store)] == [
+        (0, "orders"),
+        (1, "audit"),
+    ]

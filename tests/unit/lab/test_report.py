@@ -3,60 +3,61 @@
 # ruff: noqa: RUF001 - Chinese uses full-width punctuation
 
 from __future__ import annotations
+
+import re
 from collections.abc import Iterator
 from functools import cache
 from html.parser import HTMLParser
 from io import StringIO
-from msgspec.structs import replace
 from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from rich.console import Console
+
 from pillarbox_lab import results
 from pillarbox_lab.consumers import WAYS
-from pillarbox_lab.kafka.experiment import SentEvent
-from pillarbox_lab.kafka.experiment import Trial
-from pillarbox_lab.kafka.experiment import save_experiments
+from pillarbox_lab.kafka.experiment import SentEvent, Trial, save_experiments
 from pillarbox_lab.matrix.run import matrix
 from pillarbox_lab.matrix.schedule import LabOptions
-from pillarbox_lab.model import ACTOR_NAMES
-from pillarbox_lab.model import Actor
-from pillarbox_lab.model import CellKey
-from pillarbox_lab.model import CellResult
-from pillarbox_lab.model import EventId
-from pillarbox_lab.model import Facts
-from pillarbox_lab.model import Impossible
-from pillarbox_lab.model import Kill
-from pillarbox_lab.model import NotRun
-from pillarbox_lab.model import Outcome
-from pillarbox_lab.model import Planned
-from pillarbox_lab.model import Record
-from pillarbox_lab.model import Row
-from pillarbox_lab.model import Run
-from pillarbox_lab.model import TimelineEntry
-from pillarbox_lab.model import Verdict
+from pillarbox_lab.model import (
+    ACTOR_NAMES,
+    Actor,
+    CellKey,
+    CellResult,
+    EventId,
+    Facts,
+    Impossible,
+    Kill,
+    NotRun,
+    Outcome,
+    Planned,
+    Record,
+    Row,
+    Run,
+    TimelineEntry,
+    Verdict,
+)
 from pillarbox_lab.points import POINT_DESCRIPTIONS
 from pillarbox_lab.report import write_reports
 from pillarbox_lab.report.analysis import worst_verdicts
-from pillarbox_lab.report.rendering import HTML_FILES
-from pillarbox_lab.report.rendering import render_html
-from pillarbox_lab.report.rendering import render_markdown
-from pillarbox_lab.report.rendering import translate_text
+from pillarbox_lab.report.rendering import HTML_FILES, render_html, render_markdown, translate_text
 from pillarbox_lab.report.terminal import render_terminal
 from pillarbox_lab.report.timeline import entries_for_event
 from pillarbox_lab.strategies import STRATEGIES
-from pillarbox_lab.verdict import OUTCOME_NAMES
-from pillarbox_lab.verdict import judge
+from pillarbox_lab.verdict import OUTCOME_NAMES, judge
 from pillarbox_lab.windows import WINDOWS
-from rich.console import Console
-from tests.unit.lab.samples import HOSTILE_EVENT_ID
-from tests.unit.lab.samples import RUN_FACTS
-from tests.unit.lab.samples import ghost_cell
-from tests.unit.lab.samples import loss_cell
-from tests.unit.lab.samples import make_event_id
-from tests.unit.lab.samples import outbox_cell
-from tests.unit.lab.samples import sample_run
-from tests.unit.lab.samples import unexpected_loss_cell
-from tests.unit.lab.samples import unreadable_broker_cell
-import pytest
-import re
+from tests.unit.lab.samples import (
+    HOSTILE_EVENT_ID,
+    RUN_FACTS,
+    ghost_cell,
+    loss_cell,
+    make_event_id,
+    outbox_cell,
+    sample_run,
+    unexpected_loss_cell,
+    unreadable_broker_cell,
+)
 
 VOID_ELEMENTS = {"meta", "br", "col"}
 

@@ -1,15 +1,16 @@
 """`pillarbox lab kafka`: test Kafka's idempotent producer and `acks` settings on real brokers."""
 
 from __future__ import annotations
+
 from pathlib import Path
-from pillarbox.cli.command import CommandContext
-from pillarbox.cli.command import Result
-from pillarbox.cli.command import command
+from typing import Annotated
+
+import typer
+
+from pillarbox.cli.command import CommandContext, Result, command
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option
 from pillarbox_lab.cli.options import KafkaVia
-from typing import Annotated
-import typer
 
 
 @command()

@@ -1,14 +1,11 @@
 """Write the report of a lab run as HTML (in English and Chinese), Markdown and JSON."""
 
 from __future__ import annotations
+
 from pathlib import Path
-from pillarbox_lab.report.rendering import HTML_FILES
-from pillarbox_lab.report.rendering import render_html
-from pillarbox_lab.report.rendering import render_markdown
-from pillarbox_lab.results import dump_json
-from pillarbox_lab.results import load_run
-from pillarbox_lab.results import to_json
-from pillarbox_lab.results import write_atomically
+
+from pillarbox_lab.report.rendering import HTML_FILES, render_html, render_markdown
+from pillarbox_lab.results import dump_json, load_run, to_json, write_atomically
 
 
 def write_reports(folder: Path) -> tuple[Path, ...]:

@@ -22,7 +22,7 @@ from pillarbox_lab.report.timeline import build_diagram
 from pillarbox_lab.verdict import OUTCOME_NAMES
 
 if TYPE_CHECKING:
-    from pillarbox_lab.kafka.trial import Trial
+    from pillarbox_lab.kafka.experiment import Trial
 
 HTML_FILES: Final = {"en": "report.html", "zh": "report.zh.html"}
 """The file name of the HTML report in each language."""

@@ -1,23 +1,20 @@
 """Render the result of a soak test as JSON, as Markdown and as tables for the terminal."""
 
 from __future__ import annotations
-from collections.abc import Iterator
-from collections.abc import Mapping
-from datetime import UTC
-from datetime import datetime
+
+import json
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
 from pathlib import Path
-from pillarbox_lab.model import NotVisible
-from pillarbox_lab.results import dump_json
-from pillarbox_lab.results import to_json
-from pillarbox_lab.results import write_atomically
-from pillarbox_lab.soak.result import Evidence
-from pillarbox_lab.soak.result import SoakResult
+from typing import Any, Final
+
 from rich.console import Group
 from rich.table import Table
 from rich.text import Text
-from typing import Any
-from typing import Final
-import json
+
+from pillarbox_lab.model import NotVisible
+from pillarbox_lab.results import dump_json, to_json, write_atomically
+from pillarbox_lab.soak.result import Evidence, SoakResult
 
 JSON_NAME: Final = "soak.json"
 MARKDOWN_NAME: Final = "soak.md"
