@@ -17,7 +17,7 @@ from rich.console import Console
 
 from pillarbox_lab import results
 from pillarbox_lab.consumers import WAYS
-from pillarbox_lab.kafka.experiment import SentEvent, Trial, save_experiments
+from pillarbox_lab.kafka.experiment import Experiment, SentEvent, save_experiments
 from pillarbox_lab.matrix.run import matrix
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import (
@@ -216,7 +216,7 @@ def test_run_without_cells_can_be_rendered() -> None:
 def test_kafka_experiments_are_included_and_their_unexpected_results_come_first(tmp_path: Path) -> None:
     events = tuple(SentEvent(f"e{n}", True, n, ()) for n in range(20))
     settings = {"acks": "<b>1</b>", "transactional.id": None}
-    lossy = Trial(
+    lossy = Experiment(
         "K5", "acks=1, leader killed", "killed", "Only the leader had it.", "none", "none", "all", settings, events
     )
     skipped = replace(lossy, id="K6", events=(), reason="it needs a dedicated cluster")

@@ -30,18 +30,20 @@ def kafka(
 
     An experiment that needs a missing option shows only its expected result. Exits with 1 if a result is unexpected.
     """
-    from pillarbox_lab.kafka.experiment import Trial, as_json, save_experiments, table
+    from pillarbox_lab.kafka.experiment import Experiment, as_json, render_table, save_experiments
     from pillarbox_lab.kafka.runner import run_experiments
     from pillarbox_lab.results import create_folder
 
-    def print_result(trial: Trial) -> None:
-        if trial.ran and not context.json:
-            typer.echo(f"{trial.id} {trial.title}: {trial.sentence}", err=True)
+    def print_result(experiment: Experiment) -> None:
+        if experiment.ran and not context.json:
+            typer.echo(f"{experiment.id} {experiment.title}: {experiment.summary}", err=True)
 
     if out is not None:
         create_folder(out)
-    trials = run_experiments(broker, via=kafka_via, home=kafka_home, events=rounds, show=print_result)
+    experiments = run_experiments(broker, via=kafka_via, home=kafka_home, events=rounds, on_result=print_result)
     if out is not None:
-        save_experiments(out, trials)
-    code = ExitCode.FAILED if any(trial.as_expected is False for trial in trials) else ExitCode.OK
-    return Result({"experiments": [as_json(trial) for trial in trials]}, lambda: table(trials), code)
+        save_experiments(out, experiments)
+    code = ExitCode.FAILED if any(experiment.as_expected is False for experiment in experiments) else ExitCode.OK
+    return Result(
+        {"experiments": [as_json(experiment) for experiment in experiments]}, lambda: render_table(experiments), code
+    )

@@ -70,8 +70,8 @@ def soak(
     """
     from pillarbox_lab.results import create_folder
     from pillarbox_lab.soak import SoakOptions, run_soak
-    from pillarbox_lab.soak.injector import split
-    from pillarbox_lab.soak.report import as_json, terminal, write
+    from pillarbox_lab.soak.injector import split_command
+    from pillarbox_lab.soak.report import as_json, render_terminal, write_report
 
     options = SoakOptions(
         seconds=minutes * 60,
@@ -93,7 +93,7 @@ def soak(
         source=source.value,
     )
     for disturbance in options.disturb:
-        split(disturbance)
+        split_command(disturbance)
     screen = console(stderr=context.json)
     # Mask URLs before quoting them, because a password can contain a space.
     arguments = [_mask_argument(argument) for argument in sys.argv[1:]]
@@ -103,8 +103,8 @@ def soak(
     with _exit_on_signals(), _status_line(screen) as show:
         result = run_soak(options, show, command=command_line)
     if out is not None:
-        write(out, result)
-    return Result(as_json(result), lambda: terminal(result), ExitCode.OK if result.passed else ExitCode.FAILED)
+        write_report(out, result)
+    return Result(as_json(result), lambda: render_terminal(result), ExitCode.OK if result.passed else ExitCode.FAILED)
 
 
 def _parse_duration(text: str) -> float:
@@ -131,10 +131,10 @@ def _mask_argument(argument: str) -> str:
 
 
 def _format_progress(progress: SoakProgress) -> str:
-    if progress.stage == "balance":
+    if progress.stage == "verification":
         return "Verifying every event …"
     return (
-        f"{progress.stage} {progress.seconds:.0f} of {progress.of:.0f} s:"
+        f"{progress.stage} {progress.seconds:.0f} of {progress.max_seconds:.0f} s:"
         f" {progress.kills:,} kills, {progress.written:,} written,"
         f" {progress.waiting:,} waiting, {progress.applied:,} applied"
     )

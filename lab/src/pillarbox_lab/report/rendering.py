@@ -22,15 +22,15 @@ from pillarbox_lab.report.timeline import build_diagram
 from pillarbox_lab.verdict import OUTCOME_NAMES
 
 if TYPE_CHECKING:
-    from pillarbox_lab.kafka.experiment import Trial
+    from pillarbox_lab.kafka.experiment import Experiment
 
 HTML_FILES: Final = {"en": "report.html", "zh": "report.zh.html"}
 """The file name of the HTML report in each language."""
 
 
-def render_html(run: Run, language: str, trials: Sequence[Trial] = ()) -> str:
-    """Render a self-contained HTML page. `trials` are the results of `pillarbox lab kafka`, if there are any."""
-    return _html_environment(language).get_template("report.html").render(run=run, trials=trials)
+def render_html(run: Run, language: str, experiments: Sequence[Experiment] = ()) -> str:
+    """Render a self-contained HTML page. `experiments` are the results of `pillarbox lab kafka`, if there are any."""
+    return _html_environment(language).get_template("report.html").render(run=run, experiments=experiments)
 
 
 def render_markdown(run: Run) -> str:

@@ -43,13 +43,12 @@ STARTUP_TIMEOUT: Final = 60.0  # seconds until the first event must have been ap
 class SoakProgress(Model, frozen=True):
     """The progress of a running soak test.
 
-    ``stage`` is ``faults``, ``drain``, ``final events`` or ``verification``. The stage has run for ``seconds`` out of a
-    maximum ``of``.
+    ``stage`` is ``faults``, ``drain``, ``final events`` or ``verification``. ``seconds`` is the time spent in it.
     """
 
     stage: str
     seconds: float = 0.0
-    of: float = 0.0
+    max_seconds: float = 0.0
     kills: int = 0
     waiting: int = 0
     written: int = 0
