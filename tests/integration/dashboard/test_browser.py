@@ -67,7 +67,7 @@ def dashboard_url(dashboard: DashboardHarness) -> Iterator[str]:
     dashboard.block("10042", "10043", "10044", behind=2)
     with dashboard.consumer().start(60):
         until(lambda: dashboard.shop.rows("SELECT COUNT(*) FROM inbox_effect WHERE state = 'dead'") == [(2,)], "two")
-    dashboard.add("10045", at=datetime.now(UTC) + timedelta(days=1))
+    dashboard.add("10045", available_at=datetime.now(UTC) + timedelta(days=1))
     dashboard.add("10046", payload={HOSTILE: HOSTILE})
     dashboard.shop.dead_letter_all(f"{HOSTILE} مرحبا {'W' * 300}")
     dashboard.add("10047")
