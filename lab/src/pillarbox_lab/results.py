@@ -60,10 +60,10 @@ def prepare_folder(folder: Path) -> None:
 
 def _contains_lab_results(folder: Path) -> bool:
     """Check the content of the files, because other programs also write a `run.json` and we will empty `cells`."""
-    run, trials = _try_read_json(folder / _RUN_FILE), _try_read_json(folder / "kafka.json")
+    run, experiments = _try_read_json(folder / _RUN_FILE), _try_read_json(folder / "kafka.json")
     if run is not None:
         return isinstance(run, dict) and isinstance(run.get("facts"), dict) and run["facts"].get("is") == "RunFacts"
-    return isinstance(trials, list) and not (folder / _CELLS_FOLDER).exists()
+    return isinstance(experiments, list) and not (folder / _CELLS_FOLDER).exists()
 
 
 def _try_read_json(path: Path) -> object:

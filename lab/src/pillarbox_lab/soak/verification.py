@@ -178,6 +178,6 @@ def _check_order(records: Sequence[KeyRecord]) -> Iterator[Finding]:
             yield Finding(
                 "order",
                 record.event_id,
-                f"Event {record.number} of key {record.key} is at {record.position}, after event {highest[record.key]}.",
+                f"Event {record.number} of {record.key} is at {record.position}, after event {highest[record.key]}.",
             )
         highest[record.key] = max(highest[record.key], record.number)
