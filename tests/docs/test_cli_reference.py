@@ -1,4 +1,4 @@
-"""docs/cli.md has a section for each command that names its options, and the table of exit codes."""
+"""docs/cli.md documents every command, option and exit code, and ``--help`` shows every help text."""
 
 import re
 from collections.abc import Iterator
@@ -18,18 +18,18 @@ TEXT = (ROOT / "docs" / "cli.md").read_text(encoding="utf-8")
 SECTIONS = dict(re.findall(r"^## `(pillarbox[^`]*)`\n(.*?)(?=^## |\Z)", TEXT, re.MULTILINE | re.DOTALL))
 
 
-def tree(command: Any, path: str = "pillarbox") -> Iterator[tuple[str, Any]]:
+def walk_commands(command: Any, path: str = "pillarbox") -> Iterator[tuple[str, Any]]:
     yield path, command
-    for name, below in getattr(command, "commands", {}).items():
-        yield from tree(below, f"{path} {name}")
+    for name, subcommand in getattr(command, "commands", {}).items():
+        yield from walk_commands(subcommand, f"{path} {name}")
 
 
-HELPS = dict(tree(typer.main.get_command(make_app())))
-COMMANDS = {path: command for path, command in HELPS.items() if not hasattr(command, "commands")}
+COMMANDS_AND_GROUPS = dict(walk_commands(typer.main.get_command(make_app())))
+COMMANDS = {path: command for path, command in COMMANDS_AND_GROUPS.items() if not hasattr(command, "commands")}
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_each_command_has_its_section_with_its_options(name: str) -> None:
+def test_every_command_has_a_section_that_lists_its_options(name: str) -> None:
     section = SECTIONS[name]
     for parameter in COMMANDS[name].params:
         for option in parameter.opts:
@@ -38,36 +38,37 @@ def test_each_command_has_its_section_with_its_options(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_each_command_and_option_says_in_the_help_what_it_does(name: str) -> None:
+def test_every_command_and_option_has_a_help_text(name: str) -> None:
     assert COMMANDS[name].help
     for parameter in COMMANDS[name].params:
         assert parameter.opts == ["--help"] or parameter.help, parameter.name
 
 
-@pytest.mark.parametrize("name", HELPS)
-def test_the_help_shows_every_text_as_it_is_written(name: str) -> None:
-    """Brackets are text and no markup, and nothing is cut; only where lines end is the terminal's."""
-    command = HELPS[name]
-    below = [one.help.split("\n\n")[0] for one in getattr(command, "commands", {}).values()]
-    shown = CliRunner().invoke(make_app(), [*name.split()[1:], "--help"]).output
-    for text in (command.help, *below, *(one.help for one in command.params)):
-        assert "".join(text.split()) in "".join(shown.split())
+@pytest.mark.parametrize("name", COMMANDS_AND_GROUPS)
+def test_help_texts_are_printed_unchanged(name: str) -> None:
+    """Brackets are not interpreted as markup and no text is truncated. Only the line breaks may differ."""
+    command = COMMANDS_AND_GROUPS[name]
+    summaries = [subcommand.help.split("\n\n")[0] for subcommand in getattr(command, "commands", {}).values()]
+    output = CliRunner().invoke(make_app(), [*name.split()[1:], "--help"]).output
+    for text in (command.help, *summaries, *(parameter.help for parameter in command.params)):
+        assert "".join(text.split()) in "".join(output.split())
 
 
-def test_the_help_of_relay_names_the_defaults_of_its_settings() -> None:
+def test_relay_help_states_the_default_of_each_setting() -> None:
     settings = {"lease", "broker_deadline", "stop_deadline", "on_failure"}
     helps = {parameter.name.removeprefix("relay__"): parameter.help for parameter in COMMANDS["pillarbox relay"].params}
     for name in settings:
         default = getattr(RelayConfig(), name)
-        shown = f"{default:g}" if isinstance(default, float) else str(default)
-        assert re.search(rf"\bdefault {shown}\b|\b{shown}\b.*\(default\)", helps[name]), name
-    usual = RelaySettings(batch=RelayConfig().batch)
+        formatted = f"{default:g}" if isinstance(default, float) else str(default)
+        assert re.search(rf"\bdefault {formatted}\b|\b{formatted}\b.*\(default\)", helps[name]), name
+    defaults = RelaySettings(batch=RelayConfig().batch)
     assert (
-        f"default {usual.batch_size('polling')}; {usual.batch_size('log')} from the transaction log" in helps["batch"]
+        f"default {defaults.batch_size('polling')}; {defaults.batch_size('log')} from the transaction log"
+        in helps["batch"]
     )
 
 
-def test_no_section_describes_a_command_or_option_that_is_gone() -> None:
+def test_no_section_describes_a_removed_command_or_option() -> None:
     assert set(SECTIONS) == set(COMMANDS)
     for name, section in SECTIONS.items():
         known = {option for parameter in COMMANDS[name].params for option in parameter.opts}

@@ -1,4 +1,4 @@
-"""docs/configuration.md has one line for each setting, with its true names and default."""
+"""docs/configuration.md has a table row for every setting, with the correct names and default."""
 
 import re
 
@@ -14,7 +14,7 @@ ROWS = {cells[0].strip("`"): cells for cells in (
 
 
 @pytest.mark.parametrize("key", setting_keys())
-def test_each_setting_has_its_line_with_its_names_and_default(key: str) -> None:
+def test_every_setting_has_a_row_with_its_names_and_default(key: str) -> None:
     _, environment, option, default, meaning = ROWS[key]
     assert environment == f"`{environment_variable(key)}`"
     assert option.strip("`") == FLAGS.get(key, "")
@@ -26,5 +26,5 @@ def test_each_setting_has_its_line_with_its_names_and_default(key: str) -> None:
         assert default == (str(value).lower() if isinstance(value, bool) else re.sub(r"\.0$", "", str(value)))
 
 
-def test_no_line_describes_a_setting_that_is_gone() -> None:
+def test_no_row_describes_a_removed_setting() -> None:
     assert set(ROWS) == set(setting_keys())

@@ -9,23 +9,23 @@ import pytest
 import pillarbox
 
 MODULES = [
-    found.name
-    for found in pkgutil.walk_packages(pillarbox.__path__, "pillarbox.")
-    if not found.name.endswith(("__main__", "django.models", "django.admin", "commands.test"))
-    and ".migrations" not in found.name
+    module_info.name
+    for module_info in pkgutil.walk_packages(pillarbox.__path__, "pillarbox.")
+    if not module_info.name.endswith(("__main__", "django.models", "django.admin", "commands.test"))
+    and ".migrations" not in module_info.name
 ]
 
 
-def examples(module: str) -> list[doctest.DocTest]:
-    """The docstrings of a module that have examples."""
-    found = doctest.DocTestFinder(exclude_empty=True).find(importlib.import_module(module))
-    return [test for test in found if test.examples]
+def find_doctests(module: str) -> list[doctest.DocTest]:
+    """Return the docstrings of a module that contain examples."""
+    doctests = doctest.DocTestFinder(exclude_empty=True).find(importlib.import_module(module))
+    return [test for test in doctests if test.find_doctests]
 
 
 @pytest.mark.parametrize("module", MODULES)
 def test_the_examples_in_docstrings_run(module: str, tmp_path: object, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(str(tmp_path))
     runner = doctest.DocTestRunner(optionflags=doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE)
-    for test in examples(module):
+    for test in find_doctests(module):
         report: list[str] = []
         assert runner.run(test, out=report.append).failed == 0, "".join(report)

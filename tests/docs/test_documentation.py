@@ -1,7 +1,7 @@
-"""Every Python example in the documentation runs, in the order of its page.
+"""Every Python example in the documentation runs. The examples on one page run in order, as a single script.
 
-A comment before a block changes that: ``<!-- file: NAME -->`` writes it to a file first, ``<!-- no-run: reason -->``
-leaves it out.
+A comment before a code block changes this. ``<!-- file: NAME -->`` writes the block to a file before the script runs,
+and ``<!-- no-run: reason -->`` skips the block.
 """
 
 import os
@@ -15,24 +15,24 @@ import pytest
 from tests.paths import ROOT
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("**/*.md"))]
-BLOCK = re.compile(r"(?:^<!-- (?P<mark>[^\n]*) -->\n)?^```python\n(?P<code>.*?)^```$", re.M | re.S)
+BLOCK = re.compile(r"(?:^<!-- (?P<directive>[^\n]*) -->\n)?^```python\n(?P<code>.*?)^```$", re.M | re.S)
 
 
 def blocks(page: Path) -> list[tuple[str, str]]:
-    """(mark, code) of each Python block of a page."""
-    return [(m["mark"] or "", m["code"]) for m in BLOCK.finditer(page.read_text())]
+    """Return the directive comment and the code of each Python block on a page."""
+    return [(match["directive"] or "", match["code"]) for match in BLOCK.finditer(page.read_text())]
 
 
-PAGES_WITH_CODE = [page for page in PAGES if any(not mark.startswith("no-run:") for mark, _ in blocks(page))]
+PAGES_WITH_CODE = [page for page in PAGES if any(not directive.startswith("no-run:") for directive, _ in blocks(page))]
 
 
-@pytest.mark.parametrize("page", PAGES_WITH_CODE, ids=lambda p: p.name)
+@pytest.mark.parametrize("page", PAGES_WITH_CODE, ids=lambda page: page.name)
 def test_the_examples_of_a_page_run_in_order(page: Path, tmp_path: Path) -> None:
     script: list[str] = []
-    for mark, code in blocks(page):
-        if mark.startswith("file: "):
-            (tmp_path / mark.removeprefix("file: ")).write_text(code)
-        elif not mark.startswith("no-run: "):
+    for directive, code in blocks(page):
+        if directive.startswith("file: "):
+            (tmp_path / directive.removeprefix("file: ")).write_text(code)
+        elif not directive.startswith("no-run: "):
             script.append(code)
     (tmp_path / "example.py").write_text("\n".join(script))
     environment = {
@@ -41,7 +41,7 @@ def test_the_examples_of_a_page_run_in_order(page: Path, tmp_path: Path) -> None
         "PILLARBOX_BROKER": "embedded:log.db",
         "PYTHONPATH": str(tmp_path),
     }
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "example.py"],
         cwd=tmp_path,
         env=environment,
@@ -50,16 +50,18 @@ def test_the_examples_of_a_page_run_in_order(page: Path, tmp_path: Path) -> None
         timeout=90,
         check=False,
     )
-    assert done.returncode == 0, done.stderr[-3000:]
+    assert result.returncode == 0, result.stderr[-3000:]
 
 
-def test_an_example_that_does_not_run_says_why() -> None:
+def test_every_skipped_example_states_a_reason() -> None:
     for page in PAGES:
-        for mark, code in blocks(page):
-            assert mark == "" or re.match(r"(file: \S+|no-run: .{10,})$", mark), f"{page.name}: {mark!r} before\n{code}"
+        for directive, code in blocks(page):
+            assert directive == "" or re.match(r"(file: \S+|no-run: .{10,})$", directive), (
+                f"{page.name}: {directive!r} before\n{code}"
+            )
 
 
-def test_links_between_pages_lead_somewhere() -> None:
+def test_links_between_pages_point_to_existing_files() -> None:
     for page in [
         *PAGES,
         ROOT / "ARCHITECTURE.md",

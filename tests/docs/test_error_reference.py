@@ -1,4 +1,4 @@
-"""docs/errors.md and errors.py cannot drift apart."""
+"""docs/errors.md matches the exception classes in errors.py."""
 
 import inspect
 import re
@@ -31,16 +31,16 @@ CLASSES = [
 
 
 @pytest.mark.parametrize("error", CLASSES, ids=lambda error: error.__name__)
-def test_each_error_has_its_section_with_its_name_its_sentence_and_a_fix(error: type[PillarboxError]) -> None:
+def test_every_error_has_a_section_with_its_name_summary_and_fix(error: type[PillarboxError]) -> None:
     section = SECTIONS[error.code]
-    said = " ".join(section.split())
-    sentence = " ".join((error.__doc__ or "").split("\n\n")[0].replace("``", "`").split())
-    start = f"`{error.__name__}`: {sentence}"
-    assert said[: len(start)].lower() == start.lower()
+    normalized = " ".join(section.split())
+    summary = " ".join((error.__doc__ or "").split("\n\n")[0].replace("``", "`").split())
+    start = f"`{error.__name__}`: {summary}"
+    assert normalized[: len(start)].lower() == start.lower()
     assert "**Fix.**" in section
 
 
-def test_each_section_has_its_error_and_each_code_is_used_once() -> None:
+def test_every_section_has_an_error_and_codes_are_unique() -> None:
     codes = [error.code for error in CLASSES]
     assert sorted(codes) == sorted(set(codes))
     assert set(SECTIONS) == set(codes)
@@ -48,7 +48,7 @@ def test_each_section_has_its_error_and_each_code_is_used_once() -> None:
 
 
 @pytest.mark.parametrize("error", CLASSES, ids=lambda error: error.__name__)
-def test_each_error_is_named_error_and_has_one_documented_base(error: type[PillarboxError]) -> None:
+def test_every_error_name_ends_in_error_and_has_one_documented_base(error: type[PillarboxError]) -> None:
     assert error.__name__.endswith("Error")
     bases = [base for base in BASES if issubclass(error, base)]
     assert len(bases) == (2 if error is errors.AccessDeniedError else 1)
@@ -60,7 +60,7 @@ def test_every_error_is_exported() -> None:
     assert set(errors.__all__) == defined
 
 
-def test_relays_and_consumers_wait_for_exactly_these_errors() -> None:
+def test_relays_and_consumers_retry_exactly_these_errors() -> None:
     retried = (errors.DatabaseUnavailableError, errors.BrokerUnavailableError)
     codes = sorted(error.code.removeprefix("PB-") for error in CLASSES if issubclass(error, retried))
     assert codes == ["004", "005", "006", "007", "008", "031", "042", "101", "102", "103", "156", "157"]

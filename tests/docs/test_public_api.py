@@ -1,4 +1,4 @@
-"""The public API has a boundary: its names are pinned, documented, and the only ones that the docs and examples use."""
+"""The public names are pinned and documented, and the docs and examples import no other names."""
 
 import ast
 import inspect

@@ -1,4 +1,4 @@
-"""docs/tables.md names each table, each column of the tables that operators read, and each state."""
+"""docs/tables.md documents every table, every state, and the columns of the tables that operators read."""
 
 import re
 
@@ -12,12 +12,12 @@ TEXT = (ROOT / "docs" / "tables.md").read_text(encoding="utf-8")
 TABLES = {*outbox_metadata.tables, *inbox_metadata.tables}
 
 
-def test_each_table_has_its_line_and_no_line_is_about_a_table_that_is_gone() -> None:
+def test_exactly_the_existing_tables_are_listed() -> None:
     listed = set(re.findall(r"^\| `((?:outbox|inbox)_\w+)` \| [^`]", TEXT.split("## ")[0], re.MULTILINE))
     assert listed == TABLES
 
 
-@pytest.mark.parametrize("column", [one.name for one in (*outbox_partition.c, *outbox_hold.c)])
+@pytest.mark.parametrize("column", [column.name for column in (*outbox_partition.c, *outbox_hold.c)])
 def test_each_column_of_partitions_and_holds_is_explained(column: str) -> None:
     assert column in {"since", "reason", "destination"} or f"`{column}`" in TEXT
 

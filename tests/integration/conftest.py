@@ -1,4 +1,4 @@
-"""A Kafka broker that tests may cut off and freeze, started once for all that do."""
+"""A Kafka broker that tests may disconnect or freeze. It is started once per test session."""
 
 import os
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ def running_kafka() -> Iterator[KafkaBroker]:
     try:
         with kafka_broker() as broker:
             yield broker
-    except (FileNotFoundError, ServiceError) as error:  # no Java, or no jars and no way to get them
+    except (FileNotFoundError, ServiceError) as error:  # Java is missing, or Kafka cannot be downloaded
         if os.environ.get("PILLARBOX_REQUIRE_SERVICES") == "1":
             raise
         pytest.skip(f"no Kafka broker can be started here: {error}")
@@ -22,6 +22,6 @@ def running_kafka() -> Iterator[KafkaBroker]:
 
 @pytest.fixture
 def lone_kafka(running_kafka: KafkaBroker) -> Iterator[KafkaBroker]:
-    """The broker behind its proxy; the network is healed afterwards."""
+    """Yield the broker, and clear any fault that the test injected into its proxy."""
     yield running_kafka
     running_kafka.proxy.heal()

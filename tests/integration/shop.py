@@ -1,4 +1,4 @@
-"""The application of these tests: one table of orders beside the outbox, on any server, through any driver."""
+"""A sample application for the tests: an orders table next to the outbox, on any server and driver."""
 
 from __future__ import annotations
 
@@ -51,15 +51,15 @@ ASYNC = {
 
 
 def through(*names: str, fixture: str = "engine") -> pytest.MarkDecorator:
-    """Run the test through these drivers only."""
-    known = SYNC if fixture == "engine" else ASYNC
-    return pytest.mark.parametrize(fixture, parameters({name: known[name] for name in names}), indirect=True)
+    """Run the test with these drivers only."""
+    drivers = SYNC if fixture == "engine" else ASYNC
+    return pytest.mark.parametrize(fixture, parameters({name: drivers[name] for name in names}), indirect=True)
 
 
-def parameters(known: dict[str, tuple[str, str]]) -> list[Any]:
+def parameters(drivers: dict[str, tuple[str, str]]) -> list[Any]:
     return [
         pytest.param(name, marks=() if server == "sqlite" else pytest.mark.services)
-        for name, (server, _) in known.items()
+        for name, (server, _) in drivers.items()
     ]
 
 
@@ -67,12 +67,12 @@ _numbers = itertools.count(1)
 
 
 def new_name() -> str:
-    """An order and an aggregate id that no other test of this database uses."""
+    """Return an order name, also used as the aggregate ID, that no other test in this process uses."""
     return f"order-{next(_numbers)}"
 
 
-def event(name: str, **more: Any) -> Event[Any]:
-    return Event({"order": name}, type="order.created", aggregate=("order", name), **more)
+def event(name: str, **options: Any) -> Event[Any]:
+    return Event({"order": name}, type="order.created", aggregate=("order", name), **options)
 
 
 def with_driver(url: str, drivername: str) -> str:
@@ -84,7 +84,7 @@ def open_engine(url: str, **options: Any) -> Engine:
 
 
 def open_async_engine(url: str) -> AsyncEngine:
-    """Without a pool: each test has its own event loop."""
+    """Create an engine without a pool, because each test has its own event loop."""
     engine = create_async_engine(url, poolclass=NullPool)
     if url.startswith("sqlite"):
         use_explicit_begin(engine.sync_engine)
@@ -103,19 +103,19 @@ def installed(url: str) -> Iterator[Engine]:
 
 
 def orders(engine: Engine, name: str) -> int:
-    """How many orders of this name are committed."""
+    """Return the number of committed orders with this name."""
     return _count(engine, "SELECT count(*) FROM orders WHERE name = :name", name)
 
 
 def events(engine: Engine, name: str) -> int:
-    """How many events of this order are committed, each with its delivery."""
+    """Return the number of committed events for this order, and check that each has a ready row."""
     written = _count(engine, "SELECT count(*) FROM outbox_event WHERE aggregate_id = :name", name)
-    waiting = _count(
+    ready = _count(
         engine,
         "SELECT count(*) FROM outbox_event e JOIN outbox_ready r ON r.id = e.id WHERE e.aggregate_id = :name",
         name,
     )
-    assert written == waiting
+    assert written == ready
     return written
 
 

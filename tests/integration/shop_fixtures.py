@@ -1,6 +1,6 @@
-"""One database for each server and test module: making the tables takes longer than these tests do.
+"""One database per server and test module, because creating the tables takes longer than the tests.
 
-The tests of a module share it, and keep apart by the names of their orders.
+The tests in a module share the database and stay isolated by using unique order names.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.services_fixtures import require_server
 
 
 class Shops:
-    """The module's databases by server name, made when first asked for."""
+    """The module's databases by server name. Each is created on first use."""
 
     def __init__(self, request: pytest.FixtureRequest, folder: str) -> None:
         self._request = request
@@ -45,9 +45,9 @@ class Shops:
 
 @pytest.fixture(scope="module")
 def shops(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shops]:
-    found = Shops(request, str(tmp_path_factory.mktemp("shops")))
-    yield found
-    found.close()
+    databases = Shops(request, str(tmp_path_factory.mktemp("shops")))
+    yield databases
+    databases.close()
 
 
 @pytest.fixture(params=parameters(SYNC))
@@ -56,9 +56,9 @@ def engine(request: pytest.FixtureRequest, shops: Shops) -> Iterator[Engine]:
     server, drivername = SYNC[request.param]
     if drivername.endswith("mysqldb"):
         request.getfixturevalue("mysqldb")
-    found = open_engine(with_driver(shops.url(server), drivername))
-    yield found
-    found.dispose()
+    sync_engine = open_engine(with_driver(shops.url(server), drivername))
+    yield sync_engine
+    sync_engine.dispose()
 
 
 @pytest.fixture(params=parameters(ASYNC))
@@ -70,8 +70,8 @@ def async_engine(request: pytest.FixtureRequest, shops: Shops) -> AsyncEngine:
 
 @pytest.fixture
 def reader(async_engine: AsyncEngine, shops: Shops, request: pytest.FixtureRequest) -> Iterator[Engine]:
-    """A synchronous look at the database of ``async_engine``."""
+    """A synchronous engine for reading the database of ``async_engine``."""
     server, _ = ASYNC[request.node.callspec.params["async_engine"]]
-    found = open_engine(shops.url(server))
-    yield found
-    found.dispose()
+    sync_engine = open_engine(shops.url(server))
+    yield sync_engine
+    sync_engine.dispose()

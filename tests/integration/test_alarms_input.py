@@ -1,4 +1,4 @@
-"""What the alarms example makes of repeated and bad input, in a real MySQL."""
+"""The alarms example handles duplicate and invalid input, on a real MySQL server."""
 
 import json
 import time
@@ -31,12 +31,12 @@ def engine(mysql_url: str) -> Iterator[Engine]:
 
 
 def message(**changes: object) -> bytes:
-    """Good as a report and as a reading."""
+    """Return a message that is valid both as a report and as a reading."""
     good = {"id": str(uuid4()), "device": 1, "at": time.time(), "temperature": 80, "voltage": 48, "charge": 50}
     return json.dumps(good | changes).encode()
 
 
-def hear(engine: Engine, *bodies: bytes) -> list[str]:
+def submit_reports(engine: Engine, *bodies: bytes) -> list[str]:
     with engine.begin() as connection:
         return store_reports(connection, Outbox(bind=engine, routes={"alarm.changed": "alarms"}), bodies)
 
@@ -46,30 +46,30 @@ def rows(engine: Engine, sql: str) -> list[Any]:
         return list(connection.execute(text(sql)))
 
 
-def test_a_report_sent_again_is_answered_again_and_stored_once(engine: Engine) -> None:
-    """From two gateways in one batch, at several services at once, and long after the device has recovered."""
+def test_a_duplicate_report_is_acknowledged_again_and_stored_once(engine: Engine) -> None:
+    """Duplicates arrive within one batch, at several services concurrently, and after the device has recovered."""
     hot, cool = message(), message(temperature=30)
     with ThreadPoolExecutor(4) as services:
-        assert list(services.map(lambda _: hear(engine, hot, hot), range(4))) == [["stored", "stored"]] * 4
-    assert hear(engine, cool) + hear(engine, hot) == ["stored", "stored"]
+        assert list(services.map(lambda _: submit_reports(engine, hot, hot), range(4))) == [["stored", "stored"]] * 4
+    assert submit_reports(engine, cool) + submit_reports(engine, hot) == ["stored", "stored"]
 
-    first, second = (json.loads(one)["id"] for one in (hot, cool))
+    first, second = (json.loads(body)["id"] for body in (hot, cool))
     assert rows(engine, "SELECT id, state FROM alarms ORDER BY number") == [(first, "raised"), (second, "recovered")]
     assert rows(engine, "SELECT event_id FROM outbox_event ORDER BY id") == [(first,), (second,)]
 
 
-def test_bad_reports_are_answered_and_counted_and_an_alarm_from_1970_gets_through(engine: Engine) -> None:
+def test_invalid_reports_are_counted_and_an_alarm_dated_1970_is_stored(engine: Engine) -> None:
     unreadable = [*GARBAGE, message(temperature=float("nan")), message(temperature=1e300), message(device=2**70)]
-    *refusals, unknown, stored = hear(engine, *unreadable, message(device=2), message(at=12))
+    *refusals, unknown, stored = submit_reports(engine, *unreadable, message(device=2), message(at=12))
 
-    assert {one.partition(":")[0] for one in refusals} == {"unreadable report"}
+    assert {refusal.partition(":")[0] for refusal in refusals} == {"unreadable report"}
     assert (unknown, stored) == ("report from an unknown device: add 2 to the table devices", "stored")
     counted = dict(rows(engine, "SELECT reason, times FROM rejections"))
     assert counted == {"unreadable report": len(unreadable), "report from an unknown device": 1}
     assert rows(engine, "SELECT device_clock, at > UNIX_TIMESTAMP() - 3600 FROM alarms") == [(12, True)]
 
 
-def test_bad_readings_are_counted_and_a_good_one_is_stored_once(engine: Engine) -> None:
+def test_invalid_readings_are_counted_and_a_valid_one_is_stored_once(engine: Engine) -> None:
     good = message()
     for bodies in ([*GARBAGE, message(voltage=float("nan")), good, message(device=2), message(at=12)], [good, b""]):
         with engine.begin() as connection:

@@ -15,9 +15,9 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def run(*command: str | Path, cwd: Path) -> str:
-    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=500)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    result = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=500)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
 def install(python: str | Path, folder: Path, *packages: str) -> Path:
@@ -31,7 +31,7 @@ def test_the_lazy_annotation_tests_pass_on_python_3_14(tmp_path: Path) -> None:
     python = conda.unpack(Layout.of_checkout(), "python=3.14", "python3.14") / "bin/python"
     programs = install(python, tmp_path, "pytest", "django", "celery", "dramatiq", "faststream<0.8")
     tests = tmp_path / "test_lazy_annotations.py"
-    tests.write_text((ROOT / "tests/unit" / tests.name).read_text())
+    tests.write_text((ROOT / "tests/unit/consumer" / tests.name).read_text())
 
     summary = run(programs / "pytest", "-q", tests, cwd=tmp_path).splitlines()[-1]
 

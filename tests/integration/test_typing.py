@@ -24,8 +24,8 @@ SAMPLE = Path(__file__).with_name("typing_mistakes.py")
 )
 def test_a_type_checker_reports_exactly_the_planted_mistakes(command: list[str]) -> None:
     environment = os.environ | {"PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # do not ask the network for a newer version
-    done = subprocess.run([*command, SAMPLE], cwd=SAMPLE.parents[2], env=environment, capture_output=True, text=True)
-    output = done.stdout + done.stderr
+    result = subprocess.run([*command, SAMPLE], cwd=SAMPLE.parents[2], env=environment, capture_output=True, text=True)
+    output = result.stdout + result.stderr
     reported = {int(line) for line in re.findall(r"typing_mistakes\.py:(\d+):(?:\d+ -)? error", output)}
     planted = {number for number, line in enumerate(SAMPLE.read_text().splitlines(), 1) if line.endswith("# WRONG")}
     assert reported == planted, output

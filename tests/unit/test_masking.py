@@ -1,4 +1,4 @@
-"""No password reaches a screen, a log or an error."""
+"""Passwords are masked in any text that can reach the terminal, a log or an error message."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from pillarbox.masking import mask_url, mask_whole_url
 
 
 @pytest.mark.parametrize(
-    ("url", "shown"),
+    ("url", "masked"),
     [
         ("mysql+pymysql://app:s3cret@db/shop", "mysql+pymysql://app:***@db/shop"),
         ("amqp://guest:guest@127.0.0.1:5672/%2F", "amqp://guest:***@127.0.0.1:5672/%2F"),
@@ -26,12 +26,12 @@ from pillarbox.masking import mask_url, mask_whole_url
         ("cannot reach mysql://a:b@c now", "cannot reach mysql://a:***@c now"),
     ],
 )
-def test_passwords_in_urls_are_masked(url: str, shown: str) -> None:
-    assert mask_url(url) == shown
+def test_passwords_in_urls_are_masked(url: str, masked: str) -> None:
+    assert mask_url(url) == masked
 
 
 @pytest.mark.parametrize(
-    ("url", "shown"),
+    ("url", "masked"),
     [
         ("postgresql://u:s cret@h/db", "postgresql://u:***@h/db"),
         ("u:s3cret@h/db", "***"),
@@ -44,12 +44,12 @@ def test_passwords_in_urls_are_masked(url: str, shown: str) -> None:
         ("kafka://h1:9092,h2:9092", "kafka://h1:9092,h2:9092"),
     ],
 )
-def test_a_string_that_is_a_url_is_masked_whatever_its_password_holds(url: str, shown: str) -> None:
-    assert mask_whole_url(url) == shown
+def test_a_whole_url_is_masked_whatever_characters_its_password_contains(url: str, masked: str) -> None:
+    assert mask_whole_url(url) == masked
 
 
 @pytest.mark.parametrize(
     "text", ["sqlite:////tmp/a.db", "embedded:///log.db", "kafka://h1:9092,h2:9092", "no url: a@b"]
 )
-def test_text_without_a_secret_stays_as_it_is(text: str) -> None:
+def test_text_without_a_secret_is_unchanged(text: str) -> None:
     assert mask_url(text) == text

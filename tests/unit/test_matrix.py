@@ -1,4 +1,4 @@
-"""Which combinations of a test matrix CI runs."""
+"""The strategies that select which combinations of a test matrix run in CI."""
 
 from collections import Counter
 

@@ -1,4 +1,4 @@
-"""What the package offers, and what importing it costs."""
+"""The top-level package exports its public names and imports no driver or broker client."""
 
 import subprocess
 import sys
@@ -6,7 +6,7 @@ import sys
 import pillarbox
 
 
-def test_every_public_name_is_there() -> None:
+def test_every_public_name_can_be_imported() -> None:
     for name in pillarbox.__all__:
         assert getattr(pillarbox, name) is not None
     assert set(pillarbox.__all__) == set(pillarbox._MODULE_BY_NAME)

@@ -1,4 +1,4 @@
-"""A relay on the drivers that are not the default: psycopg2, and MySQLdb (mysqlclient)."""
+"""The relay's store works with the non-default drivers psycopg2 and MySQLdb (mysqlclient)."""
 
 from collections.abc import Iterator
 from types import ModuleType
@@ -19,41 +19,43 @@ pytestmark = pytest.mark.services
 
 @pytest.fixture
 def psycopg2_outbox(postgres_url: str) -> Iterator[SqlOutbox]:
-    yield from opened(postgres_url, "postgresql+psycopg2")
+    yield from open_outbox(postgres_url, "postgresql+psycopg2")
 
 
 @pytest.fixture
 def mysqldb_outbox(mysqldb: ModuleType, mysql_url: str) -> Iterator[SqlOutbox]:
-    yield from opened(mysql_url, "mysql+mysqldb")
+    yield from open_outbox(mysql_url, "mysql+mysqldb")
 
 
-def opened(url: str, driver: str) -> Iterator[SqlOutbox]:
+def open_outbox(url: str, driver: str) -> Iterator[SqlOutbox]:
     outbox = SqlOutbox(make_url(url).set(drivername=driver).render_as_string(hide_password=False))
     yield outbox
     outbox.close()
 
 
-def test_psycopg2_carries_a_relay(psycopg2_outbox: SqlOutbox) -> None:
-    carries_a_relay(psycopg2_outbox)
+def test_the_store_works_with_psycopg2(psycopg2_outbox: SqlOutbox) -> None:
+    check_event_lifecycle(psycopg2_outbox)
 
 
-def test_mysqldb_carries_a_relay(mysqldb_outbox: SqlOutbox) -> None:
-    carries_a_relay(mysqldb_outbox)
+def test_the_store_works_with_mysqldb(mysqldb_outbox: SqlOutbox) -> None:
+    check_event_lifecycle(mysqldb_outbox)
 
 
-def carries_a_relay(outbox: SqlOutbox) -> None:
-    """The whole life of an event, with everything that drivers convert each in their own way."""
+def check_event_lifecycle(outbox: SqlOutbox) -> None:
+    """Publish, retry and replay events with the kinds of values that drivers convert differently."""
     messages = [event(key=f"ключ-{n}", payload=bytes(range(256)) * n, headers='{"a":"☃"}') for n in (0, 1, 300)]
     outbox.add(messages, [Destination("audit", "r-☃")])
     slow = outbox.relay("slow")
-    old = slow.read()
-    assert {one.message.event_id: one.message for one in old if one.key.destination_no == 0} == {
-        one.event_id: one for one in messages
-    }
+    stale_deliveries = slow.read()
+    assert {
+        delivery.message.event_id: delivery.message for delivery in stale_deliveries if delivery.key.destination_no == 0
+    } == {message.event_id: message for message in messages}
     assert slow.store.renew(60.0, slow.leases) == []
     outbox.advance_time(61)
     relay = outbox.relay("quick")
-    assert len(slow.settle(sent=old).lost) == len({one.key.partition_no for one in old})
+    assert len(slow.settle(sent=stale_deliveries).lost) == len(
+        {delivery.key.partition_no for delivery in stale_deliveries}
+    )
     first, retry, dead, *rest = relay.read()
     settlement = relay.settlement(
         sent=[first, *rest], parked=[park(retry, "RETRY", 1.5, "100 %s\0 ☃"), park(dead, "DEAD")]

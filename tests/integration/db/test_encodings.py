@@ -1,4 +1,4 @@
-"""PostgreSQL databases of old, which are not in UTF-8."""
+"""PostgreSQL databases whose default client encoding is not UTF-8."""
 
 import pytest
 from sqlalchemy import create_engine, make_url
@@ -8,7 +8,7 @@ from pillarbox.db.engines import relay_engine
 
 
 @pytest.mark.parametrize("encoding", ["SQL_ASCII", "LATIN1"])
-def test_relay_and_consumer_speak_utf8_whatever_the_database_says(postgres_url: str, encoding: str) -> None:
+def test_relay_and_consumer_use_utf8_whatever_the_default_encoding(postgres_url: str, encoding: str) -> None:
     with create_engine(postgres_url, isolation_level="AUTOCOMMIT").connect() as admin:
         admin.exec_driver_sql(f"ALTER DATABASE {make_url(postgres_url).database} SET client_encoding = '{encoding}'")
         admin.detach()

@@ -1,4 +1,4 @@
-"""Engines against real servers: isolation, deadlines, refusals, and SQLite's transactions."""
+"""Engines on real servers: isolation levels, timeouts, connection errors, and SQLite transactions."""
 
 import multiprocessing
 import os
@@ -26,20 +26,15 @@ from pillarbox_lab.conformance.store_harness import event, park
 from tests.deadlines import FOREVER
 from tests.sql_outbox import SqlOutbox
 
-LEVEL = {
-    "postgresql": "SHOW transaction_isolation",
-    "mysql": "SELECT variable_value FROM performance_schema.session_variables WHERE variable_name LIKE 't%%isolation'",
-}
 
-
-def refused(url: str) -> PillarboxError:
+def connection_error(url: str) -> PillarboxError:
     engine = relay_engine(url, timeouts=Timeouts(connect=2))
     with pytest.raises(DBAPIError) as caught, engine.connect():
         pass
     return translate_error(caught.value, url)
 
 
-def test_a_relays_session_is_read_committed_and_in_utc(outbox: SqlOutbox) -> None:
+def test_a_relay_session_uses_read_committed_and_utc(outbox: SqlOutbox) -> None:
     with outbox.engine.connect() as connection:
         if outbox.dialect == "sqlite":
             assert connection.exec_driver_sql("PRAGMA journal_mode").scalar() == "wal"
@@ -49,35 +44,35 @@ def test_a_relays_session_is_read_committed_and_in_utc(outbox: SqlOutbox) -> Non
         assert connection.exec_driver_sql(zone).scalar() in {"UTC", "+00:00"}
 
 
-def test_a_wait_for_a_lock_has_an_end(outbox: SqlOutbox) -> None:
+def test_waiting_for_a_lock_times_out(outbox: SqlOutbox) -> None:
     outbox.add([event()])
-    impatient = relay_engine(outbox.url, timeouts=Timeouts(lock=1, statement=FOREVER))
+    engine = relay_engine(outbox.url, timeouts=Timeouts(lock=1, statement=FOREVER))
     change = "UPDATE outbox_ready SET attempts = 1"
     with outbox.engine.begin() as holder:
         holder.exec_driver_sql(change)
         with (
             pytest.raises(OperationalError, match=r"(?i)lock (wait )?timeout|database is locked"),
-            impatient.begin() as connection,
+            engine.begin() as connection,
         ):
             connection.exec_driver_sql(change)
-    impatient.dispose()
+    engine.dispose()
 
 
-def test_a_slow_statement_has_an_end(outbox: SqlOutbox) -> None:
+def test_a_slow_statement_times_out(outbox: SqlOutbox) -> None:
     if outbox.dialect == "sqlite":
-        return  # nobody to wait for
-    impatient = relay_engine(outbox.url, timeouts=Timeouts(statement=1))
+        return  # there is no server to wait for
+    engine = relay_engine(outbox.url, timeouts=Timeouts(statement=1))
     sleep = f"SELECT SLEEP({FOREVER}) FROM outbox_meta FOR UPDATE"
     if outbox.dialect == "postgresql":
         sleep = f"SELECT pg_sleep({FOREVER})"
-    with pytest.raises((DBAPIError, AssertionError)), impatient.begin() as connection:
-        assert connection.exec_driver_sql(sleep).scalar() == 0  # MariaDB says 1 when its limit ended the sleep
-    impatient.dispose()
+    with pytest.raises((DBAPIError, AssertionError)), engine.begin() as connection:
+        assert connection.exec_driver_sql(sleep).scalar() == 0  # MariaDB returns 1 if the timeout interrupted the sleep
+    engine.dispose()
 
 
 @pytest.mark.services
-def test_a_postgresql_server_that_never_answers_is_given_up(postgres_url: str) -> None:
-    """As a frozen server: connected, but silent. Here the server's own limit is taken away."""
+def test_the_client_times_out_when_postgresql_does_not_respond(postgres_url: str) -> None:
+    """Simulate a frozen server by disabling the server-side timeout and running a statement that never returns."""
     engine = relay_engine(postgres_url, timeouts=Timeouts(statement=1))
     with engine.connect() as connection:
         connection.exec_driver_sql("SET statement_timeout = 0")
@@ -89,35 +84,37 @@ def test_a_postgresql_server_that_never_answers_is_given_up(postgres_url: str) -
     engine.dispose()
 
 
-def test_a_database_that_is_away_is_a_sentence(outbox: SqlOutbox) -> None:
-    outage = "sqlite:////no/such/folder/x.db"
+def test_an_unreachable_database_is_reported_as_unavailable(outbox: SqlOutbox) -> None:
+    unreachable_url = "sqlite:////no/such/folder/x.db"
     if outbox.dialect != "sqlite":
-        outage = make_url(outbox.url).set(port=1).render_as_string(hide_password=False)
-    assert type(refused(outage)) is DatabaseUnavailableError
+        unreachable_url = make_url(outbox.url).set(port=1).render_as_string(hide_password=False)
+    assert type(connection_error(unreachable_url)) is DatabaseUnavailableError
 
 
-def test_a_wrong_password_or_user_is_a_refusal_and_is_not_shown(outbox: SqlOutbox) -> None:
+def test_wrong_credentials_are_reported_as_access_denied_without_the_password(outbox: SqlOutbox) -> None:
     if outbox.dialect == "sqlite":
-        return  # no users
-    wrong = make_url(outbox.url).set(username="nobody_here", password="wr0ng-one").render_as_string(hide_password=False)
-    found = refused(wrong)
-    assert type(found) is AccessDeniedError
-    assert "wr0ng-one" not in str(found)
+        return  # SQLite has no users
+    wrong_url = (
+        make_url(outbox.url).set(username="nobody_here", password="wr0ng-one").render_as_string(hide_password=False)
+    )
+    error = connection_error(wrong_url)
+    assert type(error) is AccessDeniedError
+    assert "wr0ng-one" not in str(error)
 
 
-def test_a_database_that_does_not_exist_has_no_tables_yet(outbox: SqlOutbox) -> None:
+def test_a_missing_database_is_reported_as_missing_tables_or_access_denied(outbox: SqlOutbox) -> None:
     if outbox.dialect == "sqlite":
-        return  # it is created
-    nowhere = make_url(outbox.url).set(database="no_such_database").render_as_string(hide_password=False)
-    assert isinstance(refused(nowhere), TablesMissingError | AccessDeniedError)
+        return  # SQLite creates the file
+    missing_url = make_url(outbox.url).set(database="no_such_database").render_as_string(hide_password=False)
+    assert isinstance(connection_error(missing_url), TablesMissingError | AccessDeniedError)
 
 
-def test_the_tables_are_checked(outbox: SqlOutbox) -> None:
+def test_check_schema_detects_missing_tables_and_a_wrong_version(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
         check_schema(connection)
         with pytest.raises(TablesMissingError, match="inbox_event"):
             check_schema(connection, "inbox")
-        assert connection.execute(text("SELECT 1")).scalar() == 1  # the transaction is still good
+        assert connection.execute(text("SELECT 1")).scalar() == 1  # the transaction is still usable
     with outbox.engine.connect() as connection:
         connection.exec_driver_sql("UPDATE outbox_meta SET schema_version = 99")
         with pytest.raises(SchemaMismatchError, match="99"):
@@ -128,7 +125,7 @@ def test_the_tables_are_checked(outbox: SqlOutbox) -> None:
         connection.rollback()
 
 
-def test_a_store_says_that_the_tables_are_missing(tmp_path: Path) -> None:
+def test_a_store_reports_missing_tables(tmp_path: Path) -> None:
     store = PollingStore(relay_engine(f"sqlite:///{tmp_path / 'empty.db'}"), relay_id="a", lease=60.0)
     for _ in range(2):
         with pytest.raises(TablesMissingError):
@@ -136,9 +133,9 @@ def test_a_store_says_that_the_tables_are_missing(tmp_path: Path) -> None:
 
 
 def test_an_engine_at_another_isolation_level_is_refused(outbox: SqlOutbox) -> None:
-    """C043: REPEATABLE READ would lock gaps that business inserts need."""
+    """REPEATABLE READ takes gap locks that would block the application's inserts."""
     if outbox.dialect == "sqlite":
-        return  # one writer at a time, at every level
+        return  # SQLite allows one writer at a time at every isolation level
     engine = create_engine(outbox.url, isolation_level="REPEATABLE READ")
     with pytest.raises(ConfigError, match="REPEATABLE READ"):
         PollingStore(engine, relay_id="a", lease=60.0).register(60.0)
@@ -148,7 +145,7 @@ def test_an_engine_at_another_isolation_level_is_refused(outbox: SqlOutbox) -> N
 # SQLite ---------------------------------------------------------------------------------------------------------------
 
 
-def test_a_savepoint_that_is_rolled_back_takes_only_its_own_rows(tmp_path: Path) -> None:
+def test_rolling_back_a_savepoint_removes_only_its_own_rows(tmp_path: Path) -> None:
     engine = sqlite_engine(f"sqlite:///{tmp_path / 'x.db'}")
     with engine.begin() as connection:
         connection.exec_driver_sql("CREATE TABLE t (n INTEGER)")
@@ -165,8 +162,8 @@ def test_a_savepoint_that_is_rolled_back_takes_only_its_own_rows(tmp_path: Path)
         assert connection.exec_driver_sql("SELECT n FROM t").scalars().all() == [2]
 
 
-def test_reading_first_and_writing_later_never_finds_the_database_locked(tmp_path: Path) -> None:
-    """With DEFERRED the second of two such transactions fails at once, whatever the busy time-out."""
+def test_concurrent_read_then_write_transactions_do_not_fail_with_database_locked(tmp_path: Path) -> None:
+    """With BEGIN DEFERRED, the second transaction would fail immediately, regardless of the busy timeout."""
     engine = sqlite_engine(f"sqlite:///{tmp_path / 'x.db'}")
     with engine.begin() as connection:
         connection.exec_driver_sql("CREATE TABLE t (n INTEGER)")
@@ -175,8 +172,8 @@ def test_reading_first_and_writing_later_never_finds_the_database_locked(tmp_pat
     def add_one() -> None:
         for _ in range(25):
             with engine.begin() as connection:
-                found = connection.exec_driver_sql("SELECT n FROM t").scalar_one()
-                connection.exec_driver_sql("UPDATE t SET n = ?", (found + 1,))
+                value = connection.exec_driver_sql("SELECT n FROM t").scalar_one()
+                connection.exec_driver_sql("UPDATE t SET n = ?", (value + 1,))
 
     threads = [threading.Thread(target=add_one) for _ in range(4)]
     for thread in threads:
@@ -187,7 +184,7 @@ def test_reading_first_and_writing_later_never_finds_the_database_locked(tmp_pat
         assert connection.exec_driver_sql("SELECT n FROM t").scalar() == 100
 
 
-def test_a_reader_is_not_held_up_by_a_writer(tmp_path: Path) -> None:
+def test_a_writer_does_not_block_a_reader(tmp_path: Path) -> None:
     engine = sqlite_engine(f"sqlite:///{tmp_path / 'x.db'}", busy_timeout=0.1)
     with engine.begin() as writer:
         writer.exec_driver_sql("CREATE TABLE t (n INTEGER)")
@@ -196,7 +193,7 @@ def test_a_reader_is_not_held_up_by_a_writer(tmp_path: Path) -> None:
             assert connection.exec_driver_sql("SELECT COUNT(*) FROM sqlite_master").scalar() == 0
 
 
-def test_an_existing_engine_can_be_given_the_same_behaviour(tmp_path: Path) -> None:
+def test_explicit_begin_can_be_enabled_on_an_existing_engine(tmp_path: Path) -> None:
     engine = create_engine(f"sqlite:///{tmp_path / 'x.db'}")
     use_explicit_begin(engine)
     with engine.connect() as connection:
@@ -211,19 +208,19 @@ def test_a_full_disk_is_an_outage_and_loses_nothing(tmp_path: Path) -> None:
     outbox = SqlOutbox(f"sqlite:///{tmp_path / 'x.db'}")
     outbox.add([event(key=str(n)) for n in range(50)])
     relay = outbox.relay()
-    found = relay.read()
+    deliveries = relay.read()
 
-    def limit(pages: str) -> None:
+    def set_page_limit(pages: str) -> None:
         with relay.store._engine.connect() as connection:
-            most = connection.exec_driver_sql("PRAGMA page_count").scalar_one() if pages == "no more" else pages
-            connection.exec_driver_sql(f"PRAGMA max_page_count = {most}")
+            max_pages = connection.exec_driver_sql("PRAGMA page_count").scalar_one() if pages == "no more" else pages
+            connection.exec_driver_sql(f"PRAGMA max_page_count = {max_pages}")
 
-    limit("no more")
-    bulky = [park(one, "RETRY", 5.0, "x" * 2_000) for one in found]
+    set_page_limit("no more")
+    bulky = [park(delivery, "RETRY", 5.0, "x" * 2_000) for delivery in deliveries]
     with pytest.raises(DatabaseUnavailableError, match="full"):
         relay.settle(parked=bulky)
     assert set(outbox.states().values()) == {"PENDING"}
-    limit("1000000")
+    set_page_limit("1000000")
     assert relay.settle(parked=bulky).parked == 50
     outbox.close()
 
@@ -235,18 +232,18 @@ def test_a_full_disk_is_an_outage_and_loses_nothing(tmp_path: Path) -> None:
 def test_a_store_that_was_used_before_a_fork_is_refused_after_it(tmp_path: Path) -> None:
     outbox = SqlOutbox(f"sqlite:///{tmp_path / 'x.db'}")
     store = outbox.relay().store
-    answers = multiprocessing.get_context("fork").SimpleQueue()
+    results = multiprocessing.get_context("fork").SimpleQueue()
 
     def child() -> None:
         try:
             store.members()
         except UsedAfterForkError as error:
-            answers.put(error.code)
+            results.put(error.code)
         else:
-            answers.put("answered")
+            results.put("answered")
 
     process = multiprocessing.get_context("fork").Process(target=child)
     process.start()
     process.join(20)
-    assert answers.get() == "PB-028"
+    assert results.get() == "PB-028"
     outbox.close()

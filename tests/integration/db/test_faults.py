@@ -1,50 +1,56 @@
-"""What a relay's store does when the database fails it at each single statement."""
+"""The relay's store recovers from a database failure at any statement."""
 
-import logging
-import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
-
-import pytest
-from sqlalchemy import Connection, Engine, event
-from sqlalchemy.exc import DBAPIError
-
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.engines import Timeouts
+from pillarbox.db.engines import relay_engine
 from pillarbox.errors import DatabaseBusyError
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox.relay.store import Delivery, Settlement, SettleResult, Span
-from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, park
+from pillarbox.relay.store import Delivery
+from pillarbox.relay.store import SettleResult
+from pillarbox.relay.store import Settlement
+from pillarbox.relay.store import Span
+from pillarbox_lab.conformance.store_harness import ManualRelay
 from pillarbox_lab.conformance.store_harness import event as message
+from pillarbox_lab.conformance.store_harness import hold_on
+from pillarbox_lab.conformance.store_harness import park
+from sqlalchemy import Connection
+from sqlalchemy import Engine
+from sqlalchemy import event
+from sqlalchemy.exc import DBAPIError
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
+from tests.waiting import wait_until
+from typing import Any
+import logging
+import pytest
 
 pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_on_mysql_and_postgres")]
 each_server = pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)
-each_kind = pytest.mark.parametrize("shared_outbox", ["postgres", "mysql", "mariadb102"], indirect=True)
-MOST_STATEMENTS = 40
+each_dialect = pytest.mark.parametrize("shared_outbox", ["postgres", "mysql", "mariadb102"], indirect=True)
+MAX_STATEMENTS = 40
 
 
-class Faults:
-    """Does something to the store's connection at its n-th statement from now on, once."""
+class FaultInjector:
+    """Runs an action once on the store's connection, before or after a chosen statement."""
 
     def __init__(self, engine: Engine) -> None:
-        self.left = 0
-        self.act: Callable[[Connection], None] | None = None
+        self.remaining = 0
+        self.action: Callable[[Connection], None] | None = None
         self.after = False
-        self.heard: list[str] = []
+        self.statements: list[str] = []
         event.listen(engine, "before_cursor_execute", self._before)
         event.listen(engine, "after_cursor_execute", self._after)
 
-    def arm(self, number: int, act: Callable[[Connection], None], *, after: bool = False) -> None:
-        self.left, self.act, self.after, self.heard = number, act, after, []
+    def arm(self, number: int, action: Callable[[Connection], None], *, after: bool = False) -> None:
+        self.remaining, self.action, self.after, self.statements = number, action, after, []
 
     @property
     def fired(self) -> bool:
-        return self.act is None
+        return self.action is None
 
     def _before(self, connection: Connection, cursor: object, statement: str, *rest: object) -> None:
-        self.heard.append(statement)
+        self.statements.append(statement)
         if not self.after:
             self._count(connection)
 
@@ -53,51 +59,49 @@ class Faults:
             self._count(connection)
 
     def _count(self, connection: Connection) -> None:
-        if self.act is None:
+        if self.action is None:
             return
-        self.left -= 1
-        if self.left < 0:
-            act, self.act = self.act, None
-            act(connection)
+        self.remaining -= 1
+        if self.remaining < 0:
+            action, self.action = self.action, None
+            action(connection)
 
 
-class Place:
-    """A relay whose connection can be broken."""
+class Harness:
+    """A relay whose database connection can be killed or made to fail."""
 
     def __init__(self, outbox: SqlOutbox) -> None:
         self.outbox = outbox
         self.engine = relay_engine(outbox.url)
         self.store = PollingStore(self.engine, relay_id="a", lease=60.0, pause=lambda _: None)
         self.relay = ManualRelay(self.store).enter()
-        self.faults = Faults(self.engine)
+        self.faults = FaultInjector(self.engine)
 
     def close(self) -> None:
         self.store.close()
 
     def kill(self, connection: Connection) -> None:
-        """As an administrator, a failover or a firewall does: the server forgets the session."""
+        """End the session on the server, as an administrator, a failover or a firewall would."""
         driver = connection.connection.driver_connection
         with self.outbox.engine.begin() as other:
             if self.outbox.dialect == "postgresql":
                 other.exec_driver_sql(f"SELECT pg_terminate_backend({driver.info.backend_pid}, 5000)")
             else:
-                with suppress(DBAPIError):  # it is gone already: 1094
+                with suppress(DBAPIError):  # error 1094: the session has already ended
                     other.exec_driver_sql(f"KILL {driver.thread_id()}")
         if self.outbox.dialect != "postgresql":
             self._wait_until_gone(driver.thread_id())
 
-    def _wait_until_gone(self, number: int) -> None:
-        deadline = time.monotonic() + 5
-        sql = f"SELECT 1 FROM information_schema.processlist WHERE id = {number}"
-        while time.monotonic() < deadline:
+    def _wait_until_gone(self, thread_id: int) -> None:
+        def is_gone() -> bool:
+            sql = f"SELECT 1 FROM information_schema.processlist WHERE id = {thread_id}"
             with self.outbox.engine.begin() as other:
-                if other.exec_driver_sql(sql).first() is None:
-                    return
-            time.sleep(0.005)
-        raise AssertionError("the connection would not die")
+                return other.exec_driver_sql(sql).first() is None
+
+        wait_until(is_gone, 5, interval=0.005)
 
     def conflict(self, kind: str) -> Callable[[Connection], None]:
-        """The driver's own error for a deadlock or a lock time-out."""
+        """Return an action that raises the driver's error for a deadlock or a lock timeout."""
 
         def fail(connection: Connection) -> None:
             if self.outbox.dialect == "postgresql":
@@ -111,14 +115,14 @@ class Place:
         return fail
 
 
-def mixed_batch(place: Place, number: int) -> tuple[Settlement, list[Delivery]]:
-    """Something of everything."""
+def mixed_batch(harness: Harness, number: int) -> tuple[Settlement, list[Delivery]]:
+    """Build a settlement with sent, retried and held deliveries and a hold."""
     key = f"key-{number}"
-    place.outbox.add([message(key=key) for _ in range(3)] + [message(key=f"other-{n}") for n in range(20)])
-    found = place.relay.read()
-    first, second, third = [one for one in found if one.message.key == key]
-    others = [one for one in found if one.message.key != key]
-    settlement = place.relay.settlement(
+    harness.outbox.add([message(key=key) for _ in range(3)] + [message(key=f"other-{n}") for n in range(20)])
+    deliveries = harness.relay.read()
+    first, second, third = [delivery for delivery in deliveries if delivery.message.key == key]
+    others = [delivery for delivery in deliveries if delivery.message.key != key]
+    settlement = harness.relay.settlement(
         sent=[first, *others],
         parked=[park(second, "RETRY", 600.0), park(third, "HELD")],
         holds=[hold_on(second, "backoff", 600.0)],
@@ -126,87 +130,89 @@ def mixed_batch(place: Place, number: int) -> tuple[Settlement, list[Delivery]]:
     return settlement, [*others, first, second, third]
 
 
-def only_sent(place: Place, number: int) -> tuple[Settlement, list[Delivery]]:
-    """The usual batch."""
-    place.outbox.add([message(key=f"other-{n}") for n in range(20)])
-    found = place.relay.read()
-    return place.relay.settlement(sent=found), found
+def all_sent_batch(harness: Harness, number: int) -> tuple[Settlement, list[Delivery]]:
+    """Build the most common settlement, in which every delivery was sent."""
+    harness.outbox.add([message(key=f"other-{n}") for n in range(20)])
+    deliveries = harness.relay.read()
+    return harness.relay.settlement(sent=deliveries), deliveries
 
 
 def states_of(outbox: SqlOutbox, deliveries: list[Delivery]) -> list[str]:
     states = outbox.states()
-    return [states[one.key.id, one.key.destination_no] for one in deliveries]
+    return [states[delivery.key.id, delivery.key.destination_no] for delivery in deliveries]
 
 
 @pytest.mark.parametrize("kind", ["kill", "kill after", "deadlock", "lock"])
-@pytest.mark.parametrize("make", [mixed_batch, only_sent])
-@each_kind
-def test_a_settlement_that_fails_at_any_statement_is_whole_in_the_end(outbox: SqlOutbox, make: Any, kind: str) -> None:
-    """Before each statement and after it, the COMMIT's lost answer included: everything is written, and once."""
-    place = Place(outbox)
-    for number in range(MOST_STATEMENTS):
-        settlement, deliveries = make(place, number)
-        act = place.kill if kind.startswith("kill") else place.conflict(kind)
-        place.faults.arm(number, act, after=kind == "kill after")
-        settled = place.relay.store.settle(settlement)
-        assert settled == SettleResult(len(settlement.sent), len(settlement.parked)), place.faults.heard
+@pytest.mark.parametrize("make", [mixed_batch, all_sent_batch])
+@each_dialect
+def test_a_settlement_is_written_exactly_once_after_a_failure_at_any_statement(
+    outbox: SqlOutbox, make: Any, kind: str
+) -> None:
+    """The fault is injected before and after each statement, which includes losing the response to COMMIT."""
+    harness = Harness(outbox)
+    for number in range(MAX_STATEMENTS):
+        settlement, deliveries = make(harness, number)
+        action = harness.kill if kind.startswith("kill") else harness.conflict(kind)
+        harness.faults.arm(number, action, after=kind == "kill after")
+        settled = harness.relay.store.settle(settlement)
+        assert settled == SettleResult(len(settlement.sent), len(settlement.parked)), harness.faults.statements
         expected = ["SENT"] * len(settlement.sent) + ["RETRY", "HELD"][: len(settlement.parked)]
-        assert states_of(outbox, deliveries) == expected, place.faults.heard
-        assert place.relay.read() == []
-        if not place.faults.fired:
-            place.close()
+        assert states_of(outbox, deliveries) == expected, harness.faults.statements
+        assert harness.relay.read() == []
+        if not harness.faults.fired:
+            harness.close()
             return
-    raise AssertionError("a settlement has more statements than that?")
+    raise AssertionError("the settlement ran more than MAX_STATEMENTS statements")
 
 
-@each_kind
-def test_whatever_else_is_called_survives_one_lost_connection_at_any_statement(outbox: SqlOutbox) -> None:
-    place = Place(outbox)
+@each_dialect
+def test_other_store_methods_survive_a_lost_connection_at_any_statement(outbox: SqlOutbox) -> None:
+    harness = Harness(outbox)
     outbox.add([message(key=f"key-{n}") for n in range(4)])
-    store, relay = place.relay.store, place.relay
+    store, relay = harness.relay.store, harness.relay
     spans = [Span(number, 0) for number in range(16)]
     calls: dict[str, tuple[Callable[[], object], object]] = {
-        "enter": (lambda: store.register(60.0), None),
-        "release and acquire": (lambda: take_again(relay, [0, 1]), [0, 1]),
-        "stay": (lambda: list(store.renew(60.0, relay.leases[:2])), []),
+        "register": (lambda: store.register(60.0), None),
+        "release and acquire": (lambda: release_and_acquire(relay, [0, 1]), [0, 1]),
+        "renew": (lambda: list(store.renew(60.0, relay.leases[:2])), []),
         "members": (lambda: list(store.members().relays), ["a"]),
         "read": (lambda: len(relay.read()), 4),
-        "look for work": (lambda: store.has_work(spans), (True, False, False, 1)),
-        "writers": (lambda: store.open_transactions() is not None, True),
-        "stragglers": (lambda: list(store.find_stragglers(spans)), []),
+        "has_work": (lambda: store.has_work(spans), (True, False, False, 1)),
+        "open_transactions": (lambda: store.open_transactions() is not None, True),
+        "find_stragglers": (lambda: list(store.find_stragglers(spans)), []),
         "holds": (lambda: list(store.holds(range(16), drain_only=False)), []),
-        "move": (lambda: dict(store.move_due(relay.leases[:2], 10)), {}),
+        "move_due": (lambda: dict(store.move_due(relay.leases[:2], 10)), {}),
     }
     for name, (call, expected) in calls.items():
-        for number in range(MOST_STATEMENTS):
-            store.members(), store.renew(60.0, [])  # whichever was killed last, after its last statement, is well again
-            place.faults.arm(number, place.kill, after=number % 2 == 1)
-            assert call() == expected, (name, number, place.faults.heard)
-            if not place.faults.fired:
+        for number in range(MAX_STATEMENTS):
+            store.members(), store.renew(60.0, [])  # replace a connection that was killed after its last statement
+            harness.faults.arm(number, harness.kill, after=number % 2 == 1)
+            assert call() == expected, (name, number, harness.faults.statements)
+            if not harness.faults.fired:
                 break
         else:
-            raise AssertionError(f"{name} has more statements than that?")
-    place.close()
+            raise AssertionError(f"{name} ran more than {MAX_STATEMENTS} statements")
+    harness.close()
 
 
-def take_again(relay: ManualRelay, numbers: list[int]) -> list[int]:
+def release_and_acquire(relay: ManualRelay, numbers: list[int]) -> list[int]:
     relay.store.release(relay.progress(numbers))
-    return [one.lease.partition_no for one in relay.acquire(numbers)]
+    return [progress.lease.partition_no for progress in relay.acquire(numbers)]
 
 
 @each_server
 @pytest.mark.matrix("each_case_and_database")
-def test_a_lock_that_somebody_keeps_is_waited_for_and_then_told(outbox: SqlOutbox) -> None:
+def test_a_lock_conflict_is_retried_and_raises_database_busy_if_it_persists(outbox: SqlOutbox) -> None:
     engine = relay_engine(outbox.url, timeouts=Timeouts(lock=1))
     store = PollingStore(engine, relay_id="a", lease=60.0, pause=lambda _: None)
     outbox.add([message(key="k")])
     relay = ManualRelay(store).enter()
-    found = relay.read()
+    deliveries = relay.read()
     with outbox.engine.connect() as other:
         other.exec_driver_sql("UPDATE outbox_partition SET crashes = crashes")
-        impatient = PollingStore(engine, relay_id="a", lease=60.0, pause=lambda _: other.rollback())
-        assert impatient.settle(relay.settlement(sent=found)) == SettleResult(1, 0)
-        impatient._database.close()
+        unblocking_store = PollingStore(engine, relay_id="a", lease=60.0, pause=lambda _: other.rollback())
+        assert unblocking_store.settle(relay.settlement(sent=deliveries)) == SettleResult(1, 0)
+        unblocking_store._database.close()
         other.exec_driver_sql("UPDATE outbox_partition SET crashes = crashes")
         with pytest.raises(DatabaseBusyError):
             store.renew(60.0, relay.leases)
@@ -216,15 +222,14 @@ def test_a_lock_that_somebody_keeps_is_waited_for_and_then_told(outbox: SqlOutbo
 
 
 @each_server
-def test_a_lost_partition_is_told_with_both_tokens(outbox: SqlOutbox, caplog: pytest.LogCaptureFixture) -> None:
-    """C084."""
+def test_a_lost_lease_is_logged_with_both_fencing_tokens(outbox: SqlOutbox, caplog: pytest.LogCaptureFixture) -> None:
     outbox.add([message(key="k")])
     stale = outbox.relay("stale")
-    (found,) = stale.read()
+    (delivery,) = stale.read()
     outbox.advance_time(61)
     outbox.relay("owner")
     with caplog.at_level(logging.WARNING, "pillarbox.db"):
-        stale.settle(sent=[found])
-    (told,) = [record.getMessage() for record in caplog.records if "lost" in record.getMessage()]
-    assert "token 1" in told
-    assert "owner's under token 2" in told
+        stale.settle(sent=[delivery])
+    (warning,) = [record.getMessage() for record in caplog.records if "lost" in record.getMessage()]
+    assert "token 1" in warning
+    assert "owner's under token 2" in warning

@@ -1,4 +1,4 @@
-"""Writers in other languages hash a key in SQL, as docs/tables.md shows: every server must agree with Python."""
+"""The SQL key hash in docs/tables.md, for writers in other languages, matches Python's on every server."""
 
 from sqlalchemy import create_engine, text
 
@@ -13,7 +13,7 @@ KEYS = [key for key, _, _ in VECTORS] + [f"order-{n}" for n in range(50)]
 
 
 def key_hashes(url: str, sql: str) -> list[int]:
-    """What the server computes."""
+    """Return the hashes of ``KEYS`` as computed by the server."""
     engine = create_engine(url)
     try:
         with engine.connect() as connection:

@@ -1,4 +1,4 @@
-"""Relays and commands log in as the application's own engine does, whatever it was given and however long ago."""
+"""Relays and commands authenticate the same way as the application's engine, including with short-lived tokens."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.waiting import wait_until
 
 
 class Server(NamedTuple):
-    """``url`` is without a password; ``token`` makes a new one, and from then on no other is good."""
+    """``url`` has no password. ``token()`` sets and returns a new password, which invalidates the previous one."""
 
     url: URL
     token: Callable[[], str]
@@ -40,15 +40,15 @@ def postgres() -> Iterator[Server]:
         numbers = itertools.count()
 
         def token() -> str:
-            made = f"token-{next(numbers)}"
-            admin.execute(f"ALTER ROLE app PASSWORD '{made}'")
-            return made
+            password = f"token-{next(numbers)}"
+            admin.execute(f"ALTER ROLE app PASSWORD '{password}'")
+            return password
 
         yield Server(make_url(server.url).set(username="app"), token)
 
 
 def with_listener(server: Server) -> Engine:
-    """SQLAlchemy's own recipe."""
+    """Provide the token in a ``do_connect`` listener, as SQLAlchemy's documentation recommends."""
     engine = create_engine(server.url)
 
     @event.listens_for(engine, "do_connect")
@@ -73,63 +73,67 @@ def with_creator(server: Server) -> Engine:
     return create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(plain, password=server.token()))
 
 
-def asynchronous(server: Server) -> Any:
+def with_async_password_callback(server: Server) -> Any:
     settings = {"password": server.token, "server_settings": {"search_path": "public, pg_catalog"}}
     return create_async_engine(server.url.set(drivername="postgresql+asyncpg"), connect_args=settings)
 
 
-def send_one(writer: Engine) -> None:
+def add_event(writer: Engine) -> None:
     with writer.begin() as connection:
         Outbox(bind=writer).add(connection, Event({"n": 1}, type="order.created"), to="orders")
 
 
 @pytest.mark.services
-@pytest.mark.parametrize("make", [with_listener, with_connecting_listener, with_creator, asynchronous])
+@pytest.mark.parametrize("make", [with_listener, with_connecting_listener, with_creator, with_async_password_callback])
 def test_a_relay_gets_a_new_token_for_each_connection(postgres: Server, make: Callable[[Server], Any]) -> None:
-    writer = create_engine(postgres.url.set(username="pillarbox"))  # trusted: a token of its own would end the relay's
+    writer = create_engine(
+        postgres.url.set(username="pillarbox")
+    )  # needs no token; requesting one would invalidate the relay's
     relay = relay_for(make(postgres), MemoryPublisher())  # all cases share one outbox, so they need the same broker
     with relay.started():
         for sent in (1, 2):
-            send_one(writer)
+            add_event(writer)
             wait_until(lambda sent=sent: relay.stats.sent == sent)  # type: ignore[misc]
-            with writer.connect() as connection:  # a failover, a restart, an idle limit
+            with writer.connect() as connection:  # simulate a failover, a restart or an idle timeout
                 others = "usename = 'app' AND pid <> pg_backend_pid()"
                 connection.execute(text(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}"))
     writer.dispose()
 
 
-@pytest.mark.parametrize("way", ["listener", "creator", "async", "connect_args"])
-def test_a_relay_takes_what_an_application_on_mysql_has(mysql_url: str, way: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("method", ["listener", "creator", "async", "connect_args"])
+def test_a_relay_uses_the_credentials_of_a_mysql_application_engine(
+    mysql_url: str, method: str, tmp_path: Path
+) -> None:
     install(relay_engine(mysql_url))
     url = make_url(mysql_url)
     login = {"host": url.host, "port": url.port, "user": url.username, "database": url.database}
-    bare, known = url.set(password=None), {"password": url.password}
+    without_password, password = url.set(password=None), {"password": url.password}
     engine: Any
-    match way:
+    match method:
         case "listener":
-            engine = create_engine(bare)
-            event.listen(engine, "do_connect", lambda _d, _r, _a, parameters: parameters.update(known))
+            engine = create_engine(without_password)
+            event.listen(engine, "do_connect", lambda _d, _r, _a, parameters: parameters.update(password))
         case "creator":
-            engine = create_engine("mysql+pymysql://", creator=lambda: pymysql.connect(**login, **known))
+            engine = create_engine("mysql+pymysql://", creator=lambda: pymysql.connect(**login, **password))
         case "async":
-            engine = create_async_engine(bare.set(drivername="mysql+aiomysql"), connect_args=known)
+            engine = create_async_engine(without_password.set(drivername="mysql+aiomysql"), connect_args=password)
         case _:
-            engine = create_engine(bare, connect_args=known)
+            engine = create_engine(without_password, connect_args=password)
     writer = create_engine(url)
-    send_one(writer)
+    add_event(writer)
     writer.dispose()
     relay = relay_for(engine, f"embedded://{tmp_path / 'log.db'}")
     relay.run(until_empty=True)
     assert relay.stats.sent == 1
 
 
-def test_PB_008_a_password_that_str_has_hidden_is_named_as_the_reason(postgres: Server) -> None:
+def test_PB_008_a_password_masked_by_str_is_named_as_the_cause(postgres: Server) -> None:
     engine = create_engine(postgres.url.set(password="right"))
     with pytest.raises(AccessDeniedError, match=r"str\(engine\.url\) hides it"):
         relay_for(str(engine.url), "memory:").run(until_empty=True)
 
 
-def test_PB_001_an_ssl_context_is_not_left_out_unseen(postgres: Server) -> None:
+def test_PB_001_an_ssl_context_is_refused_instead_of_ignored(postgres: Server) -> None:
     engine = create_async_engine(
         postgres.url.set(drivername="postgresql+asyncpg"), connect_args={"ssl": ssl.create_default_context()}
     )

@@ -1,4 +1,4 @@
-"""Behind a pooler that gives each transaction another connection: everything works, and nothing stays in a session."""
+"""Pillarbox works behind PgBouncer in transaction mode and leaves no state in the pooled sessions."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ pytestmark = [pytest.mark.services, pytest.mark.timeout(180)]
 EVENTS = 40
 
 
-def client(url: str) -> Engine:
-    """As psycopg's documentation has it for PgBouncer."""
+def client_engine(url: str) -> Engine:
+    """Create an engine without prepared statements, as psycopg recommends for PgBouncer."""
     return create_engine(url, connect_args={"prepare_threshold": None})
 
 
-def leaked(engine: Engine) -> set[tuple[object, ...]]:
-    """What other clients find in the pooler's connections."""
+def session_states(engine: Engine) -> set[tuple[object, ...]]:
+    """Return the session state that other clients see on the pooled connections."""
     sql = (
         "SELECT current_setting('statement_timeout'), current_setting('enable_sort'), current_setting('search_path'),"
         " (SELECT count(*) FROM pg_prepared_statements), cardinality(ARRAY(SELECT pg_listening_channels())),"
         " (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid())"
     )
-    found = set()
-    for _ in range(6):  # each is in its turn
+    states = set()
+    for _ in range(6):  # enough transactions to visit every pooled connection
         with engine.connect() as connection:
-            found.add(tuple(connection.execute(text(sql)).one()))
-    return found
+            states.add(tuple(connection.execute(text(sql)).one()))
+    return states
 
 
 @pytest.mark.parametrize(
@@ -49,13 +49,13 @@ def leaked(engine: Engine) -> set[tuple[object, ...]]:
     indirect=["pooled_url"],
     ids=["refuses-options", "ignores-options"],
 )
-def test_outbox_relay_inbox_and_consumer_work_and_leave_nothing_in_the_sessions_of_others(
+def test_outbox_relay_inbox_and_consumer_work_and_leave_no_session_state(
     pooled_url: str, tmp_path: Path, own_engine: bool
 ) -> None:
-    look, engine, broker = client(pooled_url), create_engine(pooled_url), f"embedded:{tmp_path}/log.db"
-    before = leaked(look)
+    observer, engine, broker = client_engine(pooled_url), create_engine(pooled_url), f"embedded:{tmp_path}/log.db"
+    before = session_states(observer)
     install(relay_engine(pooled_url))
-    with look.begin() as connection:
+    with observer.begin() as connection:
         connection.execute(text("CREATE TABLE applied (event_id text)"))
     outbox, inbox = Outbox(engine), Inbox("shop", engine)
     database = create_engine(pooled_url) if own_engine else pooled_url
@@ -84,15 +84,15 @@ def test_outbox_relay_inbox_and_consumer_work_and_leave_nothing_in_the_sessions_
             EVENTS,
             EVENTS,
         )
-    assert leaked(look) == before
+    assert session_states(observer) == before
     engine.dispose()
-    look.dispose()
+    observer.dispose()
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg_async"])
 @pytest.mark.parametrize("pooled_url", [REFUSES_OPTIONS], indirect=True, ids=["refuses-options"])
 def test_an_async_consumer_works_behind_a_pooler(pooled_url: str, tmp_path: Path, driver: str) -> None:
-    engine, broker = client(pooled_url), f"embedded:{tmp_path}/log.db"
+    engine, broker = client_engine(pooled_url), f"embedded:{tmp_path}/log.db"
     install(engine)
     url = pooled_url.replace("+psycopg", f"+{driver}")
     consumer = Consumer("stock", database=url, broker=broker, sources=["orders"], settings=ConsumerSettings(workers=2))
@@ -110,8 +110,8 @@ def test_an_async_consumer_works_behind_a_pooler(pooled_url: str, tmp_path: Path
 
 
 @pytest.mark.parametrize("pooled_url", [REFUSES_OPTIONS], indirect=True, ids=["refuses-options"])
-def test_an_engine_that_prepares_what_others_have_prepared_is_told_of_the_pooler(pooled_url: str) -> None:
-    engine = client(pooled_url)
+def test_a_prepared_statement_conflict_names_the_pooler_as_the_cause(pooled_url: str) -> None:
+    engine = client_engine(pooled_url)
     with engine.begin() as connection:
         connection.exec_driver_sql(
             "DO $$ BEGIN FOR n IN 0..999 LOOP"
@@ -129,23 +129,23 @@ def test_an_engine_that_prepares_what_others_have_prepared_is_told_of_the_pooler
 
 
 @pytest.mark.parametrize("pooled_url", [IGNORES_OPTIONS], indirect=True, ids=["ignores-options"])
-def test_one_pruner_at_a_time_and_no_listening_also_behind_a_pooler(
+def test_the_prune_lock_is_exclusive_and_listen_is_disabled_behind_a_pooler(
     pooled_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    engine, own = client(pooled_url), relay_engine(f"{pooled_url}?prepare_threshold=0")
-    install(own)
-    before = leaked(engine)
-    one, other = create_prune_lock(own), create_prune_lock(own)
+    engine, pruner_engine = client_engine(pooled_url), relay_engine(f"{pooled_url}?prepare_threshold=0")
+    install(pruner_engine)
+    before = session_states(engine)
+    first, second = create_prune_lock(pruner_engine), create_prune_lock(pruner_engine)
     for _ in range(4):
-        assert one.try_acquire()
-        assert not other.try_acquire()
-        one.release()
-        assert other.try_acquire()
-        other.release()
+        assert first.try_acquire()
+        assert not second.try_acquire()
+        first.release()
+        assert second.try_acquire()
+        second.release()
     listener = Listener(pooled_url, lambda: None)
     listener.start()
     wait_until(lambda: "is a pooler" in caplog.text)
     listener.stop()
-    assert leaked(engine) == before
+    assert session_states(engine) == before
     engine.dispose()
-    own.dispose()
+    pruner_engine.dispose()

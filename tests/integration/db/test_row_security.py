@@ -1,4 +1,4 @@
-"""PostgreSQL: somebody switches row level security on for every table, and the relay's user owns none."""
+"""Row level security on PostgreSQL hides the outbox's rows from a relay whose role does not own the tables."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def owner(postgres_url: str) -> Iterator[Engine]:
 
 @pytest.fixture
 def user(owner: Engine) -> Iterator[Engine]:
-    """A role that may read and write."""
+    """Yield an engine for a role that can read and write the tables but does not own them."""
     name = f"relay_{uuid.uuid4().hex[:12]}"
     with owner.begin() as connection:
         connection.execute(text(f"CREATE ROLE {name} LOGIN"))
@@ -39,7 +39,7 @@ def user(owner: Engine) -> Iterator[Engine]:
         connection.execute(text(f"DROP ROLE {name}"))
 
 
-def test_hidden_rows_are_named_as_the_reason_until_a_policy_shows_them(owner: Engine, user: Engine) -> None:
+def test_row_level_security_is_named_as_the_cause_until_a_policy_allows_access(owner: Engine, user: Engine) -> None:
     with user.connect() as connection:
         check_schema(connection)
     for table in ("outbox_ready", "outbox_meta"):
@@ -54,11 +54,14 @@ def test_hidden_rows_are_named_as_the_reason_until_a_policy_shows_them(owner: En
                 Outbox().add(connection, Event({}, type="t"), to="orders")
         policy = f"CREATE POLICY nobody ON {table} USING (false)"
         with owner.begin() as connection:
-            check_schema(connection)  # who owns the tables sees them
+            check_schema(connection)  # row level security does not apply to the table owner
             connection.execute(text(policy))
-    for look in (check_schema, add_missing_partitions):  # at the start, and while a relay runs
+    for check in (
+        check_schema,
+        add_missing_partitions,
+    ):  # the first runs at startup, the second while a relay is running
         with user.connect() as connection, pytest.raises(AccessDeniedError, match=r"hides the rows of outbox_meta"):
-            look(connection)
+            check(connection)
     with owner.begin() as connection:
         for table in ("outbox_ready", "outbox_meta"):
             connection.execute(text(f"CREATE POLICY all_of_it ON {table} USING (true) WITH CHECK (true)"))

@@ -1,6 +1,6 @@
 """Servers that behave differently from the supported ones get an accurate error.
 
-TiDB, OceanBase and ShardingSphere do not run in this suite. Their behaviour is imitated on PostgreSQL and MySQL.
+TiDB, OceanBase and ShardingSphere do not run in this suite. Their behavior is imitated on PostgreSQL and MySQL.
 """
 
 from collections.abc import Iterator

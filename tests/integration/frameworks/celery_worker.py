@@ -1,4 +1,4 @@
-"""A Celery application, for a test and for its worker: ``python -m … DATABASE BROKER BACKEND``."""
+"""A Celery application shared by a test and its worker. Run the worker with ``python -m … DATABASE BROKER BACKEND``."""
 
 import os
 import sys
@@ -9,7 +9,7 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy.orm import sessionmaker
 
 from pillarbox.celery import configure, once
-from tests.integration.frameworks.workers import die_once_at, note
+from tests.integration.frameworks.workers import die_once_at, log_work
 
 
 def application(engine: Engine, broker: str, backend: str | None = None) -> Celery:
@@ -27,26 +27,26 @@ def application(engine: Engine, broker: str, backend: str | None = None) -> Cele
     @app.task(name="double", shared=False)
     @once("maths")
     def double(session, n, die_at=""):
-        session.execute(note(n))
+        session.execute(log_work(n))
         die_once_at(die_at)
         return 2 * n
 
-    @app.task(name="cut", shared=False, max_retries=0)
+    @app.task(name="disconnect", shared=False, max_retries=0)
     @once("maths")
-    def cut(session):
-        session.execute(note("cut"))
-        if os.path.exists("cut"):
-            return double.run(8)  # under this task's request, and no duplicate of it
-        os.mkdir("cut")
-        own = session.connection().exec_driver_sql("SELECT pg_backend_pid()").scalar()
+    def disconnect(session):
+        session.execute(log_work("disconnect"))
+        if os.path.exists("disconnect"):
+            return double.run(8)  # a nested call under this task's request must not count as a duplicate
+        os.mkdir("disconnect")
+        backend_pid = session.connection().exec_driver_sql("SELECT pg_backend_pid()").scalar()
         with engine.connect() as other:  # so that the commit fails
-            other.exec_driver_sql(f"SELECT pg_terminate_backend({own}, 5000)")
+            other.exec_driver_sql(f"SELECT pg_terminate_backend({backend_pid}, 5000)")
         return None
 
     @app.task(name="flaky", bind=True, shared=False)
     @once("maths")
     def flaky(self, session):
-        session.execute(note(f"try {self.request.retries}"))
+        session.execute(log_work(f"try {self.request.retries}"))
         if self.request.retries < 2:
             return self.retry(countdown=0, throw=self.request.retries == 0)
         return "done"
@@ -66,8 +66,10 @@ def application(engine: Engine, broker: str, backend: str | None = None) -> Cele
 
 
 if __name__ == "__main__":
-    own = create_engine(sys.argv[1])
-    with own.connect() as connection:  # stays in the pool, for the forked workers to leave alone
+    worker_engine = create_engine(sys.argv[1])
+    with (
+        worker_engine.connect() as connection
+    ):  # this connection stays in the pool, and forked workers must not reuse it
         connection.info["pid"] = os.getpid()
     arguments = "-q worker -c 2 -Q celery,routed --without-mingle --without-gossip --without-heartbeat"
-    application(own, *sys.argv[2:]).worker_main(arguments.split())
+    application(worker_engine, *sys.argv[2:]).worker_main(arguments.split())

@@ -1,4 +1,4 @@
-"""Actors, for a test and for its worker: ``python -m … DATABASE BROKER``."""
+"""An actor shared by a test and its worker. Run the worker with ``python -m … DATABASE BROKER``."""
 
 import signal
 import sys
@@ -9,7 +9,7 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy.orm import sessionmaker
 
 from pillarbox.dramatiq import configure, once
-from tests.integration.frameworks.workers import die_once_at, first_time, note
+from tests.integration.frameworks.workers import die_once_at, first_time, log_work
 
 
 def actor_on(broker: dramatiq.Broker, engine: Engine) -> dramatiq.Actor:
@@ -18,9 +18,9 @@ def actor_on(broker: dramatiq.Broker, engine: Engine) -> dramatiq.Actor:
 
     @dramatiq.actor(min_backoff=10, max_backoff=10)
     @once("stock")
-    def reserve(what, session):
-        session.execute(note(what))
-        if what == "fails" and first_time(what):
+    def reserve(label, session):
+        session.execute(log_work(label))
+        if label == "fails" and first_time(label):
             raise RuntimeError("not yet")
 
     return reserve

@@ -1,4 +1,4 @@
-"""Real processes for the length of a block, and waiting for what they do."""
+"""Helpers for tests that run real server processes."""
 
 import os
 import signal
@@ -12,9 +12,9 @@ from sqlalchemy import NullPool, create_engine
 
 
 @contextmanager
-def process(command: list[str], **how: Any) -> Iterator[subprocess.Popen[bytes]]:
-    """It is killed at the end, with its children."""
-    with subprocess.Popen(command, start_new_session=True, **how) as started:
+def process(command: list[str], **options: Any) -> Iterator[subprocess.Popen[bytes]]:
+    """Start a process, and kill it and its children when the block ends."""
+    with subprocess.Popen(command, start_new_session=True, **options) as started:
         try:
             yield started
         finally:
@@ -24,11 +24,11 @@ def process(command: list[str], **how: Any) -> Iterator[subprocess.Popen[bytes]]
 
 @contextmanager
 def listening() -> Iterator[tuple[int, str]]:
-    """A socket for a server to inherit, and its address: requests wait there until a worker is up."""
+    """Yield the file descriptor and URL of a socket for a server to inherit. Requests queue until a worker starts."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield server.fileno(), f"http://127.0.0.1:{server.getsockname()[1]}"
 
 
-def count(url: str, rows: str) -> int:
+def count(url: str, from_clause: str) -> int:
     with create_engine(url, poolclass=NullPool).connect() as connection:
-        return connection.exec_driver_sql(f"SELECT COUNT(*) FROM {rows}").scalar_one()
+        return connection.exec_driver_sql(f"SELECT COUNT(*) FROM {from_clause}").scalar_one()

@@ -1,4 +1,4 @@
-"""The application's one object: when a relay runs, and on which database."""
+"""The ``Pillarbox`` application object: when it runs a relay, and on which database."""
 
 import asyncio
 import json
@@ -41,7 +41,7 @@ def add(outbox: Pillarbox | Outbox, engine: Engine) -> None:
 @pytest.mark.parametrize(
     ("argument", "variable", "runs"), [(None, "", False), (True, "", True), (None, "1", True), (False, "1", False)]
 )
-def test_under_tests_a_relay_runs_only_when_asked_for(
+def test_in_test_mode_a_relay_runs_only_when_requested(
     argument: bool | None, variable: str, runs: bool, sqlite_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PILLARBOX_RUN_RELAY", variable)
@@ -77,23 +77,23 @@ def test_pytest_enables_test_mode_before_it_loads_a_conftest(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("overrides", ["before the start", "later"])
-def test_the_relay_follows_a_tests_engine_and_leaves_the_developers_events_alone(
+def test_in_test_mode_the_relay_follows_the_test_engine_and_ignores_the_development_database(
     overrides: str, sqlite_url: str
 ) -> None:
-    own, of_test = installed(sqlite_url), installed(f"{sqlite_url}2")
-    pillarbox = Pillarbox(own, broker="memory:", run_relay=True)
+    development_engine, test_engine = installed(sqlite_url), installed(f"{sqlite_url}2")
+    pillarbox = Pillarbox(development_engine, broker="memory:", run_relay=True)
     app = FastAPI(lifespan=pillarbox.lifespan)
     if overrides == "before the start":
-        add(Outbox(), own)
+        add(Outbox(), development_engine)
         app.dependency_overrides[add] = add
     with TestClient(app):
         assert (pillarbox.relay is None) == (overrides == "before the start")
-        add(pillarbox, of_test)
+        add(pillarbox, test_engine)
         wait_until(lambda: count(f"{sqlite_url}2", "outbox_receipt") == 1, interval=0.1)
     assert count(sqlite_url, "outbox_receipt") == 0
 
 
-def test_in_production_another_database_is_warned_of_and_not_followed(
+def test_in_production_another_database_causes_a_warning_and_is_not_followed(
     sqlite_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(test_mode, "enabled", False)
@@ -104,29 +104,29 @@ def test_in_production_another_database_is_warned_of_and_not_followed(
     assert "relay of their own" in caplog.text
     assert pillarbox.database == sqlite_url
     app = FastAPI(lifespan=pillarbox.lifespan)
-    app.dependency_overrides[add] = add  # some wire their application so
+    app.dependency_overrides[add] = add  # some applications use overrides in production
     with TestClient(app):
         wait_until(lambda: count(sqlite_url, "outbox_receipt") == 1, interval=0.1)
 
 
-def test_mounted_it_runs_inside_the_applications_own_lifespan_and_may_start_again(sqlite_url: str) -> None:
-    made: list[Engine] = []
+def test_a_mounted_relay_runs_inside_the_applications_lifespan_and_can_restart(sqlite_url: str) -> None:
+    engines: list[Engine] = []
 
     @asynccontextmanager
-    async def own(_app: Starlette):
-        made.append(installed(sqlite_url))
+    async def lifespan(_app: Starlette):
+        engines.append(installed(sqlite_url))
         yield {"mine": 1}
 
-    pillarbox = Pillarbox(lambda: made[-1], broker="memory:", run_relay=True)
-    pillarbox.mount(app := Starlette(lifespan=own))
+    pillarbox = Pillarbox(lambda: engines[-1], broker="memory:", run_relay=True)
+    pillarbox.mount(app := Starlette(lifespan=lifespan))
     for _ in range(2):
         with TestClient(app) as client:
             assert client.app_state == {"mine": 1}
-            add(pillarbox, made[-1])
-            wait_until(lambda: count(sqlite_url, "outbox_receipt") == len(made), interval=0.1)
+            add(pillarbox, engines[-1])
+            wait_until(lambda: count(sqlite_url, "outbox_receipt") == len(engines), interval=0.1)
 
 
-def test_litestars_plugin_runs_the_relay_and_gives_handlers_the_object(sqlite_url: str) -> None:
+def test_the_litestar_plugin_runs_the_relay_and_injects_the_object(sqlite_url: str) -> None:
     from litestar import Litestar, get, testing
     from litestar.di import NamedDependency
 
@@ -158,7 +158,7 @@ def test_async_sessions_are_awaited_and_a_forgotten_await_is_refused(postgres_ur
 
 
 @pytest.mark.parametrize("scheme", ["kafka", "amqp"])
-def test_a_broker_that_never_answers_is_not_waited_for(
+def test_an_unresponsive_broker_does_not_block_startup_or_shutdown(
     scheme: str, sqlite_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -180,7 +180,7 @@ def test_a_broker_that_never_answers_is_not_waited_for(
     assert count(sqlite_url, "outbox_ready") == 1
 
 
-def test_commands_take_everything_from_the_object(tmp_path: Path) -> None:
+def test_commands_read_their_configuration_from_the_app_object(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(
         "from pillarbox import *\n"
         "from pillarbox.testing import MemoryPublisher\n"
@@ -193,7 +193,7 @@ def test_commands_take_everything_from_the_object(tmp_path: Path) -> None:
     assert json.loads(subprocess.check_output(command, cwd=tmp_path, timeout=60))["sent"] == 1
 
 
-def test_mistakes_are_told_when_it_is_made() -> None:
+def test_invalid_arguments_are_refused_at_construction() -> None:
     with pytest.raises(PillarboxError, match=r"PB-001.*No broker"):
         Pillarbox("sqlite://", broker=None)
     with pytest.raises(PillarboxError, match=r"PB-001.*got int"):

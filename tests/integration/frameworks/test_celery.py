@@ -1,4 +1,4 @@
-"""Celery's tasks through the outbox: to real workers, and what needs none."""
+"""Celery tasks sent through the outbox, tested with real workers and in process."""
 
 import asyncio
 import time
@@ -21,77 +21,79 @@ from pillarbox.celery.publisher import capture_events
 from pillarbox.celery.tasks import make_signature
 from pillarbox.events.event import to_message
 from tests.integration.frameworks.celery_worker import application
-from tests.integration.frameworks.workers import note, noted, prepared, worker
+from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
 from tests.waiting import wait_until
 
-AWAY = "amqp://127.0.0.1:1"
+UNREACHABLE_BROKER = "amqp://127.0.0.1:1"
 
 
 @pytest.fixture
 def engine(sqlite_url):
-    with prepared(sqlite_url) as engine:
+    with installed_engine(sqlite_url) as engine:
         yield engine
 
 
 @pytest.fixture
 def app(engine):
-    with application(engine, AWAY) as app:
+    with application(engine, UNREACHABLE_BROKER) as app:
         yield app
 
 
-def through_a_worker(database, broker, backend, folder, by):
-    with prepared(database) as engine, application(engine, broker, backend) as app:
+def check_tasks_in_worker(database, broker, backend, folder, publisher):
+    with installed_engine(database) as engine, application(engine, broker, backend) as app:
         double, flaky, describe = (app.tasks[name] for name in ("double", "flaky", "describe"))
 
         def commit(*call, **kwargs):
             with Session(engine) as session, session.begin():
                 return app.AsyncResult(delay(session, *call, **kwargs))
 
-        def answer(result):
+        def wait_for_result(result):
             return result.get(timeout=60, interval=0.05)
 
         with Session(engine) as rolled_back:
             delay(rolled_back, double.s(-1) | double.s())
         options = {"priority": 3, "serializer": "pickle", "compression": "gzip", "time_limit": 60.5}
-        described = commit(describe.s({1j}).set(**options))  # before its queue is there
+        described = commit(describe.s({1j}).set(**options))  # its queue does not exist yet
         with (
-            relay_for(database, broker if by == "relay" else CeleryPublisher(app)).started(),
+            relay_for(database, broker if publisher == "relay" else CeleryPublisher(app)).started(),
             worker(folder, "-m", "tests.integration.frameworks.celery_worker", database, broker, backend),
         ):
-            wanted = {"routing_key": "routed", "priority": 3, "value": "{1j}", "limits": [60.5, None]}
-            assert answer(described).items() >= {**wanted, "inherited": False}.items()
+            expected = {"routing_key": "routed", "priority": 3, "value": "{1j}", "limits": [60.5, None]}
+            assert wait_for_result(described).items() >= {**expected, "inherited": False}.items()
             now, later = time.time(), commit(describe.s(0).set(countdown=1))
-            cut = commit(app.tasks["cut"])
+            disconnected = commit(app.tasks["disconnect"])
             expired, retried = commit(double.s(-2).set(expires=0.001)), commit(flaky)
             gathered = commit(chord([double.s(5), double.s(6)], describe.s()))
             named = double.s(7).set(task_id="order-7", link=double.s())
-            assert answer(commit(named)) == 14
+            assert wait_for_result(commit(named)) == 14
             commit(named)
-            assert answer(later)["at"] >= now + 1
-            assert (answer(retried), answer(gathered)["value"]) == ("done", "[10, 12]")
+            assert wait_for_result(later)["at"] >= now + 1
+            assert (wait_for_result(retried), wait_for_result(gathered)["value"]) == ("done", "[10, 12]")
             wait_until(lambda: expired.state == "REVOKED")
             before = commit(double, 3, die_at="consumer.after-handler")
             after = commit(double.s(1, die_at="consumer.after-commit") | double.s())
-            assert (answer(before), answer(after), answer(cut)) == (6, 4, 16)
+            assert (wait_for_result(before), wait_for_result(after), wait_for_result(disconnected)) == (6, 4, 16)
         assert len(list(folder.glob("consumer.*"))) == 2
-        assert noted(engine) == ["1", "14", "2", "3", "5", "6", "7", "8", "cut", "try 2"]
+        assert logged_work(engine) == ["1", "14", "2", "3", "5", "6", "7", "8", "disconnect", "try 2"]
 
 
-@pytest.mark.parametrize("by", ["relay", pytest.param("celery", marks=pytest.mark.long)])
-def test_tasks_keep_their_options_and_apply_once_though_workers_are_killed(postgres_url, rabbitmq_url, tmp_path, by):
-    through_a_worker(postgres_url, rabbitmq_url, f"db+{postgres_url}", tmp_path, by)
+@pytest.mark.parametrize("publisher", ["relay", pytest.param("celery", marks=pytest.mark.long)])
+def test_tasks_keep_their_options_and_apply_once_when_workers_are_killed(
+    postgres_url, rabbitmq_url, tmp_path, publisher
+):
+    check_tasks_in_worker(postgres_url, rabbitmq_url, f"db+{postgres_url}", tmp_path, publisher)
 
 
 @pytest.mark.long
-def test_a_result_comes_back_by_rpc(mysql_url, rabbitmq_url, tmp_path):
-    with prepared(mysql_url) as engine, application(engine, rabbitmq_url, "rpc://") as app:
+def test_the_rpc_result_backend_works(mysql_url, rabbitmq_url, tmp_path):
+    with installed_engine(mysql_url) as engine, application(engine, rabbitmq_url, "rpc://") as app:
         with Session(engine) as session, session.begin():
             task_id = delay(session, app.tasks["double"], 4)
         with (
             relay_for(mysql_url, rabbitmq_url).started(),
             worker(tmp_path, "-m", "tests.integration.frameworks.celery_worker", mysql_url, rabbitmq_url, "rpc://"),
         ):
-            wait_until(lambda: noted(engine) == ["4"], 60)
+            wait_until(lambda: logged_work(engine) == ["4"], 60)
             assert app.AsyncResult(task_id).get(timeout=20) == 8
 
 
@@ -112,24 +114,26 @@ def test_a_plain_delay_still_goes_to_the_broker(engine, tmp_path):
         assert connection.SimpleQueue(tmp_path.name).get_nowait().headers["id"] == sent.id
 
 
-def test_no_part_of_a_group_goes_past_the_outbox(app, engine):
-    with application(engine, AWAY) as other:
-        _, found = capture_events(group(one.tasks["double"].s(1) | one.tasks["double"].s() for one in (app, other)))
-    assert len(found) == 2
+def test_every_part_of_a_group_goes_through_the_outbox(app, engine):
+    with application(engine, UNREACHABLE_BROKER) as other:
+        _, captured = capture_events(
+            group(celery_app.tasks["double"].s(1) | celery_app.tasks["double"].s() for celery_app in (app, other))
+        )
+    assert len(captured) == 2
 
 
-def test_a_signature_that_is_used_twice_makes_other_tasks(app):
+def test_reusing_a_signature_creates_new_task_ids(app):
     double = app.tasks["double"]
     for call in (double.s(1), double.s(1) | double.s(), group(double.s(1), double.s(2))):
         ids = [
-            one.event.headers["correlation_id"]
+            captured.event.headers["correlation_id"]
             for _ in range(2)
-            for one in capture_events(make_signature(call, (), {}))[1]
+            for captured in capture_events(make_signature(call, (), {}))[1]
         ]
         assert len(set(ids)) == len(ids) >= 2
 
 
-def test_an_eta_is_waited_for_in_the_database(app):
+def test_an_eta_becomes_the_events_available_at(app):
     eta = datetime.now(UTC) + timedelta(days=3)
     for given in (eta, eta.isoformat(), eta.replace(tzinfo=None)):
         assert capture_events(app.tasks["double"].s(1).set(eta=given))[1][0].available_at == eta
@@ -141,22 +145,22 @@ def test_the_configured_outbox_is_used(app, engine):
         delay(session, app.tasks["double"], 1)
 
 
-def test_with_an_async_session_it_has_to_be_awaited(app, engine, pillarbox_outbox):
+def test_delay_must_be_awaited_with_an_async_session(app, engine, pillarbox_outbox):
     async def work():
-        own = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
-        async with AsyncSession(own) as session:
+        async_engine = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
+        async with AsyncSession(async_engine) as session:
             task_id = await delay(session, app.tasks["double"], 1)
             await session.commit()
             delay(session, app.tasks["double"], 2)
             with pytest.raises(errors.NotAwaitedError, match="delay"):
                 await session.commit()
-        await own.dispose()
+        await async_engine.dispose()
         return task_id
 
     assert asyncio.run(work()) == str(pillarbox_outbox.committed().one().id)
 
 
-def test_an_eager_task_runs_after_the_commit_under_its_id(app, engine, pillarbox_outbox):
+def test_an_eager_task_runs_after_the_commit_with_its_task_id(app, engine, pillarbox_outbox):
     app.conf.task_always_eager = True
     double = app.tasks["double"]
     with Session(engine) as session:
@@ -165,35 +169,35 @@ def test_an_eager_task_runs_after_the_commit_under_its_id(app, engine, pillarbox
         task_id = delay(session, double, 1)
         delay(session, double.s(2) | double.s())
         delay(session, group(double.s(3) | double.s(), double.s(5)))
-        assert noted(engine) == []
+        assert logged_work(engine) == []
         session.commit()
     double.apply([8], task_id=task_id)
-    assert noted(engine) == ["1", "2", "3", "4", "5", "6"]
+    assert logged_work(engine) == ["1", "2", "3", "4", "5", "6"]
     assert not pillarbox_outbox.committed()
 
 
 def test_a_task_that_is_called_directly_runs_each_time(app, engine):
     assert [app.tasks["double"](1), app.tasks["double"](n=1)] == [2, 2]
-    assert noted(engine) == ["1", "1"]
+    assert logged_work(engine) == ["1", "1"]
 
 
-def as_in_a_worker(task, *args, **request):
+def run_as_worker(task, *args, **request):
     trace = build_tracer(task.name, task, app=task.app, propagate=True)
     return trace("t-1", args, {}, {"id": "t-1", **request}).retval
 
 
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")
-def test_a_result_that_a_crash_would_lose_is_not_passed_on(app, engine):
+def test_a_chain_without_a_result_backend_is_refused(app, engine):
     double = app.tasks["double"]
     with pytest.raises(errors.InvalidConsumerError, match="result_backend"):
-        as_in_a_worker(double, 1, chain=[double.s()])
-    assert noted(engine) == []
+        run_as_worker(double, 1, chain=[double.s()])
+    assert logged_work(engine) == []
 
 
-def test_a_task_that_is_acknowledged_early_is_warned_of(app):
+def test_a_task_that_is_acknowledged_early_causes_a_warning(app):
     app.tasks["double"].acks_late = False
     with pytest.warns(PillarboxWarning, match="task_acks_late"):
-        assert as_in_a_worker(app.tasks["double"], 1) == 2
+        assert run_as_worker(app.tasks["double"], 1) == 2
 
 
 def swallow_an_error(session):
@@ -201,35 +205,35 @@ def swallow_an_error(session):
         session.execute(text("SELECT * FROM nowhere"))
 
 
-def test_a_task_that_ends_its_transaction_leaves_nothing_and_can_run_again(app, postgres_url):
-    with prepared(postgres_url) as engine:
+def test_a_task_that_ends_its_transaction_is_rolled_back_and_can_run_again(app, postgres_url):
+    with installed_engine(postgres_url) as engine:
 
         @app.task(shared=False)
-        @once("rude", sessionmaker(engine))
-        def rude(end, session):
-            session.execute(note("rude"))
+        @once("stock", sessionmaker(engine))
+        def end_transaction(end, session):
+            session.execute(log_work("written"))
             end(session)
 
-        for end in (Session.commit, Session.rollback, lambda one: one.connection().commit(), swallow_an_error):
+        for end in (Session.commit, Session.rollback, lambda session: session.connection().commit(), swallow_an_error):
             with pytest.raises(errors.HandlerEndedTransactionError):
-                rude.apply([end], task_id="t-1", throw=True)
-            assert noted(engine) == []
-        rude.apply([Session.flush], task_id="t-1", throw=True)
-        assert noted(engine) == ["rude"]
+                end_transaction.apply([end], task_id="t-1", throw=True)
+            assert logged_work(engine) == []
+        end_transaction.apply([Session.flush], task_id="t-1", throw=True)
+        assert logged_work(engine) == ["written"]
 
 
 def test_task_ids_that_the_inbox_cannot_store_each_run_once(app, engine):
     @app.task(shared=False)
     @once("stock", sessionmaker(engine))
     def record_number(number, session):
-        session.execute(note(number))
+        session.execute(log_work(number))
 
     for number, task_id in [*enumerate(["x" * 200, "x" * 201, "a\0"])] * 2:
         record_number.apply([number], task_id=task_id, throw=True)
-    assert noted(engine) == ["0", "1", "2"]
+    assert logged_work(engine) == ["0", "1", "2"]
 
 
-def test_mistakes_are_told_with_their_fix(app, engine):
+def test_invalid_calls_raise_errors_that_explain_the_fix(app, engine):
     double = app.tasks["double"]
     with Session(engine) as session:
         with pytest.raises(errors.InvalidEventError, match="without calling it"):
@@ -258,9 +262,9 @@ def message_of(event, to, _due=None):
     return to_message(event, to, event_id=uuid4(), occurred_at=datetime.now(UTC))
 
 
-def test_the_publisher_declares_queues_refuses_events_and_outlasts_an_outage(engine, rabbitmq_url, fault_proxy):
-    place = make_url(rabbitmq_url)
-    proxy = fault_proxy(place.host, place.port)
+def test_the_publisher_declares_queues_rejects_events_and_recovers_from_an_outage(engine, rabbitmq_url, fault_proxy):
+    url = make_url(rabbitmq_url)
+    proxy = fault_proxy(url.host, url.port)
     with application(engine, proxy.through(rabbitmq_url)) as app, closing(CeleryPublisher(app, timeout=1)) as publisher:
         task = message_of(*capture_events(app.tasks["describe"].s(1))[1][0])
         event = message_of(Event({}, type="order.placed"), Exchange("", "routed"))
@@ -273,14 +277,18 @@ def test_the_publisher_declares_queues_refuses_events_and_outlasts_an_outage(eng
         assert publisher.publish([task]) == [Confirmed()]
 
 
-def test_the_publisher_names_a_broker_that_is_away(app):
+def test_the_publisher_names_an_unreachable_broker(app):
     with pytest.raises(errors.BrokerUnavailableError, match=r"127\.0\.0\.1:1"):
         CeleryPublisher(app).open()
 
 
-@pytest.mark.parametrize("away", ["double", "order.placed"])
-def test_tasks_and_events_share_an_outbox_and_not_an_outage(engine, tmp_path, away):
-    tasks, events = (AWAY, f"embedded://{tmp_path}/log.db") if away == "double" else ("memory://", AWAY)
+@pytest.mark.parametrize("blocked_type", ["double", "order.placed"])
+def test_an_outage_of_the_task_or_event_broker_does_not_block_the_other(engine, tmp_path, blocked_type):
+    tasks, events = (
+        (UNREACHABLE_BROKER, f"embedded://{tmp_path}/log.db")
+        if blocked_type == "double"
+        else ("memory://", UNREACHABLE_BROKER)
+    )
 
     def sent():
         with engine.connect() as connection:
@@ -292,7 +300,7 @@ def test_tasks_and_events_share_an_outbox_and_not_an_outage(engine, tmp_path, aw
                 Outbox().add(session, Event({}, type="order.placed"), "orders")
                 delay(session, app.tasks["double"], n)
             wait_until(lambda n=n: len(sent()) >= n, 30)
-    assert away not in sent()
+    assert blocked_type not in sent()
 
 
 def test_a_task_class_that_takes_a_lock_is_refused_before_it_takes_one(app, engine, pillarbox_outbox):

@@ -1,6 +1,6 @@
-"""Django, as real processes of the example project. ``django_project/cases`` run under Django's own test runner.
+"""The example Django project, run in real processes. Django's own test runner runs ``django_project/cases``.
 
-``PILLARBOX_TEST_DJANGO_PYTHON`` names an interpreter with another release of Django.
+To test another Django release, set ``PILLARBOX_TEST_DJANGO_PYTHON`` to an interpreter that has it installed.
 """
 
 import json
@@ -31,18 +31,18 @@ PYTHON = os.environ.get("PILLARBOX_TEST_DJANGO_PYTHON", sys.executable)
 PLACE_THREE = ("shell", "-c", "from shop.orders import place_order as p; p(1); p(2); p(3)")
 
 
-def database(url: str, **more: Any) -> dict[str, Any]:
-    """An entry of DATABASES. The test's own database is Django's test database, too."""
+def database(url: str, **overrides: Any) -> dict[str, Any]:
+    """Return an entry for ``DATABASES``. Django also uses the given database as its test database."""
     parts = make_url(url)
     engine = {"sqlite": "sqlite3", "mariadb": "mysql"}.get(parts.get_backend_name(), parts.get_backend_name())
     login = {"USER": parts.username, "PASSWORD": parts.password, "HOST": parts.host, "PORT": parts.port}
-    found = {"ENGINE": f"django.db.backends.{engine}", "NAME": parts.database, "TEST": {"NAME": parts.database}}
+    entry = {"ENGINE": f"django.db.backends.{engine}", "NAME": parts.database, "TEST": {"NAME": parts.database}}
     options = {"charset": "utf8mb4"} if engine == "mysql" else {}
-    return found | {name: value for name, value in login.items() if value} | {"OPTIONS": options} | more
+    return entry | {name: value for name, value in login.items() if value} | {"OPTIONS": options} | overrides
 
 
 class Project:
-    """The example with other settings."""
+    """Runs the example project with overridden settings."""
 
     def __init__(self, folder: Path, url: str, driver: str = "pymysql", **pillarbox: Any) -> None:
         self.folder, self.driver = folder, driver
@@ -52,9 +52,11 @@ class Project:
         }
 
     def run(self, *arguments: str, status: int = 0) -> str:
-        done = subprocess.run([PYTHON, *arguments], capture_output=True, text=True, timeout=200, **self._where())
-        assert done.returncode == status, (done.stdout + done.stderr)[-6_000:]
-        return done.stdout + done.stderr
+        result = subprocess.run(
+            [PYTHON, *arguments], capture_output=True, text=True, timeout=200, **self._process_options()
+        )
+        assert result.returncode == status, (result.stdout + result.stderr)[-6_000:]
+        return result.stdout + result.stderr
 
     def manage(self, *arguments: str, status: int = 0) -> str:
         return self.run(MANAGE, *arguments, status=status)
@@ -66,18 +68,18 @@ class Project:
     def killed_at(self, point: str, *arguments: str) -> None:
         self.run("-m", "pillarbox.testing.faults", "--kill-at", point, MANAGE, *arguments, status=-signal.SIGKILL)
 
-    def running(self, *arguments: str, **how: Any) -> AbstractContextManager[subprocess.Popen[bytes]]:
-        return process([PYTHON, *arguments], **self._where(), **how)
+    def running(self, *arguments: str, **options: Any) -> AbstractContextManager[subprocess.Popen[bytes]]:
+        return process([PYTHON, *arguments], **self._process_options(), **options)
 
-    def _where(self) -> dict[str, Any]:
+    def _process_options(self) -> dict[str, Any]:
         path = [str(EXAMPLE), str(Path(__file__).parent / "django_project")]
         env = {
             "DJANGO_SETTINGS_MODULE": "case_settings",
             "CASE": json.dumps({"driver": self.driver, "settings": self.settings}),
         }
         if self.driver == "mysqldb":
-            path.append(built := read_settings()[f"{PREFIX}MYSQLDB_PATH"])
-            env |= {"LD_LIBRARY_PATH": built, "MARIADB_PLUGIN_DIR": f"{built}/plugin"}
+            path.append(mysqldb_path := read_settings()[f"{PREFIX}MYSQLDB_PATH"])
+            env |= {"LD_LIBRARY_PATH": mysqldb_path, "MARIADB_PLUGIN_DIR": f"{mysqldb_path}/plugin"}
         return {"cwd": self.folder, "env": os.environ | env | {"PYTHONPATH": os.pathsep.join(path)}}
 
 
@@ -93,12 +95,12 @@ def test_the_cases_pass_under_djangos_runner(
 ) -> None:
     if driver == "mysqldb":
         request.getfixturevalue("mysqldb")
-    said = Project(tmp_path, database_url, driver).manage("test", "cases", "--pattern=case_*.py", "--keepdb")
-    assert "Ran 0 tests" not in said
+    output = Project(tmp_path, database_url, driver).manage("test", "cases", "--pattern=case_*.py", "--keepdb")
+    assert "Ran 0 tests" not in output
 
 
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres"], indirect=True)
-def test_test_databases_are_made_cloned_for_parallel_runs_and_dropped(database_url: str, tmp_path: Path) -> None:
+def test_test_databases_are_created_cloned_for_parallel_runs_and_dropped(database_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, database_url)
     del project.settings["DATABASES"]["default"]["TEST"]  # on SQLite: in memory
     assert "Cloning" in project.manage("test", "shop", "cases.case_adding", "--parallel=2")
@@ -129,7 +131,7 @@ def test_the_fixture_works_with_pytest_django_and_without_migrations(tmp_path: P
         "    assert pillarbox_outbox.deliver_to(stock).applied == 1\n"
         "    assert not relays._by_process\n"
         "    relays.start()  # as a live server's first request does\n"
-        "    assert [one.relays for one in relays._by_process.values()] == [{}]\n"
+        "    assert [worker.relays for worker in relays._by_process.values()] == [{}]\n"
     )
     assert "1 passed" in Project(tmp_path, "sqlite:///:memory:", RUN_RELAY=True).run("-m", "pytest", "--no-migrations")
 
@@ -164,18 +166,18 @@ def test_kills_of_producer_relay_and_consumer_leave_one_reservation_for_each_ord
 
 
 @pytest.mark.long
-def test_a_consumers_probe_logs_in_as_django_does(postgres_url: str, tmp_path: Path) -> None:
+def test_the_consumer_readiness_probe_uses_djangos_credentials(postgres_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, postgres_url)
     project.migrate()
     with project.running(MANAGE, "pillarbox", "consume", "--http", "127.0.0.1:0", stderr=subprocess.PIPE) as consumer:
-        told = next(line.decode() for line in consumer.stderr if b"/health" in line)
-        ready = told[told.index("http://") : told.index("/health")] + "/ready"
+        log_line = next(line.decode() for line in consumer.stderr if b"/health" in line)
+        ready = log_line[log_line.index("http://") : log_line.index("/health")] + "/ready"
         wait_until(
-            lambda: (found := httpx.get(ready).json())["ok"] and found["details"]["effects_in_doubt"] == 0, interval=0.1
+            lambda: (body := httpx.get(ready).json())["ok"] and body["details"]["effects_in_doubt"] == 0, interval=0.1
         )
 
 
-def test_under_asgi_a_worker_runs_a_relay_and_ends_it(postgres_url: str, tmp_path: Path) -> None:
+def test_an_asgi_worker_starts_and_stops_a_relay(postgres_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, postgres_url, RUN_RELAY=True)
     project.migrate()
     serve = ("-m", "uvicorn", "asgi:application", "--fd")
@@ -214,7 +216,7 @@ def test_commands_use_the_options_of_each_database_in_each_process(
     assert "Choose one of: stock" in project.manage("pillarbox", "consume", "stok", status=3)
 
 
-def test_a_database_without_transactions_is_named(mariadb_url: str, tmp_path: Path) -> None:
+def test_check_reports_a_storage_engine_without_transactions(mariadb_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, mariadb_url)
     project.settings["DATABASES"]["default"]["OPTIONS"]["init_command"] = "SET default_storage_engine = MyISAM"
     assert "pillarbox.PB-020" in project.manage("check", status=1)

@@ -1,4 +1,4 @@
-"""Django's tasks in a real worker. What needs none is in ``django_project/cases/case_celery.py``."""
+"""Django tasks in a real Celery worker. The tests without a worker are in ``django_project/cases/case_celery.py``."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from tests.waiting import wait_until
 
 @pytest.mark.long
 @pytest.mark.parametrize("publisher", ["", "case_tasks:publisher"])
-def test_a_chain_goes_on_after_a_kill_behind_the_commit(postgres_url, rabbitmq_url, tmp_path, publisher):
+def test_a_chain_continues_when_the_worker_is_killed_after_the_commit(postgres_url, rabbitmq_url, tmp_path, publisher):
     project = Project(tmp_path, postgres_url, BROKER=publisher or rabbitmq_url)
     project.settings["CELERY_BROKER_URL"] = rabbitmq_url
     project.migrate()
@@ -24,7 +24,7 @@ def test_a_chain_goes_on_after_a_kill_behind_the_commit(postgres_url, rabbitmq_u
 
 
 @pytest.mark.long
-def test_consumers_read_where_the_publisher_of_tasks_sends_events(postgres_url, tmp_path):
+def test_consumers_read_from_the_event_broker_of_the_celery_publisher(postgres_url, tmp_path):
     project = Project(tmp_path, postgres_url, BROKER="case_tasks:publisher")
     project.migrate()
     project.manage(*PLACE_THREE)

@@ -1,4 +1,4 @@
-"""Dramatiq's messages through the outbox."""
+"""Dramatiq messages sent through the outbox."""
 
 import signal
 from datetime import timedelta
@@ -13,28 +13,28 @@ from sqlalchemy.orm import Session
 from pillarbox import Event, Outbox, errors, relay_for
 from pillarbox.dramatiq import DramatiqPublisher, once, send
 from tests.integration.frameworks.dramatiq_worker import actor_on
-from tests.integration.frameworks.workers import note, noted, prepared, worker
+from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
 from tests.waiting import wait_until
 
 
 @pytest.fixture
 def engine(sqlite_url):
-    with prepared(sqlite_url) as engine:
+    with installed_engine(sqlite_url) as engine:
         yield engine
 
 
-def work_off(broker):
-    running = dramatiq.Worker(broker, worker_threads=1, worker_timeout=20)
-    running.start()
+def drain_queue(broker):
+    dramatiq_worker = dramatiq.Worker(broker, worker_threads=1, worker_timeout=20)
+    dramatiq_worker.start()
     try:
         broker.join("default", fail_fast=True, timeout=20_000)
     finally:
-        running.stop()
+        dramatiq_worker.stop()
 
 
 def test_a_kill_after_the_commit_and_a_retry_leave_one_effect_each(mysql_url, rabbitmq_url, tmp_path):
     command = ("-m", "tests.integration.frameworks.dramatiq_worker", mysql_url, rabbitmq_url)
-    with prepared(mysql_url) as engine, relay_for(mysql_url, rabbitmq_url).started():
+    with installed_engine(mysql_url) as engine, relay_for(mysql_url, rabbitmq_url).started():
         reserve = actor_on(StubBroker(), engine)
         with Session(engine) as session:
             send(session, reserve, "ghost")
@@ -44,32 +44,32 @@ def test_a_kill_after_the_commit_and_a_retry_leave_one_effect_each(mysql_url, ra
             session.commit()
         with worker(tmp_path, *command) as killed:
             assert killed.wait(60) == -signal.SIGKILL
-        assert noted(engine) == ["dies"]
+        assert logged_work(engine) == ["dies"]
         with worker(tmp_path, *command):
-            wait_until(lambda: "fails" in noted(engine), 60)
-        assert noted(engine) == ["dies", "fails"]
+            wait_until(lambda: "fails" in logged_work(engine), 60)
+        assert logged_work(engine) == ["dies", "fails"]
 
 
-def test_the_publisher_enqueues_what_is_due_and_refuses_other_events(engine):
+def test_the_publisher_enqueues_due_messages_and_rejects_other_events(engine):
     reserve = actor_on(StubBroker(), engine)
     with Session(engine) as session, session.begin():
         for delay in (600_000, timedelta(hours=1)):
             send(session, reserve.message_with_options(args=("later",), delay=delay))
-        foreign = Outbox().add(session, Event({}, type="order.placed"), "orders")
-        message_id = send(session, reserve, what="now")
+        other_event = Outbox().add(session, Event({}, type="order.placed"), "orders")
+        message_id = send(session, reserve, label="now")
 
     def settled():
         with engine.connect() as connection:
-            found = connection.execute(text("SELECT event_id, status FROM outbox_status")).all()
-        return {(message_id, "SENT"), (str(foreign.id), "DEAD")} <= set(found)
+            rows = connection.execute(text("SELECT event_id, status FROM outbox_status")).all()
+        return {(message_id, "SENT"), (str(other_event.id), "DEAD")} <= set(rows)
 
     with relay_for(engine, DramatiqPublisher(reserve.broker)).started():
         wait_until(settled)
-    work_off(reserve.broker)
-    assert noted(engine) == ["now"]
+    drain_queue(reserve.broker)
+    assert logged_work(engine) == ["now"]
 
 
-def test_an_actor_that_another_one_calls_runs_each_time(engine):
+def test_a_directly_called_actor_runs_each_time(engine):
     reserve = actor_on(StubBroker(), engine)
 
     @dramatiq.actor
@@ -78,22 +78,22 @@ def test_an_actor_that_another_one_calls_runs_each_time(engine):
         reserve("b")
 
     both.send()
-    work_off(reserve.broker)
-    assert noted(engine) == ["a", "b"]
+    drain_queue(reserve.broker)
+    assert logged_work(engine) == ["a", "b"]
 
 
-def test_a_result_that_a_crash_would_lose_is_not_passed_on(engine):
+def test_a_pipeline_result_that_a_crash_could_lose_is_refused(engine):
     reserve = actor_on(StubBroker(), engine)
 
     @dramatiq.actor(max_retries=0)
     @once("stock")
     def count(session):
-        return session.execute(note("counted")).rowcount
+        return session.execute(log_work("counted")).rowcount
 
     (count.message() | reserve.message()).run()
     with pytest.raises(errors.InvalidConsumerError, match="pipeline"):
-        work_off(reserve.broker)
-    assert noted(engine) == []
+        drain_queue(reserve.broker)
+    assert logged_work(engine) == []
 
 
 def test_message_ids_that_the_inbox_cannot_store_each_run_once(engine):
@@ -102,15 +102,15 @@ def test_message_ids_that_the_inbox_cannot_store_each_run_once(engine):
     @dramatiq.actor(max_retries=0)
     @once("stock")
     def record_number(number, session):
-        session.execute(note(number))
+        session.execute(log_work(number))
 
     for number, message_id in [*enumerate(["x" * 200, "x" * 201, "a\0"])] * 2:
         broker.enqueue(record_number.message(number).copy(message_id=message_id))
-    work_off(broker)
-    assert noted(engine) == ["0", "1", "2"]
+    drain_queue(broker)
+    assert logged_work(engine) == ["0", "1", "2"]
 
 
-def test_mistakes_are_told_with_their_fix(engine):
+def test_invalid_calls_raise_errors_that_explain_the_fix(engine):
     reserve = actor_on(StubBroker(), engine)
     with Session(engine) as session:
         with pytest.raises(errors.InvalidEventError, match="takes an actor"):
@@ -136,8 +136,8 @@ def test_a_middleware_runs_after_the_commit_and_its_refusal_delays_no_other_mess
     with Session(engine) as session:
         send(session, reserve, "a")
         session.rollback()
-        for what in "aaabcd":
-            send(session, reserve, what)
+        for label in "aaabcd":
+            send(session, reserve, label)
         session.commit()
     assert not seen
 

@@ -1,4 +1,4 @@
-"""FastStream's subscribers with the inbox: on real brokers, and on its test brokers."""
+"""FastStream subscribers with the inbox, on real brokers and on FastStream's test brokers."""
 
 import asyncio
 import signal
@@ -17,8 +17,8 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox import Event, Exchange, Outbox, Topic, errors, event_type, relay_for
 from pillarbox.faststream import BrokerOutbox, once
-from tests.integration.frameworks.faststream_worker import subscribed
-from tests.integration.frameworks.workers import note, noted, prepared, worker
+from tests.integration.frameworks.faststream_worker import create_subscriber
+from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
 from tests.nats_server import Streams
 from tests.rabbitmq_broker import declare_durably
 from tests.waiting import wait_until
@@ -33,7 +33,7 @@ class Order(BaseModel):
 
 @pytest.fixture
 def engine(sqlite_url):
-    with prepared(sqlite_url) as engine:
+    with installed_engine(sqlite_url) as engine:
         yield engine
 
 
@@ -67,39 +67,41 @@ def source(request, broker_name, broker_url):
 def test_a_kill_after_the_commit_and_a_failure_leave_one_effect_each(
     client, broker_url, source, postgres_url, tmp_path
 ):
-    outbox = BrokerOutbox(subscribed(client, broker_url, source)[0])
+    outbox = BrokerOutbox(create_subscriber(client, broker_url, source)[0])
     command = ("-m", "tests.integration.frameworks.faststream_worker", client, postgres_url, broker_url, source)
-    with prepared(postgres_url) as engine:
+    with installed_engine(postgres_url) as engine:
         with Session(engine) as session, session.begin():
-            for what in ("dies", "fails", "last"):
-                outbox.publish(what, source, session=session, key="k", correlation_id="c", headers={"traceparent": "t"})
+            for label in ("dies", "fails", "last"):
+                outbox.publish(
+                    label, source, session=session, key="k", correlation_id="c", headers={"traceparent": "t"}
+                )
         relay_for(postgres_url, broker_url).run(until_empty=True)
         with worker(tmp_path, *command) as first:
             assert first.wait(60) == -signal.SIGKILL
-        assert noted(engine) == ["dies c t"]
+        assert logged_work(engine) == ["dies c t"]
         with worker(tmp_path, *command):
-            wait_until(lambda: len(noted(engine)) >= 3, 60)
-        assert noted(engine) == ["dies c t", "fails c t", "last c t"]
+            wait_until(lambda: len(logged_work(engine)) >= 3, 60)
+        assert logged_work(engine) == ["dies c t", "fails c t", "last c t"]
     delivered = (tmp_path / "delivered").read_text().split()
     assert min(delivered.count("dies"), delivered.count("fails")) >= 2
 
 
 @pytest.mark.parametrize("broker_name", ["kafka"])
-async def test_a_batch_comes_without_its_duplicates(broker_url, source, engine, sessions):
+async def test_duplicates_are_removed_from_a_batch(broker_url, source, engine, sessions):
     broker = kafka.KafkaBroker(broker_url.removeprefix("kafka://").split(","), ack_policy=AckPolicy.NACK_ON_ERROR)
-    own = [kafka.TopicPartition(source, 0)]
+    partitions = [kafka.TopicPartition(source, 0)]
 
-    @broker.subscriber(partitions=own, group_id=source, auto_offset_reset="earliest", batch=True, max_records=3)
+    @broker.subscriber(partitions=partitions, group_id=source, auto_offset_reset="earliest", batch=True, max_records=3)
     @once("stock", sessions)
     async def reserve(orders: list[Order], session: AsyncSession):
-        await session.execute(note([one.id for one in orders]))
+        await session.execute(log_work([order.id for order in orders]))
 
     async with broker:
         for n in (1, 1, 2, 2, 1, 2, 4, 1, 3):
             await broker.publish(Order(id=n), source, headers={"id": f"e-{n}"})
         await broker.start()
-        await asyncio.to_thread(wait_until, lambda: len(noted(engine)) >= 2, 30)
-    assert noted(engine) == ["[1, 2]", "[4, 3]"]
+        await asyncio.to_thread(wait_until, lambda: len(logged_work(engine)) >= 2, 30)
+    assert logged_work(engine) == ["[1, 2]", "[4, 3]"]
 
 
 async def test_a_duplicate_is_not_run_and_publishes_nothing(engine):
@@ -110,7 +112,7 @@ async def test_a_duplicate_is_not_run_and_publishes_nothing(engine):
     @broker.subscriber("orders")
     @once("stock", sessionmaker(engine))
     def reserve(session: Session, order: Order, factor: int = Depends(lambda: 3)) -> int:
-        session.execute(note(order.id * factor))
+        session.execute(log_work(order.id * factor))
         return order.id
 
     async with nats.TestNatsBroker(broker):
@@ -118,7 +120,7 @@ async def test_a_duplicate_is_not_run_and_publishes_nothing(engine):
         await reserve.assert_called_once_with(Order(id=2))
         await broker.publish(Order(id=2), "orders", headers={"ce_id": "e-1", "ce_specversion": "1.0"})
         answers.mock.assert_called_once_with(2)
-    assert noted(engine) == ["6"]
+    assert logged_work(engine) == ["6"]
 
 
 async def test_distinct_ids_from_other_producers_are_each_applied_once(engine):
@@ -127,7 +129,7 @@ async def test_distinct_ids_from_other_producers_are_each_applied_once(engine):
     @broker.subscriber("orders")
     @once("stock", sessionmaker(engine))
     def reserve(session: Session, order: Order) -> None:
-        session.execute(note(order.id))
+        session.execute(log_work(order.id))
 
     identities = [{"ce_specversion": "1.0", "ce_id": "1", "ce_source": source} for source in ("/eu", "/us")]
     identities += [{"id": value} for value in ("x" * 200, "x" * 201, bytearray(b"\xe4"), bytearray(b"\xfc"), 0)]
@@ -136,30 +138,30 @@ async def test_distinct_ids_from_other_producers_are_each_applied_once(engine):
             await broker.publish(Order(id=number), "orders", headers=headers)
         with pytest.raises(errors.DeserializationError, match="not valid UTF-8"):
             await broker.publish(Order(id=9), "orders", headers={"id": "m\ufffdller"})
-    assert noted(engine) == [str(number) for number in range(len(identities))]
+    assert logged_work(engine) == [str(number) for number in range(len(identities))]
 
 
-async def test_a_session_by_depends_commits_with_the_mark(engine, sessions):
+async def test_a_session_injected_by_depends_commits_with_the_inbox_record(engine, sessions):
     broker = rabbit.RabbitBroker()
 
     async def get_session():
         async with sessions.begin() as session:
-            await session.execute(note("dependency"))
+            await session.execute(log_work("dependency"))
             yield session
 
     @broker.subscriber("orders")
     @once("stock")
     async def reserve(order: Order, session: Annotated[AsyncSession, Depends(get_session)]):
-        await session.execute(note(order.id))
+        await session.execute(log_work(order.id))
 
     async with rabbit.TestRabbitBroker(broker):
         for _ in range(2):
             await broker.publish(Order(id=1), "orders", headers={"id": "e-1"})
-    assert noted(engine) == ["1", "dependency"]
+    assert logged_work(engine) == ["1", "dependency"]
 
 
 @pytest.mark.parametrize(
-    ("policy", "retry_delay", "raised", "told"),
+    ("policy", "retry_delay", "raised", "outcome"),
     [
         (AckPolicy.REJECT_ON_ERROR, 1, KeyError, "NACKED"),
         (AckPolicy.REJECT_ON_ERROR, None, KeyError, "REJECTED"),
@@ -170,24 +172,26 @@ async def test_a_session_by_depends_commits_with_the_mark(engine, sessions):
         (AckPolicy.MANUAL, 1, AckMessage, "ACKED"),
     ],
 )
-async def test_acknowledged_is_exactly_what_is_committed(engine, sessions, policy, retry_delay, raised, told):
+async def test_a_message_is_acknowledged_exactly_when_its_transaction_commits(
+    engine, sessions, policy, retry_delay, raised, outcome
+):
     broker, seen = rabbit.RabbitBroker(), []
 
     @broker.subscriber("orders", ack_policy=policy)
     @once("stock", sessions, retry_delay=retry_delay)
     async def reserve(n: int, session: AsyncSession, message=Context()):
         seen.append(message)
-        await session.execute(note(n))
+        await session.execute(log_work(n))
         if raised:
             raise raised
 
     async with rabbit.TestRabbitBroker(broker):
         with suppress(KeyError, AckMessage):
             await broker.publish(1, "orders", headers={"id": "e-1"})
-    assert (seen[0].committed.name, noted(engine)) == (told, ["1"] if told == "ACKED" else [])
+    assert (seen[0].committed.name, logged_work(engine)) == (outcome, ["1"] if outcome == "ACKED" else [])
 
 
-async def test_correlation_id_and_trace_travel_on(sessions, pillarbox_outbox):
+async def test_correlation_id_and_trace_are_propagated(sessions, pillarbox_outbox):
     broker, router = rabbit.RabbitBroker(), rabbit.RabbitRouter()
     outbox = BrokerOutbox(broker, Outbox(routes={Order: "placed"}))
 
@@ -208,27 +212,31 @@ async def test_correlation_id_and_trace_travel_on(sessions, pillarbox_outbox):
     assert in_span.destinations == (Exchange("", "q"), Topic("t"))
 
 
-async def plain(order: Order, session: AsyncSession): ...
+async def noop_handler(order: Order, session: AsyncSession): ...
 
 
 async def test_a_broker_that_acknowledges_first_does_not_start(sessions, kafka_url):
     broker = kafka.KafkaBroker(kafka_url.removeprefix("kafka://").split(","))
-    broker.subscriber("orders", group_id="stock")(once("stock", sessions)(plain))
+    broker.subscriber("orders", group_id="stock")(once("stock", sessions)(noop_handler))
     async with broker:
         with pytest.raises(errors.InvalidConsumerError, match="NACK_ON_ERROR"):
             await broker.start()
 
 
-async def test_mistakes_are_told_with_their_fix(engine, sessions):
+async def test_invalid_handlers_raise_errors_that_explain_the_fix(engine, sessions):
     async def injected(session=Depends(lambda: sessions())): ...
     async def other_name(order: Order, db=Depends(lambda: sessions())): ...
 
     broker = nats.NatsBroker()
-    handler = broker.subscriber("sync")(once("stock", sessionmaker(engine))(plain))
+    handler = broker.subscriber("sync")(once("stock", sessionmaker(engine))(noop_handler))
     broker.subscriber("two")(once("stock", sessions)(other_name))
-    for given, function, said in ((sessions, handler, "below"), (None, plain, "no sess"), (sessions, injected, "two")):
-        with pytest.raises(errors.InvalidHandlerError, match=said):
-            once("stock", given)(function)
+    for session_factory, function, pattern in (
+        (sessions, handler, "below"),
+        (None, noop_handler, "no sess"),
+        (sessions, injected, "two"),
+    ):
+        with pytest.raises(errors.InvalidHandlerError, match=pattern):
+            once("stock", session_factory)(function)
     async with nats.TestNatsBroker(broker):
         with pytest.raises(errors.DeserializationError, match="no header 'id'"):
             await broker.publish(Order(id=1), "sync")
@@ -253,6 +261,6 @@ async def test_a_decorator_between_subscriber_and_once_keeps_the_broker_from_sta
         async with rabbit.TestRabbitBroker(broker):
             pass
 
-    for mistake in (start, lambda: bill(Order(id=1))):
+    for invalid_call in (start, lambda: bill(Order(id=1))):
         with pytest.raises(errors.InvalidHandlerError, match="directly below"):
-            await mistake()
+            await invalid_call()

@@ -1,4 +1,4 @@
-"""The examples for FastAPI and Litestar: their own tests, and under real servers with several workers."""
+"""The FastAPI and Litestar examples pass their own tests and run under real servers with several workers."""
 
 import os
 import subprocess
@@ -13,30 +13,30 @@ from tests.integration.frameworks.serving import count, listening, process
 from tests.paths import ROOT
 from tests.waiting import wait_until
 
-SHOWN = [
+FILES_IN_GUIDES = [
     *(f"django/shop/{name}.py" for name in ("orders", "consumers", "tests")),
     *(f"{framework}/{name}.py" for framework in ("fastapi", "litestar") for name in ("shop", "test_shop")),
 ]
 
 
-def beside(example: str, folder: Path, **variables: str) -> dict[str, Any]:
+def process_options(example: str, folder: Path, **variables: str) -> dict[str, Any]:
     return {"cwd": folder, "env": os.environ | variables | {"PYTHONPATH": str(ROOT / "examples" / example)}}
 
 
-def python(words: str) -> list[str]:
-    return [sys.executable, "-m", *words.split()]
+def python(command_line: str) -> list[str]:
+    return [sys.executable, "-m", *command_line.split()]
 
 
-@pytest.mark.parametrize("file", SHOWN)
-def test_the_guides_show_the_examples_as_they_are(file: str) -> None:
+@pytest.mark.parametrize("file", FILES_IN_GUIDES)
+def test_the_guides_contain_the_example_files_verbatim(file: str) -> None:
     guide = (ROOT / "docs" / "frameworks" / f"{file.partition('/')[0]}.md").read_text()
     assert " ".join((ROOT / "examples" / file).read_text().split()) in " ".join(guide.split())
 
 
 @pytest.mark.parametrize("example", ["fastapi", "litestar"])
-def test_an_example_passes_its_own_test_and_that_publishes_nothing(example: str, tmp_path: Path) -> None:
+def test_an_example_passes_its_own_test_without_publishing(example: str, tmp_path: Path) -> None:
     (tmp_path / "test_shop.py").write_text((ROOT / "examples" / example / "test_shop.py").read_text())
-    subprocess.run(python("pytest -q"), check=True, timeout=100, **beside(example, tmp_path))
+    subprocess.run(python("pytest -q"), check=True, timeout=100, **process_options(example, tmp_path))
     assert not list(tmp_path.glob("*.db"))
 
 
@@ -50,20 +50,20 @@ def test_an_example_passes_its_own_test_and_that_publishes_nothing(example: str,
     ],
     ids=["gunicorn-preload", "uvicorn-workers", "litestar"],
 )
-def test_each_worker_runs_a_relay_and_hands_over_at_its_end(
+def test_each_worker_runs_a_relay_and_releases_its_leases_at_shutdown(
     example: str, driver: str, server: str, workers: int, postgres_url: str, rabbitmq_url: str, tmp_path: Path
 ) -> None:
-    where = beside(
+    options = process_options(
         example,
         tmp_path,
         DATABASE_URL=postgres_url.replace("psycopg", driver),
         BROKER_URL=f"{rabbitmq_url}?declare=classic",
     )
     if example == "fastapi":
-        subprocess.run(python("shop"), check=True, timeout=60, **where)
+        subprocess.run(python("shop"), check=True, timeout=60, **options)
     with (
         listening() as (socket, address),
-        process(python(f"{server}{socket} --workers {workers} shop:app"), pass_fds=[socket], **where) as serving,
+        process(python(f"{server}{socket} --workers {workers} shop:app"), pass_fds=[socket], **options) as serving,
         httpx.Client(timeout=90, trust_env=False, headers={"Connection": "close"}) as client,
     ):
         for _ in range(20):
@@ -72,14 +72,14 @@ def test_each_worker_runs_a_relay_and_hands_over_at_its_end(
             lambda: (count(postgres_url, "outbox_relay"), count(postgres_url, "outbox_receipt")) == (workers, 20),
             interval=0.1,
         )
-        with process(python("pillarbox --app shop:pillarbox consume search"), **where):
+        with process(python("pillarbox --app shop:pillarbox consume search"), **options):
             wait_until(lambda: count(postgres_url, "item WHERE indexed") == 20, interval=0.1)
         serving.terminate()
         serving.wait(60)
     assert count(postgres_url, "outbox_partition WHERE owner <> ''") == 0
 
 
-def test_the_core_imports_no_framework_and_an_integration_names_the_one_that_is_missing() -> None:
+def test_the_core_imports_no_framework_and_an_integration_names_the_missing_one() -> None:
     code = """if True:
         import importlib, sys, pytest
         sys.modules |= dict.fromkeys(["django", "litestar", "fastapi", "starlette", "sqlmodel"])

@@ -1,4 +1,4 @@
-"""Real workers of other frameworks, and the table in which they note what they did."""
+"""Helpers for running real Celery, Dramatiq and FastStream workers, and a table in which they record their work."""
 
 import os
 import signal
@@ -13,45 +13,45 @@ from sqlalchemy import Column, Engine, Insert, MetaData, String, Table, create_e
 from pillarbox import faultpoints, install
 from tests.paths import ROOT
 
-notes = Table("notes", MetaData(), Column("what", String(200)))
+work_log = Table("work_log", MetaData(), Column("label", String(200)))
 
 
-def note(what: object) -> Insert:
-    return notes.insert().values(what=str(what))
+def log_work(label: object) -> Insert:
+    return work_log.insert().values(label=str(label))
 
 
-def noted(engine: Engine) -> list[str]:
+def logged_work(engine: Engine) -> list[str]:
     with engine.connect() as connection:
-        return sorted(connection.scalars(notes.select()))
+        return sorted(connection.scalars(work_log.select()))
 
 
 @contextmanager
-def prepared(url: str) -> Iterator[Engine]:
+def installed_engine(url: str) -> Iterator[Engine]:
     engine = create_engine(url)
     install(engine)
-    notes.create(engine)
+    work_log.create(engine)
     try:
         yield engine
     finally:
         engine.dispose()
 
 
-def first_time(what: str) -> bool:
-    """In a worker: true once, over all its lives."""
+def first_time(marker: str) -> bool:
+    """Return whether this is the first call with this marker. A file keeps the marker across worker restarts."""
     with suppress(FileExistsError):
-        Path(what).touch(exist_ok=False)
+        Path(marker).touch(exist_ok=False)
         return True
     return False
 
 
 def die_once_at(point: str) -> None:
-    """In a worker: kill -9 when the point is reached for the first time."""
-    faultpoints.attach(lambda at: at == point and first_time(point) and os.kill(os.getpid(), signal.SIGKILL))
+    """Kill this worker with SIGKILL the first time it reaches the fault point."""
+    faultpoints.attach(lambda reached: reached == point and first_time(point) and os.kill(os.getpid(), signal.SIGKILL))
 
 
 @contextmanager
 def worker(folder: Path, *arguments: str, **variables: str) -> Iterator[subprocess.Popen[bytes]]:
-    """``python arguments`` in the folder; it is killed with its children at the end."""
+    """Run Python with these arguments in the folder, and kill it and its children when the block ends."""
     path = os.pathsep.join([str(ROOT), ".", os.environ.get("PYTHONPATH", ".")])
     environment = {**os.environ, "PYTHONPATH": path, "C_FORCE_ROOT": "1", **variables}
     with subprocess.Popen([sys.executable, *arguments], cwd=folder, env=environment, start_new_session=True) as process:

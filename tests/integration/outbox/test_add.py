@@ -1,4 +1,4 @@
-"""The business row and its event exist together or not at all: each kind of session, each server, each driver."""
+"""A business row and its event are committed together or not at all, for each session type, server and driver."""
 
 from __future__ import annotations
 
@@ -19,37 +19,37 @@ Caller = Callable[[Engine], AbstractContextManager["Any"]]
 
 
 @contextmanager
-def a_session(engine: Engine) -> Iterator[Session]:
+def open_session(engine: Engine) -> Iterator[Session]:
     with Session(engine) as session:
         yield session
 
 
 @contextmanager
-def a_scoped_session(engine: Engine) -> Iterator[scoped_session[Session]]:
+def open_scoped_session(engine: Engine) -> Iterator[scoped_session[Session]]:
     session = scoped_session(sessionmaker(engine))
     yield session
     session.remove()
 
 
 @contextmanager
-def a_session_with_binds(engine: Engine) -> Iterator[Session]:
+def open_session_with_binds(engine: Engine) -> Iterator[Session]:
     with Session(binds={Order: engine}) as session:
         yield session
 
 
 @contextmanager
-def a_connection(engine: Engine) -> Iterator[Connection]:
+def open_connection(engine: Engine) -> Iterator[Connection]:
     with engine.connect() as connection:
         yield connection
 
 
 @contextmanager
-def a_session_on_a_connection(engine: Engine) -> Iterator[Session]:
+def open_session_on_connection(engine: Engine) -> Iterator[Session]:
     with engine.connect() as connection, Session(connection) as session:
         yield session
 
 
-CALLERS = [a_session, a_scoped_session, a_session_with_binds, a_connection, a_session_on_a_connection]
+CALLERS = [open_session, open_scoped_session, open_session_with_binds, open_connection, open_session_on_connection]
 
 
 def save(caller: Any, name: str) -> None:
@@ -65,29 +65,27 @@ def outbox(engine: Engine) -> Outbox:
     return Outbox(engine)
 
 
-@pytest.mark.parametrize(("calling", "bound"), [*((one, True) for one in CALLERS), (a_session, False)])
+@pytest.mark.parametrize(("open_caller", "bound"), [*((opener, True) for opener in CALLERS), (open_session, False)])
 def test_after_a_commit_both_rows_exist_and_after_a_rollback_neither(
-    engine: Engine, bound: bool, calling: Caller
+    engine: Engine, bound: bool, open_caller: Caller
 ) -> None:
     outbox = Outbox(engine if bound else None)
-    kept, undone = new_name(), new_name()
-    with calling(engine) as caller:
+    kept, rolled_back = new_name(), new_name()
+    with open_caller(engine) as caller:
         save(caller, kept)
         outbox.add(caller, order_created(kept), to="orders")
         caller.commit()
-        save(caller, undone)
-        outbox.add(caller, order_created(undone), to="orders")
+        save(caller, rolled_back)
+        outbox.add(caller, order_created(rolled_back), to="orders")
         caller.rollback()
     assert (orders(engine, kept), events(engine, kept)) == (1, 1)
-    assert (orders(engine, undone), events(engine, undone)) == (0, 0)
+    assert (orders(engine, rolled_back), events(engine, rolled_back)) == (0, 0)
 
 
-@pytest.mark.parametrize("calling", CALLERS)
-def test_add_begins_the_transaction_and_after_a_commit_it_belongs_to_the_next_one(
-    engine: Engine, outbox: Outbox, calling: Caller
-) -> None:
+@pytest.mark.parametrize("open_caller", CALLERS)
+def test_add_begins_a_new_transaction_after_each_commit(engine: Engine, outbox: Outbox, open_caller: Caller) -> None:
     first, second = new_name(), new_name()
-    with calling(engine) as caller:
+    with open_caller(engine) as caller:
         outbox.add(caller, order_created(first), to="orders")
         caller.commit()
         outbox.add(caller, order_created(second), to="orders")
@@ -95,13 +93,13 @@ def test_add_begins_the_transaction_and_after_a_commit_it_belongs_to_the_next_on
     assert (events(engine, first), events(engine, second)) == (1, 0)
 
 
-@pytest.mark.parametrize("calling", CALLERS)
+@pytest.mark.parametrize("open_caller", CALLERS)
 def test_rolling_back_a_savepoint_removes_its_events_and_no_others(
-    engine: Engine, outbox: Outbox, calling: Caller
+    engine: Engine, outbox: Outbox, open_caller: Caller
 ) -> None:
-    """C081: an event exists exactly if its enclosing (sub)transaction committed."""
+    """An event exists if and only if every transaction and savepoint around it commits."""
     before, inside, nested, after = (new_name() for _ in range(4))
-    with calling(engine) as caller:
+    with open_caller(engine) as caller:
         outbox.add(caller, order_created(before), to="orders")
         savepoint = caller.begin_nested()
         outbox.add(caller, order_created(inside), to="orders")
@@ -115,8 +113,7 @@ def test_rolling_back_a_savepoint_removes_its_events_and_no_others(
     assert [events(engine, name) for name in (before, inside, nested, after)] == [1, 0, 0, 1]
 
 
-def test_an_event_added_between_two_flushes_and_after_them_is_kept(engine: Engine, outbox: Outbox) -> None:
-    """C008: a second flush in one unit of work brings its events along."""
+def test_events_added_between_flushes_are_kept(engine: Engine, outbox: Outbox) -> None:
     names = [new_name() for _ in range(3)]
     with Session(engine) as session:
         for name in names:
@@ -130,48 +127,46 @@ def test_an_event_added_between_two_flushes_and_after_them_is_kept(engine: Engin
 
 def test_add_returns_the_id_that_is_stored(engine: Engine, outbox: Outbox) -> None:
     name = new_name()
-    own = UUID(int=int.from_bytes(name.encode(), "big"))
+    event_id = UUID(int=int.from_bytes(name.encode(), "big"))
     with engine.begin() as connection:
-        made = outbox.add(connection, order_created(name), to="orders")
-        given = outbox.add(connection, order_created(name, id=own), to="orders")
+        generated = outbox.add(connection, order_created(name), to="orders")
+        explicit = outbox.add(connection, order_created(name, id=event_id), to="orders")
     stored = "SELECT event_id FROM outbox_event WHERE aggregate_id = :name ORDER BY id"
     with engine.connect() as connection:
         ids = connection.execute(text(stored), {"name": name}).scalars().all()
-    assert ids == [str(made.id), str(own)]
-    assert given == Queued(own)
-    assert made.id.version == 7
+    assert ids == [str(generated.id), str(event_id)]
+    assert explicit == Queued(event_id)
+    assert generated.id.version == 7
 
 
-def test_many_events_keep_the_order_of_the_list_with_a_constant_number_of_statements(
-    engine: Engine, outbox: Outbox
-) -> None:
+def test_add_all_keeps_the_order_and_uses_a_constant_number_of_statements(engine: Engine, outbox: Outbox) -> None:
     names = [new_name() for _ in range(500)]
     with engine.begin() as connection:
         outbox.add(connection, order_created(new_name()), to="orders")
-        for few_or_many in (names[:3], names[3:]):
-            with counting(engine) as statements:
-                outbox.add_all(connection, map(order_created, few_or_many), to=["orders", "audit"])
+        for batch in (names[:3], names[3:]):
+            with capture_statements(engine) as statements:
+                outbox.add_all(connection, map(order_created, batch), to=["orders", "audit"])
             assert len(statements) <= 3
-    stored = (
+    query = (
         "SELECT e.aggregate_id, count(*) FROM outbox_event e JOIN outbox_ready r ON r.id = e.id "
         "WHERE e.id >= (SELECT id FROM outbox_event WHERE aggregate_id = :first) "
         "GROUP BY e.id, e.aggregate_id ORDER BY e.id"
     )
     with engine.connect() as connection:
-        found = connection.execute(text(stored), {"first": names[0]}).all()
-    assert [tuple(row) for row in found] == [(name, 2) for name in names]
+        rows = connection.execute(text(query), {"first": names[0]}).all()
+    assert [tuple(row) for row in rows] == [(name, 2) for name in names]
 
 
 def test_one_event_takes_one_statement_on_postgresql_and_two_elsewhere(engine: Engine, outbox: Outbox) -> None:
     with engine.begin() as connection:
         outbox.add(connection, order_created(new_name()), to="orders")
-        with counting(engine) as statements:
+        with capture_statements(engine) as statements:
             outbox.add(connection, order_created(new_name()), to="orders")
     assert len(statements) == (1 if engine.dialect.name == "postgresql" else 2)
 
 
-def test_a_listener_that_inserts_after_each_insert_does_not_lead_the_delivery_astray(engine: Engine) -> None:
-    """As audit tables do: the connection's last id is not the event's any more."""
+def test_a_delivery_references_its_event_even_if_a_listener_inserts_another_row(engine: Engine) -> None:
+    """An audit listener changes the connection's last insert ID, so that ID no longer belongs to the event."""
 
     def audit(connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
         if statement.startswith("INSERT INTO outbox_event"):
@@ -191,7 +186,7 @@ def test_an_empty_list_writes_nothing(engine: Engine, outbox: Outbox) -> None:
         assert outbox.add_all(connection, [], to="orders") == []
 
 
-def test_copies_of_the_engine_with_other_options_are_the_same_engine(engine: Engine) -> None:
+def test_copies_of_an_engine_with_other_options_count_as_the_same_engine(engine: Engine) -> None:
     name = new_name()
     outbox = Outbox(engine.execution_options(logging_token="copy"))
     with Session(engine.execution_options(logging_token="other")) as session, session.begin():
@@ -200,12 +195,12 @@ def test_copies_of_the_engine_with_other_options_are_the_same_engine(engine: Eng
 
 
 @contextmanager
-def counting(engine: Engine) -> Iterator[list[str]]:
+def capture_statements(engine: Engine) -> Iterator[list[str]]:
     statements: list[str] = []
 
-    def count(_connection: Any, _cursor: Any, statement: str, *_rest: Any) -> None:
+    def record(_connection: Any, _cursor: Any, statement: str, *_rest: Any) -> None:
         statements.append(statement)
 
-    event.listen(engine, "before_cursor_execute", count)
+    event.listen(engine, "before_cursor_execute", record)
     yield statements
-    event.remove(engine, "before_cursor_execute", count)
+    event.remove(engine, "before_cursor_execute", record)

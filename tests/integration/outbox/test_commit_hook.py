@@ -1,4 +1,4 @@
-"""after_commit: once after the outermost commit, never without one, and never in the way of the caller."""
+"""An ``after_commit`` hook runs once after the outermost commit, and its errors never reach the caller."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ def test_a_hook_runs_once_after_the_commit_and_sees_what_was_committed(engine: E
         session.commit()
         assert seen == [1]
         session.add(Order(name=name))
-        session.commit()  # the session is used again: its next commit is not this hook's
+        session.commit()  # this second commit must not run the hook again
     assert seen == [1]
 
 
 @SYNC
-def test_hooks_run_in_their_order_and_belong_to_one_transaction_each(engine: Engine) -> None:
+def test_hooks_run_in_order_and_belong_to_one_transaction(engine: Engine) -> None:
     seen: list[str] = []
     with Session(engine) as session:
         for round_ in ("first", "second"):
@@ -74,7 +74,7 @@ def test_a_hook_does_not_run_when_the_transaction_does_not_commit(engine: Engine
 
 
 @SYNC
-def test_a_savepoint_takes_its_hooks_along_when_it_rolls_back_and_leaves_them_when_it_is_released(
+def test_a_savepoint_drops_its_hooks_on_rollback_and_keeps_them_on_release(
     engine: Engine,
 ) -> None:
     seen: list[str] = []
@@ -88,17 +88,17 @@ def test_a_savepoint_takes_its_hooks_along_when_it_rolls_back_and_leaves_them_wh
         with session.begin_nested():
             hook("released")
             with session.begin_nested() as inner:
-                hook("undone")
+                hook("rolled back")
                 inner.rollback()
         with session.begin_nested() as outer:
-            hook("undone with the outer one")
+            hook("in the outer savepoint")
             with session.begin_nested():
-                hook("released within what is undone")
+                hook("released inside the outer savepoint")
             session.begin_nested()
-            hook("still open within what is undone")
+            hook("still open inside the outer savepoint")
             outer.rollback()
         savepoint = session.begin_nested()
-        hook("undone by an error")
+        hook("rolled back after an error")
         session.add(Order(name=None))
         with pytest.raises(IntegrityError):
             session.flush()
@@ -110,25 +110,25 @@ def test_a_savepoint_takes_its_hooks_along_when_it_rolls_back_and_leaves_them_wh
 
 
 @SYNC
-def test_the_error_of_a_hook_is_logged_and_disturbs_neither_the_caller_nor_the_next_hook(
+def test_a_hook_error_is_logged_and_affects_neither_the_caller_nor_the_next_hook(
     engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     name, seen = new_name(), list[str]()
 
     def broken() -> None:
-        raise RuntimeError("the cache is away")
+        raise RuntimeError("the cache is unavailable")
 
     with Session(engine) as session, session.begin():
         session.add(Order(name=name))
         after_commit(session, broken)
         after_commit(session, lambda: seen.append("next"))
     assert (orders(engine, name), seen) == (1, ["next"])
-    assert "the cache is away" in caplog.text
+    assert "the cache is unavailable" in caplog.text
     assert "broken" in caplog.text
 
 
 @SYNC
-def test_without_a_transaction_a_hook_is_not_called_unless_it_was_asked_for(
+def test_without_a_transaction_a_hook_runs_only_with_fallback_run(
     engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen: list[str] = []
@@ -143,7 +143,7 @@ def test_without_a_transaction_a_hook_is_not_called_unless_it_was_asked_for(
 
 
 @SYNC
-def test_a_session_that_joined_anothers_transaction_has_no_last_word(
+def test_hooks_of_a_session_in_an_external_transaction_run_only_if_the_session_controls_it(
     engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen: list[str] = []
@@ -157,7 +157,7 @@ def test_a_session_that_joined_anothers_transaction_has_no_last_word(
                 session.commit()
             if outer.is_active:
                 outer.rollback()
-        assert seen == ["control_fully"]  # there the session's commit is the connection's
+        assert seen == ["control_fully"]  # only in this mode does session.commit() commit the connection
         assert "its connection is in an outer transaction" in caplog.text
         with Session(connection) as session:
             session.execute(text("SELECT 1"))
@@ -167,7 +167,7 @@ def test_a_session_that_joined_anothers_transaction_has_no_last_word(
 
 
 @SYNC
-def test_a_hook_may_register_nothing_for_the_transaction_that_is_over(engine: Engine) -> None:
+def test_a_hook_cannot_register_another_hook_on_the_finished_transaction(engine: Engine) -> None:
     seen: list[bool] = []
     with Session(engine) as session, session.begin():
         session.add(Order(name=new_name()))
@@ -176,7 +176,7 @@ def test_a_hook_may_register_nothing_for_the_transaction_that_is_over(engine: En
 
 
 @SYNC
-def test_a_scoped_session_and_one_without_autobegin_are_sessions_too(engine: Engine) -> None:
+def test_hooks_work_with_scoped_sessions_and_without_autobegin(engine: Engine) -> None:
     seen: list[str] = []
     scoped = scoped_session(sessionmaker(engine))
     scoped.add(Order(name=new_name()))
@@ -197,8 +197,8 @@ def test_an_async_hook_is_awaited_within_the_commit(async_engine: AsyncEngine, r
 
     async def count() -> None:
         async with AsyncSession(async_engine) as other:
-            found = await other.execute(text("SELECT count(*) FROM orders WHERE name = :n"), {"n": name})
-            seen.append(found.scalar_one())
+            result = await other.execute(text("SELECT count(*) FROM orders WHERE name = :n"), {"n": name})
+            seen.append(result.scalar_one())
 
     async def sell() -> None:
         async with async_sessionmaker(async_engine)() as session:
@@ -213,13 +213,13 @@ def test_an_async_hook_is_awaited_within_the_commit(async_engine: AsyncEngine, r
 
 
 @ASYNC
-def test_async_sessions_roll_back_close_and_nest_like_others(
+def test_async_sessions_handle_rollback_close_and_savepoints_like_sync_ones(
     async_engine: AsyncEngine, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen: list[str] = []
 
     async def broken() -> None:
-        raise RuntimeError("the cache is away")
+        raise RuntimeError("the cache is unavailable")
 
     async def sell() -> None:
         async with AsyncSession(async_engine) as session:
@@ -241,28 +241,28 @@ def test_async_sessions_roll_back_close_and_nest_like_others(
 
     asyncio.run(sell())
     assert seen == ["kept"]
-    assert "the cache is away" in caplog.text
+    assert "the cache is unavailable" in caplog.text
 
 
 @SYNC
-def test_what_is_no_session_and_what_nobody_would_await_is_refused(engine: Engine) -> None:
-    async def later() -> None: ...
+def test_invalid_sessions_hooks_and_fallbacks_are_refused(engine: Engine) -> None:
+    async def async_hook() -> None: ...
 
-    wrong: Any = engine
+    not_a_session: Any = engine
     with pytest.raises(SessionTypeError):
-        after_commit(wrong, print)
+        after_commit(not_a_session, print)
     with Session(engine) as session, pytest.raises(SessionTypeError):
-        after_commit(session, later)
+        after_commit(session, async_hook)
     with Session(engine) as session, pytest.raises(ConfigError):
         after_commit(session, print, fallback="perhaps")  # type: ignore[arg-type]
     with pytest.raises(SessionTypeError):
-        after_commit(AsyncSession(), later, fallback="run")
+        after_commit(AsyncSession(), async_hook, fallback="run")
 
 
 def test_a_plain_function_that_returns_an_awaitable_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    async def later() -> None: ...
+    async def async_hook() -> None: ...
 
     caplog.set_level(logging.ERROR)
     with Session(sqlite_engine("sqlite://")) as session, session.begin():
-        after_commit(session, lambda: later())
+        after_commit(session, lambda: async_hook())
     assert "cannot await the function's result" in caplog.text

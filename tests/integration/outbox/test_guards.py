@@ -1,4 +1,4 @@
-"""What add refuses, on each server and driver: every way to store an event apart from its business row."""
+"""``add`` refuses every situation in which an event could be committed separately from its business row."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_autocommit_by_engine_is_refused(engine: Engine) -> None:
     assert events(engine, name) == 0
 
 
-def test_autocommit_by_engine_is_refused_inside_a_savepoint_of_sqlite_too(shops: Any) -> None:
+def test_autocommit_by_engine_is_refused_inside_an_sqlite_savepoint(shops: Any) -> None:
     autocommit = create_engine(shops.url("sqlite"), isolation_level="AUTOCOMMIT")
     with autocommit.connect() as connection, connection.begin_nested(), pytest.raises(NoTransactionError):
         Outbox().add(connection, order_created("x"), to="orders")
@@ -101,21 +101,21 @@ def test_autocommit_by_driver_is_refused(engine: Engine) -> None:
 def test_autocommit_of_an_async_connection_is_refused(async_engine: AsyncEngine, reader: Engine) -> None:
     name = new_name()
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with async_engine.connect() as connection:
             await connection.execution_options(isolation_level="AUTOCOMMIT")
             with pytest.raises(NoTransactionError):
                 await AsyncOutbox(async_engine).add(connection, order_created(name), to="orders")
         await async_engine.dispose()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert events(reader, name) == 0
 
 
 # Engines ----------------------------------------------------------------------------------------------------------
 
 
-def test_another_engine_than_the_bound_one_is_refused_also_for_the_same_database(engine: Engine) -> None:
+def test_an_engine_other_than_the_bound_one_is_refused_even_for_the_same_database(engine: Engine) -> None:
     other = create_engine(engine.url)
     outbox = Outbox(engine)
     with Session(other) as session, pytest.raises(EngineMismatchError, match="PB-021"):
@@ -131,7 +131,7 @@ def test_another_engine_than_the_bound_one_is_refused_also_for_the_same_database
     assert events(engine, name) == 1
 
 
-def test_a_session_of_several_engines_needs_a_bound_outbox_and_writes_there(engine: Engine) -> None:
+def test_a_session_with_several_engines_needs_a_bound_outbox(engine: Engine) -> None:
     elsewhere = Table("elsewhere", MetaData(), Column("id", Integer))
     other, name = create_engine("sqlite://"), new_name()
     with Session(binds={Order: engine, elsewhere: other}) as session, session.begin():
@@ -142,7 +142,7 @@ def test_a_session_of_several_engines_needs_a_bound_outbox_and_writes_there(engi
     assert (orders(engine, name), events(engine, name)) == (1, 1)
 
 
-def test_a_session_that_chooses_its_engine_itself_is_asked_for_the_one_of_an_insert(engine: Engine) -> None:
+def test_a_routing_session_stores_the_event_on_its_engine_for_inserts(engine: Engine) -> None:
     replica, name = create_engine("sqlite://"), new_name()
 
     class Routing(Session):
@@ -159,14 +159,14 @@ def test_a_session_that_chooses_its_engine_itself_is_asked_for_the_one_of_an_ins
     assert events(engine, name) == 2
 
 
-def test_an_engine_is_no_transaction_and_the_arguments_have_an_order(engine: Engine) -> None:
+def test_an_engine_or_an_event_in_place_of_the_session_is_refused(engine: Engine) -> None:
     with pytest.raises(NoTransactionError, match="got an Engine"):
         Outbox().add(engine, order_created("x"), to="orders")  # type: ignore[arg-type]
     with pytest.raises(SessionTypeError, match="Pass the session, then the event"):
         Outbox().add(order_created("x"), order_created("x"), to="orders")  # type: ignore[arg-type]
 
 
-# Closed -----------------------------------------------------------------------------------------------------------
+# Closed sessions and connections --------------------------------------------------------------------------------------
 
 
 def test_a_closed_session_or_connection_is_refused(engine: Engine) -> None:
@@ -181,7 +181,7 @@ def test_a_closed_session_or_connection_is_refused(engine: Engine) -> None:
         outbox.add(connection, order_created("x"), to="orders")
 
 
-def test_a_session_whose_transaction_is_over_inside_its_block_is_refused(engine: Engine) -> None:
+def test_a_session_whose_transaction_ended_inside_its_block_is_refused(engine: Engine) -> None:
     with Session(engine) as session, session.begin() as transaction:
         transaction.commit()
         with pytest.raises(SessionClosedError):
@@ -191,7 +191,7 @@ def test_a_session_whose_transaction_is_over_inside_its_block_is_refused(engine:
 # Tables -----------------------------------------------------------------------------------------------------------
 
 
-def test_tables_that_are_missing_are_named_and_the_transaction_goes_on(database_url: str) -> None:
+def test_missing_tables_are_reported_and_the_transaction_stays_usable(database_url: str) -> None:
     engine = create_engine(database_url)
     Base.metadata.create_all(engine)
     for outbox in (Outbox(), Outbox(engine)):
@@ -204,14 +204,14 @@ def test_tables_that_are_missing_are_named_and_the_transaction_goes_on(database_
     engine.dispose()
 
 
-def test_tables_of_another_version_or_hash_are_refused_and_the_check_runs_once(database_url: str) -> None:
-    known = Outbox()
+def test_another_schema_version_or_hash_is_refused_and_the_check_runs_once(database_url: str) -> None:
+    already_checked = Outbox()
     with installed(database_url) as engine:
         with engine.begin() as connection:
-            known.add(connection, order_created(new_name()), to="orders")
+            already_checked.add(connection, order_created(new_name()), to="orders")
             connection.execute(text("UPDATE outbox_meta SET schema_version = 99"))
         with engine.begin() as connection:
-            known.add(connection, order_created(new_name()), to="orders")
+            already_checked.add(connection, order_created(new_name()), to="orders")
             with pytest.raises(SchemaMismatchError, match=r"PB-007.*99"):
                 Outbox().add(connection, order_created("x"), to="orders")
             connection.execute(text(f"UPDATE outbox_meta SET schema_version = {SCHEMA_VERSION}, hash_name = 'crc'"))
@@ -222,10 +222,10 @@ def test_tables_of_another_version_or_hash_are_refused_and_the_check_runs_once(d
 # Implicit commits -------------------------------------------------------------------------------------------------
 
 
-mysql_with_the_flag = through("mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql", "mariadb102-pymysql")
+drivers_with_transaction_flag = through("mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql", "mariadb102-pymysql")
 
 
-@mysql_with_the_flag
+@drivers_with_transaction_flag
 @pytest.mark.parametrize("statement", ["CREATE TABLE made_inside (a INT)", "DROP TABLE IF EXISTS nothing", "COMMIT"])
 def test_an_implicit_commit_is_reported_by_the_statement_that_did_it(engine: Engine, statement: str) -> None:
     name, later = new_name(), new_name()
@@ -246,8 +246,8 @@ def test_an_implicit_commit_is_reported_by_the_statement_that_did_it(engine: Eng
     assert (orders(engine, later), events(engine, later)) == (0, 0)
 
 
-@mysql_with_the_flag
-def test_an_implicit_commit_behind_sqlalchemys_back_is_found_at_the_next_add(engine: Engine) -> None:
+@drivers_with_transaction_flag
+def test_an_implicit_commit_on_a_raw_cursor_is_detected_at_the_next_add(engine: Engine) -> None:
     name = new_name()
     outbox = Outbox(engine)
     with engine.connect() as connection:
@@ -263,8 +263,8 @@ def test_an_implicit_commit_behind_sqlalchemys_back_is_found_at_the_next_add(eng
     assert events(engine, name) == 2
 
 
-@mysql_with_the_flag
-def test_an_implicit_commit_behind_sqlalchemys_back_is_found_before_the_commit(engine: Engine) -> None:
+@drivers_with_transaction_flag
+def test_an_implicit_commit_on_a_raw_cursor_is_detected_before_the_commit(engine: Engine) -> None:
     name = new_name()
     with engine.connect() as connection:
         Outbox(engine).add(connection, order_created(name), to="orders")
@@ -274,8 +274,8 @@ def test_an_implicit_commit_behind_sqlalchemys_back_is_found_before_the_commit(e
     assert events(engine, name) == 1
 
 
-@through("mysql-pymysql", "mariadb-pymysql", "mariadb102-pymysql")  # 5.7 forbids temporary tables beside GTIDs
-def test_ddl_before_the_first_add_and_temporary_tables_are_nobodys_business(engine: Engine) -> None:
+@through("mysql-pymysql", "mariadb-pymysql", "mariadb102-pymysql")  # MySQL 5.7 forbids temporary tables here with GTIDs
+def test_ddl_before_the_first_add_and_temporary_tables_are_allowed(engine: Engine) -> None:
     name = new_name()
     with engine.begin() as connection:
         connection.execute(text("DROP TABLE IF EXISTS nothing"))
@@ -291,7 +291,7 @@ def test_ddl_before_the_first_add_and_temporary_tables_are_nobodys_business(engi
 def test_an_implicit_commit_is_reported_through_aiomysql(async_engine: AsyncEngine, reader: Engine) -> None:
     name = new_name()
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with AsyncSession(async_engine) as session:
             await AsyncOutbox(async_engine).add(session, order_created(name), to="orders")
             with pytest.raises(ImplicitCommitError):
@@ -300,12 +300,12 @@ def test_an_implicit_commit_is_reported_through_aiomysql(async_engine: AsyncEngi
                 await session.commit()
         await async_engine.dispose()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert events(reader, name) == 1
 
 
 @through(*(name for name in SYNC if name != "mysql-mysqldb"))
-def test_a_commit_by_hand_is_found_on_every_driver_that_tells(engine: Engine) -> None:
+def test_a_direct_driver_commit_is_detected_if_the_driver_reports_its_transaction_status(engine: Engine) -> None:
     name = new_name()
     with engine.connect() as connection:
         Outbox(engine).add(connection, order_created(name), to="orders")
@@ -320,14 +320,14 @@ def test_a_commit_by_hand_is_found_on_every_driver_that_tells(engine: Engine) ->
 
 @pytest.fixture
 def plain_sqlite(shops: Any) -> Any:
-    """SQLite as SQLAlchemy gives it: the driver begins, before INSERT but not before SAVEPOINT."""
-    found = create_engine(shops.url("sqlite"))
-    yield found
-    found.dispose()
+    """An engine with SQLAlchemy's defaults, whose driver issues BEGIN before an INSERT but not before a SAVEPOINT."""
+    engine = create_engine(shops.url("sqlite"))
+    yield engine
+    engine.dispose()
 
 
 @pytest.mark.parametrize("bound", [True, False])
-def test_a_savepoint_that_sqlite_would_commit_alone_is_refused_with_the_recipe(
+def test_a_savepoint_that_sqlite_would_commit_on_release_is_refused_with_a_fix(
     plain_sqlite: Engine, bound: bool
 ) -> None:
     name, outbox = new_name(), Outbox(plain_sqlite if bound else None)
@@ -338,11 +338,11 @@ def test_a_savepoint_that_sqlite_would_commit_alone_is_refused_with_the_recipe(
             with pytest.raises(UnsafeSavepointError, match=r"PB-024.*sqlite_engine"):
                 outbox.add(session, order_created(name), to="orders")
         session.rollback()
-    assert orders(plain_sqlite, name) == 1, "this is the trap: the outer rollback undid nothing"
+    assert orders(plain_sqlite, name) == 1, "SQLite commits the savepoint, so the outer rollback has no effect"
     assert events(plain_sqlite, name) == 0
 
 
-def test_after_a_savepoint_that_committed_alone_add_is_refused_too(plain_sqlite: Engine) -> None:
+def test_add_is_refused_after_sqlite_committed_a_savepoint_on_release(plain_sqlite: Engine) -> None:
     name, outbox = new_name(), Outbox(plain_sqlite)
     with Session(plain_sqlite) as session:
         with session.begin_nested():
@@ -351,22 +351,22 @@ def test_after_a_savepoint_that_committed_alone_add_is_refused_too(plain_sqlite:
             outbox.add(session, order_created(name), to="orders")
 
 
-def test_a_savepoint_inside_a_begun_transaction_is_safe_on_sqlite_as_it_is(plain_sqlite: Engine) -> None:
-    name, undone = new_name(), new_name()
+def test_a_savepoint_inside_a_started_transaction_is_safe_on_default_sqlite(plain_sqlite: Engine) -> None:
+    name, rolled_back = new_name(), new_name()
     outbox = Outbox(plain_sqlite)
     with Session(plain_sqlite) as session:
         outbox.add(session, order_created(name), to="orders")
         savepoint = session.begin_nested()
-        outbox.add(session, order_created(undone), to="orders")
+        outbox.add(session, order_created(rolled_back), to="orders")
         savepoint.rollback()
         session.commit()
-    assert (events(plain_sqlite, name), events(plain_sqlite, undone)) == (1, 0)
+    assert (events(plain_sqlite, name), events(plain_sqlite, rolled_back)) == (1, 0)
 
 
-# Size -------------------------------------------------------------------------------------------------------------
+# Size limits ----------------------------------------------------------------------------------------------------------
 
 
-def test_too_many_events_in_one_transaction_are_refused_and_savepoints_count_down(engine: Engine) -> None:
+def test_the_event_limit_is_enforced_and_ignores_rolled_back_savepoints(engine: Engine) -> None:
     outbox, names = Outbox(engine, max_events=3), [new_name() for _ in range(4)]
     with Session(engine) as session, session.begin():
         outbox.add(session, order_created(names[0]), to="orders")
@@ -392,7 +392,7 @@ def test_too_many_bytes_in_one_transaction_are_refused(engine: Engine) -> None:
     assert events(engine, name) == 1
 
 
-def test_the_default_limits_hold_and_nothing_is_written_beyond_them(engine: Engine) -> None:
+def test_the_default_limits_are_enforced_before_anything_is_written(engine: Engine) -> None:
     name = new_name()
     with Session(engine) as session, session.begin():
         with pytest.raises(TransactionTooLargeError, match="the limit is 1,000"):
@@ -403,20 +403,20 @@ def test_the_default_limits_hold_and_nothing_is_written_beyond_them(engine: Engi
     assert events(engine, name) == 0
 
 
-# Half-written -----------------------------------------------------------------------------------------------------
+# Partially written events and aborted transactions --------------------------------------------------------------------
 
 
-@through(*(name for name in SYNC if not name.startswith("postgres")))  # there an add is one statement
-def test_an_add_that_failed_half_way_cannot_commit_but_its_savepoint_can_be_rolled_back(engine: Engine) -> None:
+@through(*(name for name in SYNC if not name.startswith("postgres")))  # on PostgreSQL, add is one statement
+def test_a_partial_add_blocks_the_commit_unless_its_savepoint_is_rolled_back(engine: Engine) -> None:
     outbox, name, kept = Outbox(engine), new_name(), new_name()
     with Session(engine) as session:
         outbox.add(session, order_created(kept), to="orders")
         savepoint = session.begin_nested()
-        with failing(session.connection(), "INSERT INTO outbox_ready"), pytest.raises(OperationalError):
+        with failing_statements(session.connection(), "INSERT INTO outbox_ready"), pytest.raises(OperationalError):
             outbox.add(session, order_created(name), to="orders")
         savepoint.rollback()
         session.commit()
-        with failing(session.connection(), "INSERT INTO outbox_ready"), pytest.raises(OperationalError):
+        with failing_statements(session.connection(), "INSERT INTO outbox_ready"), pytest.raises(OperationalError):
             outbox.add(session, order_created(name), to="orders")
         with pytest.raises(TransactionAbortedError, match="PB-029"):
             session.commit()
@@ -424,7 +424,7 @@ def test_an_add_that_failed_half_way_cannot_commit_but_its_savepoint_can_be_roll
     assert (events(engine, kept), events(engine, name)) == (1, 0)
 
 
-def test_an_id_that_is_there_already_is_refused(engine: Engine) -> None:
+def test_a_duplicate_event_id_is_refused(engine: Engine) -> None:
     outbox, name = Outbox(engine), new_name()
     with Session(engine) as session, session.begin():
         queued = outbox.add(session, order_created(name), to="orders")
@@ -434,9 +434,10 @@ def test_an_id_that_is_there_already_is_refused(engine: Engine) -> None:
 
 
 @through("postgres-psycopg", "postgres-psycopg2")
-def test_after_a_swallowed_error_postgresql_would_roll_back_without_a_word_so_the_commit_is_refused(
+def test_the_commit_is_refused_after_a_swallowed_add_error_on_postgresql(
     engine: Engine,
 ) -> None:
+    """PostgreSQL would otherwise turn the COMMIT into a ROLLBACK without reporting an error."""
     outbox, name = Outbox(engine), new_name()
     with Session(engine) as session, session.begin():
         queued = outbox.add(session, order_created(new_name()), to="orders")
@@ -455,7 +456,7 @@ def test_after_a_swallowed_error_postgresql_would_roll_back_without_a_word_so_th
 
 
 @through("postgres-psycopg", "postgres-psycopg2")
-def test_a_swallowed_error_of_another_statement_is_found_before_the_commit_unless_a_savepoint_undid_it(
+def test_a_swallowed_error_in_another_statement_blocks_the_commit_unless_its_savepoint_is_rolled_back(
     engine: Engine,
 ) -> None:
     outbox, lost, kept = Outbox(engine), new_name(), new_name()
@@ -475,65 +476,65 @@ def test_a_swallowed_error_of_another_statement_is_found_before_the_commit_unles
 
 @through("mysql-pymysql", "mysql-mysqldb", "mariadb102-pymysql")
 @pytest.mark.matrix("each_case_and_database")
-def test_a_swallowed_deadlock_that_rolled_the_events_back_is_found_before_the_commit(engine: Engine) -> None:
+def test_a_swallowed_deadlock_that_rolled_back_the_events_is_detected_before_the_commit(engine: Engine) -> None:
     outbox, lost, after = Outbox(engine), new_name(), new_name()
     with Session(engine) as session, session.begin():
         first, second = Order(name=new_name()), Order(name=new_name())
         session.add_all([first, second])
         session.flush()
         ids = first.id, second.id
-    with engine.connect() as one, engine.connect() as other, ThreadPoolExecutor(1) as beside:
-        outbox.add(one, order_created(lost), to="orders")
-        rename(one, ids[0])
-        for _ in range(20):  # the victim is the transaction that has written less
-            insert_order(other, new_name())
-        rename(other, ids[1])
-        waiting = beside.submit(rename, other, ids[0])
+    with engine.connect() as victim, engine.connect() as winner, ThreadPoolExecutor(1) as executor:
+        outbox.add(victim, order_created(lost), to="orders")
+        rename(victim, ids[0])
+        for _ in range(20):  # MySQL rolls back the transaction that has written less
+            insert_order(winner, new_name())
+        rename(winner, ids[1])
+        waiting = executor.submit(rename, winner, ids[0])
         with pytest.raises(OperationalError, match="1213"):
-            rename(one, ids[1])
+            rename(victim, ids[1])
         waiting.result(30)
-        other.rollback()
-        insert_order(one, after)
+        winner.rollback()
+        insert_order(victim, after)
         with pytest.raises(TransactionAbortedError, match="deadlock"):
-            outbox.add(one, order_created(after), to="orders")
+            outbox.add(victim, order_created(after), to="orders")
         with pytest.raises(TransactionAbortedError, match=r"PB-029.*1 event"):
-            one.commit()
+            victim.commit()
     assert (orders(engine, after), events(engine, lost)) == (0, 0)
 
 
-def rename(connection: Connection, number: int) -> None:
-    connection.execute(text("UPDATE orders SET name = 'renamed' WHERE id = :id"), {"id": number})
+def rename(connection: Connection, order_id: int) -> None:
+    connection.execute(text("UPDATE orders SET name = 'renamed' WHERE id = :id"), {"id": order_id})
 
 
 @through("mysql-pymysql", "mysql-mysqldb", "mariadb102-pymysql", "postgres-psycopg")
-def test_a_lock_time_out_stays_sqlalchemys_own_error_for_the_callers_retry(engine: Engine) -> None:
-    outbox, own = Outbox(engine), uuid4()
+def test_a_lock_timeout_is_raised_as_sqlalchemys_error_so_that_callers_can_retry(engine: Engine) -> None:
+    outbox, event_id = Outbox(engine), uuid4()
     postgresql = engine.dialect.name == "postgresql"
     setting = "SET lock_timeout = '100ms'" if postgresql else "SET innodb_lock_wait_timeout = 1"
     with engine.connect() as holder, engine.connect() as other:
-        outbox.add(holder, order_created("x", id=own), to="orders")
+        outbox.add(holder, order_created("x", id=event_id), to="orders")
         other.execute(text(setting))
         with pytest.raises(OperationalError):
-            outbox.add(other, order_created("x", id=own), to="orders")
+            outbox.add(other, order_created("x", id=event_id), to="orders")
         other.invalidate()
 
 
 @through("mysql-pymysql", "mariadb-pymysql")
 def test_two_phase_sessions_commit_and_roll_back_both_rows(engine: Engine) -> None:
-    outbox, kept, undone = Outbox(engine), new_name(), new_name()
+    outbox, kept, rolled_back = Outbox(engine), new_name(), new_name()
     with Session(engine, twophase=True) as session:
         session.add(Order(name=kept))
         outbox.add(session, order_created(kept), to="orders")
         session.commit()
-        session.add(Order(name=undone))
-        outbox.add(session, order_created(undone), to="orders")
+        session.add(Order(name=rolled_back))
+        outbox.add(session, order_created(rolled_back), to="orders")
         session.flush()
         session.rollback()
     assert (orders(engine, kept), events(engine, kept)) == (1, 1)
-    assert (orders(engine, undone), events(engine, undone)) == (0, 0)
+    assert (orders(engine, rolled_back), events(engine, rolled_back)) == (0, 0)
 
 
-def test_a_bad_event_among_good_ones_writes_none_and_the_transaction_goes_on(engine: Engine) -> None:
+def test_one_invalid_event_in_a_list_writes_none_and_the_transaction_stays_usable(engine: Engine) -> None:
     outbox, name, kept = Outbox(engine), new_name(), new_name()
     with Session(engine) as session, session.begin():
         outbox.add(session, order_created(kept), to="orders")
@@ -546,7 +547,7 @@ def test_a_bad_event_among_good_ones_writes_none_and_the_transaction_goes_on(eng
 # Drivers ----------------------------------------------------------------------------------------------------------
 
 
-def test_an_untested_driver_is_warned_about_once_for_an_engine(shops: Any) -> None:
+def test_an_untested_driver_causes_one_warning_per_engine(shops: Any) -> None:
     engine = create_engine(shops.url("sqlite"))
     engine.dialect.driver = "unheard-of"
     name, outbox = new_name(), Outbox()
@@ -562,12 +563,12 @@ def test_an_untested_driver_is_warned_about_once_for_an_engine(shops: Any) -> No
 
 
 @contextmanager
-def failing(connection: Connection, start: str) -> Iterator[None]:
-    """Lets statements that start so fail, as a lock time-out or a full disk would."""
+def failing_statements(connection: Connection, prefix: str) -> Iterator[None]:
+    """Make statements that start with ``prefix`` fail, as a lock timeout or a full disk would."""
 
     def fail(_connection: Any, _cursor: Any, statement: str, *_rest: Any) -> None:
-        if statement.startswith(start):
-            raise OperationalError(statement, {}, Exception("made by the test"))
+        if statement.startswith(prefix):
+            raise OperationalError(statement, {}, Exception("injected by the test"))
 
     listen(connection, "before_cursor_execute", fail)
     yield

@@ -1,4 +1,4 @@
-"""``available_at``: the event is committed with its business row and waits, parked, for its time."""
+"""An event with ``available_at`` is committed with its business row and stays parked until that time."""
 
 from __future__ import annotations
 
@@ -22,16 +22,17 @@ from tests.integration.shop import event, events, insert_order, installed, new_n
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
-SOON = datetime(2100, 6, 1, 12, 30, 15, 123456, tzinfo=timezone(timedelta(hours=2)))
+FUTURE = datetime(2100, 6, 1, 12, 30, 15, 123456, tzinfo=timezone(timedelta(hours=2)))
 DESTINATIONS: list[str | Destination] = ["orders", Exchange("shop", "a.b")]
 
 
-def parked(engine: Engine, name: str) -> list[Any]:
+def parked_rows(engine: Engine, name: str) -> list[Any]:
     with engine.connect() as connection:
         return list(
             connection.execute(
                 text(
-                    "SELECT p.partition_no, p.key_hash, p.destination_no, p.state, p.due_at, p.attempts, p.destination_hash, p.error"
+                    "SELECT p.partition_no, p.key_hash, p.destination_no, p.state, p.due_at, p.attempts,"
+                    " p.destination_hash, p.error"
                     " FROM outbox_parked p JOIN outbox_event e ON e.id = p.id WHERE e.aggregate_id = :name"
                     " ORDER BY p.id, p.destination_no"
                 ),
@@ -40,52 +41,52 @@ def parked(engine: Engine, name: str) -> list[Any]:
         )
 
 
-def as_moment(value: Any) -> datetime:
+def as_datetime(value: Any) -> datetime:
     return aware(datetime.fromisoformat(value) if isinstance(value, str) else value)
 
 
 @pytest.mark.parametrize("count", [1, 30])
-def test_an_event_for_later_is_parked_with_its_time_and_not_ready(engine: Engine, count: int) -> None:
-    name, key_hash = new_name(), 0
+def test_a_scheduled_event_is_parked_with_its_due_time(engine: Engine, count: int) -> None:
+    name = new_name()
     with engine.begin() as connection:
         insert_order(connection, name)
-        drafts = [event(name) for _ in range(count)]
-        Outbox(engine).add_all(connection, drafts, to=DESTINATIONS, available_at=SOON)
-    found, key_hash = parked(engine, name), hash_of(name)
-    assert [tuple(row[:4]) for row in found] == [
+        batch = [event(name) for _ in range(count)]
+        Outbox(engine).add_all(connection, batch, to=DESTINATIONS, available_at=FUTURE)
+    rows, key_hash = parked_rows(engine, name), hash_of(name)
+    assert [tuple(row[:4]) for row in rows] == [
         (partition_of(key_hash), key_hash, n, "SCHEDULED") for n in (0, 1)
     ] * count
-    assert {as_moment(row.due_at) for row in found} == {SOON.astimezone(UTC)}
-    assert [(row.attempts, row.destination_hash, row.error) for row in found] == [
+    assert {as_datetime(row.due_at) for row in rows} == {FUTURE.astimezone(UTC)}
+    assert [(row.attempts, row.destination_hash, row.error) for row in rows] == [
         (0, hash_of("orders"), ""),
         (0, hash_of("shop"), ""),
     ] * count
     with engine.connect() as connection:
-        shown = connection.execute(
+        statuses = connection.execute(
             text("SELECT DISTINCT status, last_error FROM outbox_status WHERE aggregate_id = :name"), {"name": name}
         ).all()
-    assert shown == [("SCHEDULED", None)]
+    assert statuses == [("SCHEDULED", None)]
     assert orders(engine, name) == 1
 
 
-def test_it_is_rolled_back_with_its_transaction(engine: Engine) -> None:
+def test_a_scheduled_event_is_rolled_back_with_its_transaction(engine: Engine) -> None:
     name = new_name()
     with Session(engine) as session:
-        Outbox(engine).add(session, event(name), to="orders", available_at=SOON)
+        Outbox(engine).add(session, event(name), to="orders", available_at=FUTURE)
         session.rollback()
-    assert parked(engine, name) == []
+    assert parked_rows(engine, name) == []
     assert events(engine, name) == 0
 
 
-def test_a_time_in_the_past_goes_straight_to_the_queue(engine: Engine) -> None:
+def test_an_event_scheduled_in_the_past_is_ready_immediately(engine: Engine) -> None:
     name = new_name()
     with engine.begin() as connection:
         Outbox(engine).add(connection, event(name), to="orders", available_at=datetime(2020, 1, 1, tzinfo=UTC))
-    assert parked(engine, name) == []
+    assert parked_rows(engine, name) == []
     assert events(engine, name) == 1
 
 
-def test_it_takes_as_many_statements_as_an_event_that_goes_now(engine: Engine) -> None:
+def test_scheduling_takes_no_extra_statements(engine: Engine) -> None:
     outbox, statements = Outbox(engine), 0
 
     @listens_for(engine, "before_cursor_execute")
@@ -93,34 +94,34 @@ def test_it_takes_as_many_statements_as_an_event_that_goes_now(engine: Engine) -
         nonlocal statements
         statements += 1
 
-    def of(number: int, **when: Any) -> int:
+    def count_statements(number: int, **options: Any) -> int:
         nonlocal statements
         with engine.begin() as connection:
             outbox.add(connection, event(new_name()), to="orders")
             statements = 0
-            outbox.add_all(connection, [event(new_name()) for _ in range(number)], to="orders", **when)
+            outbox.add_all(connection, [event(new_name()) for _ in range(number)], to="orders", **options)
             return statements
 
     for number in (1, 40):
-        assert of(number, available_at=SOON) == of(number)
+        assert count_statements(number, available_at=FUTURE) == count_statements(number)
 
 
 @through("postgres-psycopg", "mysql-pymysql", "sqlite-pysqlite")
-def test_what_is_past_is_decided_by_the_databases_clock(engine: Engine) -> None:
-    """The host's clock is an hour ahead: what is due in half an hour is not sent before."""
+def test_the_database_clock_decides_whether_an_event_is_due(engine: Engine) -> None:
+    """The host's clock is an hour ahead, but an event that is due in half an hour is still scheduled."""
     name, clock = new_name(), FakeClock(datetime.now(UTC) + timedelta(hours=1))
     due = datetime.now(UTC) + timedelta(minutes=30)
     with engine.begin() as connection:
         Outbox(engine, clock=clock).add(connection, event(name), to="orders", available_at=due)
-    assert [row.state for row in parked(engine, name)] == ["SCHEDULED"]
+    assert [row.state for row in parked_rows(engine, name)] == ["SCHEDULED"]
 
 
-WITHOUT_ZONE = SOON.replace(tzinfo=None)
+WITHOUT_ZONE = FUTURE.replace(tzinfo=None)
 OUT_OF_RANGE = WITHOUT_ZONE.replace(year=9999, month=12, day=31, hour=23, tzinfo=timezone(timedelta(hours=-1)))
 
 
 @pytest.mark.parametrize("moment", [WITHOUT_ZONE, "2100-01-01T00:00:00Z", 4102444800])
-def test_a_time_without_zone_or_no_time_at_all_is_refused(moment: Any, tmp_path: Any) -> None:
+def test_a_naive_non_datetime_or_out_of_range_time_is_refused(moment: Any, tmp_path: Any) -> None:
     with installed(f"sqlite:///{tmp_path}/a.db") as engine, engine.begin() as connection:
         with pytest.raises(InvalidEventError, match=r"PB-010.*available_at must be a datetime with a time zone"):
             Outbox(engine).add(connection, event("x"), to="orders", available_at=moment)
@@ -129,20 +130,20 @@ def test_a_time_without_zone_or_no_time_at_all_is_refused(moment: Any, tmp_path:
 
 
 @pytest.fixture
-def added(async_engine: AsyncEngine) -> str:
+def order_scheduled_async(async_engine: AsyncEngine) -> str:
     name = new_name()
 
     async def add() -> None:
         async with AsyncSession(async_engine) as session, session.begin():
             outbox = AsyncOutbox(async_engine)
-            await outbox.add(session, event(name), to=DESTINATIONS, available_at=SOON)
-            await outbox.add_all(session, [event(name), event(name)], to="orders", available_at=SOON)
+            await outbox.add(session, event(name), to=DESTINATIONS, available_at=FUTURE)
+            await outbox.add_all(session, [event(name), event(name)], to="orders", available_at=FUTURE)
 
     asyncio.run(add())
     return name
 
 
-def test_async_writes_the_same(added: str, reader: Engine) -> None:
-    found = parked(reader, added)
-    assert [(row.destination_no, row.state) for row in found] == [(n, "SCHEDULED") for n in (0, 1, 0, 0)]
-    assert {as_moment(row.due_at) for row in found} == {SOON.astimezone(UTC)}
+def test_the_async_outbox_schedules_events_the_same_way(order_scheduled_async: str, reader: Engine) -> None:
+    rows = parked_rows(reader, order_scheduled_async)
+    assert [(row.destination_no, row.state) for row in rows] == [(n, "SCHEDULED") for n in (0, 1, 0, 0)]
+    assert {as_datetime(row.due_at) for row in rows} == {FUTURE.astimezone(UTC)}

@@ -1,7 +1,8 @@
-"""What wakes a relay: a wake in the process after the commit, or PostgreSQL's NOTIFY with it."""
+"""A commit wakes the relay, either through a callback in the same process or through PostgreSQL's NOTIFY."""
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable, Iterator
 
@@ -17,8 +18,8 @@ from pillarbox.errors import ConfigError
 from tests.integration.shop import event, events, insert_order, new_name, open_engine, through
 
 
-class Woken:
-    """Counts, and can be waited for."""
+class WakeCounter:
+    """A wake callback that counts its calls and lets a test wait for a given count."""
 
     def __init__(self) -> None:
         self.times = 0
@@ -29,12 +30,12 @@ class Woken:
             self.times += 1
             self._changed.notify_all()
 
-    def until(self, times: int, seconds: float = 20.0) -> None:
+    def wait_for_count(self, times: int, seconds: float = 20.0) -> None:
         with self._changed:
-            assert self._changed.wait_for(lambda: self.times >= times, seconds), f"woken {self.times} times only"
+            assert self._changed.wait_for(lambda: self.times >= times, seconds), f"woken only {self.times} times"
 
 
-def nudging(wake: Callable[[], None]) -> Outbox:
+def outbox_that_calls(wake: Callable[[], None]) -> Outbox:
     outbox = Outbox()
     outbox.wake_on_commit(wake)
     return outbox
@@ -43,10 +44,10 @@ def nudging(wake: Callable[[], None]) -> Outbox:
 # In the process ---------------------------------------------------------------------------------------------------
 
 
-def test_a_nudge_comes_after_the_commit_when_the_event_can_be_seen(engine: Engine) -> None:
+def test_the_wake_callback_runs_after_the_events_are_visible(engine: Engine) -> None:
     name, seen = new_name(), list[int]()
     reader = open_engine(engine.url.render_as_string(hide_password=False))
-    outbox = nudging(lambda: seen.append(events(reader, name)))
+    outbox = outbox_that_calls(lambda: seen.append(events(reader, name)))
     with Session(engine) as session, session.begin():
         outbox.add(session, event(name), to="orders")
         outbox.add(session, event(name), to="orders")
@@ -55,9 +56,9 @@ def test_a_nudge_comes_after_the_commit_when_the_event_can_be_seen(engine: Engin
     reader.dispose()
 
 
-def test_no_nudge_comes_after_a_rollback_or_when_nothing_was_added(engine: Engine) -> None:
-    woken = Woken()
-    outbox = nudging(woken)
+def test_the_wake_callback_does_not_run_after_a_rollback_or_without_events(engine: Engine) -> None:
+    woken = WakeCounter()
+    outbox = outbox_that_calls(woken)
     with Session(engine) as session:
         outbox.add(session, event(new_name()), to="orders")
         session.rollback()
@@ -71,9 +72,9 @@ def test_no_nudge_comes_after_a_rollback_or_when_nothing_was_added(engine: Engin
 
 
 @through("sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql")
-def test_a_connection_that_is_kept_nudges_when_its_next_transaction_begins(engine: Engine) -> None:
-    woken = Woken()
-    outbox = nudging(woken)
+def test_a_reused_connection_wakes_the_relay_when_its_next_transaction_begins(engine: Engine) -> None:
+    woken = WakeCounter()
+    outbox = outbox_that_calls(woken)
     with engine.connect() as connection:
         outbox.add(connection, event(new_name()), to="orders")
         connection.commit()
@@ -84,31 +85,33 @@ def test_a_connection_that_is_kept_nudges_when_its_next_transaction_begins(engin
 
 
 @through("sqlite-pysqlite")
-def test_a_nudge_that_fails_harms_nobody(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failing_wake_callback_is_logged_and_does_not_affect_the_commit(
+    engine: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
     def fail() -> None:
         raise ZeroDivisionError
 
     name = new_name()
     with Session(engine) as session, session.begin():
-        nudging(fail).add(session, event(name), to="orders")
+        outbox_that_calls(fail).add(session, event(name), to="orders")
     assert events(engine, name) == 1
     assert "waking the relay after the commit failed" in caplog.text
 
 
 @through("sqlite-pysqlite")
-def test_two_outboxes_of_one_engine_each_nudge_their_own_relay_and_none_when_told_to_stop(engine: Engine) -> None:
-    first, second = Woken(), Woken()
-    one, other = nudging(first), nudging(second)
+def test_each_outbox_on_an_engine_has_its_own_wake_callback_which_can_be_removed(engine: Engine) -> None:
+    first, second = WakeCounter(), WakeCounter()
+    first_outbox, second_outbox = outbox_that_calls(first), outbox_that_calls(second)
     with Session(engine) as session, session.begin():
-        one.add(session, event(new_name()), to="orders")
+        first_outbox.add(session, event(new_name()), to="orders")
     assert (first.times, second.times) == (1, 0)
     with Session(engine) as session, session.begin():
-        one.add(session, event(new_name()), to="orders")
-        other.add(session, event(new_name()), to="orders")
+        first_outbox.add(session, event(new_name()), to="orders")
+        second_outbox.add(session, event(new_name()), to="orders")
     assert (first.times, second.times) == (2, 1)
-    one.wake_on_commit(None)
+    first_outbox.wake_on_commit(None)
     with Session(engine) as session, session.begin():
-        one.add(session, event(new_name()), to="orders")
+        first_outbox.add(session, event(new_name()), to="orders")
     assert (first.times, second.times) == (2, 1)
 
 
@@ -118,10 +121,8 @@ async def _add(engine: AsyncEngine, outbox: AsyncOutbox, name: str) -> None:
     await engine.dispose()
 
 
-def test_async_sessions_nudge_too(async_engine: AsyncEngine) -> None:
-    import asyncio
-
-    woken = Woken()
+def test_async_sessions_wake_the_relay(async_engine: AsyncEngine) -> None:
+    woken = WakeCounter()
     outbox = AsyncOutbox()
     outbox.wake_on_commit(woken)
     asyncio.run(_add(async_engine, outbox, new_name()))
@@ -131,35 +132,35 @@ def test_async_sessions_nudge_too(async_engine: AsyncEngine) -> None:
 # Across processes -------------------------------------------------------------------------------------------------
 
 
-def plain(engine: Engine) -> str:
+def libpq_url(engine: Engine) -> str:
     return engine.url.set(drivername="postgresql").render_as_string(hide_password=False)
 
 
 @pytest.fixture
 def channel(engine: Engine) -> Iterator[psycopg.Connection]:
-    with psycopg.connect(plain(engine), autocommit=True) as connection:
+    with psycopg.connect(libpq_url(engine), autocommit=True) as connection:
         connection.execute(f"LISTEN {CHANNEL}")
         yield connection
 
 
-def heard(channel: psycopg.Connection) -> int:
-    """What came up to now: one more, from ourselves, ends the wait."""
+def count_notifications(channel: psycopg.Connection) -> int:
+    """Return the number of notifications so far. A final notification from this connection marks the end."""
     channel.execute(f"SELECT pg_notify('{CHANNEL}', 'end')")
     return sum(1 for _ in iter(lambda: next(channel.notifies(timeout=20)).payload, "end"))
 
 
 @through("postgres-psycopg", "postgres-psycopg2")
-def test_a_commit_notifies_once_however_many_events_it_holds(engine: Engine, channel: psycopg.Connection) -> None:
+def test_a_commit_notifies_once_regardless_of_the_number_of_events(engine: Engine, channel: psycopg.Connection) -> None:
     outbox = Outbox(notify=True)
     with Session(engine) as session, session.begin():
         for _ in range(3):
             outbox.add(session, event(new_name()), to="orders")
-        assert heard(channel) == 0
-    assert heard(channel) == 1
+        assert count_notifications(channel) == 0
+    assert count_notifications(channel) == 1
 
 
 @through("postgres-psycopg")
-def test_a_rollback_a_plain_outbox_and_a_transaction_without_events_notify_nobody(
+def test_no_notification_is_sent_after_a_rollback_without_notify_or_without_events(
     engine: Engine, channel: psycopg.Connection
 ) -> None:
     with Session(engine) as session:
@@ -169,11 +170,11 @@ def test_a_rollback_a_plain_outbox_and_a_transaction_without_events_notify_nobod
         Outbox().add(session, event(new_name()), to="orders")
     with engine.begin() as connection:
         insert_order(connection, new_name())
-    assert heard(channel) == 0
+    assert count_notifications(channel) == 0
 
 
 @through("sqlite-pysqlite", "mysql-pymysql")
-def test_other_databases_have_no_such_thing_and_do_without(engine: Engine) -> None:
+def test_other_databases_ignore_notify_and_refuse_a_listener(engine: Engine) -> None:
     name = new_name()
     with Session(engine) as session, session.begin():
         Outbox(notify=True).add(session, event(name), to="orders")
@@ -183,23 +184,23 @@ def test_other_databases_have_no_such_thing_and_do_without(engine: Engine) -> No
 
 
 @through("postgres-psycopg")
-def test_a_listener_wakes_at_once_and_comes_back_after_its_connection_was_killed(engine: Engine) -> None:
-    woken = Woken()
+def test_a_listener_wakes_immediately_and_reconnects_after_its_connection_is_killed(engine: Engine) -> None:
+    woken = WakeCounter()
     outbox = Outbox(notify=True)
-    with listening(plain(engine), woken):
-        woken.until(1)  # what was committed before it listened
+    with listening(libpq_url(engine), woken):
+        woken.wait_for_count(1)  # covers events committed before it started listening
         with Session(engine) as session, session.begin():
             outbox.add(session, event(new_name()), to="orders")
-        woken.until(2, seconds=2)
+        woken.wait_for_count(2, seconds=2)
         kill_listeners(engine)
-        woken.until(3)  # connected again: something may have been missed
+        woken.wait_for_count(3)  # it may have missed a notification while reconnecting
         with Session(engine) as session, session.begin():
             outbox.add(session, event(new_name()), to="orders")
-        woken.until(4, seconds=2)
+        woken.wait_for_count(4, seconds=2)
 
 
 @through("postgres-psycopg")
-def test_a_listener_waits_for_a_server_that_is_away_and_ends_when_told(engine: Engine) -> None:
+def test_a_listener_can_be_stopped_while_the_server_is_unreachable(engine: Engine) -> None:
     threads = set(threading.enumerate())
     with listening("postgresql://nobody@127.0.0.1:1/nothing", lambda: None) as listener:
         assert not listener.connected

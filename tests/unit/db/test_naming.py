@@ -1,4 +1,4 @@
-"""A table prefix goes before every name of an outbox and before nothing else."""
+"""A table prefix is applied to every outbox table, index and constraint name, and to nothing else."""
 
 import pytest
 from sqlalchemy import Table, UniqueConstraint
@@ -15,19 +15,19 @@ SHOP = Naming("shop_")
 
 
 def names_of(table: Table) -> set[str]:
-    unique = {str(one.name) for one in table.constraints if isinstance(one, UniqueConstraint)}
-    return {table.name, *(str(one.name) for one in table.indexes), *unique}
+    unique = {str(constraint.name) for constraint in table.constraints if isinstance(constraint, UniqueConstraint)}
+    return {table.name, *(str(index.name) for index in table.indexes), *unique}
 
 
 def test_every_table_index_and_constraint_of_an_outbox_is_known() -> None:
     tables = [*outbox_metadata.tables.values(), *archive_metadata.tables.values()]
-    found = set[str]().union(*map(names_of, tables))
+    declared = set[str]().union(*map(names_of, tables))
     version = VERSION_TABLES["outbox"]
-    assert {*found, VIEW, version, f"{version}_pkc", "outbox_ready_partition"} == NAMES
+    assert {*declared, VIEW, version, f"{version}_pkc", "outbox_ready_partition"} == NAMES
 
 
 @pytest.mark.parametrize("dialect", ["postgresql", "mysql", "sqlite"])
-def test_no_column_is_called_like_one_of_them(dialect: str) -> None:
+def test_no_column_shares_a_name_with_a_prefixed_object(dialect: str) -> None:
     tables = [*outbox_metadata.tables.values(), *archive_metadata.tables.values()]
     assert not NAMES & {column.name for table in tables for column in table.c}
     script = ddl(dialect, ["outbox"], table_prefix="shop_")
@@ -53,12 +53,12 @@ def test_whole_names_are_translated_once(sql: str, translated: str) -> None:
     assert PLAIN(sql) is sql
 
 
-def test_long_statements_are_translated_and_not_kept() -> None:
+def test_long_statements_are_translated() -> None:
     values = ", ".join(["(?, ?)"] * 2_000)
     assert SHOP(f"INSERT INTO outbox_ready VALUES {values}") == f"INSERT INTO shop_outbox_ready VALUES {values}"
 
 
-def test_a_statement_is_made_once_for_each_text() -> None:
+def test_rendered_sql_is_cached_per_text_and_prefix() -> None:
     sql = "SELECT event_id FROM outbox_event WHERE id = ?"
     assert render_sql(sql, "format", SHOP) == "SELECT event_id FROM shop_outbox_event WHERE id = %s"
     assert render_sql(sql, "format", SHOP) is render_sql(sql, "format", Naming("shop_"))
@@ -68,7 +68,7 @@ def test_a_statement_is_made_once_for_each_text() -> None:
 @pytest.mark.parametrize(
     "prefix", ["Shop_", "1shop", "_shop", "shop-", "shop.", "shöp_", "a" * (MAX_PREFIX_LENGTH + 1), "x; --", "a\n"]
 )
-def test_a_prefix_that_not_every_server_takes_is_refused(prefix: str) -> None:
+def test_a_prefix_that_is_not_valid_on_every_server_is_refused(prefix: str) -> None:
     with pytest.raises(InvalidTablePrefixError, match="PB-033"):
         Naming(prefix)
 
@@ -79,11 +79,11 @@ def test_the_longest_prefix_leaves_room_for_every_name_on_every_server() -> None
     assert max(len(longest.prefix + name) for name in NAMES | made_by_postgresql) <= 63
 
 
-def test_locks_of_two_outboxes_differ_and_one_without_prefix_keeps_the_known_ones() -> None:
+def test_lock_keys_differ_per_prefix_and_are_unchanged_without_one() -> None:
     assert PLAIN.number(7) == 7
-    assert len({Naming(one).number(7) for one in ("", "a_", "b_")}) == 3
+    assert len({Naming(prefix).number(7) for prefix in ("", "a_", "b_")}) == 3
     assert -(2**63) <= SHOP.number(7) < 2**63
-    assert len({Naming(one).mysql_lock("pillarbox.") for one in ("", "a_", "b_")}) == 3
+    assert len({Naming(prefix).mysql_lock("pillarbox.") for prefix in ("", "a_", "b_")}) == 3
 
 
 def test_an_engine_has_one_prefix() -> None:

@@ -1,4 +1,4 @@
-"""Errors that reach us as the driver raised them, past SQLAlchemy."""
+"""Driver errors that SQLAlchemy does not wrap are classified too."""
 
 import pymysql
 import pytest
@@ -9,8 +9,8 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseUnavailableError
 
 
-def test_a_connection_that_is_lost_while_it_is_set_up_is_an_outage_and_tried_once_more() -> None:
-    """SQLAlchemy sets the isolation level on the driver's connection, and lets its errors through."""
+def test_a_connection_lost_during_setup_is_retried_once_and_reported_as_unavailable() -> None:
+    """SQLAlchemy sets the isolation level directly on the driver's connection and does not wrap errors from that."""
     attempts = 0
 
     def attempt() -> None:
@@ -24,7 +24,7 @@ def test_a_connection_that_is_lost_while_it_is_set_up_is_an_outage_and_tried_onc
     assert attempts == 2
 
 
-def test_a_broken_protocol_is_a_lost_connection() -> None:
+def test_a_protocol_error_counts_as_a_lost_connection() -> None:
     assert (
         classify_error(pymysql.InternalError("Packet sequence number wrong - got 1 expected 0"))
         is ErrorKind.UNAVAILABLE

@@ -1,4 +1,4 @@
-"""CloudEvents' binary mode: names of headers, and the way back."""
+"""CloudEvents binary mode: mapping Pillarbox headers to attributes and back."""
 
 import json
 
@@ -16,18 +16,18 @@ from pillarbox_lab.conformance.publisher_harness import message
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 text = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), min_size=1, max_size=20)
-own_headers = st.dictionaries(text.filter(lambda name: name not in RESERVED_HEADERS and name[:3] != "ce_"), text)
+user_headers = st.dictionaries(text.filter(lambda name: name not in RESERVED_HEADERS and name[:3] != "ce_"), text)
 
 
-def test_every_header_of_ours_has_its_attribute() -> None:
-    assert NAMES.keys() == RESERVED_HEADERS - {KEY, PACKED}  # no publisher writes the second
+def test_every_reserved_header_maps_to_an_attribute() -> None:
+    assert NAMES.keys() == RESERVED_HEADERS - {KEY, PACKED}  # publishers never write PACKED
 
 
-def test_a_message_has_all_attributes_that_CloudEvents_asks_for() -> None:
-    one = message(Topic("orders"), headers=json.dumps({"traceparent": TRACE, "tenant": "é"}))
-    assert dict(to_binary(to_headers(one), "/shop")) == {
+def test_a_message_has_all_required_CloudEvents_attributes() -> None:
+    sent = message(Topic("orders"), headers=json.dumps({"traceparent": TRACE, "tenant": "é"}))
+    assert dict(to_binary(to_headers(sent), "/shop")) == {
         "ce_specversion": "1.0",
-        "ce_id": one.event_id,
+        "ce_id": sent.event_id,
         "ce_source": "/shop",
         "ce_outboxsource": "/shop",
         "ce_type": "thing.happened",
@@ -42,34 +42,36 @@ def test_a_message_has_all_attributes_that_CloudEvents_asks_for() -> None:
     }
 
 
-@given(own_headers, st.none() | st.tuples(text, text), text, text, st.integers(1, 2**31 - 1))
-def test_what_was_sent_as_a_CloudEvent_is_read_as_it_was(
-    own: dict[str, str], aggregate: tuple[str, str] | None, kind: str, content_type: str, version: int
+@given(user_headers, st.none() | st.tuples(text, text), text, text, st.integers(1, 2**31 - 1))
+def test_a_CloudEvent_survives_the_round_trip(
+    headers: dict[str, str], aggregate: tuple[str, str] | None, event_type: str, content_type: str, version: int
 ) -> None:
     sent = message(
         Topic("orders"),
-        event_type=kind,
+        event_type=event_type,
         schema_version=version,
         content_type=content_type,
         aggregate_type=aggregate and aggregate[0],
         aggregate_id=aggregate and aggregate[1],
-        headers=json.dumps(own, ensure_ascii=False, separators=(",", ":")) if own else None,
+        headers=json.dumps(headers, ensure_ascii=False, separators=(",", ":")) if headers else None,
     )
-    if "content-type" not in own:
-        read = from_wire(to_binary(to_headers(sent), "/shop"), sent.payload, source="orders", key=sent.key)
-        assert json.loads(read.headers or "{}") == own | {"ce_source": "/shop"}
-        assert read._replace(headers=sent.headers) == sent
+    if "content-type" not in headers:
+        received = from_wire(to_binary(to_headers(sent), "/shop"), sent.payload, source="orders", key=sent.key)
+        assert json.loads(received.headers or "{}") == headers | {"ce_source": "/shop"}
+        assert received._replace(headers=sent.headers) == sent
 
 
-def test_a_header_of_the_user_does_not_take_the_place_of_an_attribute() -> None:
-    one = message(Topic("orders"), headers=json.dumps({"ce_id": "other", "content-type": "x/y", "ce_traceparent": "z"}))
-    found = to_binary(to_headers(one), "/shop")
-    assert len(dict(found)) == len(found)
-    assert dict(found)["ce_id"] == one.event_id
+def test_a_user_header_cannot_override_an_attribute() -> None:
+    sent = message(
+        Topic("orders"), headers=json.dumps({"ce_id": "other", "content-type": "x/y", "ce_traceparent": "z"})
+    )
+    headers = to_binary(to_headers(sent), "/shop")
+    assert len(dict(headers)) == len(headers)
+    assert dict(headers)["ce_id"] == sent.event_id
 
 
-def test_a_CloudEvent_of_somebody_else_is_understood() -> None:
-    theirs = {
+def test_a_CloudEvent_from_another_producer_is_decoded() -> None:
+    headers = {
         "ce_specversion": "1.0",
         "ce_id": "A234-1234-1234",
         "ce_source": "https://example.com/storage",
@@ -79,13 +81,12 @@ def test_a_CloudEvent_of_somebody_else_is_understood() -> None:
         "ce_traceparent": TRACE,
         "content-type": "image/jpeg",
     }
-    read = from_wire(theirs, b"\xff", source="photos", key=None)
-    assert (read.event_type, read.content_type) == ("object.stored", "image/jpeg")
-    assert (
-        read.event_id == "A234-1234-1234~5b1571f7066fbe6caf079acd92fe99dfb669c264"
-    )  # inboxes store it, so it must never change
-    assert (read.schema_version, read.aggregate_type, read.aggregate_id) == (1, None, None)
-    assert json.loads(read.headers or "") == {
+    received = from_wire(headers, b"\xff", source="photos", key=None)
+    assert (received.event_type, received.content_type) == ("object.stored", "image/jpeg")
+    # Inboxes store this ID, so the way it is derived must never change.
+    assert received.event_id == "A234-1234-1234~5b1571f7066fbe6caf079acd92fe99dfb669c264"
+    assert (received.schema_version, received.aggregate_type, received.aggregate_id) == (1, None, None)
+    assert json.loads(received.headers or "") == {
         "ce_source": "https://example.com/storage",
         "ce_subject": "photo.jpg",
         "traceparent": TRACE,
@@ -103,15 +104,15 @@ def test_a_CloudEvent_of_somebody_else_is_understood() -> None:
         {"ce_specversion": "1.0", "ce_id": "1", "ce_type": "t"},
     ],
 )
-def test_PB_016_what_lacks_an_attribute_is_refused(headers: dict[str, str]) -> None:
+def test_PB_016_a_missing_or_invalid_attribute_is_refused(headers: dict[str, str]) -> None:
     with pytest.raises(DeserializationError):
         from_wire(headers, b"", source="orders", key=None)
 
 
 def test_a_dead_letter_that_is_a_CloudEvent_is_listed_by_its_id_and_type() -> None:
-    one = message(Topic("orders"))
-    dead = DeadLetterMessage("0/1", one.key, dict(to_binary(to_headers(one), "/shop")), 1, None)
-    assert (dead.event_id, dead.event_type) == (one.event_id, one.event_type)
+    sent = message(Topic("orders"))
+    dead = DeadLetterMessage("0/1", sent.key, dict(to_binary(to_headers(sent), "/shop")), 1, None)
+    assert (dead.event_id, dead.event_type) == (sent.event_id, sent.event_type)
 
 
 def test_an_outbox_event_is_a_different_event_once_its_source_is_changed() -> None:
@@ -120,18 +121,18 @@ def test_an_outbox_event_is_a_different_event_once_its_source_is_changed() -> No
     assert from_wire(forwarded, sent.payload, source="orders", key=None).event_id != sent.event_id
 
 
-def test_a_plain_message_may_carry_such_headers_of_its_user() -> None:
-    theirs = {"ce_specversion": "1.0", "ce_id": "other", "id": "1", "eventType": "t"}
-    assert to_plain(theirs) == theirs
+def test_a_plain_message_keeps_user_headers_with_the_ce_prefix() -> None:
+    headers = {"ce_specversion": "1.0", "ce_id": "other", "id": "1", "eventType": "t"}
+    assert to_plain(headers) == headers
 
 
 @pytest.mark.parametrize("source", ["", "a b", "a\nb", "%zz", "ü"])
-def test_PB_002_a_source_that_is_no_URI_reference_is_refused(source: str) -> None:
+def test_PB_002_a_source_that_is_not_a_URI_reference_is_refused(source: str) -> None:
     with pytest.raises(InvalidUrlError, match="URI reference"):
         parse_kafka_url(f"kafka://host?cloudevents.source={source.replace('%', '%25')}", deadline=5)
 
 
-def test_the_source_is_no_setting_of_the_client() -> None:
+def test_the_source_is_not_passed_to_the_kafka_client() -> None:
     parsed = parse_kafka_url("kafka://host?cloudevents.source=urn:shop", deadline=5)
     assert parsed.cloudevents == "urn:shop"
     assert "cloudevents.source" not in parsed.config

@@ -1,4 +1,4 @@
-"""JSON without loss, or an error: the declared types come back, plain JSON keeps every digit."""
+"""The JSON codec restores declared types and keeps every digit, or raises an error."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ plain_json = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(text, inner, max_size=4),
     max_leaves=20,
 )
-facts = {
+field_strategies = {
     "total": st.decimals(allow_nan=False, allow_infinity=False),
     "number": st.integers(-(10**60), 10**60),
     "id": st.uuids(),
@@ -81,34 +81,34 @@ class AsModel(pydantic.BaseModel):
 
 
 @given(plain_json)
-def test_plain_json_comes_back_as_it_went_in(payload: Any) -> None:
-    back = decode_plain(encode(payload, **NAMED), **NAMED)
-    assert back == payload
-    assert repr(back) == repr(payload), "1 and 1.0 and True stay apart"
+def test_plain_json_survives_the_round_trip(payload: Any) -> None:
+    decoded = decode_plain(encode(payload, **NAMED), **NAMED)
+    assert decoded == payload
+    assert repr(decoded) == repr(payload), "1, 1.0 and True must stay distinct"
 
 
 @pytest.mark.parametrize("kind", [AsDataclass, AsStruct, AsModel])
-@given(given=st.fixed_dictionaries(facts))
-def test_declared_types_come_back(kind: Any, given: dict[str, Any]) -> None:
-    payload = kind(**given)
+@given(fields=st.fixed_dictionaries(field_strategies))
+def test_declared_types_survive_the_round_trip(kind: Any, fields: dict[str, Any]) -> None:
+    payload = kind(**fields)
     assert decode(encode(payload, **NAMED), kind, **NAMED) == payload
 
 
-class Colour(Enum):
+class Color(Enum):
     RED = "red"
 
 
 @dataclass
 class Nested:
     model: AsModel | None
-    colours: dict[Colour, tuple[int, ...]]
-    lasting: timedelta
+    colors: dict[Color, tuple[int, ...]]
+    duration: timedelta
     at: time
     raw: bytes
     more: list[Nested] = field(default_factory=list)
 
 
-def test_models_enums_tuples_and_bytes_come_back_from_deep_inside() -> None:
+def test_nested_models_enums_tuples_and_bytes_survive_the_round_trip() -> None:
     model = AsModel(
         total=Decimal("1.10"),
         number=2**80,
@@ -120,12 +120,12 @@ def test_models_enums_tuples_and_bytes_come_back_from_deep_inside() -> None:
         tags=[],
         counts={},
     )
-    inner = Nested(model, {Colour.RED: (1, 2)}, timedelta(seconds=1.5), time(1, 2), b"\x00\xff")
+    inner = Nested(model, {Color.RED: (1, 2)}, timedelta(seconds=1.5), time(1, 2), b"\x00\xff")
     outer = Nested(None, {}, timedelta(), time(), b"", [inner])
     assert decode(encode(outer, **NAMED), Nested, **NAMED) == outer
 
 
-def test_a_model_with_aliases_comes_back() -> None:
+def test_a_model_with_aliases_survives_the_round_trip() -> None:
     class Aliased(pydantic.BaseModel):
         order_id: int = pydantic.Field(alias="orderId")
 
@@ -147,27 +147,27 @@ def test_text_is_utf8_without_spaces_and_keys_keep_their_order() -> None:
     assert encode({"b": "é🛒\0", "a": [1, 1.0]}, **NAMED) == '{"b":"é🛒\\u0000","a":[1,1.0]}'.encode()
 
 
-def test_4300_digits_are_kept_both_ways() -> None:
+def test_an_integer_with_4300_digits_survives_the_round_trip() -> None:
     digits = 10**4299 + 7
     body = encode({"n": digits}, **NAMED)
     assert decode_plain(body, **NAMED) == {"n": digits}
     assert decode(body, dict[str, int], **NAMED) == {"n": digits}
 
 
-def test_a_moment_with_an_offset_of_seconds_stays_the_same_moment() -> None:
-    # What the zone database has for Amsterdam in 1900.
+def test_a_utc_offset_with_seconds_keeps_the_same_instant() -> None:
+    # Amsterdam's offset in 1900, according to the time zone database.
     moment = datetime(1900, 1, 1, 12, tzinfo=timezone(timedelta(minutes=19, seconds=32)))
     assert decode(encode(moment, **NAMED), datetime, **NAMED) == moment
 
 
-def itself() -> list[Any]:
-    found: list[Any] = []
-    found.append(found)
-    return found
+def circular_list() -> list[Any]:
+    items: list[Any] = []
+    items.append(items)
+    return items
 
 
 @pytest.mark.parametrize(
-    ("payload", "said"),
+    ("payload", "pattern"),
     [
         (float("nan"), "not JSON compliant"),
         ({"x": [float("inf")]}, "not JSON compliant"),
@@ -183,12 +183,12 @@ def itself() -> list[Any]:
         (AsModel, "not supported|missing"),
         ({None: 1}, "keys"),
         pytest.param(10**5000, "digits", id="5001 digits"),
-        (itself(), "refers to itself"),
+        (circular_list(), "refers to itself"),
     ],
 )
-def test_what_json_cannot_hold_is_refused_with_the_events_type(payload: Any, said: str) -> None:
-    """C069: refused inside the business transaction, not dropped later."""
-    with pytest.raises(SerializationError, match=rf"(?s)PB-011.*'order\.created'.*({said})"):
+def test_a_payload_that_json_cannot_represent_is_refused_with_the_event_type(payload: Any, pattern: str) -> None:
+    """The error is raised inside the business transaction, so the event cannot be dropped later."""
+    with pytest.raises(SerializationError, match=rf"(?s)PB-011.*'order\.created'.*({pattern})"):
         encode(payload, **NAMED)
 
 
@@ -209,7 +209,7 @@ def test_what_json_cannot_hold_is_refused_with_the_events_type(payload: Any, sai
         (b"1" * 5_000, Any),
     ],
 )
-def test_a_body_that_does_not_fit_is_refused_with_the_events_type(body: bytes, into: Any) -> None:
+def test_a_body_that_does_not_match_the_class_is_refused_with_the_event_type(body: bytes, into: Any) -> None:
     with pytest.raises(DeserializationError, match=r"(?s)PB-016.*'order\.created' does not fit"):
         decode(body, into, **NAMED)
 
@@ -232,13 +232,13 @@ class ModelWithCheck(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("into", [WithCheck, ModelWithCheck])
-def test_a_class_whose_own_checks_fail_in_any_way_refuses_the_body(into: Any) -> None:
-    """Anything else would end the consumer, again and again, at the same event."""
+def test_any_exception_from_a_validator_becomes_a_deserialization_error(into: Any) -> None:
+    """Any other exception would crash the consumer on the same event after every restart."""
     with pytest.raises(DeserializationError, match=r"KeyError: 'XXX'"):
         decode(b'{"currency": "XXX"}', into, **NAMED)
 
 
-def test_a_set_becomes_a_list_and_a_time_without_zone_stays_without_one() -> None:
+def test_a_set_becomes_a_list_and_a_naive_datetime_stays_naive() -> None:
     moment = datetime(2026, 1, 2, 3, tzinfo=UTC).replace(tzinfo=None)
     body = encode({"tags": {"a"}, "at": moment}, event_type="t")
     assert decode_plain(body, event_type="t") == {"tags": ["a"], "at": "2026-01-02T03:00:00"}

@@ -1,4 +1,4 @@
-"""An event is checked and encoded before anything is written; each refusal names the field and the limit."""
+"""An event is validated and encoded before anything is written. Each error names the field and the limit."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ def message(event: Event[Any], **options: Any) -> Message:
     return to_message(event, Topic("orders"), event_id=ID, occurred_at=NOW, **options)
 
 
-def plain(payload: object = None, **fields: Any) -> Event[Any]:
+def untyped_event(payload: object = None, **fields: Any) -> Event[Any]:
     return Event(payload, **{"type": "order.created", **fields})
 
 
-def test_the_message_has_the_events_facts_and_the_destination() -> None:
+def test_the_message_has_the_events_fields_and_the_destination() -> None:
     event = Event(OrderCreated(5), aggregate=("order", 7), headers={"tenant": "é"})
     assert message(event) == Message(
         str(ID),
@@ -60,101 +60,122 @@ def test_the_message_has_the_events_facts_and_the_destination() -> None:
     )
 
 
-def test_given_facts_win_over_made_ones() -> None:
+def test_explicit_fields_override_the_defaults() -> None:
     moment = datetime(2026, 1, 31, 13, 0, tzinfo=timezone(timedelta(hours=1)))
-    own = UUID(int=5)
-    found = message(Event(OrderCreated(5), key="k", occurred_at=moment, id=own, type="other", version=3))
-    assert (found.event_id, found.event_type, found.schema_version, found.key) == (str(own), "other", 3, "k")
-    assert found.occurred_at == moment
-    assert found.occurred_at.tzinfo is UTC
+    event_id = UUID(int=5)
+    encoded = message(Event(OrderCreated(5), key="k", occurred_at=moment, id=event_id, type="other", version=3))
+    assert (encoded.event_id, encoded.event_type, encoded.schema_version, encoded.key) == (
+        str(event_id),
+        "other",
+        3,
+        "k",
+    )
+    assert encoded.occurred_at == moment
+    assert encoded.occurred_at.tzinfo is UTC
 
 
 def test_an_event_without_aggregate_and_key_has_neither() -> None:
-    found = message(plain({}))
-    assert (found.aggregate_type, found.aggregate_id, found.key, found.headers) == (None, None, None, None)
+    encoded = message(untyped_event({}))
+    assert (encoded.aggregate_type, encoded.aggregate_id, encoded.key, encoded.headers) == (None, None, None, None)
 
 
 @pytest.mark.parametrize("number", [7, "7", ID, 10**100, IntEnum("E", {"A": 7}).A])
 def test_an_aggregate_id_is_written_as_text(number: Any) -> None:
-    assert message(plain({}, aggregate=("order", number))).aggregate_id == str(number)
+    assert message(untyped_event({}, aggregate=("order", number))).aggregate_id == str(number)
 
 
 def test_bytes_pass_untouched_under_their_content_type() -> None:
     for payload in (b"\x00\xff", bytearray(b"\x00\xff"), memoryview(b"\x00\xff")):
-        found = message(plain(payload, content_type="application/x-thing"))
-        assert (found.payload, found.content_type) == (b"\x00\xff", "application/x-thing")
+        encoded = message(untyped_event(payload, content_type="application/x-thing"))
+        assert (encoded.payload, encoded.content_type) == (b"\x00\xff", "application/x-thing")
 
 
 @pytest.mark.parametrize(
-    ("event", "error", "said"),
+    ("event", "error", "pattern"),
     [
-        (plain({}, type=""), InvalidEventError, "event type is empty"),
-        (plain({}, type=5), InvalidEventError, "event type must be a string, got int"),
-        (plain({}, type="x" * 256), InvalidEventError, "event type has 256 characters, the limit is 255"),
-        (plain({}, type="é" * 128), InvalidEventError, "event type has 256 bytes, but AMQP allows only 255"),
-        (plain({}, version=0), InvalidEventError, "positive integer, got 0"),
-        (plain({}, version=True), InvalidEventError, "positive integer, got True"),
-        (plain({}, version=2**31), InvalidEventError, "positive integer"),
-        (plain({}, aggregate=("order", None)), AggregateIdMissingError, r"\('order', None\).*session\.flush\(\)"),
+        (untyped_event({}, type=""), InvalidEventError, "event type is empty"),
+        (untyped_event({}, type=5), InvalidEventError, "event type must be a string, got int"),
+        (untyped_event({}, type="x" * 256), InvalidEventError, "event type has 256 characters, the limit is 255"),
+        (untyped_event({}, type="é" * 128), InvalidEventError, "event type has 256 bytes, but AMQP allows only 255"),
+        (untyped_event({}, version=0), InvalidEventError, "positive integer, got 0"),
+        (untyped_event({}, version=True), InvalidEventError, "positive integer, got True"),
+        (untyped_event({}, version=2**31), InvalidEventError, "positive integer"),
         (
-            plain({}, aggregate=("order", "x" * 300)),
+            untyped_event({}, aggregate=("order", None)),
+            AggregateIdMissingError,
+            r"\('order', None\).*session\.flush\(\)",
+        ),
+        (
+            untyped_event({}, aggregate=("order", "x" * 300)),
             InvalidEventError,
             "aggregate id has 300 characters, the limit is 255",
         ),
-        (plain({}, aggregate=("order", "")), InvalidEventError, "aggregate id is empty"),
-        (plain({}, aggregate=("order", True)), InvalidEventError, "must be str, int or UUID, got bool"),
-        (plain({}, aggregate=("order", 1.5)), InvalidEventError, "must be str, int or UUID, got float"),
-        (plain({}, aggregate=("order", 10**5000)), InvalidEventError, "too many digits"),
-        (plain({}, aggregate=("order", "a\0b")), InvalidEventError, "aggregate id contains a NUL"),
-        (plain({}, aggregate=("order", "\ud800")), InvalidEventError, "aggregate id contains a lone surrogate"),
-        (plain({}, aggregate=(5, 5)), InvalidEventError, "aggregate type must be a string, got int"),
-        (plain({}, aggregate="order-7"), InvalidEventError, r"must be \(type, id\), got 'order-7'"),
-        (plain({}, key="x" * 256), InvalidEventError, "key has 256 characters"),
-        (plain({}, key=""), InvalidEventError, "key is empty"),
-        (plain({}, key=7), InvalidEventError, "key must be a string, got int"),
-        (plain({}, key="k\0"), InvalidEventError, "key contains a NUL"),
-        (plain({}, id="no"), InvalidEventError, "event id must be a UUID, got str"),
-        (plain({}, occurred_at=datetime(2026, 1, 1)), InvalidEventError, "with a time zone"),  # noqa: DTZ001
-        (plain({}, occurred_at=0), InvalidEventError, "with a time zone, got 0"),
+        (untyped_event({}, aggregate=("order", "")), InvalidEventError, "aggregate id is empty"),
+        (untyped_event({}, aggregate=("order", True)), InvalidEventError, "must be str, int or UUID, got bool"),
+        (untyped_event({}, aggregate=("order", 1.5)), InvalidEventError, "must be str, int or UUID, got float"),
+        (untyped_event({}, aggregate=("order", 10**5000)), InvalidEventError, "too many digits"),
+        (untyped_event({}, aggregate=("order", "a\0b")), InvalidEventError, "aggregate id contains a NUL"),
+        (untyped_event({}, aggregate=("order", "\ud800")), InvalidEventError, "aggregate id contains a lone surrogate"),
+        (untyped_event({}, aggregate=(5, 5)), InvalidEventError, "aggregate type must be a string, got int"),
+        (untyped_event({}, aggregate="order-7"), InvalidEventError, r"must be \(type, id\), got 'order-7'"),
+        (untyped_event({}, key="x" * 256), InvalidEventError, "key has 256 characters"),
+        (untyped_event({}, key=""), InvalidEventError, "key is empty"),
+        (untyped_event({}, key=7), InvalidEventError, "key must be a string, got int"),
+        (untyped_event({}, key="k\0"), InvalidEventError, "key contains a NUL"),
+        (untyped_event({}, id="no"), InvalidEventError, "event id must be a UUID, got str"),
+        (untyped_event({}, occurred_at=datetime(2026, 1, 1)), InvalidEventError, "with a time zone"),  # noqa: DTZ001
+        (untyped_event({}, occurred_at=0), InvalidEventError, "with a time zone, got 0"),
         (
-            plain({}, occurred_at=datetime.min.replace(tzinfo=timezone(timedelta(hours=1)))),
+            untyped_event({}, occurred_at=datetime.min.replace(tzinfo=timezone(timedelta(hours=1)))),
             InvalidEventError,
             "out of range when converted to UTC",
         ),
-        (plain({}, headers=[("a", "b")]), InvalidEventError, "mapping of strings, got list"),
-        (plain({}, headers={"a": 5}), InvalidEventError, "header 'a' must be a string, got int"),
-        (plain({}, headers={5: "a"}), InvalidEventError, "header name must be a string"),
-        (plain({}, headers={"": "a"}), InvalidEventError, "header name is empty"),
-        (plain({}, headers={"a": "\0"}), InvalidEventError, "header 'a' contains a NUL"),
-        (plain({}, headers={"eventType": "a"}), InvalidEventError, "'eventType' is reserved for Pillarbox"),
-        (plain({}, headers={"a": "é" * 9_000}), InvalidEventError, "headers have 18,008 bytes, the limit is 16,384"),
-        (plain(b"x"), InvalidEventError, "is bytes, but the event has no content type"),
-        (plain({}, content_type="x" * 256), InvalidEventError, "content type has 256 characters"),
-        (plain(object()), SerializationError, "'order.created' cannot be written as JSON: objects of type object"),
-        (plain({"x": float("nan")}), SerializationError, "PB-011"),
-        (plain("x" * 2_000_000), PayloadTooLargeError, "'order.created' has 2,000,002 bytes, the limit is 1,000,000"),
+        (untyped_event({}, headers=[("a", "b")]), InvalidEventError, "mapping of strings, got list"),
+        (untyped_event({}, headers={"a": 5}), InvalidEventError, "header 'a' must be a string, got int"),
+        (untyped_event({}, headers={5: "a"}), InvalidEventError, "header name must be a string"),
+        (untyped_event({}, headers={"": "a"}), InvalidEventError, "header name is empty"),
+        (untyped_event({}, headers={"a": "\0"}), InvalidEventError, "header 'a' contains a NUL"),
+        (untyped_event({}, headers={"eventType": "a"}), InvalidEventError, "'eventType' is reserved for Pillarbox"),
+        (
+            untyped_event({}, headers={"a": "é" * 9_000}),
+            InvalidEventError,
+            "headers have 18,008 bytes, the limit is 16,384",
+        ),
+        (untyped_event(b"x"), InvalidEventError, "is bytes, but the event has no content type"),
+        (untyped_event({}, content_type="x" * 256), InvalidEventError, "content type has 256 characters"),
+        (
+            untyped_event(object()),
+            SerializationError,
+            "'order.created' cannot be written as JSON: objects of type object",
+        ),
+        (untyped_event({"x": float("nan")}), SerializationError, "PB-011"),
+        (
+            untyped_event("x" * 2_000_000),
+            PayloadTooLargeError,
+            "'order.created' has 2,000,002 bytes, the limit is 1,000,000",
+        ),
         (Event({}), UndeclaredEventTypeError, "dict does not declare an event type"),
         (Event({}, version=2), UndeclaredEventTypeError, "PB-015"),
         ({"not": "an event"}, InvalidEventError, r"takes an Event, got dict.*Wrap it"),
     ],
 )
 def test_bad_input_is_refused_with_a_code_the_field_and_the_limit(
-    event: Any, error: type[PillarboxError], said: str
+    event: Any, error: type[PillarboxError], pattern: str
 ) -> None:
-    with pytest.raises(error, match=said) as caught:
+    with pytest.raises(error, match=pattern) as caught:
         message(event)
     assert caught.value.code in str(caught.value)
     assert "Fix: " in str(caught.value)
 
 
 def test_the_payload_limit_can_be_set_and_counts_bytes() -> None:
-    assert message(plain("é" * 4), max_payload_bytes=10).payload == '"éééé"'.encode()
+    assert message(untyped_event("é" * 4), max_payload_bytes=10).payload == '"éééé"'.encode()
     with pytest.raises(PayloadTooLargeError, match="has 12 bytes, the limit is 10"):
-        message(plain("é" * 5), max_payload_bytes=10)
+        message(untyped_event("é" * 5), max_payload_bytes=10)
 
 
-def test_255_characters_of_four_bytes_are_accepted_where_no_broker_counts_bytes() -> None:
-    assert message(plain({}, aggregate=("🛒" * 255, "🛒" * 255), key="🛒" * 255)).key == "🛒" * 255
+def test_255_four_byte_characters_are_accepted_in_fields_without_a_byte_limit() -> None:
+    assert message(untyped_event({}, aggregate=("🛒" * 255, "🛒" * 255), key="🛒" * 255)).key == "🛒" * 255
 
 
 # Types ------------------------------------------------------------------------------------------------------------
@@ -190,7 +211,7 @@ def test_a_plain_string_is_a_topic_and_several_may_be_given() -> None:
 
 
 @pytest.mark.parametrize("to", ["", " ", [], 5, None, ["a", "a"], Destination("", None), ["a", 5]])
-def test_an_empty_or_doubled_destination_is_refused(to: Any) -> None:
+def test_an_empty_or_duplicate_destination_is_refused(to: Any) -> None:
     with pytest.raises(NoDestinationError, match=r"PB-014.*Fix: "):
         destinations(to)
 
@@ -202,17 +223,16 @@ def test_a_destination_of_the_wrong_kind_is_refused(make: Any) -> None:
 
 
 @pytest.mark.parametrize("make", [lambda: Topic("x" * 256), lambda: Exchange("x", "é" * 128), lambda: Topic("a\0")])
-def test_a_destination_that_cannot_travel_is_refused(make: Any) -> None:
+def test_a_destination_that_brokers_cannot_accept_is_refused(make: Any) -> None:
     with pytest.raises(InvalidEventError):
         make()
 
 
-# The wire ---------------------------------------------------------------------------------------------------------
+# Wire format ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("headers", [None, {"tenant": "é", "trace": "1"}])
 @pytest.mark.parametrize("aggregate", [None, ("order", "7")])
-def test_what_is_sent_is_what_is_received(headers: Any, aggregate: Any) -> None:
-    """C061: nothing that the first send has gets lost on the way through headers and body."""
+def test_a_message_survives_the_round_trip_through_headers_and_body(headers: Any, aggregate: Any) -> None:
     sent = message(Event(OrderCreated(5), aggregate=aggregate, headers=headers))
     assert from_wire(to_headers(sent), sent.payload, source="orders", key=sent.key) == sent

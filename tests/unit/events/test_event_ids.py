@@ -1,4 +1,4 @@
-"""Event ids are UUIDs of version 7, and later ones are greater, whatever clock, threads or forks do."""
+"""Event IDs are version 7 UUIDs that keep increasing across clock changes and are unique across threads and forks."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from pillarbox.events.ids import EventIds
 
 def test_ids_are_version_7_of_the_rfc_variant_and_carry_the_time() -> None:
     before = time.time_ns() // 1_000_000
-    made = EventIds().new()
+    event_id = EventIds().new()
     after = time.time_ns() // 1_000_000
-    assert (made.version, made.variant) == (7, "specified in RFC 4122")
-    assert before <= made.int >> 80 <= after
+    assert (event_id.version, event_id.variant) == (7, "specified in RFC 4122")
+    assert before <= event_id.int >> 80 <= after
 
 
-def test_ids_of_a_process_grow_also_within_a_millisecond() -> None:
+def test_ids_increase_within_a_millisecond() -> None:
     source = EventIds()
-    made = [source.new() for _ in range(20_000)]
-    assert made == sorted(made)
-    assert len(set(made)) == len(made)
+    generated = [source.new() for _ in range(20_000)]
+    assert generated == sorted(generated)
+    assert len(set(generated)) == len(generated)
 
 
-def test_ids_grow_when_the_clock_goes_back_and_when_the_counter_overflows(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ids_increase_when_the_clock_goes_back_and_when_the_counter_overflows(monkeypatch: pytest.MonkeyPatch) -> None:
     source = EventIds()
     first = source.new()
     monkeypatch.setattr(ids.time, "time_ns", lambda: 1_000_000)
@@ -41,11 +41,13 @@ def test_ids_grow_when_the_clock_goes_back_and_when_the_counter_overflows(monkey
 def test_threads_never_get_the_same_id() -> None:
     source = EventIds()
     with ThreadPoolExecutor(4) as pool:
-        made = [one for part in pool.map(lambda _: [source.new() for _ in range(2_000)], range(4)) for one in part]
-    assert len(set(made)) == 8_000
+        generated = [
+            event_id for part in pool.map(lambda _: [source.new() for _ in range(2_000)], range(4)) for event_id in part
+        ]
+    assert len(set(generated)) == 8_000
 
 
-def test_a_forked_child_does_not_count_on_where_its_parent_stands() -> None:
+def test_a_forked_child_does_not_continue_its_parents_counter() -> None:
     source = EventIds()
     source.new()
     reader, writer = os.pipe()

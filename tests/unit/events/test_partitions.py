@@ -1,10 +1,10 @@
-"""The hash that other languages must reproduce."""
+"""The key hash, which writers in other languages must reproduce."""
 
 import pytest
 
 from pillarbox.events.partitions import PARTITIONS, hash_of, partition_of
 
-VECTORS = [  # key, its hash, partition of 16: also in docs/tables.md
+VECTORS = [  # (key, hash, partition out of 16); docs/tables.md lists the same values
     ("", 1_025_426_827_051_516_353, 1),
     ("1", 484_254_776_263_135_182, 14),
     ("order-7", 1_006_782_665_958_802_211, 3),
@@ -15,7 +15,7 @@ VECTORS = [  # key, its hash, partition of 16: also in docs/tables.md
 
 
 @pytest.mark.parametrize(("key", "key_hash", "partition"), VECTORS)
-def test_every_language_can_reproduce_the_hash_of_a_key(key: str, key_hash: int, partition: int) -> None:
+def test_the_hash_matches_the_documented_test_vectors(key: str, key_hash: int, partition: int) -> None:
     assert (hash_of(key), partition_of(hash_of(key))) == (key_hash, partition)
 
 

@@ -177,7 +177,7 @@ def test_a_payload_that_would_change_is_refused_by_field_name(case: str) -> None
     assert "hush" not in str(refusal.value)
 
 
-def test_a_secret_is_sent_if_the_model_serialises_its_value() -> None:
+def test_a_secret_is_sent_if_the_model_serializes_its_value() -> None:
     class Reset(BaseModel):
         token: SecretStr
 

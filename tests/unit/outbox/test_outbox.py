@@ -1,4 +1,4 @@
-"""Outbox without a server: routes, what is written for a list, fault points, the statements themselves."""
+"""``Outbox`` tests that need no server: routes, ``add_all``, fault points and the generated SQL."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ class OrderCreated:
 
 @pytest.fixture
 def engine() -> Iterator[Engine]:
-    found = sqlite_engine("sqlite://")
-    install(found)
-    yield found
-    found.dispose()
+    engine = sqlite_engine("sqlite://")
+    install(engine)
+    yield engine
+    engine.dispose()
 
 
 def column(connection: Connection, sql: str) -> list[Any]:
@@ -50,16 +50,16 @@ def column(connection: Connection, sql: str) -> list[Any]:
 # Routes -----------------------------------------------------------------------------------------------------------
 
 
-def test_routes_by_class_or_name_make_to_optional_and_to_wins(engine: Engine) -> None:
+def test_routes_by_class_or_name_supply_the_destination_and_to_overrides_them(engine: Engine) -> None:
     outbox = Outbox(engine, routes={OrderCreated: "orders", "order.gone": Exchange("shop", "gone")})
     with engine.begin() as connection:
         outbox.add(connection, Event(OrderCreated(1)))
         outbox.add(connection, Event({}, type="order.gone"))
         outbox.add(connection, Event(OrderCreated(1)), to="elsewhere")
         outbox.add_all(connection, [Event(OrderCreated(1)), Event({}, type="order.gone")])
-        found = column(connection, "SELECT destination FROM outbox_event ORDER BY id")
+        destinations = column(connection, "SELECT destination FROM outbox_event ORDER BY id")
         keys = column(connection, "SELECT routing_key FROM outbox_event ORDER BY id")
-    assert found == ["orders", "shop", "elsewhere", "orders", "shop"]
+    assert destinations == ["orders", "shop", "elsewhere", "orders", "shop"]
     assert keys == [None, "gone", None, None, "gone"]
 
 
@@ -71,7 +71,7 @@ def test_an_event_without_destination_is_refused(engine: Engine) -> None:
             Outbox(engine).add(connection, Event(OrderCreated(1)), to="")
 
 
-def test_routes_are_checked_when_the_outbox_is_made() -> None:
+def test_routes_are_validated_at_construction() -> None:
     with pytest.raises(NoDestinationError):
         Outbox(routes={"a": ""})
     with pytest.raises(UndeclaredEventTypeError):
@@ -88,22 +88,22 @@ def test_bind_takes_an_engine_and_nothing_else() -> None:
 # Lists ------------------------------------------------------------------------------------------------------------
 
 
-def test_an_id_twice_in_one_list_is_refused_before_anything_is_written(engine: Engine) -> None:
-    own = EventIds().new()
+def test_a_duplicate_id_in_one_list_is_refused_before_anything_is_written(engine: Engine) -> None:
+    event_id = EventIds().new()
     with engine.begin() as connection:
-        with pytest.raises(InvalidEventError, match=f"twice.*{own}"):
-            Outbox(engine).add_all(connection, [Event({}, type="t", id=own)] * 2, to="orders")
+        with pytest.raises(InvalidEventError, match=f"twice.*{event_id}"):
+            Outbox(engine).add_all(connection, [Event({}, type="t", id=event_id)] * 2, to="orders")
         assert column(connection, "SELECT id FROM outbox_event") == []
 
 
 def test_events_may_come_from_a_generator_that_reads_the_same_session(engine: Engine) -> None:
     with Session(engine) as session, session.begin():
-        made = (Event({"n": n}, type="t") for n in session.execute(text("SELECT 1 UNION SELECT 2")).scalars())
-        assert len(Outbox(engine).add_all(session, made, to="orders")) == 2
+        generated = (Event({"n": n}, type="t") for n in session.execute(text("SELECT 1 UNION SELECT 2")).scalars())
+        assert len(Outbox(engine).add_all(session, generated, to="orders")) == 2
 
 
-def test_the_given_clock_says_when_it_happened(engine: Engine) -> None:
-    class Then:
+def test_occurred_at_comes_from_the_given_clock(engine: Engine) -> None:
+    class FixedClock:
         def now(self) -> datetime:
             return datetime(2020, 1, 1, tzinfo=UTC)
 
@@ -111,7 +111,7 @@ def test_the_given_clock_says_when_it_happened(engine: Engine) -> None:
             return 0.0
 
     with engine.begin() as connection:
-        Outbox(engine, clock=Then()).add(connection, Event({}, type="t"), to="orders")
+        Outbox(engine, clock=FixedClock()).add(connection, Event({}, type="t"), to="orders")
         assert column(connection, "SELECT occurred_at FROM outbox_event") == ["2020-01-01 00:00:00.000000"]
 
 
@@ -131,15 +131,13 @@ def test_events_of_one_key_share_a_hash_and_events_without_a_key_have_their_own(
 
 @pytest.fixture
 def reached() -> Iterator[list[str]]:
-    found: list[str] = []
-    faultpoints.attach(found.append)
-    yield found
+    points: list[str] = []
+    faultpoints.attach(points.append)
+    yield points
     faultpoints.attach(None)
 
 
-def test_fault_points_are_reached_around_a_commit_that_has_events_and_at_no_other(
-    tmp_path: Path, reached: list[str]
-) -> None:
+def test_fault_points_are_reached_only_around_commits_with_events(tmp_path: Path, reached: list[str]) -> None:
     engine = sqlite_engine(f"sqlite:///{tmp_path / 'a.db'}")
     install(engine)
     outbox = Outbox(engine)
@@ -160,7 +158,7 @@ def test_fault_points_are_reached_around_a_commit_that_has_events_and_at_no_othe
     engine.dispose()
 
 
-def test_a_crash_before_the_commit_leaves_nothing_and_one_after_it_leaves_both(tmp_path: Path) -> None:
+def test_a_crash_before_the_commit_stores_nothing_and_a_crash_after_it_stores_the_event(tmp_path: Path) -> None:
     engine = sqlite_engine(f"sqlite:///{tmp_path / 'a.db'}")
     install(engine)
     for point, written in (("outbox.before-commit", 0), ("outbox.after-commit", 1)):
@@ -182,8 +180,8 @@ def test_a_crash_before_the_commit_leaves_nothing_and_one_after_it_leaves_both(t
 # Statements -------------------------------------------------------------------------------------------------------
 
 
-class Recorder:
-    """An executor that is not SQLAlchemy's: it notes the statements and gives ids."""
+class RecordingExecutor:
+    """An executor, independent of SQLAlchemy, that records statements and returns fake IDs."""
 
     bytes_as_hex = False
 
@@ -192,11 +190,11 @@ class Recorder:
 
     def execute_insert(self, sql: str, parameters: Sequence[object]) -> int:
         assert sql.count("?") == len(parameters)
-        self.statements.append((sql, sum(len(one) for one in parameters if isinstance(one, bytes))))
+        self.statements.append((sql, sum(len(value) for value in parameters if isinstance(value, bytes))))
         return 41
 
     def execute_many(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
-        assert all(sql.count("?") == len(one) for one in parameters)
+        assert all(sql.count("?") == len(row) for row in parameters)
         self.statements.append((sql, len(parameters)))
 
     def fetch_all(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
@@ -208,27 +206,28 @@ class Recorder:
 
 def rows(count: int, size: int = 100) -> list[Row]:
     ids, moment = EventIds(), datetime(2026, 1, 1, tzinfo=UTC)
-    draft = Event(b"x" * size, type="t", content_type="application/x")
+    template = Event(b"x" * size, type="t", content_type="application/x")
     to = Exchange("x", "k")
     limit = {"max_payload_bytes": 10**9}
-    return [build_row(to_message(draft, to, event_id=ids.new(), occurred_at=moment, **limit)) for _ in range(count)]
+    return [build_row(to_message(template, to, event_id=ids.new(), occurred_at=moment, **limit)) for _ in range(count)]
 
 
 @pytest.mark.parametrize(
-    ("dialect", "one", "many"), [("postgresql", 1, 1), ("mysql", 2, 3), ("mariadb", 2, 3), ("sqlite", 2, 3)]
+    ("dialect", "statements_for_one", "statements_for_many"),
+    [("postgresql", 1, 1), ("mysql", 2, 3), ("mariadb", 2, 3), ("sqlite", 2, 3)],
 )
-def test_any_executor_can_run_the_writes(dialect: str, one: int, many: int) -> None:
-    recorder = Recorder()
+def test_any_executor_can_run_the_writes(dialect: str, statements_for_one: int, statements_for_many: int) -> None:
+    recorder = RecordingExecutor()
     assert insert_with(recorder, dialect, rows(1)) == [41]
-    assert len(recorder.statements) == one
-    recorder = Recorder()
+    assert len(recorder.statements) == statements_for_one
+    recorder = RecordingExecutor()
     assert insert_with(recorder, dialect, rows(500)) == list(range(500))
-    assert len(recorder.statements) == many
+    assert len(recorder.statements) == statements_for_many
     assert insert_with(recorder, dialect, []) == []
 
 
-def test_no_statement_for_mysql_outgrows_its_packet_and_a_large_event_has_its_own() -> None:
-    recorder = Recorder()
+def test_mysql_statements_fit_the_packet_limit_and_a_large_event_gets_its_own() -> None:
+    recorder = RecordingExecutor()
     insert_with(recorder, "mysql", [*rows(40, 100_000), *rows(1, 3_000_000), *rows(2_500, 10)])
     inserts = [size for sql, size in recorder.statements if sql.startswith("INSERT INTO outbox_event")]
     assert max(size for size in inserts if size != 3_000_000) <= 1_048_576 / 2
@@ -239,7 +238,7 @@ def test_no_statement_for_mysql_outgrows_its_packet_and_a_large_event_has_its_ow
 # Packaging --------------------------------------------------------------------------------------------------------
 
 
-def test_the_wheel_brings_the_migrations(tmp_path: Path) -> None:
+def test_the_wheel_contains_the_migrations(tmp_path: Path) -> None:
     root = ROOT
     subprocess.run(
         [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)],
@@ -254,10 +253,10 @@ def test_the_wheel_brings_the_migrations(tmp_path: Path) -> None:
     assert "pillarbox/db/migrations/inbox/v1_create_inbox.py" in names
 
 
-def test_importing_the_outbox_brings_no_broker_client_and_no_driver() -> None:
+def test_importing_the_outbox_loads_no_broker_client_or_driver() -> None:
     code = (
         "import sys, pillarbox.outbox, pillarbox.inbox.deduplication, pillarbox.db.migrations.install\n"
         "print({'pika', 'confluent_kafka', 'pymysql', 'psycopg', 'pydantic', 'typer'} & set(sys.modules))"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    assert done.stdout.strip() == "set()"
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    assert result.stdout.strip() == "set()"

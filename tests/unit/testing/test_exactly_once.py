@@ -1,4 +1,4 @@
-"""The assertion that each event had its effect once: on SQLite, with every way of naming rows and ids."""
+"""``assert_exactly_once_effect`` on SQLite, with every supported way to specify the rows and the event IDs."""
 
 import re
 import threading
@@ -41,17 +41,25 @@ def engine() -> Iterator[Engine]:
 
 def pay(engine: Engine, *event_ids: UUID) -> None:
     with engine.begin() as connection:
-        connection.execute(insert(payment), [{"event_id": one} for one in event_ids])
+        connection.execute(insert(payment), [{"event_id": event_id} for event_id in event_ids])
 
 
-def test_all_once_passes_whatever_names_the_rows_and_the_ids(engine: Engine) -> None:
+def test_any_table_column_or_query_and_any_id_format_is_accepted(engine: Engine) -> None:
     ids = [uuid4(), uuid4()]
     pay(engine, *ids)
-    texts = [str(one) for one in ids]
+    texts = [str(event_id) for event_id in ids]
     with engine.begin() as connection:
-        connection.execute(insert(other), [{"ref": one.hex.upper(), "raw": one.bytes} for one in ids])
-    named = (payment, Payment, payment.c.event_id, Payment.event_id, select(Payment.event_id), other.c.ref, other.c.raw)
-    for effects in named:
+        connection.execute(insert(other), [{"ref": event_id.hex.upper(), "raw": event_id.bytes} for event_id in ids])
+    effect_sources = (
+        payment,
+        Payment,
+        payment.c.event_id,
+        Payment.event_id,
+        select(Payment.event_id),
+        other.c.ref,
+        other.c.raw,
+    )
+    for effects in effect_sources:
         assert_exactly_once_effect(engine, effects, ids)
         assert_exactly_once_effect(engine, effects, texts)
     with engine.connect() as connection, Session(engine) as session:
@@ -59,26 +67,26 @@ def test_all_once_passes_whatever_names_the_rows_and_the_ids(engine: Engine) -> 
         assert_exactly_once_effect(session, payment, ids)
 
 
-def test_what_is_missing_doubled_and_foreign_is_named(engine: Engine) -> None:
-    fine, missing, doubled, foreign = (uuid4() for _ in range(4))
-    pay(engine, fine, doubled, doubled, doubled, foreign)
+def test_missing_duplicated_and_unexpected_effects_are_listed(engine: Engine) -> None:
+    fine, missing, duplicated, unexpected = (uuid4() for _ in range(4))
+    pay(engine, fine, duplicated, duplicated, duplicated, unexpected)
     with pytest.raises(AssertionError) as failed:
-        assert_exactly_once_effect(engine, payment, [fine, missing, doubled])
+        assert_exactly_once_effect(engine, payment, [fine, missing, duplicated])
     assert str(failed.value).splitlines() == [
         "1 of 3 events had their effect exactly once.",
         f"  missing (1): {missing}",
-        f"  duplicated (1): {doubled} (3 times)",
-        f"  unexpected (1): {foreign} (1 times)",
+        f"  duplicated (1): {duplicated} (3 times)",
+        f"  unexpected (1): {unexpected} (1 times)",
     ]
 
 
-def test_a_long_list_is_cut(engine: Engine) -> None:
+def test_a_long_list_is_truncated(engine: Engine) -> None:
     with pytest.raises(AssertionError, match=re.escape("missing (30): ")) as failed:
         assert_exactly_once_effect(engine, payment, [uuid4() for _ in range(30)])
     assert str(failed.value).endswith(", and 20 more")
 
 
-def test_an_effect_that_comes_later_is_waited_for(engine: Engine) -> None:
+def test_the_assertion_waits_for_a_late_effect(engine: Engine) -> None:
     event_id = uuid4()
     timer = threading.Timer(0.1, pay, (engine, event_id))
     timer.start()
@@ -86,20 +94,20 @@ def test_an_effect_that_comes_later_is_waited_for(engine: Engine) -> None:
     timer.join()
 
 
-def test_a_doubled_effect_is_not_waited_for(engine: Engine) -> None:
+def test_a_duplicated_effect_fails_without_waiting(engine: Engine) -> None:
     event_id = uuid4()
     pay(engine, event_id, event_id)
     with pytest.raises(AssertionError, match="duplicated"):
         assert_exactly_once_effect(engine, payment, [event_id, uuid4()], within=60)
 
 
-def test_no_event_means_no_effect(engine: Engine) -> None:
+def test_no_effect_is_allowed_when_no_event_is_expected(engine: Engine) -> None:
     assert_exactly_once_effect(engine, payment, [])
     pay(engine, uuid4())
     with pytest.raises(AssertionError, match="unexpected"):
         assert_exactly_once_effect(engine, payment, [])
 
 
-def test_what_is_no_database_is_refused() -> None:
+def test_an_argument_that_is_not_a_database_is_refused() -> None:
     with pytest.raises(SessionTypeError, match="str"):
         assert_exactly_once_effect("sqlite://", payment, [])  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""The fault proxy against a real server over loopback: each way in which it breaks a connection, and that it heals."""
+"""Each fault of ``FaultProxy``, and recovery from it, tested against a real server on the loopback interface."""
 
 import asyncio
 import gc
@@ -15,16 +15,16 @@ from pillarbox.errors import ListenError, ProxyClosedError
 from pillarbox.testing.proxy import FaultProxy, ProxiedConnection
 from tests.waiting import wait_until
 
-SOON = 20.0  # seconds in which what must happen happens
-NEVER = 0.1  # seconds for which what must not happen is waited for
+TIMEOUT = 20.0  # seconds to wait for something that must happen
+QUIET_PERIOD = 0.1  # seconds to wait for something that must not happen
 
 
-class Echo:
-    """Answers every byte with itself, and keeps what it heard and how each connection ended."""
+class EchoServer:
+    """Echoes every byte, and records the bytes it received and how each connection ended."""
 
     def __init__(self) -> None:
-        self.heard = b""
-        self.ends: list[str] = []
+        self.received = b""
+        self.endings: list[str] = []
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         threading.Thread(target=self._accept, daemon=True).start()
@@ -33,17 +33,17 @@ class Echo:
         with suppress(OSError):
             while True:
                 connection, _ = self._listener.accept()
-                threading.Thread(target=self._answer, args=(connection,), daemon=True).start()
+                threading.Thread(target=self._echo, args=(connection,), daemon=True).start()
 
-    def _answer(self, connection: socket.socket) -> None:
+    def _echo(self, connection: socket.socket) -> None:
         with connection:
             try:
                 while data := connection.recv(65_536):
-                    self.heard += data
+                    self.received += data
                     connection.sendall(data)
-                self.ends.append("closed")
+                self.endings.append("closed")
             except OSError:
-                self.ends.append("reset")
+                self.endings.append("reset")
 
     def close(self) -> None:
         with suppress(OSError):  # closed already
@@ -52,14 +52,14 @@ class Echo:
 
 
 @pytest.fixture
-def echo() -> Iterator[Echo]:
-    server = Echo()
+def echo() -> Iterator[EchoServer]:
+    server = EchoServer()
     yield server
     server.close()
 
 
 @pytest.fixture
-def proxy(echo: Echo) -> Iterator[FaultProxy]:
+def proxy(echo: EchoServer) -> Iterator[FaultProxy]:
     with FaultProxy("127.0.0.1", echo.port) as proxy:
         yield proxy
 
@@ -68,7 +68,7 @@ def proxy(echo: Echo) -> Iterator[FaultProxy]:
 def connect(proxy: FaultProxy) -> Iterator[Callable[..., socket.socket]]:
     opened: list[socket.socket] = []
 
-    def connect(timeout: float = SOON) -> socket.socket:
+    def connect(timeout: float = TIMEOUT) -> socket.socket:
         opened.append(socket.create_connection(("127.0.0.1", proxy.port), timeout))
         return opened[-1]
 
@@ -81,36 +81,36 @@ def connect(proxy: FaultProxy) -> Iterator[Callable[..., socket.socket]]:
 def client(connect: Callable[..., socket.socket]) -> socket.socket:
     """A connection that has been used already."""
     client = connect()
-    assert ask(client, b"hello") == b"hello"
+    assert round_trip(client, b"hello") == b"hello"
     return client
 
 
-def ask(client: socket.socket, data: bytes) -> bytes:
-    """Send, and wait for as many bytes as were sent."""
+def round_trip(client: socket.socket, data: bytes) -> bytes:
+    """Send the data and wait for the same number of bytes in response."""
     client.sendall(data)
     return receive(client, len(data))
 
 
 def receive(client: socket.socket, count: int) -> bytes:
-    answer = b""
-    while len(answer) < count and (piece := client.recv(count - len(answer))):
-        answer += piece
-    return answer
+    response = b""
+    while len(response) < count and (piece := client.recv(count - len(response))):
+        response += piece
+    return response
 
 
 def is_silent(client: socket.socket) -> bool:
-    """Nothing comes, neither a byte nor an end."""
-    client.settimeout(NEVER)
+    """Return whether the client receives neither data nor an end of stream."""
+    client.settimeout(QUIET_PERIOD)
     try:
         client.recv(1)
     except TimeoutError:
         return True
     finally:
-        client.settimeout(SOON)
+        client.settimeout(TIMEOUT)
     return False
 
 
-def test_a_large_answer_passes_whole_and_both_directions_are_counted(
+def test_a_large_response_passes_intact_and_both_directions_are_counted(
     proxy: FaultProxy, connect: Callable[..., socket.socket]
 ) -> None:
     client, data = connect(), bytes(range(256)) * 4_000
@@ -122,100 +122,100 @@ def test_a_large_answer_passes_whole_and_both_directions_are_counted(
     assert (proxy.sent, proxy.received, proxy.lost) == (len(data), len(data), 0)
 
 
-def test_a_client_that_only_stops_sending_still_gets_its_answer(client: socket.socket, echo: Echo) -> None:
+def test_a_half_closed_client_still_gets_its_response(client: socket.socket, echo: EchoServer) -> None:
     client.sendall(b"last words")
     client.shutdown(socket.SHUT_WR)
     assert receive(client, 100) == b"last words"
-    wait_until(lambda: echo.ends == ["closed"])
+    wait_until(lambda: echo.endings == ["closed"])
 
 
-def test_a_cut_resets_both_sides_and_lets_new_connections_in(
-    client: socket.socket, proxy: FaultProxy, echo: Echo, connect: Callable[..., socket.socket]
+def test_a_cut_resets_both_sides_and_accepts_new_connections(
+    client: socket.socket, proxy: FaultProxy, echo: EchoServer, connect: Callable[..., socket.socket]
 ) -> None:
     proxy.cut()
     with pytest.raises(ConnectionResetError):
         client.recv(1)
-    wait_until(lambda: echo.ends == ["reset"])
+    wait_until(lambda: echo.endings == ["reset"])
     wait_until(lambda: proxy.connections == 0)
-    assert ask(connect(), b"again") == b"again"
+    assert round_trip(connect(), b"again") == b"again"
 
 
-def test_a_reset_by_the_server_reaches_the_client_as_a_reset(connect: Callable[..., socket.socket], echo: Echo) -> None:
+def test_a_reset_by_the_server_reaches_the_client_as_a_reset(
+    connect: Callable[..., socket.socket], echo: EchoServer
+) -> None:
     echo.close()
     with pytest.raises(ConnectionResetError):
         connect().recv(1)
 
 
-def test_requests_are_cut_at_a_byte_and_all_before_it_arrive(
-    client: socket.socket, proxy: FaultProxy, echo: Echo, connect: Callable[..., socket.socket]
+def test_cut_after_delivers_exactly_that_many_request_bytes(
+    client: socket.socket, proxy: FaultProxy, echo: EchoServer, connect: Callable[..., socket.socket]
 ) -> None:
     proxy.cut_after(3)
     client.sendall(b"abcdef")
     with pytest.raises(ConnectionResetError):
         receive(client, 100)
-    wait_until(lambda: echo.ends == ["reset"])
-    assert echo.heard == b"helloabc"
-    assert ask(connect(), b"abcdef") == b"abcdef"  # once
+    wait_until(lambda: echo.endings == ["reset"])
+    assert echo.received == b"helloabc"
+    assert round_trip(connect(), b"abcdef") == b"abcdef"  # the fault applies only once
 
 
-def test_answers_are_cut_at_a_byte_and_all_before_it_arrive(
-    client: socket.socket, proxy: FaultProxy, echo: Echo
+def test_cut_after_delivers_exactly_that_many_response_bytes(
+    client: socket.socket, proxy: FaultProxy, echo: EchoServer
 ) -> None:
     proxy.cut_after(4, responses=True)
     client.sendall(b"abcdef")
     assert receive(client, 4) == b"abcd"
     with pytest.raises(ConnectionResetError):
         client.recv(1)
-    assert echo.heard == b"helloabcdef"
+    assert echo.received == b"helloabcdef"
 
 
-def test_a_cut_after_no_byte_lets_the_next_one_reach_nobody(
-    client: socket.socket, proxy: FaultProxy, echo: Echo
-) -> None:
+def test_cut_after_zero_bytes_delivers_nothing(client: socket.socket, proxy: FaultProxy, echo: EchoServer) -> None:
     proxy.cut_after(0)
     assert is_silent(client)
     client.sendall(b"x")
     with pytest.raises(ConnectionResetError):
         client.recv(1)
-    assert echo.heard == b"hello"
+    assert echo.received == b"hello"
 
 
-def test_lost_answers_leave_the_request_done_and_the_client_waiting(
-    client: socket.socket, proxy: FaultProxy, echo: Echo, connect: Callable[..., socket.socket]
+def test_with_dropped_responses_the_request_arrives_and_the_client_keeps_waiting(
+    client: socket.socket, proxy: FaultProxy, echo: EchoServer, connect: Callable[..., socket.socket]
 ) -> None:
     proxy.drop_responses()
     client.sendall(b"order")
     wait_until(lambda: proxy.lost == len(b"order"))
-    assert echo.heard == b"helloorder"
+    assert echo.received == b"helloorder"
     assert is_silent(client)
     proxy.heal()
-    with pytest.raises(ConnectionResetError):  # its stream has a hole
+    with pytest.raises(ConnectionResetError):  # bytes are missing from its stream
         client.recv(1)
-    assert ask(connect(), b"again") == b"again"
+    assert round_trip(connect(), b"again") == b"again"
 
 
-def test_healing_spares_a_connection_of_which_nothing_was_lost(client: socket.socket, proxy: FaultProxy) -> None:
+def test_healing_keeps_a_connection_that_lost_no_data(client: socket.socket, proxy: FaultProxy) -> None:
     proxy.drop_responses()
     proxy.heal()
-    assert ask(client, b"still") == b"still"
+    assert round_trip(client, b"still") == b"still"
 
 
-def test_half_open_ends_the_server_and_tells_the_client_nothing(
-    client: socket.socket, proxy: FaultProxy, echo: Echo, connect: Callable[..., socket.socket]
+def test_half_open_closes_the_server_side_without_notifying_the_client(
+    client: socket.socket, proxy: FaultProxy, echo: EchoServer, connect: Callable[..., socket.socket]
 ) -> None:
     proxy.half_open()
-    wait_until(lambda: echo.ends == ["closed"])
+    wait_until(lambda: echo.endings == ["closed"])
     client.sendall(b"into the void")
     assert is_silent(client)
-    assert echo.heard == b"hello"
-    assert ask(connect(), b"new") == b"new"
+    assert echo.received == b"hello"
+    assert round_trip(connect(), b"new") == b"new"
     proxy.heal()
     with pytest.raises(ConnectionResetError):
         client.recv(1)
 
 
-def test_frozen_connections_stay_open_and_hold_everything_up(
-    client: socket.socket, proxy: FaultProxy, echo: Echo, connect: Callable[..., socket.socket]
+def test_frozen_connections_stay_open_and_delay_all_data(
+    client: socket.socket, proxy: FaultProxy, echo: EchoServer, connect: Callable[..., socket.socket]
 ) -> None:
     proxy.freeze()
     client.sendall(b"held")
@@ -223,61 +223,63 @@ def test_frozen_connections_stay_open_and_hold_everything_up(
     newcomer.sendall(b"too")
     assert is_silent(client)
     assert is_silent(newcomer)
-    assert echo.heard == b"hello"
+    assert echo.received == b"hello"
     proxy.thaw()
     assert receive(client, 4) == b"held"
     assert receive(newcomer, 3) == b"too"
 
 
-def test_a_frozen_link_does_not_tell_that_one_side_has_closed(
-    client: socket.socket, proxy: FaultProxy, echo: Echo
+def test_a_frozen_connection_does_not_forward_a_close(
+    client: socket.socket, proxy: FaultProxy, echo: EchoServer
 ) -> None:
     proxy.freeze()
     client.close()
-    time.sleep(NEVER)
-    assert echo.ends == []
+    time.sleep(QUIET_PERIOD)
+    assert echo.endings == []
     proxy.thaw()
-    wait_until(lambda: echo.ends == ["closed"])
+    wait_until(lambda: echo.endings == ["closed"])
 
 
-def test_what_is_held_up_is_bounded_and_the_sender_has_to_wait(client: socket.socket, proxy: FaultProxy) -> None:
+def test_a_frozen_connection_buffers_a_bounded_amount_and_then_blocks_the_sender(
+    client: socket.socket, proxy: FaultProxy
+) -> None:
     proxy.freeze()
     client.settimeout(0.3)
     with pytest.raises(TimeoutError):
         client.sendall(b"x" * 64_000_000)
 
 
-def test_a_cut_ends_frozen_connections_at_once(client: socket.socket, proxy: FaultProxy, echo: Echo) -> None:
+def test_a_cut_ends_frozen_connections_immediately(client: socket.socket, proxy: FaultProxy, echo: EchoServer) -> None:
     proxy.freeze()
     client.sendall(b"held")
     proxy.cut()
     with pytest.raises(ConnectionResetError):
         client.recv(1)
-    wait_until(lambda: echo.ends == ["reset"])
+    wait_until(lambda: echo.endings == ["reset"])
 
 
-def test_a_delay_counts_in_both_directions(client: socket.socket, proxy: FaultProxy) -> None:
+def test_a_delay_applies_in_both_directions(client: socket.socket, proxy: FaultProxy) -> None:
     proxy.delay(0.1)
     begin = time.monotonic()
-    assert ask(client, b"slow") == b"slow"
+    assert round_trip(client, b"slow") == b"slow"
     assert time.monotonic() - begin >= 0.2
     proxy.heal()
-    assert ask(client, b"quick") == b"quick"
+    assert round_trip(client, b"quick") == b"quick"
 
 
-def test_a_black_hole_lets_nobody_connect_and_leaves_open_connections_alone(
+def test_a_blackhole_blocks_new_connections_and_keeps_open_ones(
     client: socket.socket, proxy: FaultProxy, connect: Callable[..., socket.socket]
 ) -> None:
     proxy.blackhole()
     with pytest.raises(TimeoutError):
-        connect(NEVER)
-    assert ask(client, b"still") == b"still"
+        connect(QUIET_PERIOD)
+    assert round_trip(client, b"still") == b"still"
     proxy.heal()
-    assert ask(connect(), b"again") == b"again"
+    assert round_trip(connect(), b"again") == b"again"
     wait_until(lambda: proxy.connections == 2)
 
 
-def test_refusing_resets_what_is_open_and_what_comes(
+def test_refuse_resets_open_and_new_connections(
     client: socket.socket, proxy: FaultProxy, connect: Callable[..., socket.socket]
 ) -> None:
     proxy.refuse()
@@ -285,16 +287,18 @@ def test_refusing_resets_what_is_open_and_what_comes(
         with pytest.raises(ConnectionResetError):
             broken().recv(1)
     proxy.heal()
-    assert ask(connect(), b"again") == b"again"
+    assert round_trip(connect(), b"again") == b"again"
 
 
-def test_the_proxy_can_speak_for_the_server(client: socket.socket, proxy: FaultProxy, echo: Echo) -> None:
+def test_inject_sends_data_to_the_client_as_if_from_the_server(
+    client: socket.socket, proxy: FaultProxy, echo: EchoServer
+) -> None:
     proxy.inject(b"unasked")
     assert receive(client, 7) == b"unasked"
-    assert echo.heard == b"hello"
+    assert echo.received == b"hello"
 
 
-def test_a_chosen_port_is_listened_on_and_a_taken_one_is_an_error_with_its_name(echo: Echo) -> None:
+def test_the_proxy_listens_on_a_given_port_and_names_a_port_that_is_in_use(echo: EchoServer) -> None:
     with pytest.raises(ListenError, match=str(echo.port)):
         FaultProxy("127.0.0.1", 1, listen_on=echo.port)
     with FaultProxy("127.0.0.1", echo.port) as first:
@@ -303,19 +307,19 @@ def test_a_chosen_port_is_listened_on_and_a_taken_one_is_an_error_with_its_name(
         assert second.port == port
 
 
-def test_a_closed_proxy_refuses_orders_instead_of_ignoring_them(proxy: FaultProxy) -> None:
+def test_a_closed_proxy_raises_instead_of_ignoring_faults(proxy: FaultProxy) -> None:
     proxy.close()
     proxy.close()
     with pytest.raises(ProxyClosedError):
         proxy.cut()
 
 
-def test_many_threads_may_break_and_use_it_at_once(proxy: FaultProxy) -> None:
+def test_faults_can_be_injected_while_many_threads_use_the_proxy(proxy: FaultProxy) -> None:
     def use() -> None:
         for _ in range(20):
-            with suppress(OSError), socket.create_connection(("127.0.0.1", proxy.port), SOON) as client:
-                client.settimeout(SOON)
-                ask(client, b"x" * 1_000)
+            with suppress(OSError), socket.create_connection(("127.0.0.1", proxy.port), TIMEOUT) as client:
+                client.settimeout(TIMEOUT)
+                round_trip(client, b"x" * 1_000)
 
     threads = [threading.Thread(target=use) for _ in range(4)]
     for thread in threads:
@@ -329,15 +333,17 @@ def test_many_threads_may_break_and_use_it_at_once(proxy: FaultProxy) -> None:
 
 
 @pytest.mark.parametrize("fault", ["freeze", "drop_responses", "half_open", "blackhole", "refuse", "cut"])
-def test_closing_in_the_middle_of_a_fault_leaves_no_thread_no_socket_and_no_warning(fault: str, echo: Echo) -> None:
+def test_closing_in_the_middle_of_a_fault_leaves_no_thread_no_socket_and_no_warning(
+    fault: str, echo: EchoServer
+) -> None:
     threads = set(threading.enumerate())
     gc.collect()  # sockets that earlier tests left open must not be reported here
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         proxy = FaultProxy("127.0.0.1", echo.port)
-        with socket.create_connection(("127.0.0.1", proxy.port), SOON) as client:
-            client.settimeout(SOON)
-            ask(client, b"hello")
+        with socket.create_connection(("127.0.0.1", proxy.port), TIMEOUT) as client:
+            client.settimeout(TIMEOUT)
+            round_trip(client, b"hello")
             getattr(proxy, fault)()
             with suppress(OSError):
                 client.sendall(b"more")
@@ -347,16 +353,16 @@ def test_closing_in_the_middle_of_a_fault_leaves_no_thread_no_socket_and_no_warn
         gc.collect()
     wait_until(lambda: set(threading.enumerate()) <= threads)
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection(("127.0.0.1", proxy.port), SOON)
+        socket.create_connection(("127.0.0.1", proxy.port), TIMEOUT)
 
 
 @pytest.mark.parametrize("steps", range(8))
-def test_a_connection_that_is_cut_at_any_step_of_its_opening_leaves_nothing_behind(echo: Echo, steps: int) -> None:
-    wrong: list[dict[str, object]] = []
+def test_a_connection_cut_at_any_step_of_connecting_leaks_nothing(echo: EchoServer, steps: int) -> None:
+    loop_errors: list[dict[str, object]] = []
 
     async def open_and_cut() -> None:
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(lambda _, context: wrong.append(context))
+        loop.set_exception_handler(lambda _, context: loop_errors.append(context))
         with socket.create_server(("127.0.0.1", 0)) as listener:
             client = socket.create_connection(listener.getsockname())
             accepted = listener.accept()[0]
@@ -366,8 +372,8 @@ def test_a_connection_that_is_cut_at_any_step_of_its_opening_leaves_nothing_behi
             for _ in range(steps):
                 await asyncio.sleep(0)
             link.cut()
-            await asyncio.gather(link.task, return_exceptions=True)  # at no step it has not even begun
-            client.settimeout(SOON)
+            await asyncio.gather(link.task, return_exceptions=True)  # with steps=0, the task has not started
+            client.settimeout(TIMEOUT)
             with client, pytest.raises(ConnectionResetError):
                 await asyncio.to_thread(client.recv, 1)
 
@@ -381,4 +387,4 @@ def test_a_connection_that_is_cut_at_any_step_of_its_opening_leaves_nothing_behi
         warnings.simplefilter("error")
         asyncio.run(open_and_cut())
         gc.collect()
-    assert wrong == []
+    assert loop_errors == []

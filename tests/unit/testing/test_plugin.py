@@ -1,4 +1,4 @@
-"""The fixture ``pillarbox_outbox``, as a user's test would use it: no broker, the user's own engine."""
+"""The ``pillarbox_outbox`` fixture, used as in an application's tests: with its own engine and no broker."""
 
 import asyncio
 from collections.abc import Iterator
@@ -71,7 +71,7 @@ def reserved(engine: Engine) -> int:
         return int(connection.scalar(select(func.count()).select_from(stock)) or 0)
 
 
-def test_a_committed_event_is_seen_with_its_typed_payload(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
+def test_a_committed_event_is_recorded_with_its_typed_payload(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
     create_order(engine, 7)
     event = pillarbox_outbox.committed(OrderCreated).one()
     assert event.payload == OrderCreated(Decimal("19.90"))
@@ -81,7 +81,7 @@ def test_a_committed_event_is_seen_with_its_typed_payload(engine: Engine, pillar
     assert len(pillarbox_outbox.committed()) == 1
 
 
-def test_what_was_rolled_back_is_not_seen(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
+def test_rolled_back_events_are_not_recorded(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
     outbox = Outbox(bind=engine)
     with Session(engine) as session:
         outbox.add(session, Event(OrderCreated(Decimal(1)), aggregate=("order", 1)), to="orders")
@@ -97,7 +97,7 @@ def test_what_was_rolled_back_is_not_seen(engine: Engine, pillarbox_outbox: Outb
 
 
 @pytest.mark.parametrize("mode", ["create_savepoint", "conditional_savepoint"])
-def test_a_suite_that_rolls_each_test_back_sees_what_its_session_committed(
+def test_session_commits_are_recorded_when_each_test_is_rolled_back(
     engine: Engine, pillarbox_outbox: OutboxRecorder, mode: Literal["create_savepoint", "conditional_savepoint"]
 ) -> None:
     outbox = Outbox()
@@ -119,7 +119,7 @@ def test_a_suite_that_rolls_each_test_back_sees_what_its_session_committed(
             session.commit()
             assert called == [[1, 2]]
             add(session, 3)
-            if mode == "create_savepoint":  # the other one rolls the test's transaction back
+            if mode == "create_savepoint":  # in the other mode, rollback() would end the test's transaction
                 session.rollback()
                 add(session, 4)
             session.commit()
@@ -131,7 +131,7 @@ def test_a_suite_that_rolls_each_test_back_sees_what_its_session_committed(
         assert connection.scalar(text("SELECT count(*) FROM outbox_event")) == 0
 
 
-def test_one_says_what_there_is_instead(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
+def test_one_lists_the_committed_types_when_it_fails(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
     with pytest.raises(AssertionError, match="found 0; committed types: none"):
         pillarbox_outbox.committed(OrderCreated).one()
     create_order(engine, 1)
@@ -173,11 +173,11 @@ def test_an_event_with_several_destinations_is_one_event(engine: Engine, pillarb
         outbox.add(session, Event({"a": 1}, type="x.happened", headers={"h": "1"}), to=[Exchange("shop", "x"), "audit"])
     event = pillarbox_outbox.committed("x.happened").one()
     assert event.to == Exchange("shop", "x")
-    assert [place.name for place in event.destinations] == ["shop", "audit"]
+    assert [destination.name for destination in event.destinations] == ["shop", "audit"]
     assert event.headers == {"h": "1"}
 
 
-def test_what_a_handler_raises_is_what_the_test_sees(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
+def test_a_handler_exception_propagates_to_the_test(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
     consumer = Consumer("stock", database=engine, broker="amqp://nowhere", sources=["stock-queue"])
 
     @consumer.on("order.created")
@@ -191,7 +191,7 @@ def test_what_a_handler_raises_is_what_the_test_sees(engine: Engine, pillarbox_o
     assert reserved(engine) == 0
 
 
-def test_a_body_that_does_not_fit_fails_the_test(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
+def test_a_payload_that_cannot_be_decoded_fails_the_test(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
     consumer = Consumer("stock", database=engine, broker="amqp://nowhere", sources=["orders"])
 
     @consumer.on("order.created")
@@ -202,7 +202,7 @@ def test_a_body_that_does_not_fit_fails_the_test(engine: Engine, pillarbox_outbo
         pillarbox_outbox.deliver_to(consumer)
 
 
-def test_a_consumer_database_without_inbox_is_named(
+def test_a_missing_inbox_in_the_consumers_database_is_reported(
     engine: Engine, tmp_path: Path, pillarbox_outbox: OutboxRecorder
 ) -> None:
     consumer = Consumer("x", database=f"sqlite:///{tmp_path / 'other.db'}", broker="kafka://x", sources=["orders"])
@@ -220,12 +220,12 @@ async def _create_order_async(path: Path) -> None:
     await engine.dispose()
 
 
-def test_async_code_is_seen_too(engine: Engine, tmp_path: Path, pillarbox_outbox: OutboxRecorder) -> None:
+def test_async_adds_are_recorded(engine: Engine, tmp_path: Path, pillarbox_outbox: OutboxRecorder) -> None:
     asyncio.run(_create_order_async(tmp_path / "shop.db"))
     assert pillarbox_outbox.committed(OrderCreated).one().payload.total == Decimal(5)
 
 
-def test_a_commit_that_fails_committed_nothing(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
+def test_a_failed_commit_records_nothing(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
     outbox = Outbox(bind=engine)
     with engine.connect() as connection:
         driver = connection.connection.dbapi_connection

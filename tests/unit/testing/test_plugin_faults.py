@@ -1,4 +1,4 @@
-"""The plugin's fixtures for faults, as pytest gives them to a user's own tests."""
+"""The plugin's fault injection and assertion fixtures, used from a separate pytest run."""
 
 import pytest
 
@@ -61,7 +61,7 @@ def paid(*ids):
     engine = create_engine("sqlite://")
     connection = engine.connect()
     payment.create(connection)
-    connection.execute(insert(payment), [{"event_id": str(one)} for one in ids])
+    connection.execute(insert(payment), [{"event_id": str(value)} for value in ids])
     return connection
 
 def test_once(assert_exactly_once_effect):
@@ -72,12 +72,12 @@ def test_twice(assert_exactly_once_effect):
 """
 
 
-def test_the_fixture_gives_proxies_and_closes_them_when_the_test_ends(pytester: pytest.Pytester) -> None:
+def test_the_fixture_creates_proxies_and_closes_them_when_the_test_ends(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(PROXIES)
     pytester.runpytest_inprocess("-p", "no:cacheprovider").assert_outcomes(passed=2)
 
 
-def test_the_fixture_says_which_effects_are_missing_and_doubled_without_its_own_lines(
+def test_the_fixture_reports_missing_and_duplicated_effects_and_hides_its_own_traceback(
     pytester: pytest.Pytester,
 ) -> None:
     pytester.makepyfile(EFFECTS)
@@ -94,7 +94,7 @@ def test_the_fixture_says_which_effects_are_missing_and_doubled_without_its_own_
 
 
 def test_the_plugin_loads_nothing_heavy_until_a_fixture_is_used(pytester: pytest.Pytester) -> None:
-    """pytest loads it in every run of every project on the machine."""
+    """pytest loads the plugin in every run in the environment, even for unrelated projects."""
     pytester.makepyfile(
         """
         import sys

@@ -1,4 +1,4 @@
-"""Faults at named points: in this process, in a child, and in a program that knows nothing of it."""
+"""Faults injected at named points: in this process, in a child process, and in an unmodified program."""
 
 import multiprocessing
 import signal
@@ -24,7 +24,7 @@ for number in range(3):
 """
 
 
-def test_the_error_is_raised_at_the_chosen_passage_and_only_there() -> None:
+def test_the_error_is_raised_only_the_nth_time_the_point_is_reached() -> None:
     with fail_at("shop.paid", ConnectionError("gone"), times=2) as fault:
         reach("shop.paid")
         assert not fault.reached
@@ -34,17 +34,17 @@ def test_the_error_is_raised_at_the_chosen_passage_and_only_there() -> None:
     assert fault.reached
 
 
-def test_a_fault_that_never_came_fails_the_test() -> None:
+def test_a_fault_that_is_never_reached_fails_the_test() -> None:
     with pytest.raises(FaultPointNotReachedError, match=r"shop\.payed"), fail_at("shop.payed", ConnectionError):
         reach("shop.paid")
 
 
-def test_an_error_in_the_block_is_not_hidden_by_the_fault_that_never_came() -> None:
+def test_an_unreached_fault_does_not_hide_an_error_in_the_block() -> None:
     with pytest.raises(ZeroDivisionError), fail_at("shop.paid", ConnectionError):
         _ = 1 / 0
 
 
-def test_faults_at_several_points_go_together_and_leave_nothing_attached() -> None:
+def test_faults_at_several_points_can_be_nested_and_are_detached_afterward() -> None:
     passed: list[str] = []
     before = faultpoints.attach(passed.append)
     try:
@@ -58,44 +58,44 @@ def test_faults_at_several_points_go_together_and_leave_nothing_attached() -> No
     assert passed == ["a", "b", "c"]
 
 
-def test_a_thread_is_held_until_it_may_go() -> None:
+def test_a_stalled_thread_waits_until_it_is_resumed() -> None:
     done = threading.Event()
 
     def pay() -> None:
         reach("shop.paid")
         done.set()
 
-    with stall_at("shop.paid") as hold:
+    with stall_at("shop.paid") as stall:
         thread = threading.Thread(target=pay)
         thread.start()
-        hold.wait()
+        stall.wait()
         assert not done.is_set()
-        hold.resume()
+        stall.resume()
         assert done.wait(5)
         thread.join()
 
 
-def test_a_held_thread_goes_on_when_the_block_ends() -> None:
+def test_a_stalled_thread_resumes_when_the_block_ends() -> None:
     thread = threading.Thread(target=reach, args=("shop.paid",))
-    with stall_at("shop.paid") as hold:
+    with stall_at("shop.paid") as stall:
         thread.start()
-        hold.wait()
+        stall.wait()
     thread.join(5)
     assert not thread.is_alive()
 
 
-def test_waiting_for_a_point_that_is_not_reached_ends_with_its_name() -> None:
-    with pytest.raises(FaultPointNotReachedError, match=r"shop\.paid"), stall_at("shop.paid") as hold:
-        hold.wait(0.01)
+def test_waiting_for_an_unreached_point_raises_an_error_with_its_name() -> None:
+    with pytest.raises(FaultPointNotReachedError, match=r"shop\.paid"), stall_at("shop.paid") as stall:
+        stall.wait(0.01)
 
 
-def _die() -> None:
+def _reach_kill_point() -> None:
     with kill_at("shop.paid"):
         reach("shop.paid")
 
 
 def test_a_child_process_is_killed_at_the_point() -> None:
-    child = multiprocessing.get_context("fork").Process(target=_die)
+    child = multiprocessing.get_context("fork").Process(target=_reach_kill_point)
     child.start()
     child.join(10)
     assert child.exitcode == -signal.SIGKILL
@@ -106,28 +106,28 @@ def test_the_test_run_itself_is_not_killed() -> None:
         pass
 
 
-def test_a_program_that_knows_nothing_of_it_is_killed_at_the_chosen_passage(tmp_path: Path) -> None:
+def test_an_unmodified_program_is_killed_the_nth_time_it_reaches_the_point(tmp_path: Path) -> None:
     program = tmp_path / "shop.py"
     program.write_text(PROGRAM)
-    done = subprocess.run(
+    result = subprocess.run(
         [*WITH_FAULT, "--kill-at", "shop.paid:2", str(program), "--fast"], capture_output=True, text=True, timeout=30
     )
-    assert done.returncode == -signal.SIGKILL
-    assert done.stdout.split("\n") == ["0 --fast", "1 --fast", ""]
+    assert result.returncode == -signal.SIGKILL
+    assert result.stdout.split("\n") == ["0 --fast", "1 --fast", ""]
 
 
-def test_a_misspelt_point_of_pillarbox_is_refused_before_the_program_runs_for_ever() -> None:
+def test_a_misspelled_pillarbox_point_is_refused_before_the_program_starts() -> None:
     command = [*WITH_FAULT, "--kill-at", "relay.after-konfirm", "-m", "pillarbox", "relay"]
-    wrong = subprocess.run(command, capture_output=True, text=True, timeout=30)
-    assert (wrong.returncode, wrong.stdout) == (1, "")
-    assert "no point 'relay.after-konfirm'" in wrong.stderr
-    assert "relay.after-confirm" in wrong.stderr
+    refused = subprocess.run(command, capture_output=True, text=True, timeout=30)
+    assert (refused.returncode, refused.stdout) == (1, "")
+    assert "no point 'relay.after-konfirm'" in refused.stderr
+    assert "relay.after-confirm" in refused.stderr
 
 
-def test_a_module_is_run_as_well_and_a_wrong_line_is_told(tmp_path: Path) -> None:
+def test_a_module_can_be_run_and_an_invalid_command_line_prints_the_usage(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)
     command = [*WITH_FAULT, "--kill-at", "never", "-m", "shop", "x"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=30, cwd=tmp_path)
-    assert (done.returncode, done.stdout.split("\n")[0]) == (0, "0 x")
-    wrong = subprocess.run([*WITH_FAULT, "--kill-at", "x", "-m"], capture_output=True, text=True, timeout=30)
-    assert (wrong.returncode, wrong.stderr[:6]) == (1, "usage:")
+    result = subprocess.run(command, capture_output=True, text=True, timeout=30, cwd=tmp_path)
+    assert (result.returncode, result.stdout.split("\n")[0]) == (0, "0 x")
+    refused = subprocess.run([*WITH_FAULT, "--kill-at", "x", "-m"], capture_output=True, text=True, timeout=30)
+    assert (refused.returncode, refused.stderr[:6]) == (1, "usage:")

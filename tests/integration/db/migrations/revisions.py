@@ -48,7 +48,7 @@ def create_tables_of_earlier_checkout(url: str) -> None:
 
 
 def run_script(url: str, script: str) -> None:
-    """As ``psql``, ``mysql`` and ``sqlite3`` do with a file."""
+    """Run a multi-statement SQL script, as ``psql``, ``mysql`` or ``sqlite3`` would."""
     parsed = make_url(url)
     if parsed.get_backend_name() == "sqlite":
         engine = create_engine(url)

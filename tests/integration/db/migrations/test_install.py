@@ -1,4 +1,4 @@
-"""`init`: the tables and the view, on each server, alone or two at once, by the program or by hand."""
+"""``install`` (``pillarbox init``) and the printed DDL create the tables and the view on every database."""
 
 from __future__ import annotations
 
@@ -29,42 +29,42 @@ pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 TABLES = {*outbox_metadata.tables, *inbox_metadata.tables, "outbox_alembic", "inbox_alembic"}
 
 
-def on(*databases: str) -> pytest.MarkDecorator:
+def on_databases(*databases: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("database_name", databases, indirect=True)
 
 
 @pytest.fixture
 def engine(database_url: str) -> Iterator[Engine]:
-    found = open_engine(database_url)
-    yield found
-    found.dispose()
+    engine = open_engine(database_url)
+    yield engine
+    engine.dispose()
 
 
-def differences(engine: Engine, metadata: MetaData, **options: Any) -> list[Any]:
+def schema_differences(engine: Engine, metadata: MetaData, **options: Any) -> list[Any]:
     with engine.connect() as connection:
         context = MigrationContext.configure(connection, opts=options)
         return list(compare_metadata(context, metadata))
 
 
 @pytest.mark.matrix("each_case_and_database")
-def test_install_makes_what_schema_says_and_a_second_time_nothing(engine: Engine) -> None:
+def test_install_creates_the_declared_schema_and_is_idempotent(engine: Engine) -> None:
     assert install(engine) == ["Created the outbox (revision 1).", "Created the inbox (revision 1)."]
     assert set(inspect(engine).get_table_names()) == TABLES
     assert inspect(engine).get_view_names() == ["outbox_status"]
 
-    whole = MetaData()
+    combined = MetaData()
     for table in (*outbox_metadata.sorted_tables, *inbox_metadata.sorted_tables):
-        table.to_metadata(whole)
+        table.to_metadata(combined)
 
-    def ours(_item: Any, name: str | None, kind: str, *_rest: Any) -> bool:
+    def exclude_version_tables(_item: Any, name: str | None, kind: str, *_rest: Any) -> bool:
         return kind != "table" or name not in {"outbox_alembic", "inbox_alembic"}
 
-    assert differences(engine, whole, compare_type=True, include_object=ours) == []
+    assert schema_differences(engine, combined, compare_type=True, include_object=exclude_version_tables) == []
     assert [line.split(" (")[0] for line in install(engine)] == ["The outbox is up to date", "The inbox is up to date"]
 
 
-@on("sqlite")
-def test_install_says_which_part_it_made(engine: Engine) -> None:
+@on_databases("sqlite")
+def test_install_reports_which_parts_it_created(engine: Engine) -> None:
     with pytest.raises(ConfigError, match="no part 'i', only outbox and inbox"):
         install(engine, "inbox")  # type: ignore[arg-type]
     assert install(engine, ["inbox"]) == ["Created the inbox (revision 1)."]
@@ -73,33 +73,33 @@ def test_install_says_which_part_it_made(engine: Engine) -> None:
     assert install(engine)[0] == "Created the outbox (revision 1)."
 
 
-def test_of_two_installs_at_once_one_waits_and_both_succeed(database_url: str) -> None:
-    """Also while an application writes its own tables."""
-    together = threading.Barrier(2)
+def test_two_concurrent_installs_both_succeed(database_url: str) -> None:
+    """One waits for the other and then finds the tables up to date."""
+    barrier = threading.Barrier(2)
 
     def run() -> list[str]:
         engine = open_engine(database_url)
         try:
-            with engine.connect() as warm:
-                warm.execute(text("SELECT 1"))
-            together.wait(10)
+            with engine.connect() as connection:
+                connection.execute(text("SELECT 1"))
+            barrier.wait(10)
             return install(engine)
         finally:
             engine.dispose()
 
     with ThreadPoolExecutor(2) as pool:
-        one, other = (pool.submit(run), pool.submit(run))
-        said = sorted([one.result(60), other.result(60)])
-    assert [lines[0].split(" (")[0] for lines in said] == ["Created the outbox", "The outbox is up to date"]
+        first, second = (pool.submit(run), pool.submit(run))
+        outputs = sorted([first.result(60), second.result(60)])
+    assert [lines[0].split(" (")[0] for lines in outputs] == ["Created the outbox", "The outbox is up to date"]
 
 
-@on("mysql", "mysql57", "mariadb", "mariadb102")
-def test_the_next_install_gets_the_lock_when_all_is_committed(engine: Engine, database_url: str) -> None:
-    """Only DDL commits by itself: the inbox's revision, written last, was seen too late."""
+@on_databases("mysql", "mysql57", "mariadb", "mariadb102")
+def test_the_lock_is_released_only_after_everything_is_committed(engine: Engine, database_url: str) -> None:
+    """MySQL commits only DDL implicitly, so the inbox revision, which is written last, needs an explicit commit."""
     other, seen = open_engine(database_url), []
 
     @listens_for(engine, "before_cursor_execute")
-    def look(_connection: Any, _cursor: Any, statement: str, *_rest: Any) -> None:
+    def read_revision_at_release(_connection: Any, _cursor: Any, statement: str, *_rest: Any) -> None:
         if "RELEASE_LOCK" in statement:
             with other.connect() as connection:
                 seen.append(connection.execute(text("SELECT version_num FROM inbox_alembic")).scalar())
@@ -109,13 +109,13 @@ def test_the_next_install_gets_the_lock_when_all_is_committed(engine: Engine, da
     assert seen == ["1"]
 
 
-@on("sqlite", "postgres", "mysql")
-def test_an_install_that_waits_too_long_says_that_another_one_is_at_work(engine: Engine, database_url: str) -> None:
+@on_databases("sqlite", "postgres", "mysql")
+def test_install_times_out_while_another_install_holds_the_lock(engine: Engine, database_url: str) -> None:
     name, other = engine.dialect.name, open_engine(database_url)
     with other.connect() as holder:
         if name == "postgresql":
             holder.execute(text(f"SELECT pg_advisory_xact_lock({0x70696C6C617262})"))
-        elif name != "sqlite":  # there the connection's transaction is the lock
+        elif name != "sqlite":  # on SQLite, the connection's transaction is the lock
             lock = "CONCAT('pillarbox.', LEFT(SHA2(DATABASE(), 256), 40))"
             assert holder.execute(text(f"SELECT GET_LOCK({lock}, 1)")).scalar() == 1
         else:
@@ -126,24 +126,24 @@ def test_an_install_that_waits_too_long_says_that_another_one_is_at_work(engine:
     assert install(engine)[0].startswith("Created")
 
 
-@on("sqlite", "mysql", "mariadb102")
-def test_an_install_that_was_killed_half_way_is_finished_by_the_next_one(engine: Engine) -> None:
+@on_databases("sqlite", "mysql", "mariadb102")
+def test_an_interrupted_install_is_completed_by_the_next_one(engine: Engine) -> None:
     install(engine)
     with engine.begin() as connection:
         connection.execute(text("DROP VIEW outbox_status"))
         connection.execute(text("DROP TABLE outbox_meta"))
         connection.execute(text("DROP TABLE outbox_replay"))
-        on = " ON outbox_parked" if engine.dialect.name == "mysql" else ""
-        connection.execute(text(f"DROP INDEX outbox_parked_state{on}"))
+        on_table = " ON outbox_parked" if engine.dialect.name == "mysql" else ""
+        connection.execute(text(f"DROP INDEX outbox_parked_state{on_table}"))
         connection.execute(text("DELETE FROM outbox_alembic"))
     assert install(engine)[0] == "Created the outbox (revision 1)."
     assert set(inspect(engine).get_table_names()) == TABLES
     assert len(inspect(engine).get_indexes("outbox_parked")) == 2
 
 
-@on("sqlite", "postgres", "mysql")
-def test_a_foreign_table_of_one_of_our_names_is_refused_before_anything_is_made(engine: Engine) -> None:
-    """As Debezium's outbox router would have it."""
+@on_databases("sqlite", "postgres", "mysql")
+def test_an_unrelated_table_with_the_same_name_is_refused_before_anything_is_created(engine: Engine) -> None:
+    """Debezium's outbox router uses a table like this one."""
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE outbox_event (id INTEGER PRIMARY KEY, payload VARCHAR(100))"))
     with pytest.raises(SchemaMismatchError, match=r"PB-007.*outbox_event already.*event_id"):
@@ -151,8 +151,8 @@ def test_a_foreign_table_of_one_of_our_names_is_refused_before_anything_is_made(
     assert inspect(engine).get_table_names() == ["outbox_event"]
 
 
-@on("sqlite", "postgres")
-def test_tables_of_a_newer_release_are_left_alone(engine: Engine) -> None:
+@on_databases("sqlite", "postgres")
+def test_tables_of_a_newer_release_are_refused(engine: Engine) -> None:
     install(engine)
     with engine.begin() as connection:
         connection.execute(text("UPDATE outbox_alembic SET version_num = '0999'"))
@@ -160,7 +160,7 @@ def test_tables_of_a_newer_release_are_left_alone(engine: Engine) -> None:
         install(engine)
 
 
-def test_the_printed_ddl_runs_as_it_is_and_install_finds_it_up_to_date(
+def test_the_printed_ddl_runs_unchanged_and_install_finds_it_up_to_date(
     engine: Engine, database_url: str, database_name: str
 ) -> None:
     run_script(database_url, ddl("mariadb" if database_name.startswith("mariadb") else engine.dialect.name))
@@ -169,7 +169,7 @@ def test_the_printed_ddl_runs_as_it_is_and_install_finds_it_up_to_date(
     with engine.begin() as connection:
         Outbox(engine).add(connection, event(name), to="orders")
     assert events(engine, name) == 1
-    assert differences(engine, outbox_metadata, include_object=outbox_only) == []
+    assert schema_differences(engine, outbox_metadata, include_object=outbox_only) == []
 
 
 def outbox_only(_item: Any, name: str | None, kind: str, *_rest: Any) -> bool:
@@ -181,16 +181,16 @@ def test_the_ddl_of_an_unknown_database_is_refused() -> None:
         ddl("oracle")
 
 
-@on("sqlite", "postgres", "mysql")
-def test_users_own_alembic_leaves_our_tables_alone(engine: Engine) -> None:
+@on_databases("sqlite", "postgres", "mysql")
+def test_include_object_hides_the_tables_from_the_applications_autogenerate(engine: Engine) -> None:
     install(engine)
     Base.metadata.create_all(engine)
-    assert differences(engine, Base.metadata, include_object=include_object) == []
-    dropped = {change[1].name for change in differences(engine, Base.metadata) if change[0] == "remove_table"}
+    assert schema_differences(engine, Base.metadata, include_object=include_object) == []
+    dropped = {change[1].name for change in schema_differences(engine, Base.metadata) if change[0] == "remove_table"}
     assert dropped == TABLES, "without the helper autogenerate would drop them"
 
 
-def test_install_works_with_sqlite_in_memory_and_with_the_drivers_own_begin(tmp_path: Any) -> None:
+def test_install_works_with_in_memory_sqlite_and_implicit_begin(tmp_path: Any) -> None:
     for engine in (create_engine("sqlite://"), sqlite_engine("sqlite://"), create_engine(f"sqlite:///{tmp_path}/a.db")):
         assert len(install(engine)) == 2
         with engine.connect() as connection:
@@ -206,7 +206,7 @@ def test_install_works_with_sqlite_in_memory_and_with_the_drivers_own_begin(tmp_
         ("outbox_parked", {"autovacuum_vacuum_scale_factor=0", "vacuum_truncate=off"}),
     ],
 )
-def test_hot_tables_on_postgresql_have_room_and_are_never_truncated(
+def test_frequently_updated_tables_on_postgresql_have_tuned_storage_options(
     postgres_url: str, table: str, expected: set[str]
 ) -> None:
     engine = create_engine(postgres_url)
@@ -219,8 +219,8 @@ def test_hot_tables_on_postgresql_have_room_and_are_never_truncated(
     assert expected <= set(options)
 
 
-def test_what_a_test_suite_emptied_is_put_back_and_no_event_is_lost(engine: Engine) -> None:
-    """Each table alone, and the version tables, without which `init` took all others for new."""
+def test_install_restores_emptied_metadata_tables_without_losing_events(engine: Engine) -> None:
+    """Test suites often empty every table. Empty version tables must not make ``install`` treat the outbox as new."""
     install(engine)
     outbox, name = Outbox(engine), new_name()
     with engine.begin() as connection:
@@ -228,12 +228,12 @@ def test_what_a_test_suite_emptied_is_put_back_and_no_event_is_lost(engine: Engi
     for table in ("outbox_meta", "outbox_partition", "outbox_alembic", "inbox_alembic"):
         with engine.begin() as connection:
             connection.execute(text(f"DELETE FROM {table}"))
-        said = install(engine)[0]
-        assert (table in said) is (table in ("outbox_meta", "outbox_partition")), said
+        message = install(engine)[0]
+        assert (table in message) is (table in ("outbox_meta", "outbox_partition")), message
         assert events(engine, name) == 1
         with engine.connect() as connection:
-            facts = connection.execute(text("SELECT schema_version, partitions FROM outbox_meta")).one()
-            assert tuple(facts) == (SCHEMA_VERSION, 16)
+            metadata_row = connection.execute(text("SELECT schema_version, partitions FROM outbox_meta")).one()
+            assert tuple(metadata_row) == (SCHEMA_VERSION, 16)
             assert connection.execute(text("SELECT count(*) FROM outbox_partition")).scalar() == 16
         assert install(engine) == [
             "The outbox is up to date (revision 1).",

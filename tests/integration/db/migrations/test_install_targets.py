@@ -1,4 +1,4 @@
-"""`install` with whatever an application or its own migration has at hand, and tables in another schema."""
+"""``install`` accepts URLs, engines and connections, runs inside Alembic, and can target another schema."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Event, Outbox, install
 from pillarbox.errors import ConfigError, SessionTypeError, TablesMissingError
-from tests.integration.db.migrations.test_install import on
+from tests.integration.db.migrations.test_install import on_databases
 from tests.integration.shop import ASYNC, open_async_engine, open_engine, with_driver
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
@@ -26,9 +26,9 @@ EVENT = Event({"total": "19.90"}, type="order.created", aggregate=("order", 1))
 
 @pytest.fixture
 def engine(database_url: str) -> Iterator[Engine]:
-    found = open_engine(database_url)
-    yield found
-    found.dispose()
+    engine = open_engine(database_url)
+    yield engine
+    engine.dispose()
 
 
 def count(engine: Engine, table: str = "outbox_event") -> int:
@@ -36,16 +36,16 @@ def count(engine: Engine, table: str = "outbox_event") -> int:
         return int(connection.execute(text(f"SELECT count(*) FROM {table}")).scalar_one())
 
 
-@on("sqlite", "postgres", "mysql")
-def test_a_url_will_do(engine: Engine, database_url: str) -> None:
+@on_databases("sqlite", "postgres", "mysql")
+def test_install_accepts_a_url(engine: Engine, database_url: str) -> None:
     assert install(make_url(database_url), ["inbox"]) == ["Created the inbox (revision 1)."]
     assert install(database_url)[0] == "Created the outbox (revision 1)."
     assert count(engine) == 0
 
 
-@on("sqlite", "postgres", "mysql", "mariadb102")
-def test_within_a_transaction_of_yours_nothing_of_it_is_committed(engine: Engine) -> None:
-    """PostgreSQL and SQLite take the tables into it; the others cannot."""
+@on_databases("sqlite", "postgres", "mysql", "mariadb102")
+def test_install_does_not_commit_the_callers_transaction(engine: Engine) -> None:
+    """PostgreSQL and SQLite create the tables in that transaction. MySQL and MariaDB have no transactional DDL."""
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE orders (id INTEGER PRIMARY KEY)"))
     for end in ("rollback", "commit"):
@@ -53,15 +53,15 @@ def test_within_a_transaction_of_yours_nothing_of_it_is_committed(engine: Engine
             connection.execute(text("INSERT INTO orders VALUES (1)"))
             assert install(connection)[0].startswith(("Created", "The outbox is up to date"))
             getattr(connection, end)()
-        there = end == "commit" or engine.dialect.name == "mysql"
-        assert inspect(engine).has_table("outbox_event") is there
+        table_exists = end == "commit" or engine.dialect.name == "mysql"
+        assert inspect(engine).has_table("outbox_event") is table_exists
         assert count(engine, "orders") == (end == "commit")
     with Session(engine) as session, session.begin():
         Outbox(bind=engine).add(session, EVENT, to="orders")
 
 
-@on("postgres", "sqlite")
-def test_a_prefix_holds_on_a_connection_of_yours_and_ends_with_the_call(engine: Engine) -> None:
+@on_databases("postgres", "sqlite")
+def test_a_table_prefix_on_the_callers_connection_applies_to_one_call_only(engine: Engine) -> None:
     with engine.begin() as connection:
         install(connection, ["outbox"], table_prefix="shop_")
         assert install(connection, ["outbox"]) == ["Created the outbox (revision 1)."]
@@ -69,12 +69,14 @@ def test_a_prefix_holds_on_a_connection_of_yours_and_ends_with_the_call(engine: 
 
 
 @pytest.mark.parametrize("name", ["sqlite-aiosqlite", "postgres-asyncpg", "postgres-psycopg", "mysql-aiomysql"])
-def test_async_engines_and_their_connections(name: str, request: pytest.FixtureRequest) -> None:
+def test_install_accepts_async_engines_and_their_connections(name: str, request: pytest.FixtureRequest) -> None:
     server, drivername = ASYNC[name]
     url = request.getfixturevalue(f"{server}_url")
 
-    async def use(engine: AsyncEngine) -> None:
-        assert install(engine, ["inbox"]) == ["Created the inbox (revision 1)."], "also while a loop runs"
+    async def install_and_add(engine: AsyncEngine) -> None:
+        assert install(engine, ["inbox"]) == ["Created the inbox (revision 1)."], (
+            "install() also works inside a running event loop"
+        )
         assert "up to date" in install(engine.sync_engine, ["inbox"])[0]
         async with engine.begin() as connection:
             assert (await connection.run_sync(install))[0] == "Created the outbox (revision 1)."
@@ -84,10 +86,10 @@ def test_async_engines_and_their_connections(name: str, request: pytest.FixtureR
             await AsyncOutbox(bind=engine).add(connection, EVENT, to="orders")
         await engine.dispose()
 
-    asyncio.run(use(open_async_engine(with_driver(url, drivername))))
-    found = open_engine(url)
-    assert count(found) == 1
-    found.dispose()
+    asyncio.run(install_and_add(open_async_engine(with_driver(url, drivername))))
+    sync_engine = open_engine(url)
+    assert count(sync_engine) == 1
+    sync_engine.dispose()
 
 
 ENV = """
@@ -118,8 +120,8 @@ def downgrade():
 """
 
 
-@on("sqlite", "postgres", "mysql", "mariadb")
-def test_your_own_alembic_makes_the_tables_and_its_check_is_clean(
+@on_databases("sqlite", "postgres", "mysql", "mariadb")
+def test_an_alembic_revision_can_call_install_and_alembic_check_passes(
     engine: Engine, database_url: str, tmp_path: Path
 ) -> None:
     (tmp_path / "versions").mkdir()
@@ -138,8 +140,8 @@ def test_your_own_alembic_makes_the_tables_and_its_check_is_clean(
 # Another schema -------------------------------------------------------------------------------------------------------
 
 
-@on("postgres")
-def test_a_search_path_that_changes_with_each_request_finds_the_outbox_all_the_same(engine: Engine) -> None:
+@on_databases("postgres")
+def test_an_explicit_schema_is_used_whatever_the_search_path(engine: Engine) -> None:
     with engine.begin() as connection:
         for name in ("acme", "Bolt-2"):
             connection.execute(text(f'CREATE SCHEMA "{name}"'))
@@ -159,17 +161,19 @@ def test_a_search_path_that_changes_with_each_request_finds_the_outbox_all_the_s
         add(shared, tenant)
     assert count(engine) == 3
     assert install(engine, schema="Bolt-2")[0].startswith("Created the outbox")
-    own = Outbox(bind=engine)  # one for each tenant: the path chooses
-    add(own, "Bolt-2")
+    per_tenant = Outbox(bind=engine)  # each tenant has its own outbox, selected by search_path
+    add(per_tenant, "Bolt-2")
     assert (count(engine), count(engine, '"Bolt-2".outbox_event')) == (3, 1)
     with pytest.raises(TablesMissingError, match=r"PB-006.*does not exist.*search_path was changed.*Outbox\(schema="):
-        add(own, "acme")
+        add(per_tenant, "acme")
     with pytest.raises(ConfigError, match=r"PB-001.*no schema 'nowhere'.*CREATE SCHEMA"):
         install(engine, schema="nowhere")
 
 
-@on("mysql", "mariadb102")
-def test_an_outbox_in_another_database_of_the_same_server(engine: Engine, request: pytest.FixtureRequest) -> None:
+@on_databases("mysql", "mariadb102")
+def test_the_outbox_can_be_in_another_database_on_the_same_server(
+    engine: Engine, request: pytest.FixtureRequest
+) -> None:
     other = f"{engine.url.database}_events"
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE orders (id INTEGER PRIMARY KEY)"))

@@ -1,4 +1,4 @@
-"""Migrating to a newer revision, an `init` that is killed at each step, and tables of an earlier checkout."""
+"""Migration to a newer revision, installs that are killed at each step, and tables created by an earlier checkout."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ from tests.integration.db.migrations.revisions import (
     create_tables_of_earlier_checkout,
     run_script,
 )
-from tests.integration.db.migrations.test_install import on
+from tests.integration.db.migrations.test_install import on_databases
 
 pytestmark = pytest.mark.matrix("each_case_and_database")
 
-AGO = {
+MINUTE_AGO = {
     "postgresql": "clock_timestamp() - interval '1 minute'",
     "mysql": "UTC_TIMESTAMP(6) - INTERVAL 1 MINUTE",
     "sqlite": "strftime('%Y-%m-%d %H\\:%M\\:%f', 'now', '-1 minute')",
 }
-LATER = {
+IN_AN_HOUR = {
     "postgresql": "clock_timestamp() + interval '1 hour'",
     "mysql": "UTC_TIMESTAMP(6) + INTERVAL 1 HOUR",
     "sqlite": "strftime('%Y-%m-%d %H\\:%M\\:%f', 'now', '+1 hour')",
@@ -64,13 +64,13 @@ INSERT_PARKED = (
 
 @pytest.fixture
 def engine(database_url: str) -> Iterator[Engine]:
-    found = relay_engine(database_url)
-    yield found
-    found.dispose()
+    engine = relay_engine(database_url)
+    yield engine
+    engine.dispose()
 
 
-def put(engine: Engine, name: str) -> None:
-    now, key_hash = AGO[engine.dialect.name], hash_of(name)
+def insert_ready_event(engine: Engine, name: str) -> None:
+    now, key_hash = MINUTE_AGO[engine.dialect.name], hash_of(name)
     with engine.begin() as connection:
         connection.execute(text(INSERT_EVENT.format(now=now)), {"name": name, "payload": b"x"})
         connection.execute(
@@ -78,31 +78,33 @@ def put(engine: Engine, name: str) -> None:
         )
 
 
-def run(engine: Engine, sql: str, **values: object) -> None:
+def execute(engine: Engine, sql: str, **values: object) -> None:
     with engine.begin() as connection:
         connection.execute(text(sql), values)
 
 
-def park_as(engine: Engine, name: str, state: str, due: str = "NULL") -> None:
-    put(engine, name)
-    run(engine, INSERT_PARKED.format(state=state, due=due, now=AGO[engine.dialect.name]), name=name)
-    run(engine, "DELETE FROM outbox_ready WHERE id = (SELECT id FROM outbox_event WHERE event_id = :name)", name=name)
+def insert_parked_event(engine: Engine, name: str, state: str, due: str = "NULL") -> None:
+    insert_ready_event(engine, name)
+    execute(engine, INSERT_PARKED.format(state=state, due=due, now=MINUTE_AGO[engine.dialect.name]), name=name)
+    execute(
+        engine, "DELETE FROM outbox_ready WHERE id = (SELECT id FROM outbox_event WHERE event_id = :name)", name=name
+    )
 
 
-def events_in_flight(engine: Engine) -> None:
-    ago, later = AGO[engine.dialect.name], LATER[engine.dialect.name]
-    put(engine, "ready")
-    park_as(engine, "retry", "RETRY", ago)
-    park_as(engine, "later", "RETRY", later)
-    park_as(engine, "dead", "DEAD")
-    run(
+def insert_unfinished_events(engine: Engine) -> None:
+    ago, later = MINUTE_AGO[engine.dialect.name], IN_AN_HOUR[engine.dialect.name]
+    insert_ready_event(engine, "ready")
+    insert_parked_event(engine, "retry", "RETRY", ago)
+    insert_parked_event(engine, "later", "RETRY", later)
+    insert_parked_event(engine, "dead", "DEAD")
+    execute(
         engine,
         "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token)"
         f" SELECT id, 0, {ago}, 'old', 4 FROM outbox_event WHERE event_id = 'dead'",
     )
 
 
-IN_FLIGHT = {
+UNFINISHED_STATES = {
     "ready": {"PENDING"},
     "retry": {"RETRY"},
     "later": {"RETRY"},
@@ -111,30 +113,30 @@ IN_FLIGHT = {
 
 
 def states(engine: Engine) -> dict[str, set[str]]:
-    found: dict[str, set[str]] = {}
+    by_event: dict[str, set[str]] = {}
     with engine.connect() as connection:
         for name, state in connection.execute(text("SELECT event_id, status FROM outbox_status")):
-            found.setdefault(name, set()).add(state)
-    return found
+            by_event.setdefault(name, set()).add(state)
+    return by_event
 
 
-def sent(engine: Engine) -> list[str]:
-    """The ids of what a relay of this release sends now."""
+def run_relay(engine: Engine) -> list[str]:
+    """Run a relay until the outbox is empty, and return the IDs of the published events."""
     publisher = MemoryPublisher()
     RelayLoop(PollingStore(engine, relay_id="new", lease=60.0), publisher).run(until_empty=True)
-    return sorted(one.event_id for one in publisher.arrived)
+    return sorted(message.event_id for message in publisher.arrived)
 
 
-def differences(engine: Engine) -> list[Any]:
-    def ours(_item: Any, name: str | None, kind: str, *_rest: Any) -> bool:
+def schema_differences(engine: Engine) -> list[Any]:
+    def outbox_only(_item: Any, name: str | None, kind: str, *_rest: Any) -> bool:
         return kind != "table" or name in outbox_metadata.tables
 
     with engine.connect() as connection:
-        options = {"compare_type": True, "include_object": ours}
+        options = {"compare_type": True, "include_object": outbox_only}
         return list(compare_metadata(MigrationContext.configure(connection, opts=options), outbox_metadata))
 
 
-def one(engine: Engine, sql: str) -> Any:
+def scalar(engine: Engine, sql: str) -> Any:
     with engine.connect() as connection:
         return connection.execute(text(sql)).scalar_one()
 
@@ -146,24 +148,24 @@ def columns(engine: Engine, table: str) -> set[str]:
 # Migrating to a newer revision ---------------------------------------------------------------------------------------
 
 
-def test_events_in_flight_survive_a_migration_and_are_published(
+def test_unfinished_events_survive_a_migration_and_are_published(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     install(engine)
-    events_in_flight(engine)
+    insert_unfinished_events(engine)
     add_second_revision(monkeypatch, tmp_path)
     assert install(engine) == [f"Migrated the {part} from revision 1 to 2." for part in ("outbox", "inbox")]
     assert columns(engine, "outbox_event") & columns(engine, "inbox_event") >= ADDED_COLUMNS
     assert install(engine)[0] == "The outbox is up to date (revision 2)."
-    assert states(engine) == IN_FLIGHT
-    assert sent(engine) == ["ready", "retry"]
+    assert states(engine) == UNFINISHED_STATES
+    assert run_relay(engine) == ["ready", "retry"]
 
 
 def test_the_printed_migration_runs_unchanged(
     engine: Engine, database_url: str, database_name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     install(engine, ["outbox"])
-    put(engine, "in flight")
+    insert_ready_event(engine, "in flight")
     add_second_revision(monkeypatch, tmp_path)
     script = ddl("mariadb" if database_name.startswith("mariadb") else engine.dialect.name, ["outbox"], since="1")
     assert "CREATE TABLE" not in script
@@ -171,21 +173,21 @@ def test_the_printed_migration_runs_unchanged(
     run_script(database_url, script)
     assert install(engine, ["outbox"]) == ["The outbox is up to date (revision 2)."]
     assert columns(engine, "outbox_event") >= ADDED_COLUMNS
-    assert sent(engine) == ["in flight"]
+    assert run_relay(engine) == ["in flight"]
 
 
-@on("postgres")
+@on_databases("postgres")
 def test_a_migration_keeps_the_privileges_on_the_view(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     install(engine, ["outbox"])
-    run(engine, "GRANT SELECT ON outbox_status TO pg_monitor")
+    execute(engine, "GRANT SELECT ON outbox_status TO pg_monitor")
     add_second_revision(monkeypatch, tmp_path)
     install(engine, ["outbox"])
-    assert one(engine, "SELECT has_table_privilege('pg_monitor', 'outbox_status', 'SELECT')")
+    assert scalar(engine, "SELECT has_table_privilege('pg_monitor', 'outbox_status', 'SELECT')")
 
 
-@on("postgres")
+@on_databases("postgres")
 def test_writers_do_not_queue_behind_a_migration_that_waits_for_a_lock(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -197,7 +199,7 @@ def test_writers_do_not_queue_behind_a_migration_that_waits_for_a_lock(
     @event.listens_for(engine, "handle_error")
     def write_between_attempts(_context: Any) -> None:
         written.append(f"event-{len(written)}")
-        put(writer, written[-1])
+        insert_ready_event(writer, written[-1])
 
     with engine.connect() as long_transaction:
         long_transaction.execute(text("SELECT count(*) FROM outbox_event"))
@@ -208,10 +210,10 @@ def test_writers_do_not_queue_behind_a_migration_that_waits_for_a_lock(
     assert install(engine, ["outbox"]) == ["Migrated the outbox from revision 1 to 2."]
 
 
-@on("sqlite", "postgres", "mysql")
+@on_databases("sqlite", "postgres", "mysql")
 def test_tables_with_a_newer_schema_version_are_refused(engine: Engine) -> None:
     install(engine, ["outbox"])
-    run(engine, "UPDATE outbox_meta SET schema_version = 99")
+    execute(engine, "UPDATE outbox_meta SET schema_version = 99")
     with engine.connect() as connection:
         with pytest.raises(SchemaMismatchError, match=rf"version 99, but this release works with {SCHEMA_VERSION}"):
             check_schema(connection)
@@ -219,17 +221,17 @@ def test_tables_with_a_newer_schema_version_are_refused(engine: Engine) -> None:
             Outbox(engine).add(connection, Event({}, type="t"), to="orders")
 
 
-@on("postgres")
+@on_databases("postgres")
 def test_a_ready_row_of_a_new_installation_takes_60_bytes(engine: Engine, database_url: str) -> None:
     for create in (
         lambda: install(engine, ["outbox"]),
         lambda: run_script(database_url, ddl("postgresql", ["outbox"])),
     ):
         create()
-        put(engine, "small")
-        assert one(engine, "SELECT pg_column_size(r.*) FROM outbox_ready r") == 60
-        run(engine, "DROP SCHEMA public CASCADE")
-        run(engine, "CREATE SCHEMA public")
+        insert_ready_event(engine, "small")
+        assert scalar(engine, "SELECT pg_column_size(r.*) FROM outbox_ready r") == 60
+        execute(engine, "DROP SCHEMA public CASCADE")
+        execute(engine, "CREATE SCHEMA public")
 
 
 # Tables of an earlier checkout ----------------------------------------------------------------------------------------
@@ -237,7 +239,7 @@ def test_a_ready_row_of_a_new_installation_takes_60_bytes(engine: Engine, databa
 DRAIN_FIRST = r"PB-007.*created by an earlier checkout.*Drain it first"
 
 
-@on("sqlite", "postgres", "mysql")
+@on_databases("sqlite", "postgres", "mysql")
 def test_init_refuses_the_tables_of_an_earlier_checkout_and_changes_nothing(engine: Engine, database_url: str) -> None:
     create_tables_of_earlier_checkout(database_url)
     for parts in (["outbox", "inbox"], ["outbox"], ["inbox"]):
@@ -246,45 +248,45 @@ def test_init_refuses_the_tables_of_an_earlier_checkout_and_changes_nothing(engi
     # A new outbox is not created either while the inbox next to it is refused.
     with killed_after(engine, 0), pytest.raises(SchemaMismatchError, match="inbox was created by an earlier checkout"):
         install(engine, table_prefix="shop_")
-    run(engine, "DELETE FROM outbox_alembic")
+    execute(engine, "DELETE FROM outbox_alembic")
     with killed_after(engine, 0), pytest.raises(SchemaMismatchError, match=DRAIN_FIRST):
         install(engine, ["outbox"])
 
 
-@on("sqlite", "postgres", "mysql")
+@on_databases("sqlite", "postgres", "mysql")
 def test_writers_and_relays_refuse_the_tables_of_an_earlier_checkout(engine: Engine, database_url: str) -> None:
     create_tables_of_earlier_checkout(database_url)
     with engine.connect() as connection, pytest.raises(SchemaMismatchError, match=DRAIN_FIRST):
         Outbox(engine).add(connection, Event({}, type="t"), to="orders")
     with pytest.raises(SchemaMismatchError, match=DRAIN_FIRST):
-        sent(engine)
+        run_relay(engine)
 
 
-# Killed half-way ------------------------------------------------------------------------------------------------------
+# Interrupted installs -------------------------------------------------------------------------------------------------
 
 
-@on("sqlite", "postgres", "mysql", "mysql57", "mariadb102")
-def test_an_install_or_migration_that_is_killed_at_each_statement_is_finished_by_the_next_one(
+@on_databases("sqlite", "postgres", "mysql", "mysql57", "mariadb102")
+def test_an_install_or_migration_killed_at_any_statement_is_completed_by_the_next_one(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    assert until_done(engine, lambda: install(engine, ["outbox"])) > len(outbox_metadata.tables)
-    assert differences(engine) == []
-    assert one(engine, "SELECT count(*) FROM outbox_partition") == 16
-    assert until_done(engine, lambda: install(engine, ["inbox"])) > 3
+    assert kill_at_each_statement(engine, lambda: install(engine, ["outbox"])) > len(outbox_metadata.tables)
+    assert schema_differences(engine) == []
+    assert scalar(engine, "SELECT count(*) FROM outbox_partition") == 16
+    assert kill_at_each_statement(engine, lambda: install(engine, ["inbox"])) > 3
     assert [index["name"] for index in inspect(engine).get_indexes("inbox_resolution")] == ["inbox_resolution_effect"]
-    events_in_flight(engine)
+    insert_unfinished_events(engine)
     add_second_revision(monkeypatch, tmp_path)
-    assert until_done(engine, lambda: install(engine, ["outbox"])) > 2
+    assert kill_at_each_statement(engine, lambda: install(engine, ["outbox"])) > 2
     assert columns(engine, "outbox_event") >= ADDED_COLUMNS
-    assert states(engine) == IN_FLIGHT
+    assert states(engine) == UNFINISHED_STATES
 
 
 class Killed(Exception):
     pass
 
 
-def until_done(engine: Engine, work: Callable[[], Sequence[str]]) -> int:
-    """Run it again and again, each time killed one changing statement later; returns how often."""
+def kill_at_each_statement(engine: Engine, work: Callable[[], Sequence[str]]) -> int:
+    """Call ``work`` until it succeeds, killing it one write statement later each time. Return the number of kills."""
     for kills in range(60):
         with killed_after(engine, kills):
             try:
@@ -292,17 +294,17 @@ def until_done(engine: Engine, work: Callable[[], Sequence[str]]) -> int:
             except Killed:
                 continue
             return kills
-    raise AssertionError("it never ends")
+    raise AssertionError("the work did not finish within 60 attempts")
 
 
 @contextmanager
 def killed_after(engine: Engine, statements: int) -> Iterator[None]:
-    left = [statements]
+    remaining = [statements]
 
     def count(_connection: Any, _cursor: Any, statement: str, *_rest: Any) -> None:
         if statement.lstrip().split(" ", 1)[0].upper() in ("CREATE", "ALTER", "DROP", "INSERT", "UPDATE"):
-            left[0] -= 1
-            if left[0] < 0:
+            remaining[0] -= 1
+            if remaining[0] < 0:
                 raise Killed
 
     event.listen(engine, "before_cursor_execute", count)
@@ -312,58 +314,62 @@ def killed_after(engine: Engine, statements: int) -> Iterator[None]:
         event.remove(engine, "before_cursor_execute", count)
 
 
-@on("mysql", "sqlite")
-def test_an_init_that_was_killed_before_the_view_was_there_is_finished_by_the_next_one(engine: Engine) -> None:
+@on_databases("mysql", "sqlite")
+def test_an_install_killed_before_creating_the_view_is_completed_by_the_next_one(engine: Engine) -> None:
     install(engine, ["outbox"])
-    run(engine, "DROP VIEW outbox_status")
+    execute(engine, "DROP VIEW outbox_status")
     install(engine, ["outbox"])
-    assert one(engine, "SELECT count(*) FROM outbox_status") == 0
+    assert scalar(engine, "SELECT count(*) FROM outbox_status") == 0
 
 
-WRONG = (
+INSERT_READY_IN_PARTITION = (
     "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES ({partition_no}, 5000, 0, {key_hash})"
 )
 
 
-@on("postgres", "mysql", "mariadb", "mariadb102")
-def test_the_server_refuses_a_writer_with_another_number_of_partitions_or_another_hash(engine: Engine) -> None:
+@on_databases("postgres", "mysql", "mariadb", "mariadb102")
+def test_the_server_refuses_a_row_in_the_wrong_partition(engine: Engine) -> None:
     install(engine, ["outbox"])
     for partition_no, key_hash in ((23, 23), (7, 24), (1, -1)):
         with pytest.raises(DBAPIError, match="outbox_ready_partition"):
-            run(engine, WRONG.format(partition_no=partition_no, key_hash=key_hash))
-    run(engine, WRONG.format(partition_no=7, key_hash=23))
+            execute(engine, INSERT_READY_IN_PARTITION.format(partition_no=partition_no, key_hash=key_hash))
+    execute(engine, INSERT_READY_IN_PARTITION.format(partition_no=7, key_hash=23))
 
 
-@on("sqlite", "mysql57")
-def test_where_the_server_cannot_refuse_them_misplaced_rows_are_counted(engine: Engine) -> None:
+@on_databases("sqlite", "mysql57")
+def test_misplaced_rows_are_counted_on_servers_without_check_constraints(engine: Engine) -> None:
     install(engine, ["outbox"])
-    put(engine, "right")
-    run(engine, WRONG.format(partition_no=23, key_hash=23))
+    insert_ready_event(engine, "right")
+    execute(engine, INSERT_READY_IN_PARTITION.format(partition_no=23, key_hash=23))
     with engine.connect() as connection:
         counts = count_deliveries(connection).counts
     assert (counts["PENDING"], counts["MISPLACED"]) == (1, 1)
 
 
-@on("postgres", "mysql", "mariadb102")
-def test_a_writer_that_knows_an_old_number_of_partitions_is_told_to_start_again(engine: Engine) -> None:
-    """The number was changed, with the constraint, while this one ran."""
+@on_databases("postgres", "mysql", "mariadb102")
+def test_a_writer_with_an_outdated_partition_count_is_told_to_restart(engine: Engine) -> None:
+    """The partition count and its check constraint change while the writer is running."""
     install(engine, ["outbox"])
     outbox = Outbox(engine)
     with engine.begin() as connection:
         outbox.add(connection, Event({}, type="t", key="a"), to="orders")
-    run(engine, "DELETE FROM outbox_ready")
+    execute(engine, "DELETE FROM outbox_ready")
     drop = (
         "CHECK" if engine.dialect.name == "mysql" and not getattr(engine.dialect, "is_mariadb", False) else "CONSTRAINT"
     )
-    run(engine, f"ALTER TABLE outbox_ready DROP {drop} outbox_ready_partition")
+    execute(engine, f"ALTER TABLE outbox_ready DROP {drop} outbox_ready_partition")
     check = "ADD CONSTRAINT outbox_ready_partition CHECK (partition_no = MOD(key_hash, 64))"
-    run(engine, f"ALTER TABLE outbox_ready {check}")
-    run(engine, "UPDATE outbox_meta SET partitions = 64")
-    run(engine, "INSERT INTO outbox_partition (partition_no) VALUES (63)")
+    execute(engine, f"ALTER TABLE outbox_ready {check}")
+    execute(engine, "UPDATE outbox_meta SET partitions = 64")
+    execute(engine, "INSERT INTO outbox_partition (partition_no) VALUES (63)")
     key = next(str(n) for n in range(100) if hash_of(str(n)) % 64 >= 16)
     with engine.connect() as connection, pytest.raises(SchemaMismatchError, match=r"PB-007.*partitions.*[Rr]estart"):
         outbox.add(connection, Event({}, type="t", key=key), to="orders")
     with engine.begin() as connection:
         Outbox().add(connection, Event({}, type="t", key=key), to="orders")
-    run(engine, "UPDATE outbox_partition SET partition_no = :number WHERE partition_no = 63", number=hash_of(key) % 64)
-    assert [*states(engine).values()].count({"PENDING"}) == 1, "and not ORPHAN, too"
+    execute(
+        engine, "UPDATE outbox_partition SET partition_no = :number WHERE partition_no = 63", number=hash_of(key) % 64
+    )
+    assert [*states(engine).values()].count({"PENDING"}) == 1, (
+        "the event must be listed only as PENDING, not also as ORPHAN"
+    )

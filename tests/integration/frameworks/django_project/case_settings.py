@@ -1,4 +1,4 @@
-"""The example's settings, with the admin, and with what a test says in CASE (JSON)."""
+"""The example project's settings, plus the admin and the overrides in the environment variable CASE (JSON)."""
 
 import json
 import os
@@ -8,7 +8,7 @@ from settings import *  # noqa: F403
 
 _case = json.loads(os.environ["CASE"])
 if _case["driver"] == "psycopg2":
-    sys.modules["psycopg"] = None  # not installed
+    sys.modules["psycopg"] = None  # make Django fall back to psycopg2
 if _case["driver"] == "pymysql":
     import pymysql
 

@@ -1,4 +1,4 @@
-"""Celery in the example project."""
+"""Celery tasks for the example project."""
 
 import os
 import signal
@@ -27,7 +27,7 @@ def reserve(order_id, die_at=""):
 
     Reservation.objects.create(order_id=order_id)
     if die_at:
-        faultpoints.attach(lambda at: at == die_at and os.kill(os.getpid(), signal.SIGKILL))
+        faultpoints.attach(lambda point: point == die_at and os.kill(os.getpid(), signal.SIGKILL))
 
 
 @atomic

@@ -23,12 +23,12 @@ from pillarbox.django import captured_events, clear_tables, inbox, outbox
 from pillarbox.django.models import OutboxEvent
 
 
-def placed(total=1, **more):
-    return Event(OrderPlaced(total), **more)
+def order_placed(total=1, **options):
+    return Event(OrderPlaced(total), **options)
 
 
-def with_settings(**more):
-    return override_settings(PILLARBOX=settings.PILLARBOX | more)
+def with_settings(**options):
+    return override_settings(PILLARBOX=settings.PILLARBOX | options)
 
 
 def refused(text):
@@ -42,70 +42,70 @@ def column(sql):
 
 
 def lose_a_deadlock():
-    """And swallow it. The victim is the transaction that has written less."""
+    """Cause a deadlock and swallow the error. MySQL rolls back the transaction that has written less."""
     lock = "SELECT 1 FROM outbox_partition WHERE partition_no = {} FOR UPDATE".format
     with (
         closing(connection.get_new_connection(connection.get_connection_params())) as other,
-        ThreadPoolExecutor() as beside,
+        ThreadPoolExecutor() as executor,
     ):
         cursor = other.cursor()
         cursor.execute("INSERT INTO shop_reservation (order_id) VALUES (0)" + ", (0)" * 50)
         cursor.execute(lock(1))
         column(lock(2))
-        beside.submit(cursor.execute, lock(2))
+        executor.submit(cursor.execute, lock(2))
         with pytest.raises(OperationalError, match="1213"):
             column(lock(1))
 
 
-class InAnyTestCase:
+class CommonCases:
     def test_an_event_carries_the_trace_of_its_request(self):
         with (
             mock.patch.object(trace, "_TRACER_PROVIDER", TracerProvider()),
             trace.get_tracer("shop").start_as_current_span("POST") as span,
             atomic(),
         ):
-            event = outbox.add(placed(), to="orders")
+            event = outbox.add(order_placed(), to="orders")
         (headers,) = column(f"SELECT headers FROM outbox_event WHERE event_id = '{event.id}'")
         assert f'"traceparent":"00-{span.context.trace_id:032x}-{span.context.span_id:016x}-' in headers
 
-    def test_a_rollback_takes_row_and_event_along(self):
+    def test_a_rollback_discards_the_row_and_the_event(self):
         with captured_events() as events, suppress(KeyError), atomic():
             place_order(1)
             raise KeyError
         assert (Order.objects.count(), OutboxEvent.objects.count(), len(events.committed())) == (0, 0, 0)
 
-    def test_a_savepoint_that_is_rolled_back_takes_its_events_and_their_share_of_the_limit(self):
+    def test_events_of_a_rolled_back_savepoint_are_discarded_and_do_not_count_toward_the_limit(self):
         with with_settings(MAX_EVENTS=2), captured_events() as events:
             with atomic():
-                outbox.add(placed(1))
+                outbox.add(order_placed(1))
                 with suppress(KeyError), atomic():
-                    outbox.add(placed(2))
+                    outbox.add(order_placed(2))
                     raise KeyError
-                outbox.add(placed(3))
+                outbox.add(order_placed(3))
                 with refused("PB-025.*MAX_EVENTS"):
-                    outbox.add(placed(4))
+                    outbox.add(order_placed(4))
             place_order(5)
-        assert [one.payload.total for one in events.committed(OrderPlaced)] == [1, 3, 5]
+        assert [stored.payload.total for stored in events.committed(OrderPlaced)] == [1, 3, 5]
 
     def test_outside_atomic_nothing_is_written(self):
         with refused(r"PB-020.*outside transaction.atomic"):
-            outbox.add(placed())
+            outbox.add(order_placed())
         with refused("PB-020"):
             inbox.once("mailer", "e-1")
         assert not OutboxEvent.objects.exists()
 
-    def test_an_add_that_failed_unseen_breaks_the_block(self):
-        same = uuid4()
+    def test_a_swallowed_add_error_breaks_the_atomic_block(self):
+        event_id = uuid4()
         with atomic():
             Order.objects.create(total=1)
-            outbox.add(placed(id=same))
+            outbox.add(order_placed(id=event_id))
             with suppress(IntegrityError):
-                outbox.add(placed(id=same))
+                outbox.add(order_placed(id=event_id))
             with pytest.raises(TransactionManagementError, match="PB-029"):
-                outbox.add(placed())
+                outbox.add(order_placed())
         assert (Order.objects.count(), OutboxEvent.objects.count()) == (0, 0)
 
-    def test_a_mark_counts_once_and_goes_with_a_rollback(self):
+    def test_once_is_true_only_the_first_time_and_is_undone_by_a_rollback(self):
         with atomic():
             assert inbox.once("mailer", "e-1")
             transaction.set_rollback(True)
@@ -113,7 +113,7 @@ class InAnyTestCase:
             assert [inbox.once("mailer", "e-1"), inbox.once("mailer", "e-1")] == [True, False]
 
 
-class InTransactionTestCase(InAnyTestCase, TransactionTestCase):
+class InTransactionTestCase(CommonCases, TransactionTestCase):
     available_apps = ("shop", "pillarbox.django")
 
     def setUp(self):
@@ -129,28 +129,28 @@ class InTransactionTestCase(InAnyTestCase, TransactionTestCase):
             assert not wake.called
         wake.assert_called_once_with("default")
 
-    @skipUnless(connection.vendor == "mysql", "only MySQL goes on in a new transaction")
-    def test_a_swallowed_deadlock_parts_no_event_from_its_row(self):
+    @skipUnless(connection.vendor == "mysql", "only MySQL continues in a new transaction after a deadlock")
+    def test_a_swallowed_deadlock_does_not_separate_an_event_from_its_row(self):
         with atomic():
             Order.objects.create(total=1)
             lose_a_deadlock()
             with refused("PB-029.*deadlock"):
-                outbox.add(placed())
+                outbox.add(order_placed())
         with atomic():
-            outbox.add(placed())
+            outbox.add(order_placed())
             lose_a_deadlock()
             with pytest.raises(TransactionManagementError):
                 Order.objects.create(total=1)
         assert (Order.objects.count(), OutboxEvent.objects.count()) == (0, 0)
 
-    @skipUnless(connection.vendor == "mysql", "only MySQL commits DDL by itself")
+    @skipUnless(connection.vendor == "mysql", "only MySQL commits DDL implicitly")
     def test_a_statement_that_would_commit_an_event_early_is_refused(self):
         with refused("PB-023"), atomic():
-            outbox.add(placed())
+            outbox.add(order_placed())
             column("TRUNCATE shop_reservation")
         assert not OutboxEvent.objects.exists()
 
-    def test_flush_leaves_our_tables_and_the_helper_leaves_what_must_stay(self):
+    def test_flush_skips_the_outbox_tables_and_clear_tables_keeps_the_metadata(self):
         place_order(1)
         call_command("flush", interactive=False, inhibit_post_migrate=True)
         assert OutboxEvent.objects.count() == 1
@@ -159,34 +159,34 @@ class InTransactionTestCase(InAnyTestCase, TransactionTestCase):
         assert counts == [[0], [0], [1], [16]]
 
 
-class InTestCase(InAnyTestCase, TestCase):
-    def test_bytes_names_and_times_arrive_as_they_were(self):
+class InTestCase(CommonCases, TestCase):
+    def test_payload_key_and_time_are_stored_unchanged(self):
         body, moment = bytes(range(256)), datetime(2026, 7, 1, 12, 0, 0, 123000, UTC)
         event = Event(body, type="raw", content_type="image/png", key="100% 📮?", occurred_at=moment)
         with atomic():
             outbox.add(event, to=["a", "b"])
             outbox.add_all([event, event], to="a")
-        assert [(bytes(one.payload), one.event_key, one.occurred_at) for one in OutboxEvent.objects.all()] == [
-            (body, "100% 📮?", moment)
-        ] * 3
+        assert [
+            (bytes(stored.payload), stored.event_key, stored.occurred_at) for stored in OutboxEvent.objects.all()
+        ] == [(body, "100% 📮?", moment)] * 3
 
-    def test_events_wait_for_their_time(self):
+    def test_events_with_a_future_time_are_scheduled(self):
         with atomic():
             for hours in (-1, 1):
                 due = datetime.now(UTC) + timedelta(hours=hours)
-                outbox.add(placed(), available_at=due)
-                outbox.add_all([placed(), placed()], available_at=due)
+                outbox.add(order_placed(), available_at=due)
+                outbox.add_all([order_placed(), order_placed()], available_at=due)
         assert column("SELECT status FROM outbox_status ORDER BY id") == ["PENDING"] * 3 + ["SCHEDULED"] * 3
 
-    def test_the_first_add_counts_as_many_queries_as_any(self):
+    def test_the_first_add_runs_no_extra_queries(self):
         outbox._get_table_info.cache_clear()
         with atomic(), self.assertNumQueries(1 if connection.vendor == "postgresql" else 2):
-            outbox.add(placed())
+            outbox.add(order_placed())
 
-    def test_fixes_speak_of_django(self):
+    def test_error_messages_suggest_django_specific_fixes(self):
         with atomic():
             with refused(r"PB-013.*save\(\)"):
-                outbox.add(placed(aggregate=("order", Order().pk)))
+                outbox.add(order_placed(aggregate=("order", Order().pk)))
             with refused("PB-014.*ROUTES"):
                 outbox.add(Event({}, type="unrouted"))
 
@@ -194,9 +194,9 @@ class InTestCase(InAnyTestCase, TestCase):
         assert (await self.async_client.post("/orders", {"total": "5"})).status_code == 200
         assert await OutboxEvent.objects.acount() == 1
         with refused("PB-020.*sync_to_async"):
-            outbox.add(placed())
+            outbox.add(order_placed())
 
-    def test_the_models_are_only_read_and_not_dumped(self):
+    def test_the_models_are_read_only_and_excluded_from_dumpdata(self):
         place_order(1)
         event = OutboxEvent.objects.get()
         for change in (event.save, event.delete, OutboxEvent.objects.all().delete, OutboxEvent.objects.create):
@@ -206,7 +206,7 @@ class InTestCase(InAnyTestCase, TestCase):
         assert dump.getvalue().strip() == "[]"
 
 
-class ToOther:
+class OtherDatabaseRouter:
     def __init__(self, *apps):
         self.apps = apps
 
@@ -221,36 +221,36 @@ class OnTwoDatabases(TestCase):
         return [OutboxEvent.objects.using(alias).count() for alias in ("default", "other")]
 
     @with_settings(DATABASES=["default", "other"])
-    @override_settings(DATABASE_ROUTERS=[ToOther("shop")])
-    def test_using_is_an_alias_or_where_the_routers_write_a_model(self):
+    @override_settings(DATABASE_ROUTERS=[OtherDatabaseRouter("shop")])
+    def test_using_accepts_an_alias_a_model_or_an_instance(self):
         with atomic("other"):
             for using in ("other", Order, Order.objects.create(total=1)):
-                outbox.add(placed(), using=using)
+                outbox.add(order_placed(), using=using)
         assert self.counts() == [0, 3]
 
-    @override_settings(DATABASE_ROUTERS=[ToOther("pillarbox")])
-    def test_a_router_may_choose_for_all_events(self):
+    @override_settings(DATABASE_ROUTERS=[OtherDatabaseRouter("pillarbox")])
+    def test_a_router_can_choose_the_database_for_all_events(self):
         with atomic("other"):
-            outbox.add(placed())
+            outbox.add(order_placed())
         assert self.counts() == [0, 1]
 
-    def test_the_wrong_database_is_refused_with_the_right_one(self):
+    def test_the_wrong_database_is_refused_with_a_suggestion(self):
         with atomic("other"):
             with refused("PB-020.*using='other'"):
-                outbox.add(placed())
+                outbox.add(order_placed())
             with refused("PB-001.*default, other"):
-                outbox.add(placed(), using="othr")
+                outbox.add(order_placed(), using="othr")
             with refused("PB-001.*No relay reads"):
-                outbox.add(placed(), using="other")
+                outbox.add(order_placed(), using="other")
             with with_settings(DATABASES=["default", "other"]), atomic(), refused("PB-021"):
-                outbox.add(placed())
+                outbox.add(order_placed())
         assert self.counts() == [0, 0]
 
     def test_an_open_transaction_on_a_database_without_an_outbox_requires_using(self):
         with atomic("other"), atomic():
             with refused("PB-021.*default and other"):
-                outbox.add(placed())
-            outbox.add(placed(), using="default")
+                outbox.add(order_placed())
+            outbox.add(order_placed(), using="default")
         assert self.counts() == [1, 0]
 
     def test_no_migration_is_missing(self):

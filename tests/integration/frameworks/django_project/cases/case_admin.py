@@ -1,4 +1,4 @@
-"""The admin, over a dead letter that a real relay has made."""
+"""The Django admin, with dead letters produced by a real relay."""
 
 import re
 from unittest.mock import patch
@@ -22,18 +22,18 @@ from .case_adding import column
 urlpatterns = [path("", admin.site.urls)]
 
 
-class Refusing(MemoryPublisher):
+class RejectingPublisher(MemoryPublisher):
     def publish(self, messages, unordered=()):
         return [Rejected("far too large", permanent=True), *[Withheld("behind it")] * (len(messages) - 1)]
 
 
 @override_settings(ROOT_URLCONF=__name__)
 class Admin(TransactionTestCase):
-    def test_a_dead_letter_is_seen_and_replayed_by_those_who_may(self):
+    def test_viewing_and_replaying_a_dead_letter_require_permissions(self):
         self.addCleanup(clear_tables)
         with atomic():
             first, _ = outbox.add_all([Event({"note": "<b>"}, type="order.placed", key="order-7")] * 2)
-        relay_for(engines.standalone_engine("default"), Refusing()).run(until_empty=True)
+        relay_for(engines.standalone_engine("default"), RejectingPublisher()).run(until_empty=True)
         dead, user = DeadLetter.objects.get(), User.objects.create(username="ada", is_staff=True)
         user.user_permissions.set(Permission.objects.filter(codename__startswith="view_"))
         self.client.force_login(user)
@@ -82,12 +82,12 @@ class Admin(TransactionTestCase):
         assert visible(link) == ["teapot", "north"]
 
     @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
-    def test_the_page_is_behind_the_admins_login_and_permissions(self):
+    def test_the_dashboard_requires_the_admin_login_and_permissions(self):
         self.addCleanup(clear_tables)
         self.addCleanup(get_site(conf.current(), "default").close)
         with atomic():
             queued = outbox.add(Event({}, type="order.placed"))
-        relay_for(engines.standalone_engine("default"), Refusing()).run(until_empty=True)
+        relay_for(engines.standalone_engine("default"), RejectingPublisher()).run(until_empty=True)
         client, user = Client(enforce_csrf_checks=True), User.objects.create(username="ada", is_staff=True)
         dead, discard = (
             "/pillarbox/overview/default/dead",

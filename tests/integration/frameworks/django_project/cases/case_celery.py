@@ -16,14 +16,14 @@ from pillarbox.django.celery import delay, delay_using, once
 
 @app.task
 @once("stock")
-def careless(mistake):
+def swallow_database_error(failing_query):
     Reservation.objects.create(order_id=1)
     with suppress(DatabaseError):
-        mistake()
+        failing_query()
 
 
 class Tasks(TestCase):
-    def test_a_task_goes_with_its_block(self):
+    def test_a_task_is_discarded_when_its_atomic_block_rolls_back(self):
         with captured_events() as events, atomic():
             task_id = delay(reserve, 1)
             with suppress(KeyError), atomic():
@@ -32,7 +32,7 @@ class Tasks(TestCase):
         event = events.one(reserve.name)
         assert (str(event.id), event.payload[0]) == (task_id, [1])
 
-    def test_mistakes_are_refused(self):
+    def test_invalid_calls_are_refused(self):
         with pytest.raises(PillarboxError, match=r"PB-020.*delay\(\) is outside"):
             delay(reserve, 1)
         with atomic(), pytest.raises(PillarboxError, match=r"PB-020.*'other'"):
@@ -40,7 +40,7 @@ class Tasks(TestCase):
         with atomic(), pytest.raises(TypeError, match="order_id"):
             delay(reserve)
 
-    def test_an_eager_task_runs_on_commit_and_once(self):
+    def test_an_eager_task_runs_once_after_the_commit(self):
         app.conf.task_always_eager = True
         self.addCleanup(app.conf.update, task_always_eager=False)
         with self.captureOnCommitCallbacks(execute=True), atomic():
@@ -49,8 +49,10 @@ class Tasks(TestCase):
         reserve.apply([2], task_id=task_id, throw=True)
         assert Reservation.objects.get().order_id == 1
 
-    def test_a_swallowed_error_is_no_success(self):
+    def test_a_task_that_swallows_a_transaction_breaking_error_does_not_succeed(self):
         with pytest.raises(PillarboxError, match="PB-043"):
-            careless.apply([Reservation.objects.create], task_id="t-1", throw=True)
-        result = careless.apply([lambda: connection.cursor().execute("SELECT * FROM nowhere")], task_id="t-1")
+            swallow_database_error.apply([Reservation.objects.create], task_id="t-1", throw=True)
+        result = swallow_database_error.apply(
+            [lambda: connection.cursor().execute("SELECT * FROM nowhere")], task_id="t-1"
+        )
         assert result.successful() == Reservation.objects.exists() == (connection.vendor != "postgresql")

@@ -1,4 +1,4 @@
-"""What ``manage.py check`` says of settings and consumers."""
+"""The system checks (``manage.py check``) for settings and consumers."""
 
 import sys
 from types import SimpleNamespace
@@ -12,17 +12,16 @@ import pillarbox
 from pillarbox.django import Consumer
 
 
-def said():
-    found = run_checks(tags=["pillarbox"], databases=["default"])
-    return "\n".join(
-        str(one) for one in found if one.id != "pillarbox.PB-031"
-    )  # SQLite has no such option in Django 4.2
+def check_output():
+    messages = run_checks(tags=["pillarbox"], databases=["default"])
+    # PB-031 recommends an SQLite option that Django 4.2 does not have.
+    return "\n".join(str(message) for message in messages if message.id != "pillarbox.PB-031")
 
 
 class Checks(TestCase):
-    def test_settings_that_are_missing_or_misspelt_are_named_with_their_fix(self):
-        assert said() == ""
-        for given, words in [
+    def test_missing_or_misspelled_settings_are_reported_with_a_fix(self):
+        assert check_output() == ""
+        for settings, expected in [
             ({}, 'PILLARBOX["BROKER"] is not set'),
             ("amqp://", "not a dict"),
             ({"broker": "memory:"}, "Did you mean BROKER?"),
@@ -32,17 +31,17 @@ class Checks(TestCase):
             ({"BROKER": "memory:", "DATABASES": ["main"]}, "no database 'main'"),
             ({"BROKER": "memory:", "RELAY": {"leese": 5}}, "Did you mean `relay.lease`?"),
         ]:
-            with override_settings(PILLARBOX=given):
-                assert words in said(), said()
+            with override_settings(PILLARBOX=settings):
+                assert expected in check_output(), check_output()
 
     def test_two_apps_may_share_a_consumer_but_not_its_name(self):
         second = SimpleNamespace(__spec__=consumers.__spec__, stock=consumers.stock)
         with mock.patch.dict(sys.modules, {"django.contrib.auth.consumers": second}):
-            assert said() == ""
+            assert check_output() == ""
             second.stock = Consumer("stock", sources=["returns"])
-            assert "shop and django.contrib.auth each have a consumer 'stock'" in said()
+            assert "shop and django.contrib.auth each have a consumer 'stock'" in check_output()
 
-    def test_a_consumer_that_would_commit_apart_from_the_orm_is_warned_of(self):
+    def test_a_consumer_that_would_commit_separately_from_the_orm_causes_a_warning(self):
         plain = pillarbox.Consumer("mail", database="sqlite://", broker="embedded:log.db", sources=["orders"])
         with mock.patch.object(consumers, "mail", plain, create=True):
-            assert "Import Consumer from pillarbox.django" in said()
+            assert "Import Consumer from pillarbox.django" in check_output()

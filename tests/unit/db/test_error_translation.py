@@ -1,4 +1,4 @@
-"""What database errors mean, by the drivers' own codes; and that no password is ever shown."""
+"""Driver errors are classified by their codes and translated without revealing passwords."""
 
 import sqlite3
 
@@ -23,21 +23,21 @@ URL = "mysql+pymysql://app:s3cret@db.example:3306/shop"
 
 
 def mysql(code: int) -> Exception:
-    return pymysql.OperationalError(code, "said the server")
+    return pymysql.OperationalError(code, "server message")
 
 
 def postgres(state: str) -> Exception:
-    return psycopg.errors.lookup(state)("said the server")
+    return psycopg.errors.lookup(state)("server message")
 
 
-def sqlite(code: int, text: str = "said the library") -> Exception:
+def sqlite(code: int, text: str = "library message") -> Exception:
     error = sqlite3.OperationalError(text)
     error.sqlite_errorcode = code  # type: ignore[attr-defined]
     return error
 
 
 @pytest.mark.parametrize(
-    ("error", "fault"),
+    ("error", "kind"),
     [
         (mysql(1213), ErrorKind.LOCK_CONFLICT),
         (mysql(1205), ErrorKind.LOCK_CONFLICT),
@@ -50,11 +50,11 @@ def sqlite(code: int, text: str = "said the library") -> Exception:
         (mysql(2013), ErrorKind.UNAVAILABLE),
         (mysql(1040), ErrorKind.UNAVAILABLE),
         (mysql(1114), ErrorKind.UNAVAILABLE),  # the disk is full
-        (mysql(1226), ErrorKind.UNAVAILABLE),  # the account's own limit of connections
+        (mysql(1226), ErrorKind.UNAVAILABLE),  # the account's connection limit
         (mysql(9001), ErrorKind.UNAVAILABLE),  # ProxySQL found no server in time
         (postgres("57P01"), ErrorKind.UNAVAILABLE),
         (postgres("53100"), ErrorKind.UNAVAILABLE),  # the disk is full
-        (postgres("57014"), ErrorKind.UNAVAILABLE),  # statement time-out
+        (postgres("57014"), ErrorKind.UNAVAILABLE),  # statement timeout
         (sqlite(13), ErrorKind.UNAVAILABLE),  # the disk is full
         (mysql(1290), ErrorKind.READ_ONLY),
         (postgres("25006"), ErrorKind.READ_ONLY),
@@ -83,10 +83,10 @@ def sqlite(code: int, text: str = "said the library") -> Exception:
     ],
     ids=repr,
 )
-def test_each_code_has_its_meaning(error: Exception, fault: ErrorKind) -> None:
-    assert classify_error(error) is fault
+def test_driver_errors_are_classified_by_code(error: Exception, kind: ErrorKind) -> None:
+    assert classify_error(error) is kind
     wrapped = exc.OperationalError("SELECT 1", None, error)
-    assert isinstance(error, exc.TimeoutError) or classify_error(wrapped) is fault
+    assert isinstance(error, exc.TimeoutError) or classify_error(wrapped) is kind
 
 
 @pytest.mark.parametrize(
@@ -106,19 +106,17 @@ def test_each_code_has_its_meaning(error: Exception, fault: ErrorKind) -> None:
     ],
     ids=repr,
 )
-def test_each_meaning_is_a_sentence_with_a_fix_and_without_the_password(
-    error: Exception, kind: type[PillarboxError]
-) -> None:
-    found = translate_error(error, URL)
-    assert type(found) is kind
-    assert found.how_to_fix
-    assert "s3cret" not in str(found)
-    assert "db.example" in str(found)
+def test_a_translated_error_has_a_fix_and_no_password(error: Exception, kind: type[PillarboxError]) -> None:
+    translated = translate_error(error, URL)
+    assert type(translated) is kind
+    assert translated.how_to_fix
+    assert "s3cret" not in str(translated)
+    assert "db.example" in str(translated)
 
 
-def test_an_error_of_ours_is_passed_on() -> None:
-    ours = TablesMissingError("no tables")
-    assert translate_error(ours, URL) is ours
+def test_a_pillarbox_error_is_returned_unchanged() -> None:
+    error = TablesMissingError("no tables")
+    assert translate_error(error, URL) is error
 
 
 @pytest.mark.parametrize(

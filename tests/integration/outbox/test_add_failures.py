@@ -1,4 +1,4 @@
-"""The server dies, the disk is full, the process forks: a clear error, and nothing is lost."""
+"""After a lost connection, a full disk or a fork, ``add`` raises a clear error and loses no event."""
 
 from __future__ import annotations
 
@@ -43,62 +43,62 @@ SERVERS = [name for name in SYNC if not name.startswith("sqlite")]
 ASYNC_SERVERS = [name for name in ASYNC if not name.startswith("sqlite")]
 
 
-def server_id(connection: Connection) -> int:
-    own = "pg_backend_pid()" if connection.dialect.name == "postgresql" else "CONNECTION_ID()"
-    return int(connection.execute(text(f"SELECT {own}")).scalar_one())
+def session_id(connection: Connection) -> int:
+    function = "pg_backend_pid()" if connection.dialect.name == "postgresql" else "CONNECTION_ID()"
+    return int(connection.execute(text(f"SELECT {function}")).scalar_one())
 
 
-def kill(engine: Engine, victim: int) -> None:
+def kill(engine: Engine, session: int) -> None:
     with engine.connect() as connection:
         if engine.dialect.name == "postgresql":
-            connection.execute(text(f"SELECT pg_terminate_backend({victim})"))
+            connection.execute(text(f"SELECT pg_terminate_backend({session})"))
         else:
-            connection.execute(text(f"KILL {victim}"))
+            connection.execute(text(f"KILL {session}"))
 
 
 @through(*SERVERS)
-def test_a_connection_that_dies_before_an_add_loses_nothing_and_the_next_transaction_works(
-    engine: Engine, shops: Any
-) -> None:
-    outbox, name, killer = Outbox(engine), new_name(), open_engine(str(engine.url.render_as_string(False)))
+def test_a_connection_lost_before_add_rolls_back_and_the_next_transaction_works(engine: Engine, shops: Any) -> None:
+    outbox, name, admin_engine = Outbox(engine), new_name(), open_engine(str(engine.url.render_as_string(False)))
     with Session(engine) as session:
         session.add(Order(name=name))
         outbox.add(session, event(name), to="orders")
-        kill(killer, server_id(session.connection()))
+        kill(admin_engine, session_id(session.connection()))
         with pytest.raises(DatabaseUnavailableError, match="PB-004"):
             outbox.add(session, event(name), to="orders")
         with pytest.raises(DatabaseUnavailableError, match=r"lost in this transaction.*Roll back"):
             outbox.add(session, event(name), to="orders")
         session.rollback()
-        assert (orders(killer, name), events(killer, name)) == (0, 0)
+        assert (orders(admin_engine, name), events(admin_engine, name)) == (0, 0)
         session.add(Order(name=name))
         outbox.add(session, event(name), to="orders")
         session.commit()
-    assert (orders(killer, name), events(killer, name)) == (1, 1)
-    killer.dispose()
+    assert (orders(admin_engine, name), events(admin_engine, name)) == (1, 1)
+    admin_engine.dispose()
 
 
 @through(*SERVERS)
-def test_a_connection_that_dies_before_the_commit_leaves_neither_row(engine: Engine) -> None:
-    outbox, name, killer = Outbox(engine), new_name(), open_engine(str(engine.url.render_as_string(False)))
+def test_a_connection_lost_before_the_commit_leaves_neither_row(engine: Engine) -> None:
+    outbox, name, admin_engine = Outbox(engine), new_name(), open_engine(str(engine.url.render_as_string(False)))
     with Session(engine) as session:
         insert_order(session.connection(), name)
         outbox.add(session, event(name), to="orders")
-        kill(killer, server_id(session.connection()))
+        kill(admin_engine, session_id(session.connection()))
         with pytest.raises(DBAPIError):
             session.commit()
-    assert (orders(killer, name), events(killer, name)) == (0, 0)
-    killer.dispose()
+    assert (orders(admin_engine, name), events(admin_engine, name)) == (0, 0)
+    admin_engine.dispose()
 
 
 @through(*ASYNC_SERVERS, fixture="async_engine")
-def test_an_async_connection_that_dies_loses_nothing(async_engine: AsyncEngine, reader: Engine) -> None:
+def test_a_lost_async_connection_rolls_back_and_the_next_transaction_works(
+    async_engine: AsyncEngine, reader: Engine
+) -> None:
     outbox, name = AsyncOutbox(async_engine), new_name()
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with AsyncSession(async_engine) as session:
             await outbox.add(session, event(name), to="orders")
-            kill(reader, await (await session.connection()).run_sync(server_id))
+            kill(reader, await (await session.connection()).run_sync(session_id))
             with pytest.raises(DatabaseUnavailableError, match="PB-004"):
                 await outbox.add(session, event(name), to="orders")
             await session.rollback()
@@ -106,16 +106,16 @@ def test_an_async_connection_that_dies_loses_nothing(async_engine: AsyncEngine, 
             await session.commit()
         await async_engine.dispose()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert events(reader, name) == 1
 
 
 @through("postgres-psycopg", "mysql-pymysql", "mysql-mysqldb")
-def test_a_server_that_is_away_or_refuses_the_password_is_named_without_it(engine: Engine) -> None:
-    away = create_engine(engine.url.set(port=1))
-    with Session(away) as session, pytest.raises(DatabaseUnavailableError, match=r"PB-004.*:1/"):
-        Outbox(away).add(session, event("x"), to="orders")
-    if engine.dialect.name == "mysql":  # the test's PostgreSQL trusts everybody
+def test_connection_errors_name_the_server_without_the_password(engine: Engine) -> None:
+    unreachable = create_engine(engine.url.set(port=1))
+    with Session(unreachable) as session, pytest.raises(DatabaseUnavailableError, match=r"PB-004.*:1/"):
+        Outbox(unreachable).add(session, event("x"), to="orders")
+    if engine.dialect.name == "mysql":  # the PostgreSQL test server accepts any password
         refused = create_engine(engine.url.set(password="wrong-secret"))
         with Session(refused) as session, pytest.raises(AccessDeniedError, match="PB-008") as caught:
             Outbox(refused).add(session, event("x"), to="orders")
@@ -123,7 +123,7 @@ def test_a_server_that_is_away_or_refuses_the_password_is_named_without_it(engin
 
 
 def test_a_full_disk_on_sqlite_is_an_error_at_add_and_nothing_is_lost(tmp_path: Any) -> None:
-    """SQLite undoes the whole transaction then; what comes after in it must not commit by itself."""
+    """SQLite rolls back the whole transaction when the disk is full. Later statements must not commit on their own."""
     name, kept, url = new_name(), new_name(), f"sqlite:///{tmp_path / 'full.db'}"
     with installed(url) as engine:
         outbox = Outbox(engine)
@@ -132,7 +132,7 @@ def test_a_full_disk_on_sqlite_is_an_error_at_add_and_nothing_is_lost(tmp_path: 
         with Session(engine) as session:
             session.add(Order(name=name))
             session.flush()
-            limit(session.connection())
+            simulate_full_disk(session.connection())
             with pytest.raises(DatabaseUnavailableError, match=r"PB-004.*full"):
                 outbox.add(session, Event("x" * 500_000, type="big", aggregate=("order", name)), to="orders")
             with pytest.raises(TransactionAbortedError, match="PB-029"):
@@ -144,11 +144,11 @@ def test_a_full_disk_on_sqlite_is_an_error_at_add_and_nothing_is_lost(tmp_path: 
         assert (orders(engine, name), events(engine, name)) == (1, 1)
 
 
-def test_a_full_disk_at_a_business_row_on_sqlite_is_found_before_the_commit(tmp_path: Any) -> None:
+def test_a_full_disk_at_a_business_row_on_sqlite_is_detected_before_the_commit(tmp_path: Any) -> None:
     name, url = new_name(), f"sqlite:///{tmp_path / 'full.db'}"
     with installed(url) as engine, engine.connect() as connection:
         Outbox(engine).add(connection, event(name), to="orders")
-        limit(connection)
+        simulate_full_disk(connection)
         with pytest.raises(DBAPIError, match="full"):
             connection.execute(text("INSERT INTO orders (name) VALUES (zeroblob(500000))"))
         with pytest.raises(ImplicitCommitError, match="None of its events were committed"):
@@ -156,13 +156,13 @@ def test_a_full_disk_at_a_business_row_on_sqlite_is_found_before_the_commit(tmp_
         assert events(engine, name) == 0
 
 
-def limit(connection: Connection) -> None:
-    """No more pages than there are."""
+def simulate_full_disk(connection: Connection) -> None:
+    """Prevent the SQLite file from growing."""
     connection.execute(text("PRAGMA max_page_count = 1"))
 
 
 @through("mysql-pymysql", "sqlite-pysqlite")
-def test_a_first_statement_that_fails_does_not_spoil_the_transaction(engine: Engine) -> None:
+def test_the_transaction_stays_usable_if_the_first_statement_of_add_fails(engine: Engine) -> None:
     outbox, name, kept = Outbox(engine), new_name(), new_name()
     with Session(engine) as session, session.begin():
         queued = outbox.add(session, event(name), to="orders")
@@ -197,7 +197,7 @@ def fork(work):
     assert os.waitstatus_to_exitcode(os.wait()[1]) == 0
 
 
-def careless():
+def add_on_inherited_connection():
     try:
         with Session(engine) as session, session.begin():
             outbox.add(session, event(name), to="orders")
@@ -207,7 +207,7 @@ def careless():
     os._exit(1)
 
 
-def careful():
+def add_on_new_connection():
     engine.dispose(close=False)
     add()
 
@@ -216,14 +216,14 @@ if sys.argv[3] == "used":
     add()
 else:
     engine.connect().close()
-fork(careless)
-fork(careful)
-add()  # on the connection that the careless child was refused
+fork(add_on_inherited_connection)
+fork(add_on_new_connection)
+add()  # the parent can still use the connection that the first child inherited
 """
 
 
 @through("sqlite-pysqlite", "postgres-psycopg", "postgres-psycopg2", "mysql-pymysql")
-def test_a_connection_used_before_a_fork_is_refused_in_the_child_and_goes_on_in_the_parent(engine: Engine) -> None:
+def test_a_connection_used_before_a_fork_is_refused_in_the_child_and_still_works_in_the_parent(engine: Engine) -> None:
     check_fork(engine, "used")
 
 
@@ -232,15 +232,15 @@ def test_a_connection_only_opened_before_a_fork_is_refused_in_the_child(engine: 
     check_fork(engine, "only opened")
 
 
-def check_fork(engine: Engine, before: str) -> None:
+def check_fork(engine: Engine, usage_before_fork: str) -> None:
     name = new_name()
     url = engine.url.render_as_string(False)
-    done = subprocess.run(
-        [sys.executable, "-c", textwrap.dedent(FORK), url, name, before],
+    result = subprocess.run(
+        [sys.executable, "-c", textwrap.dedent(FORK), url, name, usage_before_fork],
         capture_output=True,
         text=True,
         timeout=60,
         check=True,
     )
-    assert "[PB-028]" in done.stdout
-    assert events(engine, name) == (3 if before == "used" else 2)
+    assert "[PB-028]" in result.stdout
+    assert events(engine, name) == (3 if usage_before_fork == "used" else 2)

@@ -1,4 +1,4 @@
-"""Small parts of the store that need no database."""
+"""Server versions, database URLs and store arguments are validated without connecting to a database."""
 
 from datetime import UTC, datetime, timedelta, timezone
 
@@ -27,11 +27,11 @@ from pillarbox.relay.polling.store import PollingStore
         ("SQLite", "3.40.1", False, (3, 40, 1)),
     ],
 )
-def test_the_version_tells_whether_the_server_skips_locked_rows(
+def test_skip_locked_support_is_derived_from_the_version(
     server: str, text: str, skip_locked: bool, version: tuple[int, ...]
 ) -> None:
-    found = capabilities_for(server, text)  # type: ignore[arg-type]
-    assert (found.skip_locked, found.version) == (skip_locked, version)
+    capabilities = capabilities_for(server, text)  # type: ignore[arg-type]
+    assert (capabilities.skip_locked, capabilities.version) == (skip_locked, version)
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_a_relay_id_that_cannot_be_stored_is_refused(relay_id: str) -> None:
 
 
 @pytest.mark.parametrize("lease", [0.0, -1.0, 86_401.0, float("nan")])
-def test_a_lease_without_sense_is_refused(lease: float) -> None:
+def test_an_out_of_range_lease_is_refused(lease: float) -> None:
     with pytest.raises(ConfigError, match="lease"):
         PollingStore(sqlite_engine("sqlite://"), relay_id="a", lease=lease)
 
@@ -65,7 +65,7 @@ def test_a_lease_without_sense_is_refused(lease: float) -> None:
         ("kafka://host", "cannot be used"),
     ],
 )
-def test_a_url_that_a_relay_cannot_work_with_is_refused(url: str, message: str) -> None:
+def test_a_url_that_a_relay_cannot_use_is_refused(url: str, message: str) -> None:
     with pytest.raises(InvalidUrlError, match=message):
         relay_engine(url)
 
@@ -83,11 +83,11 @@ def test_a_url_that_a_relay_cannot_work_with_is_refused(url: str, message: str) 
         ("sqlite+aiosqlite:///x.db", "pysqlite"),
     ],
 )
-def test_a_url_without_driver_gets_the_tested_one(url: str, driver: str) -> None:
+def test_a_url_without_a_sync_driver_gets_the_default_driver(url: str, driver: str) -> None:
     assert relay_engine(url).dialect.driver == driver
 
 
-def test_a_fake_clock_moves_only_when_told() -> None:
+def test_a_fake_clock_moves_only_when_advanced() -> None:
     clock = FakeClock(datetime(2026, 5, 1, 12, tzinfo=timezone(timedelta(hours=2))))
     assert clock.now() == datetime(2026, 5, 1, 10, tzinfo=UTC)
     clock.advance(1.5)

@@ -1,4 +1,4 @@
-"""Our tables in the application's metadata: its create_all, drop_all and Alembic."""
+"""Pillarbox tables in the application's ``MetaData`` work with ``create_all``, ``drop_all`` and Alembic."""
 
 import pytest
 import sqlalchemy
@@ -16,14 +16,14 @@ pytestmark = pytest.mark.parametrize(
 
 @pytest.fixture
 def metadata(prefix: str) -> MetaData:
-    found = MetaData(naming_convention={"pk": "pk_%(table_name)s"})
-    Table("item", found, Column("id", Integer, primary_key=True))
-    tables(found, table_prefix=prefix)
-    tables(found, table_prefix=prefix)
-    return found
+    metadata = MetaData(naming_convention={"pk": "pk_%(table_name)s"})
+    Table("item", metadata, Column("id", Integer, primary_key=True))
+    tables(metadata, table_prefix=prefix)
+    tables(metadata, table_prefix=prefix)
+    return metadata
 
 
-def sends_one(engine: Engine, prefix: str) -> bool:
+def can_publish(engine: Engine, prefix: str) -> bool:
     with engine.begin() as connection:
         Outbox(table_prefix=prefix).add(connection, Event({}, type="item.created"), "items")
     relay = relay_for(engine, "memory:", table_prefix=prefix)
@@ -31,17 +31,17 @@ def sends_one(engine: Engine, prefix: str) -> bool:
     return relay.stats.sent == 1
 
 
-def test_create_all_gives_an_outbox_that_outlives_emptying_and_goes_with_drop_all(
+def test_create_all_builds_an_outbox_that_survives_emptying_and_drop_all_removes_it(
     database_url: str, metadata: MetaData, prefix: str
 ) -> None:
     engine = create_engine(database_url, poolclass=NullPool)
     metadata.create_all(engine)
-    assert sends_one(engine, prefix)
+    assert can_publish(engine, prefix)
     metadata.create_all(engine)
     with engine.begin() as connection:
         emptied = {table.name for table in metadata.sorted_tables if connection.execute(table.delete()).rowcount}
     assert emptied == {f"{prefix}outbox_{name}" for name in ("event", "receipt", "stats", "incident")}
-    assert sends_one(engine, prefix)
+    assert can_publish(engine, prefix)
     metadata.drop_all(engine)
     assert inspect(engine).get_table_names() + inspect(engine).get_view_names() == []
 
@@ -50,18 +50,18 @@ def test_a_create_all_that_fails_leaves_no_table_without_its_keys(
     database_url: str, metadata: MetaData, prefix: str
 ) -> None:
     engine = create_engine(database_url, poolclass=NullPool)
-    wrong = Table("zoo", metadata, Column("id", Integer), sqlalchemy.CheckConstraint("no sense"))
+    invalid_table = Table("zoo", metadata, Column("id", Integer), sqlalchemy.CheckConstraint("no sense"))
     with pytest.raises(sqlalchemy.exc.DBAPIError):
         metadata.create_all(engine)
-    metadata.remove(wrong)
+    metadata.remove(invalid_table)
     assert set(inspect(engine).get_table_names()) <= {"item"}
-    with engine.begin() as connection:  # what a kill at the worst moment leaves
+    with engine.begin() as connection:  # simulate a kill between creating the table and its keys
         connection.execute(sqlalchemy.schema.CreateTable(metadata.tables["inbox_event"]))
     with pytest.raises(PillarboxError, match="no primary key"):
         metadata.create_all(engine)
 
 
-def test_autogenerate_writes_one_install_and_then_nothing_until_the_next_release(
+def test_autogenerate_emits_one_install_and_then_nothing_until_the_revision_changes(
     database_url: str, metadata: MetaData, prefix: str
 ) -> None:
     engine = create_engine(database_url, poolclass=NullPool)
@@ -71,10 +71,10 @@ def test_autogenerate_writes_one_install_and_then_nothing_until_the_next_release
         up, down = render_python_code(script.upgrade_ops), render_python_code(script.downgrade_ops)
         assert "outbox_" not in up + down
         exec(f"if True:\n    {up}", {"op": Operations(context), "sa": sqlalchemy})
-    assert sends_one(engine, prefix)
+    assert can_publish(engine, prefix)
     with engine.begin() as connection:
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []
         connection.exec_driver_sql("UPDATE inbox_alembic SET version_num = '0'")
-        assert [one[0] for one in compare_metadata(MigrationContext.configure(connection), metadata)] == [
+        assert [difference[0] for difference in compare_metadata(MigrationContext.configure(connection), metadata)] == [
             "install_pillarbox"
         ]

@@ -1,4 +1,4 @@
-"""``after_commit`` in a suite that rolls each test back, without any fixture of ours."""
+"""``after_commit`` in a suite that rolls back each test and uses no Pillarbox fixture."""
 
 from collections.abc import Iterator
 
@@ -27,11 +27,11 @@ def is_called(session: Session) -> bool:
     return bool(called)
 
 
-def test_a_commit_within_the_transaction_of_a_fixture_counts(session: Session) -> None:
+def test_hooks_run_inside_an_outer_transaction_that_a_fixture_began(session: Session) -> None:
     assert is_called(session)
 
 
-def test_within_a_transaction_of_the_code_under_test_it_counts_as_little_as_in_production(session: Session) -> None:
+def test_hooks_do_not_run_inside_an_outer_transaction_that_the_tested_code_began(session: Session) -> None:
     assert isinstance(session.bind, Connection)
     session.bind.rollback()
     session.bind.begin()

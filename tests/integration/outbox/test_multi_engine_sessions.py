@@ -1,4 +1,4 @@
-"""Sessions of several engines: the event and the mark are in the transaction that writes the rows, or nothing is."""
+"""In a session with several engines, events and inbox records commit with the business rows or not at all."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ on_servers = through("postgres-psycopg", "mysql-pymysql")
 
 
 @pytest.fixture
-def reader(engine: Engine) -> Iterator[Engine]:
-    """Where reads go. It takes writes, too, as where a proxy or a test environment has one database for both."""
-    found = create_engine(engine.url)
-    yield found
-    found.dispose()
+def replica(engine: Engine) -> Iterator[Engine]:
+    """An engine for reads. It also accepts writes, as when a proxy or a test setup uses one database for both."""
+    replica_engine = create_engine(engine.url)
+    yield replica_engine
+    replica_engine.dispose()
 
 
-def routing(leader: Engine, reader: Engine) -> type[Session]:
-    """SQLAlchemy's own recipe."""
+def routing_session_class(primary: Engine, replica: Engine) -> type[Session]:
+    """Return the routing session from SQLAlchemy's documentation."""
 
     class Routing(Session):
         def get_bind(self, mapper: Any = None, clause: Any = None, **more: Any) -> Any:
-            return leader if self._flushing or isinstance(clause, (Update, Delete)) else reader
+            return primary if self._flushing or isinstance(clause, (Update, Delete)) else replica
 
     return Routing
 
@@ -45,14 +45,18 @@ def routing(leader: Engine, reader: Engine) -> type[Session]:
 @pytest.mark.filterwarnings("ignore:transaction already deassociated")
 @pytest.mark.parametrize("bound", [True, False], ids=["bound", "unbound"])
 @pytest.mark.parametrize("event_first", [True, False], ids=["event-first", "row-first"])
-def test_a_session_that_reads_from_a_replica_commits_row_mark_and_event_in_one_transaction(
-    engine: Engine, reader: Engine, bound: bool, event_first: bool
+def test_a_routing_session_commits_row_inbox_record_and_event_in_one_transaction(
+    engine: Engine, replica: Engine, bound: bool, event_first: bool
 ) -> None:
     name, bind = new_name(), engine if bound else None
     outbox, inbox = Outbox(bind), Inbox("routing", bind)
 
-    for broken in (engine, reader, None):
-        with suppress(DBAPIError, ResourceClosedError), routing(engine, reader)() as session, session.begin():
+    for broken in (engine, replica, None):
+        with (
+            suppress(DBAPIError, ResourceClosedError),
+            routing_session_class(engine, replica)() as session,
+            session.begin(),
+        ):
             session.scalars(select(Order)).first()
             assert inbox.once(session, name)
             if event_first:
@@ -64,18 +68,18 @@ def test_a_session_that_reads_from_a_replica_commits_row_mark_and_event_in_one_t
             if broken is not None:
                 session.connection(bind_arguments={"bind": broken}).connection.driver_connection.close()  # type: ignore[union-attr]
         with engine.begin() as connection:
-            marked = not inbox.once(connection, name)
+            recorded = not inbox.once(connection, name)
             connection.rollback()
-        assert (orders(engine, name), events(engine, name), marked) in {(0, 0, False), (1, 1, True)}, broken
-        if marked:
+        assert (orders(engine, name), events(engine, name), recorded) in {(0, 0, False), (1, 1, True)}, broken
+        if recorded:
             name = new_name()
-    assert marked
+    assert recorded
 
 
 @on_servers
-def test_the_event_follows_a_row_that_the_session_wrote_past_its_leader(engine: Engine, reader: Engine) -> None:
+def test_the_event_follows_a_row_that_was_written_to_the_replica(engine: Engine, replica: Engine) -> None:
     name = new_name()
-    with routing(engine, reader)() as session, session.begin():
+    with routing_session_class(engine, replica)() as session, session.begin():
         session.execute(text("INSERT INTO orders (name) VALUES (:name)"), {"name": name})
         Outbox().add(session, event(name), to="orders")
         with pytest.raises(EngineMismatchError):
@@ -86,26 +90,26 @@ def test_the_event_follows_a_row_that_the_session_wrote_past_its_leader(engine: 
 
 @pytest.fixture
 def other(tmp_path: Any) -> Iterator[Engine]:
-    """A second database, with an outbox of its own."""
-    with installed(f"sqlite:///{tmp_path}/other.db") as found:
-        yield found
+    """A second database with its own outbox."""
+    with installed(f"sqlite:///{tmp_path}/other.db") as engine:
+        yield engine
 
 
-through_some = through("sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql")
+on_each_dialect = through("sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql")
 
 
-@through_some
-@pytest.mark.parametrize("what", ["event", "mark"])
+@on_each_dialect
+@pytest.mark.parametrize("record_type", ["event", "inbox_record"])
 @pytest.mark.parametrize("row_first", [True, False], ids=["row-first", "row-last"])
-def test_a_row_in_one_database_and_its_event_or_mark_in_another_are_refused_by_the_commit(
-    engine: Engine, other: Engine, what: str, row_first: bool
+def test_a_commit_is_refused_if_the_row_and_its_event_or_inbox_record_are_in_different_databases(
+    engine: Engine, other: Engine, record_type: str, row_first: bool
 ) -> None:
     name = new_name()
     with Session(bind=engine, binds={Order: other}) as session:
         if row_first:
             session.add(Order(name=name))
             session.flush()
-        if what == "event":
+        if record_type == "event":
             Outbox(engine).add(session, event(name), to="orders")
         else:
             Inbox("two", engine).once(session, name)
@@ -115,10 +119,10 @@ def test_a_row_in_one_database_and_its_event_or_mark_in_another_are_refused_by_t
             session.commit()
     assert (orders(other, name), events(engine, name)) == (0, 0)
     with engine.begin() as connection:
-        assert Inbox("two", engine).once(connection, name), "the mark was rolled back"
+        assert Inbox("two", engine).once(connection, name), "the inbox record must be rolled back"
 
 
-@through_some
+@on_each_dialect
 def test_without_a_bind_the_event_goes_to_the_database_that_has_the_row(engine: Engine, other: Engine) -> None:
     name = new_name()
     with Session(bind=engine, binds={Order: other}) as session, session.begin():
@@ -129,8 +133,8 @@ def test_without_a_bind_the_event_goes_to_the_database_that_has_the_row(engine: 
     assert (orders(other, name), events(other, name), events(engine, name)) == (1, 1, 0)
 
 
-@through_some
-def test_rows_in_two_databases_are_two_transactions_which_is_said(engine: Engine, other: Engine) -> None:
+@on_each_dialect
+def test_rows_in_two_databases_cause_a_warning(engine: Engine, other: Engine) -> None:
     name = new_name()
     with Session(binds={Order: other}, bind=engine) as session:
         session.add(Order(name=name))
@@ -142,7 +146,7 @@ def test_rows_in_two_databases_are_two_transactions_which_is_said(engine: Engine
 
 
 @through("postgres-psycopg", "mysql-pymysql")
-def test_two_phases_make_two_databases_one_transaction(engine: Engine, shops: Any) -> None:
+def test_two_phase_commit_allows_the_row_and_event_in_different_databases(engine: Engine, shops: Any) -> None:
     name, server = new_name(), "mysql57" if engine.dialect.name == "postgresql" else "postgres"
     other = open_engine(shops.url(server))
     with Session(bind=engine, binds={Order: other}, twophase=True) as session, session.begin():
@@ -156,21 +160,21 @@ def test_two_phases_make_two_databases_one_transaction(engine: Engine, shops: An
 def test_an_async_session_that_reads_from_a_replica_commits_row_and_event_together(shops: Any) -> None:
     name, url = new_name(), shops.url("postgres").replace("+psycopg", "+asyncpg")
 
-    async def story() -> None:
-        leader, reader = create_async_engine(url), create_async_engine(url)
-        kind = routing(leader.sync_engine, reader.sync_engine)
-        async with AsyncSession(sync_session_class=kind) as session, session.begin():
+    async def scenario() -> None:
+        primary, replica = create_async_engine(url), create_async_engine(url)
+        session_class = routing_session_class(primary.sync_engine, replica.sync_engine)
+        async with AsyncSession(sync_session_class=session_class) as session, session.begin():
             (await session.scalars(select(Order))).first()
             session.add(Order(name=name))
-            await AsyncOutbox(leader).add(session, event(name), to="orders")
+            await AsyncOutbox(primary).add(session, event(name), to="orders")
             await AsyncOutbox().add(session, event(name), to="orders")
-        await leader.dispose()
-        await reader.dispose()
+        await primary.dispose()
+        await replica.dispose()
 
-    asyncio.run(story())
-    found = open_engine(shops.url("postgres"))
-    assert (orders(found, name), events(found, name)) == (1, 2)
-    found.dispose()
+    asyncio.run(scenario())
+    engine = open_engine(shops.url("postgres"))
+    assert (orders(engine, name), events(engine, name)) == (1, 2)
+    engine.dispose()
 
 
 FUNCTIONS = {
