@@ -21,7 +21,7 @@ def running_kafka() -> Iterator[KafkaBroker]:
 
 
 @pytest.fixture
-def lone_kafka(running_kafka: KafkaBroker) -> Iterator[KafkaBroker]:
+def proxied_kafka(running_kafka: KafkaBroker) -> Iterator[KafkaBroker]:
     """Yield the broker, and clear any fault that the test injected into its proxy."""
     yield running_kafka
     running_kafka.proxy.heal()

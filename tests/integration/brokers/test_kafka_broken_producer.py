@@ -1,40 +1,41 @@
 """An idempotent producer fails permanently if the broker loses confirmed records. The publisher must replace it."""
 
-import os
-import time
+from confluent_kafka import Consumer
+from confluent_kafka import TopicPartition
 from contextlib import closing
-
-import pytest
-from confluent_kafka import Consumer, TopicPartition
-
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.destination import Topic
-from pillarbox_lab.conformance.publisher_harness import Arrived, messages
-from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
+from pillarbox_lab.conformance.publisher_harness import Arrived
+from pillarbox_lab.conformance.publisher_harness import messages
+from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
+from pillarbox_lab.conformance.publisher_order import resend
 from tests.kafka_broker import KafkaBroker
 from tests.servers import unique
+import os
+import pytest
+import time
 
 pytestmark = pytest.mark.services
 
 
 @pytest.mark.timeout(240)
-def test_failed_producer_is_replaced_and_its_messages_are_resent_in_order(lone_kafka: KafkaBroker) -> None:
+def test_failed_producer_is_replaced_and_its_messages_are_resent_in_order(proxied_kafka: KafkaBroker) -> None:
     """The broker crashes and loses the end of its log, which causes the fatal OUT_OF_ORDER_SEQUENCE_NUMBER error.
 
     Most of this test's run time is the broker's restart.
     """
-    destination = Topic(lone_kafka.topic(unique("t")))
-    with closing(KafkaPublisher.from_url(lone_kafka.url, deadline=10)) as publisher:
+    destination = Topic(proxied_kafka.topic(unique("t")))
+    with closing(KafkaPublisher.from_url(proxied_kafka.url, deadline=10)) as publisher:
         for _ in range(20):
             assert set(map(type, publisher.publish(messages(destination, 10)))) == {Confirmed}
-        truncate_log(lone_kafka, destination.name)
+        truncate_log(proxied_kafka, destination.name)
         before = publisher._client.producer("gapless")
         sent = messages(destination, 300, keys=3)
         resend(publisher.publish, sent)
         assert publisher._client.producer("gapless") is not before
     ids = {item.event_id for item in sent}
-    arrived = [item for item in records(lone_kafka, destination.name) if item.headers["id"] in ids]
+    arrived = [item for item in records(proxied_kafka, destination.name) if item.headers["id"] in ids]
     assert_delivered_in_order(sent, arrived)
     assert len(arrived) == 300, "there must be no duplicates"
 

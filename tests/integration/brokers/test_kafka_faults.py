@@ -22,8 +22,8 @@ from tests.waiting import wait_until
 
 
 @pytest.fixture
-def broker(lone_kafka: KafkaBroker) -> KafkaBroker:
-    return lone_kafka
+def broker(proxied_kafka: KafkaBroker) -> KafkaBroker:
+    return proxied_kafka
 
 
 pytestmark = pytest.mark.services

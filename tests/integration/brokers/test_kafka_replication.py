@@ -1,26 +1,32 @@
 """Inspection of a topic's replication: the replication factor, min.insync.replicas and the in-sync replicas."""
 
-import logging
-from collections.abc import Callable, Iterator
-from contextlib import closing
-
-import pytest
-from confluent_kafka import Consumer, TopicPartition
+from collections.abc import Callable
+from collections.abc import Iterator
+from confluent_kafka import Consumer
+from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient
-from sqlalchemy import create_engine, text
-from sqlalchemy.orm import Session
-
-from pillarbox import Event, Outbox, install
+from contextlib import closing
+from pillarbox import Event
+from pillarbox import Outbox
+from pillarbox import install
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
-from pillarbox.brokers.kafka.topics import TopicReplication, observe_topics
+from pillarbox.brokers.kafka.topics import TopicReplication
+from pillarbox.brokers.kafka.topics import observe_topics
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Topic
 from pillarbox.relay_factory import relay_for
 from pillarbox_lab.conformance.publisher_harness import message
+from sqlalchemy import create_engine
+from sqlalchemy import text
+from sqlalchemy.orm import Session
 from tests.kafka_broker import KafkaBroker
-from tests.servers import bootstrap_of, create_topic, unique
+from tests.servers import bootstrap_of
+from tests.servers import create_topic
+from tests.servers import unique
 from tests.waiting import wait_until
+import logging
+import pytest
 
 LOG = "pillarbox.brokers.kafka"
 
@@ -89,17 +95,17 @@ def test_relay_logs_the_warning_and_records_partition_and_offset_in_the_receipt(
     engine.dispose()
 
 
-def test_replicas_are_reported_without_permission_to_read_the_configuration(lone_kafka: KafkaBroker) -> None:
-    topic = lone_kafka.topic(unique("t"), 2)
-    lone_kafka.allow_alice(topic)
-    url = f"kafka://alice:wonderland@{lone_kafka.sasl_address}?security.protocol=SASL_PLAINTEXT"
+def test_replicas_are_reported_without_permission_to_read_the_configuration(proxied_kafka: KafkaBroker) -> None:
+    topic = proxied_kafka.topic(unique("t"), 2)
+    proxied_kafka.allow_alice(topic)
+    url = f"kafka://alice:wonderland@{proxied_kafka.sasl_address}?security.protocol=SASL_PLAINTEXT"
     assert observe_topics(url, [topic]) == (TopicReplication(topic, {0: (1,), 1: (1,)}, {0: (1,), 1: (1,)}, None),)
 
 
-def test_PB_005_error_names_the_unreachable_cluster(lone_kafka: KafkaBroker) -> None:
-    lone_kafka.proxy.refuse()
-    with pytest.raises(BrokerUnavailableError, match=str(lone_kafka.proxy.port)):
-        observe_topics(lone_kafka.url, ["t"], deadline=1)
+def test_PB_005_error_names_the_unreachable_cluster(proxied_kafka: KafkaBroker) -> None:
+    proxied_kafka.proxy.refuse()
+    with pytest.raises(BrokerUnavailableError, match=str(proxied_kafka.proxy.port)):
+        observe_topics(proxied_kafka.url, ["t"], deadline=1)
 
 
 @pytest.mark.parametrize(

@@ -26,8 +26,8 @@ pytestmark = pytest.mark.services
 
 
 @pytest.fixture
-def broker(lone_kafka: KafkaBroker) -> KafkaBroker:
-    return lone_kafka
+def broker(proxied_kafka: KafkaBroker) -> KafkaBroker:
+    return proxied_kafka
 
 
 # TLS ----------------------------------------------------------------------------------------------------------------

@@ -1,10 +1,8 @@
 """URL options are passed to the Kafka client, and invalid values are reported."""
 
+from confluent_kafka import Consumer
+from confluent_kafka import TopicPartition
 from contextlib import closing
-
-import pytest
-from confluent_kafka import Consumer, TopicPartition
-
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import InvalidUrlError
@@ -12,6 +10,7 @@ from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import message
 from tests.kafka_broker import KafkaBroker
 from tests.servers import unique
+import pytest
 
 pytestmark = pytest.mark.services
 
@@ -19,24 +18,24 @@ BODY = b'{"sku":"4711","text":"the same again and again"}' * 20
 
 
 @pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])
-def test_compression_shrinks_the_log_and_preserves_the_payloads(lone_kafka: KafkaBroker, codec: str) -> None:
+def test_compression_shrinks_the_log_and_preserves_the_payloads(proxied_kafka: KafkaBroker, codec: str) -> None:
     sizes = []
     for chosen in ("none", codec):
-        destination = Topic(lone_kafka.topic(unique("t")))
+        destination = Topic(proxied_kafka.topic(unique("t")))
         sent = [message(destination, payload=BODY) for _ in range(200)]
-        url = f"{lone_kafka.url}?compression.type={chosen}"
+        url = f"{proxied_kafka.url}?compression.type={chosen}"
         with closing(open_publisher(url, deadline=10)) as publisher:
             assert {type(outcome) for outcome in publisher.publish(sent)} == {Confirmed}
-        sizes.append(lone_kafka.log_of(destination.name).stat().st_size)
-        assert bodies(lone_kafka, destination.name) == [BODY] * 200
+        sizes.append(proxied_kafka.log_of(destination.name).stat().st_size)
+        assert bodies(proxied_kafka, destination.name) == [BODY] * 200
     plain, compressed = sizes
     assert plain > 200 * len(BODY)
     assert compressed < plain / 5
 
 
-def test_PB_002_unknown_codec_is_an_invalid_url(lone_kafka: KafkaBroker) -> None:
+def test_PB_002_unknown_codec_is_an_invalid_url(proxied_kafka: KafkaBroker) -> None:
     with pytest.raises(InvalidUrlError, match="zip"):
-        open_publisher(f"{lone_kafka.url}?compression.type=zip", deadline=5)
+        open_publisher(f"{proxied_kafka.url}?compression.type=zip", deadline=5)
 
 
 def bodies(broker: KafkaBroker, topic: str) -> list[bytes]:

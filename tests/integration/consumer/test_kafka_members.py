@@ -56,8 +56,8 @@ class Group:
 
 
 @pytest.fixture
-def group(lone_kafka: KafkaBroker) -> Group:
-    return Group(lone_kafka)
+def group(proxied_kafka: KafkaBroker) -> Group:
+    return Group(proxied_kafka)
 
 
 def fetch(

@@ -1,19 +1,19 @@
 """Kafka retry topics: prefetching is bounded, and finished messages are deleted."""
 
-import time
-from contextlib import closing, suppress
-from uuid import uuid4
-
-import pytest
 from confluent_kafka import Consumer as Client
-from confluent_kafka import Producer, TopicPartition
-
+from confluent_kafka import Producer
+from confluent_kafka import TopicPartition
+from contextlib import closing
+from contextlib import suppress
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.brokers.retries import DelayedMessages
 from pillarbox.errors import BrokerUnavailableError
 from tests.kafka_broker import KafkaBroker
 from tests.waiting import wait_until
+from uuid import uuid4
+import pytest
+import time
 
 
 def open_member(broker: KafkaBroker, consumer: str, messages: int, deadline: float = 10.0) -> KafkaSource:
@@ -38,17 +38,17 @@ def fetch(member: KafkaSource, number: int) -> list[IncomingMessage]:
 
 
 def test_finished_retries_are_deleted_from_the_retry_topic_and_pending_ones_are_kept(
-    lone_kafka: KafkaBroker, monkeypatch: pytest.MonkeyPatch
+    proxied_kafka: KafkaBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pillarbox.brokers.kafka.dead_letters.PURGE_EVERY_SECONDS", 0.2)
-    member = open_member(lone_kafka, "purging", 3)
+    member = open_member(proxied_kafka, "purging", 3)
     for number, incoming in enumerate(fetch(member, 3)):
         member.retry_later(incoming, 600.0 if number == 2 else 0.1, "again", 1)
         member.acknowledge([incoming])
     done = fetch(member, 2)
     member.acknowledge(done)
     partition = TopicPartition(f"{done[0].source}.purging.retry", 0)
-    client = Client({"bootstrap.servers": lone_kafka.direct, "group.id": "looking"})
+    client = Client({"bootstrap.servers": proxied_kafka.direct, "group.id": "looking"})
     deadline = time.monotonic() + 20
     while client.get_watermark_offsets(partition, timeout=10) != (2, 3):
         assert time.monotonic() < deadline, client.get_watermark_offsets(partition, timeout=10)
@@ -57,8 +57,8 @@ def test_finished_retries_are_deleted_from_the_retry_topic_and_pending_ones_are_
     member.close()
 
 
-def test_retries_beyond_the_buffer_limit_stay_in_the_topic_and_are_delivered_later(lone_kafka: KafkaBroker) -> None:
-    member = open_member(lone_kafka, "bounded", 12)
+def test_retries_beyond_the_buffer_limit_stay_in_the_topic_and_are_delivered_later(proxied_kafka: KafkaBroker) -> None:
+    member = open_member(proxied_kafka, "bounded", 12)
     member._delayed = DelayedMessages(max_messages=3)
     for incoming in fetch(member, 12):
         member.retry_later(incoming, 3.0, "again", 1)
@@ -74,10 +74,10 @@ def test_retries_beyond_the_buffer_limit_stay_in_the_topic_and_are_delivered_lat
     member.close()
 
 
-def test_deleted_dead_letter_topic_is_recreated(lone_kafka: KafkaBroker) -> None:
-    with closing(open_member(lone_kafka, "tidied", 1, deadline=4.0)) as member:
+def test_deleted_dead_letter_topic_is_recreated(proxied_kafka: KafkaBroker) -> None:
+    with closing(open_member(proxied_kafka, "tidied", 1, deadline=4.0)) as member:
         (incoming,) = fetch(member, 1)
-        admin, name = lone_kafka.admin(), f"{incoming.source}.tidied.dead"
+        admin, name = proxied_kafka.admin(), f"{incoming.source}.tidied.dead"
         admin.delete_topics([name])[name].result(20)
         wait_until(lambda: name not in admin.list_topics(timeout=10).topics)
 

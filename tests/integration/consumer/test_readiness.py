@@ -1,16 +1,12 @@
 """Health checks: an idle consumer detects an unavailable server, and a stuck consumer reports its lag."""
 
-import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
+from contextlib import contextmanager
 from pathlib import Path
-from urllib.parse import urlsplit
-
-import httpx
-import pika
-import pytest
-
-from pillarbox import Consumer, Received, relay_for
+from pillarbox import Consumer
+from pillarbox import Received
+from pillarbox import relay_for
 from pillarbox.consumer import monitoring
 from pillarbox.consumer.consumer import runtime_of
 from pillarbox.telemetry.server import ListenAddress
@@ -19,6 +15,11 @@ from tests.acceptance.shop import Shop
 from tests.kafka_broker import KafkaBroker
 from tests.nats_server import Streams
 from tests.servers import unique
+from urllib.parse import urlsplit
+import httpx
+import pika
+import pytest
+import threading
 
 
 @contextmanager
@@ -72,8 +73,8 @@ def test_not_ready_while_nats_is_unavailable(sqlite_url: str, nats_url: str) -> 
 
 
 @pytest.mark.long
-def test_not_ready_while_kafka_is_unavailable(sqlite_url: str, lone_kafka: KafkaBroker) -> None:
-    assert_not_ready_during_outage(lone_kafka.proxy, sqlite_url, lone_kafka.url, lone_kafka.topic(unique("t")))
+def test_not_ready_while_kafka_is_unavailable(sqlite_url: str, proxied_kafka: KafkaBroker) -> None:
+    assert_not_ready_during_outage(proxied_kafka.proxy, sqlite_url, proxied_kafka.url, proxied_kafka.topic(unique("t")))
 
 
 def test_hanging_handler_shows_as_lag_and_then_fails_the_liveness_check(

@@ -1,15 +1,19 @@
 """Doctor checks for topics and queues that can lose events, and for messages that bypassed the outbox."""
 
+from confluent_kafka import Producer
+from pillarbox import relay_for
+from tests.integration.doctor.harness import DoctorHarness
+from tests.integration.doctor.harness import evidence_text
+from tests.integration.doctor.harness import on
+from tests.kafka_broker import KafkaBroker
+from tests.kafka_broker import PASSWORD
+from tests.rabbitmq_management import Management
+from tests.rabbitmq_management import with_api
+from tests.servers import bootstrap_of
+from tests.servers import unique
+from tests.services_fixtures import MakeTopic
 import pika
 import pytest
-from confluent_kafka import Producer
-
-from pillarbox import relay_for
-from tests.integration.doctor.harness import DoctorHarness, evidence_text, on
-from tests.kafka_broker import PASSWORD, KafkaBroker
-from tests.rabbitmq_management import Management, with_api
-from tests.servers import bootstrap_of, unique
-from tests.services_fixtures import MakeTopic
 
 pytestmark = on("sqlite")
 
@@ -48,10 +52,12 @@ def test_kafka_record_that_bypassed_the_outbox_is_detected(
 
 @pytest.mark.long
 def test_missing_kafka_permission_is_reported_with_the_acl_to_add(
-    doctor: DoctorHarness, lone_kafka: KafkaBroker
+    doctor: DoctorHarness, proxied_kafka: KafkaBroker
 ) -> None:
-    lone_kafka.allow_alice(topic := lone_kafka.topic(unique("t")))
-    doctor.settings["broker"] = f"kafka://alice:{PASSWORD}@{lone_kafka.sasl_address}?security.protocol=SASL_PLAINTEXT"
+    proxied_kafka.allow_alice(topic := proxied_kafka.topic(unique("t")))
+    doctor.settings["broker"] = (
+        f"kafka://alice:{PASSWORD}@{proxied_kafka.sasl_address}?security.protocol=SASL_PLAINTEXT"
+    )
     result = doctor.assert_verdict("kafka-topics", "fail", "replication factor 1", destinations=[topic], within=20)
     assert "DescribeConfigs" in result.evidence[-1].fix
     doctor.assert_verdict("direct-sends", "unknown", "may not read", destinations=[topic])

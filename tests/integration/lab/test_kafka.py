@@ -1,39 +1,49 @@
 """The lab's Kafka experiments, and its fault proxies in front of a cluster."""
 
-import time
 from collections.abc import Iterator
+from confluent_kafka import Producer
 from contextlib import contextmanager
 from io import StringIO
-from pathlib import Path
-
-import pytest
-from confluent_kafka import Producer
 from msgspec.structs import replace
-
-from pillarbox.errors import ConfigError, LabError
+from pathlib import Path
+from pillarbox.errors import ConfigError
+from pillarbox.errors import LabError
 from pillarbox.testing.proxy import Address
-from pillarbox_lab.kafka.cluster import Cluster, private_cluster
+from pillarbox_lab.kafka.cluster import Cluster
+from pillarbox_lab.kafka.cluster import private_cluster
 from pillarbox_lab.kafka.experiment import Experiment
-from pillarbox_lab.kafka.idempotence import RETRIED_IDEMPOTENT, RETRIED_PLAIN, SENT_AGAIN, run_idempotence_experiment
-from pillarbox_lab.kafka.proxies import KafkaVia, ProxyRoute, kafka_via, parse_via, proxy_unavailable_reason
-from pillarbox_lab.kafka.replicas import EARLY, LATE, run_leader_failure
+from pillarbox_lab.kafka.idempotence import RETRIED_IDEMPOTENT
+from pillarbox_lab.kafka.idempotence import RETRIED_PLAIN
+from pillarbox_lab.kafka.idempotence import SENT_AGAIN
+from pillarbox_lab.kafka.idempotence import run_idempotence_experiment
+from pillarbox_lab.kafka.proxies import KafkaVia
+from pillarbox_lab.kafka.proxies import ProxyRoute
+from pillarbox_lab.kafka.proxies import kafka_via
+from pillarbox_lab.kafka.proxies import parse_via
+from pillarbox_lab.kafka.proxies import proxy_unavailable_reason
+from pillarbox_lab.kafka.replicas import EARLY
+from pillarbox_lab.kafka.replicas import LATE
+from pillarbox_lab.kafka.replicas import run_leader_failure
 from pillarbox_lab.kafka.runner import run_experiments
 from pillarbox_lab.ports import free_port
 from services.kafka import kafka_jars
-from services.layout import Layout, locked
+from services.layout import Layout
+from services.layout import locked
 from tests.kafka_broker import KafkaBroker
 from tests.paths import ROOT
 from tests.servers import read_settings
+import pytest
+import time
 
 EVENTS = 5
 
 
 @pytest.fixture
-def via(lone_kafka: KafkaBroker) -> Iterator[KafkaVia]:
+def via(proxied_kafka: KafkaBroker) -> Iterator[KafkaVia]:
     """The single broker's proxy, wrapped in the interface that the experiments use."""
-    route = ProxyRoute(Address("127.0.0.1", lone_kafka.proxy.port), Address("127.0.0.1", lone_kafka.ports.plain))
-    yield KafkaVia([route], [lone_kafka.proxy])
-    lone_kafka.proxy.heal()
+    route = ProxyRoute(Address("127.0.0.1", proxied_kafka.proxy.port), Address("127.0.0.1", proxied_kafka.ports.plain))
+    yield KafkaVia([route], [proxied_kafka.proxy])
+    proxied_kafka.proxy.heal()
 
 
 # Idempotence --------------------------------------------------------------------------------------------------------
@@ -41,9 +51,9 @@ def via(lone_kafka: KafkaBroker) -> Iterator[KafkaVia]:
 
 @pytest.mark.services
 def test_retry_without_idempotence_duplicates_every_record_whose_response_was_dropped(
-    lone_kafka: KafkaBroker, via: KafkaVia
+    proxied_kafka: KafkaBroker, via: KafkaVia
 ) -> None:
-    result = run_idempotence_experiment(RETRIED_PLAIN, lone_kafka.direct, via, EVENTS)
+    result = run_idempotence_experiment(RETRIED_PLAIN, proxied_kafka.direct, via, EVENTS)
     assert (result.acknowledged, result.duplicated, result.records, result.lost) == (EVENTS, EVENTS, 2 * EVENTS, 0)
     assert result.as_expected
     # The client reports the offset of the second copy, because it never got a response for the first.
@@ -51,17 +61,17 @@ def test_retry_without_idempotence_duplicates_every_record_whose_response_was_dr
 
 
 @pytest.mark.services
-def test_retry_with_idempotence_creates_no_duplicates(lone_kafka: KafkaBroker, via: KafkaVia) -> None:
-    result = run_idempotence_experiment(RETRIED_IDEMPOTENT, lone_kafka.direct, via, EVENTS)
+def test_retry_with_idempotence_creates_no_duplicates(proxied_kafka: KafkaBroker, via: KafkaVia) -> None:
+    result = run_idempotence_experiment(RETRIED_IDEMPOTENT, proxied_kafka.direct, via, EVENTS)
     assert (result.acknowledged, result.duplicated, result.records, result.lost) == (EVENTS, 0, EVENTS, 0)
     assert result.as_expected
 
 
 @pytest.mark.services
 def test_resend_from_a_new_session_creates_duplicates_despite_idempotence(
-    lone_kafka: KafkaBroker, via: KafkaVia
+    proxied_kafka: KafkaBroker, via: KafkaVia
 ) -> None:
-    result = run_idempotence_experiment(SENT_AGAIN, lone_kafka.direct, via, EVENTS)
+    result = run_idempotence_experiment(SENT_AGAIN, proxied_kafka.direct, via, EVENTS)
     assert (result.acknowledged, result.duplicated, result.records, result.lost) == (EVENTS, EVENTS, 2 * EVENTS, 0)
     assert result.as_expected
     assert "signal 9" in result.notes[0]
@@ -166,10 +176,10 @@ def test_clients_do_not_bypass_the_proxies_of_a_cluster(cluster: Cluster) -> Non
 
 
 @pytest.mark.services
-def test_broker_that_advertises_another_address_is_rejected(lone_kafka: KafkaBroker) -> None:
+def test_broker_that_advertises_another_address_is_rejected(proxied_kafka: KafkaBroker) -> None:
     """Clients would bypass the proxy, so faults would have no effect."""
     port = free_port()
-    mapping = f"127.0.0.1:{port}=127.0.0.1:{lone_kafka.ports.direct}"
+    mapping = f"127.0.0.1:{port}=127.0.0.1:{proxied_kafka.ports.direct}"
     with pytest.raises(LabError, match="not a proxy's address"), kafka_via(mapping):
         pass
 
