@@ -19,7 +19,7 @@ MODULES = [
 def find_doctests(module: str) -> list[doctest.DocTest]:
     """Return the docstrings of a module that contain examples."""
     doctests = doctest.DocTestFinder(exclude_empty=True).find(importlib.import_module(module))
-    return [test for test in doctests if test.find_doctests]
+    return [test for test in doctests if test.examples]
 
 
 @pytest.mark.parametrize("module", MODULES)

@@ -41,28 +41,31 @@ def test_each_state_is_shown_with_its_details(database_url: str) -> None:
 
             def change(sql: str, name: str) -> None:
                 condition = f"id = (SELECT id FROM outbox_event WHERE event_type = '{name}')"
-                connection.execute(text(sql.replace("{of}", condition)))
+                connection.execute(text(sql.replace("{where}", condition)))
 
             park = (
                 "INSERT INTO outbox_parked"
                 " (partition_no, key_hash, id, destination_no, state, due_at, attempts, error, error_at) "
                 f"SELECT partition_no, key_hash, id, destination_no, '{{state}}', {{due}}, 3, 'refused', {future} "
-                "FROM outbox_ready WHERE {of}"
+                "FROM outbox_ready WHERE {where}"
             )
             receipt = (
                 "INSERT INTO outbox_receipt"
                 " (id, destination_no, sent_at, relay, token, broker_partition, broker_offset) "
-                f"SELECT id, 0, {future}, 'relay-1', 9, 4, 5000000000 FROM outbox_ready WHERE {{of}}"
+                f"SELECT id, 0, {future}, 'relay-1', 9, 4, 5000000000 FROM outbox_ready WHERE {{where}}"
             )
-            change("UPDATE outbox_ready SET attempts = 2 WHERE {of}", "processing")
+            change("UPDATE outbox_ready SET attempts = 2 WHERE {where}", "processing")
             in_flight_id = "(SELECT id FROM outbox_event WHERE event_type = 'processing')"
-            claim = f"UPDATE outbox_partition SET owner = 'relay-1', leased_until = {future}, in_flight_max_id = {in_flight_id}"
+            claim = (
+                f"UPDATE outbox_partition SET owner = 'relay-1', leased_until = {future},"
+                f" in_flight_max_id = {in_flight_id}"
+            )
             connection.execute(text(claim))
             for state, due in parked.items():
                 change(park.replace("{state}", state.upper()).replace("{due}", due), state)
             change(receipt, "sent")
             for name in (*parked, "sent", "orphan"):
-                change("DELETE FROM outbox_ready WHERE {of}", name)
+                change("DELETE FROM outbox_ready WHERE {where}", name)
 
         by_state = {row["event_type"]: row for row in rows(engine, "aggregate_type = 'order'")}
         assert {name: row["status"] for name, row in by_state.items()} == {name: name.upper() for name in by_state}
