@@ -50,7 +50,7 @@ ASYNC = {
 }
 
 
-def through(*names: str, fixture: str = "engine") -> pytest.MarkDecorator:
+def on_drivers(*names: str, fixture: str = "engine") -> pytest.MarkDecorator:
     """Run the test with these drivers only."""
     drivers = SYNC if fixture == "engine" else ASYNC
     return pytest.mark.parametrize(fixture, parameters({name: drivers[name] for name in names}), indirect=True)
@@ -66,12 +66,12 @@ def parameters(drivers: dict[str, tuple[str, str]]) -> list[Any]:
 _numbers = itertools.count(1)
 
 
-def new_name() -> str:
+def unique_order_name() -> str:
     """Return an order name, also used as the aggregate ID, that no other test in this process uses."""
     return f"order-{next(_numbers)}"
 
 
-def event(name: str, **options: Any) -> Event[Any]:
+def order_created(name: str, **options: Any) -> Event[Any]:
     return Event({"order": name}, type="order.created", aggregate=("order", name), **options)
 
 
@@ -102,12 +102,12 @@ def installed(url: str) -> Iterator[Engine]:
         engine.dispose()
 
 
-def orders(engine: Engine, name: str) -> int:
+def count_orders(engine: Engine, name: str) -> int:
     """Return the number of committed orders with this name."""
     return _count(engine, "SELECT count(*) FROM orders WHERE name = :name", name)
 
 
-def events(engine: Engine, name: str) -> int:
+def count_events(engine: Engine, name: str) -> int:
     """Return the number of committed events for this order, and check that each has a ready row."""
     written = _count(engine, "SELECT count(*) FROM outbox_event WHERE aggregate_id = :name", name)
     ready = _count(

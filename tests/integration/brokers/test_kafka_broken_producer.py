@@ -1,20 +1,19 @@
 """An idempotent producer fails permanently if the broker loses confirmed records. The publisher must replace it."""
 
-from confluent_kafka import Consumer
-from confluent_kafka import TopicPartition
+import os
+import time
 from contextlib import closing
+
+import pytest
+from confluent_kafka import Consumer, TopicPartition
+
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.destination import Topic
-from pillarbox_lab.conformance.publisher_harness import Arrived
-from pillarbox_lab.conformance.publisher_harness import messages
-from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
-from pillarbox_lab.conformance.publisher_order import resend
+from pillarbox_lab.conformance.publisher_harness import Arrived, messages
+from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
 from tests.kafka_broker import KafkaBroker
 from tests.servers import unique
-import os
-import pytest
-import time
 
 pytestmark = pytest.mark.services
 

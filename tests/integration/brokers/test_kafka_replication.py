@@ -1,32 +1,26 @@
 """Inspection of a topic's replication: the replication factor, min.insync.replicas and the in-sync replicas."""
 
-from collections.abc import Callable
-from collections.abc import Iterator
-from confluent_kafka import Consumer
-from confluent_kafka import TopicPartition
-from confluent_kafka.admin import AdminClient
+import logging
+from collections.abc import Callable, Iterator
 from contextlib import closing
-from pillarbox import Event
-from pillarbox import Outbox
-from pillarbox import install
+
+import pytest
+from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka.admin import AdminClient
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import Session
+
+from pillarbox import Event, Outbox, install
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
-from pillarbox.brokers.kafka.topics import TopicReplication
-from pillarbox.brokers.kafka.topics import observe_topics
+from pillarbox.brokers.kafka.topics import TopicReplication, observe_topics
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Topic
 from pillarbox.relay_factory import relay_for
 from pillarbox_lab.conformance.publisher_harness import message
-from sqlalchemy import create_engine
-from sqlalchemy import text
-from sqlalchemy.orm import Session
 from tests.kafka_broker import KafkaBroker
-from tests.servers import bootstrap_of
-from tests.servers import create_topic
-from tests.servers import unique
+from tests.servers import bootstrap_of, create_topic, unique
 from tests.waiting import wait_until
-import logging
-import pytest
 
 LOG = "pillarbox.brokers.kafka"
 

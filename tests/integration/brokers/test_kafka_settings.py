@@ -1,8 +1,10 @@
 """URL options are passed to the Kafka client, and invalid values are reported."""
 
-from confluent_kafka import Consumer
-from confluent_kafka import TopicPartition
 from contextlib import closing
+
+import pytest
+from confluent_kafka import Consumer, TopicPartition
+
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import InvalidUrlError
@@ -10,7 +12,6 @@ from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_harness import message
 from tests.kafka_broker import KafkaBroker
 from tests.servers import unique
-import pytest
 
 pytestmark = pytest.mark.services
 

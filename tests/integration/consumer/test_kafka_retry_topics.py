@@ -1,19 +1,19 @@
 """Kafka retry topics: prefetching is bounded, and finished messages are deleted."""
 
+import time
+from contextlib import closing, suppress
+from uuid import uuid4
+
+import pytest
 from confluent_kafka import Consumer as Client
-from confluent_kafka import Producer
-from confluent_kafka import TopicPartition
-from contextlib import closing
-from contextlib import suppress
+from confluent_kafka import Producer, TopicPartition
+
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.brokers.retries import DelayedMessages
 from pillarbox.errors import BrokerUnavailableError
 from tests.kafka_broker import KafkaBroker
 from tests.waiting import wait_until
-from uuid import uuid4
-import pytest
-import time
 
 
 def open_member(broker: KafkaBroker, consumer: str, messages: int, deadline: float = 10.0) -> KafkaSource:

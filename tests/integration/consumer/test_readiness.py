@@ -1,12 +1,16 @@
 """Health checks: an idle consumer detects an unavailable server, and a stuck consumer reports its lag."""
 
+import threading
 from collections.abc import Iterator
-from contextlib import closing
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
-from pillarbox import Consumer
-from pillarbox import Received
-from pillarbox import relay_for
+from urllib.parse import urlsplit
+
+import httpx
+import pika
+import pytest
+
+from pillarbox import Consumer, Received, relay_for
 from pillarbox.consumer import monitoring
 from pillarbox.consumer.consumer import runtime_of
 from pillarbox.telemetry.server import ListenAddress
@@ -15,11 +19,6 @@ from tests.acceptance.shop import Shop
 from tests.kafka_broker import KafkaBroker
 from tests.nats_server import Streams
 from tests.servers import unique
-from urllib.parse import urlsplit
-import httpx
-import pika
-import pytest
-import threading
 
 
 @contextmanager

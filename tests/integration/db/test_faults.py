@@ -1,29 +1,23 @@
 """The relay's store recovers from a database failure at any statement."""
 
+import logging
 from collections.abc import Callable
 from contextlib import suppress
-from pillarbox.db.engines import Timeouts
-from pillarbox.db.engines import relay_engine
+from typing import Any
+
+import pytest
+from sqlalchemy import Connection, Engine, event
+from sqlalchemy.exc import DBAPIError
+
+from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.errors import DatabaseBusyError
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox.relay.store import Delivery
-from pillarbox.relay.store import SettleResult
-from pillarbox.relay.store import Settlement
-from pillarbox.relay.store import Span
-from pillarbox_lab.conformance.store_harness import ManualRelay
+from pillarbox.relay.store import Delivery, Settlement, SettleResult, Span
+from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, park
 from pillarbox_lab.conformance.store_harness import event as message
-from pillarbox_lab.conformance.store_harness import hold_on
-from pillarbox_lab.conformance.store_harness import park
-from sqlalchemy import Connection
-from sqlalchemy import Engine
-from sqlalchemy import event
-from sqlalchemy.exc import DBAPIError
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
 from tests.waiting import wait_until
-from typing import Any
-import logging
-import pytest
 
 pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_on_mysql_and_postgres")]
 each_server = pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)

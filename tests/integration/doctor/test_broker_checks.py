@@ -1,19 +1,15 @@
 """Doctor checks for topics and queues that can lose events, and for messages that bypassed the outbox."""
 
-from confluent_kafka import Producer
-from pillarbox import relay_for
-from tests.integration.doctor.harness import DoctorHarness
-from tests.integration.doctor.harness import evidence_text
-from tests.integration.doctor.harness import on
-from tests.kafka_broker import KafkaBroker
-from tests.kafka_broker import PASSWORD
-from tests.rabbitmq_management import Management
-from tests.rabbitmq_management import with_api
-from tests.servers import bootstrap_of
-from tests.servers import unique
-from tests.services_fixtures import MakeTopic
 import pika
 import pytest
+from confluent_kafka import Producer
+
+from pillarbox import relay_for
+from tests.integration.doctor.harness import DoctorHarness, evidence_text, on
+from tests.kafka_broker import PASSWORD, KafkaBroker
+from tests.rabbitmq_management import Management, with_api
+from tests.servers import bootstrap_of, unique
+from tests.services_fixtures import MakeTopic
 
 pytestmark = on("sqlite")
 

@@ -22,13 +22,13 @@ from pillarbox.inbox import (
 )
 from pillarbox.inbox.effects_sql import delete_expired_effects
 from pillarbox.ops.effects import Decision, details, in_doubt, resolve
-from tests.integration.shop import Order, events, new_name, orders, through
+from tests.integration.shop import Order, count_events, count_orders, on_drivers, unique_order_name
 from tests.payment_server import Bank, payment_server
 
-on_all_databases = through(
+on_all_databases = on_drivers(
     "sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql", "mariadb102-pymysql"
 )
-on_postgres_and_mysql = through("postgres-psycopg", "mysql-pymysql")
+on_postgres_and_mysql = on_drivers("postgres-psycopg", "mysql-pymysql")
 
 
 class SimulatedCrash(BaseException):
@@ -82,7 +82,7 @@ class Provider:
 
 @on_all_databases
 def test_stored_result_is_returned_without_calling_the_provider_again(effects: Effects) -> None:
-    event, provider = new_name(), Provider({"id": 7, "lines": ["ä", None]})
+    event, provider = unique_order_name(), Provider({"id": 7, "lines": ["ä", None]})
     first = effects.call(event, "charge", provider)
     assert effects.call(event, "charge", provider) == first == {"id": 7, "lines": ["ä", None]}
     assert provider.keys == [idempotency_key("billing", event, "charge")]
@@ -94,7 +94,7 @@ def test_stored_result_is_returned_without_calling_the_provider_again(effects: E
 
 @on_all_databases
 def test_ambiguous_error_leaves_the_effect_in_doubt(effects: Effects) -> None:
-    event = new_name()
+    event = unique_order_name()
     provider = Provider(TimeoutError("no answer"), {"id": 8})
     with pytest.raises(TimeoutError):
         effects.call(event, "charge", provider)
@@ -110,7 +110,7 @@ def test_ambiguous_error_leaves_the_effect_in_doubt(effects: Effects) -> None:
 @on_all_databases
 def test_lookup_returns_the_existing_result_or_allows_another_call(effects: Effects) -> None:
     for existing in ({"id": 9}, None):
-        event, provider = new_name(), Provider(TimeoutError("no answer"), {"id": 10})
+        event, provider = unique_order_name(), Provider(TimeoutError("no answer"), {"id": 10})
         with pytest.raises(TimeoutError):
             effects.call(event, "charge", provider)
         lookup = Lookup(lambda key, existing=existing: existing, wait=0.0)  # type: ignore[misc]
@@ -121,7 +121,7 @@ def test_lookup_returns_the_existing_result_or_allows_another_call(effects: Effe
 
 @on_all_databases
 def test_effect_that_was_not_done_is_retried_and_refused_after_max_attempts(effects: Effects) -> None:
-    event = new_name()
+    event = unique_order_name()
     provider = Provider(ConnectionRefusedError("down"), EffectNotDoneError("busy"), EffectNotDoneError("busy"))
     with pytest.raises(ConnectionRefusedError):
         effects.call(event, "charge", provider, not_done=(ConnectionRefusedError,), max_attempts=3)
@@ -135,7 +135,7 @@ def test_effect_that_was_not_done_is_retried_and_refused_after_max_attempts(effe
 
 @on_all_databases
 def test_refusal_is_stored(effects: Effects) -> None:
-    event, provider = new_name(), Provider(EffectRefusedError("card declined"))
+    event, provider = unique_order_name(), Provider(EffectRefusedError("card declined"))
     for _ in range(2):
         with pytest.raises(EffectRefusedError, match="card declined"):
             effects.call(event, "charge", provider)
@@ -143,7 +143,7 @@ def test_refusal_is_stored(effects: Effects) -> None:
 
 
 def test_result_that_cannot_be_serialized_leaves_the_effect_in_doubt(engine: Engine) -> None:
-    effects, event = Effects("billing", engine), new_name()
+    effects, event = Effects("billing", engine), unique_order_name()
     with pytest.raises(SerializationError):
         effects.call(event, "charge", Provider(object()))
     with pytest.raises(EffectInDoubtError):
@@ -171,7 +171,7 @@ def ship(key: str) -> Any:
 def test_earlier_steps_are_undone_once_after_a_refusal_despite_a_crash_at_any_point(
     engine: Engine, bank: Bank, crash_at: Callable[..., None], crash_point: str | None, during: str
 ) -> None:
-    effects, event = Effects("billing", engine), new_name()
+    effects, event = Effects("billing", engine), unique_order_name()
     if crash_point is not None:  # The charge reaches each fault point once. A refused step does not reach the last two.
         occurrence = 2 if during == "ship" or crash_point in ("effect.called", "effect.done") else 3
         crash_at(crash_point, occurrence)
@@ -200,7 +200,7 @@ def test_earlier_steps_are_undone_once_after_a_refusal_despite_a_crash_at_any_po
 
 @on_all_databases
 def test_completed_steps_are_undone_in_reverse_order(effects: Effects) -> None:
-    event, undone = new_name(), list[tuple[str, Any]]()
+    event, undone = unique_order_name(), list[tuple[str, Any]]()
 
     def handle() -> None:
         with effects.steps(event) as steps:
@@ -220,7 +220,7 @@ def test_refused_sequence_is_not_restarted_when_the_cause_is_gone(
     effects: Effects, crash_at: Callable[..., None]
 ) -> None:
     """The item is back in stock at the second delivery, but the charge has already been refunded."""
-    event, undone, sold_out = new_name(), list[Any](), [True]
+    event, undone, sold_out = unique_order_name(), list[Any](), [True]
 
     def handle() -> None:
         with effects.steps(event) as steps:
@@ -241,7 +241,7 @@ def test_refused_sequence_is_not_restarted_when_the_cause_is_gone(
 
 @on_all_databases
 def test_failed_undo_is_retried_and_refused_undo_needs_manual_resolution(effects: Effects) -> None:
-    event, outcomes = new_name(), [EffectNotDoneError("busy"), EffectRefusedError("too late to refund")]
+    event, outcomes = unique_order_name(), [EffectNotDoneError("busy"), EffectRefusedError("too late to refund")]
 
     def undo(key: str, answer: Any) -> None:
         raise outcomes.pop(0)
@@ -262,7 +262,7 @@ def test_failed_undo_is_retried_and_refused_undo_needs_manual_resolution(effects
 
 @on_all_databases
 def test_nothing_is_undone_after_an_error_a_doubt_or_a_normal_exit(effects: Effects) -> None:
-    event, undone = new_name(), list[Any]()
+    event, undone = unique_order_name(), list[Any]()
     provider = Provider(TimeoutError(), "shipped")
 
     def handle() -> None:
@@ -273,7 +273,7 @@ def test_nothing_is_undone_after_an_error_a_doubt_or_a_normal_exit(effects: Effe
     for error in (TimeoutError, EffectInDoubtError):
         with pytest.raises(error):
             handle()
-    with effects.steps(new_name()) as steps:
+    with effects.steps(unique_order_name()) as steps:
         steps.call("charge", lambda key: "charged", undo=lambda key, answer: undone.append(answer))
     assert undone == []
 
@@ -284,7 +284,7 @@ def test_nothing_is_undone_after_an_error_a_doubt_or_a_normal_exit(effects: Effe
 @on_postgres_and_mysql
 def test_event_added_by_a_handler_commits_once_with_the_inbox_record(engine: Engine) -> None:
     """A handler can add a follow-up event to an outbox in its own transaction."""
-    inbox, outbox, name = Inbox("billing", engine), Outbox(bind=engine), new_name()
+    inbox, outbox, name = Inbox("billing", engine), Outbox(bind=engine), unique_order_name()
 
     def handle(*, fails: bool) -> None:
         with Session(engine) as session, session.begin():
@@ -297,16 +297,16 @@ def test_event_added_by_a_handler_commits_once_with_the_inbox_record(engine: Eng
 
     with pytest.raises(RuntimeError):
         handle(fails=True)
-    assert (events(engine, name), orders(engine, name)) == (0, 0)
+    assert (count_events(engine, name), count_orders(engine, name)) == (0, 0)
     for _ in range(3):
         handle(fails=False)
-    assert (events(engine, name), orders(engine, name)) == (1, 1)
+    assert (count_events(engine, name), count_orders(engine, name)) == (1, 1)
 
 
 @on_all_databases
 def test_effects_in_doubt_are_listed_and_every_resolution_is_recorded(engine: Engine) -> None:
     """The list omits results and error messages, because they may contain personal data."""
-    effects, event = Effects("billing", engine), new_name()
+    effects, event = Effects("billing", engine), unique_order_name()
     effect_id = idempotency_key("billing", event, "charge")
     with pytest.raises(TimeoutError):
         effects.call(event, "charge", Provider(TimeoutError("charging anna@example.org")))
@@ -340,7 +340,7 @@ def test_effects_in_doubt_are_listed_and_every_resolution_is_recorded(engine: En
 
 @on_all_databases
 def test_resolving_a_started_effect_requires_force(engine: Engine, crash_at: Callable[..., None]) -> None:
-    effects, event = Effects("billing", engine), new_name()
+    effects, event = Effects("billing", engine), unique_order_name()
     effect_id = idempotency_key("billing", event, "charge")
     crash_at("effect.started")
     with pytest.raises(SimulatedCrash):
@@ -362,7 +362,7 @@ def test_resolving_a_started_effect_requires_force(engine: Engine, crash_at: Cal
 
 @on_all_databases
 def test_expired_effects_are_deleted_unless_they_are_in_doubt(engine: Engine) -> None:
-    effects, done, doubtful = Effects("billing", engine), new_name(), new_name()
+    effects, done, doubtful = Effects("billing", engine), unique_order_name(), unique_order_name()
     effects.call(done, "charge", Provider("ok"))
     with pytest.raises(TimeoutError):
         effects.call(doubtful, "charge", Provider(TimeoutError()))
@@ -381,7 +381,7 @@ def test_expired_effects_are_deleted_unless_they_are_in_doubt(engine: Engine) ->
 def test_sqlite_database_locked_by_the_handler_is_rejected_with_advice(shops: Any) -> None:
     engine = sqlite_engine(shops.url("sqlite"), busy_timeout=0.05)
     with Session(engine) as session, session.begin():
-        assert Inbox("billing").once(session, new_name())
+        assert Inbox("billing").once(session, unique_order_name())
         with pytest.raises(ConfigError, match="one writer"):
-            Effects("billing", engine).call(new_name(), "charge", Provider("ok"))
+            Effects("billing", engine).call(unique_order_name(), "charge", Provider("ok"))
     engine.dispose()

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.errors import EngineMismatchError, InvalidEventError, NoTransactionError, UnsafeSavepointError
 from pillarbox.inbox import Inbox
-from tests.integration.shop import SYNC, Order, installed, new_name, orders, through
+from tests.integration.shop import SYNC, Order, count_orders, installed, on_drivers, unique_order_name
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
@@ -23,7 +23,7 @@ SERVERS = [name for name in SYNC if not name.startswith("sqlite")]
 
 
 def test_event_is_new_once_per_consumer_and_its_record_rolls_back_with_the_transaction(engine: Engine) -> None:
-    stock, mail, name = Inbox("stock"), Inbox("mail", engine), new_name()
+    stock, mail, name = Inbox("stock"), Inbox("mail", engine), unique_order_name()
     with Session(engine) as session:
         assert stock.once(session, name)
         session.add(Order(name=name))
@@ -34,22 +34,22 @@ def test_event_is_new_once_per_consumer_and_its_record_rolls_back_with_the_trans
         assert not stock.once(session, name)
         assert mail.once(session, name)
         session.commit()
-    assert orders(engine, name) == 1
+    assert count_orders(engine, name) == 1
 
 
 def test_transaction_can_continue_after_a_duplicate(engine: Engine) -> None:
     """The conflict must not abort the transaction, which PostgreSQL does by default."""
-    inbox, name = Inbox("stock"), new_name()
+    inbox, name = Inbox("stock"), unique_order_name()
     with Session(engine) as session, session.begin():
         assert inbox.once(session, name)
     with Session(engine) as session, session.begin():
         assert not inbox.once(session, name)
         session.add(Order(name=name))
-    assert orders(engine, name) == 1
+    assert count_orders(engine, name) == 1
 
 
 def test_names_compare_as_bytes_and_ids_may_be_uuids(engine: Engine) -> None:
-    name = new_name()
+    name = unique_order_name()
     with engine.begin() as connection:
         assert [Inbox(consumer).once(connection, name) for consumer in ("a", "A", "á")] == [True] * 3
         assert Inbox("a").once(connection, name.upper())
@@ -70,15 +70,15 @@ def test_autocommit_and_other_engines_are_rejected(engine: Engine) -> None:
         engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection,
         pytest.raises(NoTransactionError),
     ):
-        Inbox("stock").once(connection, new_name())
+        Inbox("stock").once(connection, unique_order_name())
     with create_engine("sqlite://").connect() as connection, pytest.raises(EngineMismatchError):
-        Inbox("stock", engine).once(connection, new_name())
+        Inbox("stock", engine).once(connection, unique_order_name())
 
 
 def test_savepoint_that_sqlite_would_commit_independently_is_rejected(shops: Any) -> None:
     plain = create_engine(shops.url("sqlite"))
     with Session(plain) as session, session.begin_nested(), pytest.raises(UnsafeSavepointError, match="PB-024"):
-        Inbox("stock").once(session, new_name())
+        Inbox("stock").once(session, unique_order_name())
     plain.dispose()
 
 
@@ -93,10 +93,10 @@ def test_conflict_on_another_unique_index_is_not_a_duplicate(database_url: str) 
             Inbox("mail").once(session, "e")
 
 
-@through(*SERVERS)
+@on_drivers(*SERVERS)
 @pytest.mark.parametrize("commits", [True, False])
 def test_second_transaction_waits_for_the_outcome_of_the_first(engine: Engine, commits: bool) -> None:
-    inbox, name, started = Inbox("stock"), new_name(), threading.Event()
+    inbox, name, started = Inbox("stock"), unique_order_name(), threading.Event()
 
     def second() -> bool:
         with Session(engine) as session, session.begin():
@@ -113,7 +113,7 @@ def test_second_transaction_waits_for_the_outcome_of_the_first(engine: Engine, c
         assert future.result(20) is not commits
 
 
-@through(*SERVERS)
+@on_drivers(*SERVERS)
 @pytest.mark.matrix("each_case_and_database")
 def test_concurrent_inserts_of_adjacent_records_do_not_deadlock(engine: Engine) -> None:
     """The inbox inserts without reading first, so it takes no gap locks that could cause a deadlock."""
@@ -121,7 +121,7 @@ def test_concurrent_inserts_of_adjacent_records_do_not_deadlock(engine: Engine) 
 
 
 # PostgreSQL raises a serialization failure (40001) at this level.
-@through(*(name for name in SERVERS if not name.startswith("postgres")))
+@on_drivers(*(name for name in SERVERS if not name.startswith("postgres")))
 @pytest.mark.matrix("each_case_and_database")
 def test_concurrent_inserts_do_not_deadlock_under_repeatable_read(engine: Engine) -> None:
     """REPEATABLE READ is the default isolation level of MySQL."""
@@ -129,7 +129,7 @@ def test_concurrent_inserts_do_not_deadlock_under_repeatable_read(engine: Engine
 
 
 def assert_concurrent_inserts_apply_once(engine: Engine, isolation: str) -> None:
-    inbox, name = Inbox("stock"), new_name()
+    inbox, name = Inbox("stock"), unique_order_name()
     isolated_engine = engine.execution_options(isolation_level=isolation)
     ids = [f"{name}-{number:03}" for number in range(60)]
 
@@ -144,7 +144,7 @@ def assert_concurrent_inserts_apply_once(engine: Engine, isolation: str) -> None
         return applied
 
     assert sum(run_in_threads(4, consume)) == len(ids)
-    assert orders(engine, name) == len(ids)
+    assert count_orders(engine, name) == len(ids)
 
 
 def run_in_threads(count: int, work: Callable[[int], int]) -> list[int]:

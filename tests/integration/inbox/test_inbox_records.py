@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 from pillarbox.errors import InvalidEventError, NotAwaitedError
 from pillarbox.inbox.deduplication import BUSINESS_KEY_PREFIX, AsyncInbox, Inbox
 from pillarbox.inbox.deduplication_sql import ROWS_PER_STATEMENT, insert_record, insert_records
-from tests.integration.shop import SYNC, Order, installed, new_name, orders, through
+from tests.integration.shop import SYNC, Order, count_orders, installed, on_drivers, unique_order_name
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
@@ -27,7 +27,7 @@ ISOLATIONS = ["READ COMMITTED", "REPEATABLE READ"]
 
 @pytest.mark.matrix("each_case_and_database")
 def test_batch_insert_returns_the_new_ids(engine: Engine) -> None:
-    name = new_name()
+    name = unique_order_name()
     ids = [f"{name}-{number:04}" for number in range(ROWS_PER_STATEMENT + 50)]  # more than one statement
     old = {*ids[3:30:3], ids[-1]}
     with engine.begin() as connection:
@@ -42,7 +42,7 @@ def test_batch_insert_returns_the_new_ids(engine: Engine) -> None:
 
 
 def test_batch_records_roll_back_with_the_transaction_which_can_continue_after_duplicates(engine: Engine) -> None:
-    name = new_name()
+    name = unique_order_name()
     ids = [f"{name}-{number}" for number in range(10)]
     with engine.begin() as connection:
         insert_record(connection, "stock", ids[4])
@@ -53,11 +53,11 @@ def test_batch_records_roll_back_with_the_transaction_which_can_continue_after_d
         assert insert_records(session.connection(), "stock", ids) == {*ids} - {ids[4]}
         session.add(Order(name=name))
         session.commit()
-    assert orders(engine, name) == 1
+    assert count_orders(engine, name) == 1
 
 
 def test_batch_with_an_invalid_id_inserts_nothing(engine: Engine) -> None:
-    name = new_name()
+    name = unique_order_name()
     with engine.begin() as connection:
         with pytest.raises(InvalidEventError):
             insert_records(connection, "stock", [name, f"{name} "])
@@ -74,7 +74,7 @@ def test_conflict_on_another_unique_index_is_not_a_duplicate_in_a_batch(database
             insert_records(connection, "mail", ["d", "e"])
 
 
-@through(*SERVERS)
+@on_drivers(*SERVERS)
 @pytest.mark.parametrize("isolation", ISOLATIONS)
 @pytest.mark.parametrize("commits", [True, False])
 @pytest.mark.parametrize("batch", [True, False])
@@ -82,7 +82,11 @@ def test_second_transaction_waits_for_the_first_and_sees_its_outcome(
     engine: Engine, isolation: str, commits: bool, batch: bool
 ) -> None:
     """The second transaction takes its snapshot before the first one commits."""
-    isolated_engine, name, started = engine.execution_options(isolation_level=isolation), new_name(), threading.Event()
+    isolated_engine, name, started = (
+        engine.execution_options(isolation_level=isolation),
+        unique_order_name(),
+        threading.Event(),
+    )
     ids = [f"{name}-{letter}" for letter in "abc"]
 
     def second() -> bool:
@@ -106,13 +110,13 @@ def test_second_transaction_waits_for_the_first_and_sees_its_outcome(
             future.result(0.15)
         first.commit() if commits else first.rollback()
         assert future.result(20) is not commits
-    assert orders(engine, name) == 1
+    assert count_orders(engine, name) == 1
 
 
-@through(*SERVERS)
+@on_drivers(*SERVERS)
 @pytest.mark.matrix("each_case_and_database")
 def test_concurrent_batches_with_the_same_events_do_not_deadlock(engine: Engine) -> None:
-    name, barrier = new_name(), threading.Barrier(2)
+    name, barrier = unique_order_name(), threading.Barrier(2)
     ids = [f"{name}-{number:03}" for number in range(60)]
 
     def consume(thread: int) -> int:
@@ -130,7 +134,7 @@ def test_concurrent_batches_with_the_same_events_do_not_deadlock(engine: Engine)
 
 
 def test_business_keys_never_collide_with_event_ids(engine: Engine) -> None:
-    inbox, name = Inbox("stock"), new_name()
+    inbox, name = Inbox("stock"), unique_order_name()
     with Session(engine) as session, session.begin():
         assert inbox.once(session, name)
         assert inbox.once_by_key(session, name)
@@ -149,7 +153,7 @@ def test_business_keys_never_collide_with_event_ids(engine: Engine) -> None:
 
 
 def test_once_each_returns_the_new_ids_in_their_original_type_and_order(engine: Engine) -> None:
-    inbox, old, ids = Inbox("stock"), new_name(), [uuid4() for _ in range(5)]
+    inbox, old, ids = Inbox("stock"), unique_order_name(), [uuid4() for _ in range(5)]
     with Session(engine) as session, session.begin():
         assert inbox.once(session, ids[3])
         assert inbox.once_each(session, [ids[4], ids[3], ids[0], ids[4]]) == [ids[4], ids[0]]
@@ -160,7 +164,7 @@ def test_once_each_returns_the_new_ids_in_their_original_type_and_order(engine: 
 
 def test_inbox_record_is_inserted_before_pending_orm_changes_are_flushed(engine: Engine) -> None:
     """The result must not depend on the order or the errors of an ORM flush."""
-    name, inbox = new_name(), Inbox("stock")
+    name, inbox = unique_order_name(), Inbox("stock")
     statements: list[str] = []
     listen(engine, "before_cursor_execute", lambda *call: statements.append(call[2].split(" (")[0]))
     with Session(engine) as session, session.begin():
@@ -175,7 +179,7 @@ def test_inbox_record_is_inserted_before_pending_orm_changes_are_flushed(engine:
 
 
 def test_unique_violation_in_an_application_table_is_not_a_duplicate_event(engine: Engine) -> None:
-    name = new_name()
+    name = unique_order_name()
     with Session(engine) as session:
         session.add(Order(name=name))
         session.flush()
@@ -191,9 +195,9 @@ def test_unique_violation_in_an_application_table_is_not_a_duplicate_event(engin
         session.commit()
 
 
-@through("sqlite-aiosqlite", "postgres-asyncpg", "postgres-psycopg", "mysql-aiomysql", fixture="async_engine")
+@on_drivers("sqlite-aiosqlite", "postgres-asyncpg", "postgres-psycopg", "mysql-aiomysql", fixture="async_engine")
 def test_async_sessions_support_business_keys_and_batches(async_engine: AsyncEngine) -> None:
-    name = new_name()
+    name = unique_order_name()
 
     async def consume() -> None:
         inbox = AsyncInbox("stock")
@@ -211,9 +215,9 @@ def test_async_sessions_support_business_keys_and_batches(async_engine: AsyncEng
     asyncio.run(consume())
 
 
-@through("postgres-asyncpg", "postgres-psycopg", fixture="async_engine")
+@on_drivers("postgres-asyncpg", "postgres-psycopg", fixture="async_engine")
 def test_async_drivers_recognize_the_inbox_constraint_by_name(async_engine: AsyncEngine) -> None:
-    name = new_name()
+    name = unique_order_name()
 
     async def consume() -> None:
         async with AsyncSession(async_engine) as first, first.begin():

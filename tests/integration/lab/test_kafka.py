@@ -1,39 +1,29 @@
 """The lab's Kafka experiments, and its fault proxies in front of a cluster."""
 
+import time
 from collections.abc import Iterator
-from confluent_kafka import Producer
 from contextlib import contextmanager
 from io import StringIO
-from msgspec.structs import replace
 from pathlib import Path
-from pillarbox.errors import ConfigError
-from pillarbox.errors import LabError
+
+import pytest
+from confluent_kafka import Producer
+from msgspec.structs import replace
+
+from pillarbox.errors import ConfigError, LabError
 from pillarbox.testing.proxy import Address
-from pillarbox_lab.kafka.cluster import Cluster
-from pillarbox_lab.kafka.cluster import private_cluster
+from pillarbox_lab.kafka.cluster import Cluster, private_cluster
 from pillarbox_lab.kafka.experiment import Experiment
-from pillarbox_lab.kafka.idempotence import RETRIED_IDEMPOTENT
-from pillarbox_lab.kafka.idempotence import RETRIED_PLAIN
-from pillarbox_lab.kafka.idempotence import SENT_AGAIN
-from pillarbox_lab.kafka.idempotence import run_idempotence_experiment
-from pillarbox_lab.kafka.proxies import KafkaVia
-from pillarbox_lab.kafka.proxies import ProxyRoute
-from pillarbox_lab.kafka.proxies import kafka_via
-from pillarbox_lab.kafka.proxies import parse_via
-from pillarbox_lab.kafka.proxies import proxy_unavailable_reason
-from pillarbox_lab.kafka.replicas import EARLY
-from pillarbox_lab.kafka.replicas import LATE
-from pillarbox_lab.kafka.replicas import run_leader_failure
+from pillarbox_lab.kafka.idempotence import RETRIED_IDEMPOTENT, RETRIED_PLAIN, SENT_AGAIN, run_idempotence_experiment
+from pillarbox_lab.kafka.proxies import KafkaVia, ProxyRoute, kafka_via, parse_via, proxy_unavailable_reason
+from pillarbox_lab.kafka.replicas import EARLY, LATE, run_leader_failure
 from pillarbox_lab.kafka.runner import run_experiments
 from pillarbox_lab.ports import free_port
 from services.kafka import kafka_jars
-from services.layout import Layout
-from services.layout import locked
+from services.layout import Layout, locked
 from tests.kafka_broker import KafkaBroker
 from tests.paths import ROOT
 from tests.servers import read_settings
-import pytest
-import time
 
 EVENTS = 5
 

@@ -12,8 +12,7 @@ from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from pillarbox.outbox import Outbox, Queued
-from tests.integration.shop import Order, events, insert_order, new_name, orders
-from tests.integration.shop import event as order_created
+from tests.integration.shop import Order, count_events, count_orders, insert_order, order_created, unique_order_name
 
 Caller = Callable[[Engine], AbstractContextManager["Any"]]
 
@@ -70,7 +69,7 @@ def test_after_a_commit_both_rows_exist_and_after_a_rollback_neither(
     engine: Engine, bound: bool, open_caller: Caller
 ) -> None:
     outbox = Outbox(engine if bound else None)
-    kept, rolled_back = new_name(), new_name()
+    kept, rolled_back = unique_order_name(), unique_order_name()
     with open_caller(engine) as caller:
         save(caller, kept)
         outbox.add(caller, order_created(kept), to="orders")
@@ -78,19 +77,19 @@ def test_after_a_commit_both_rows_exist_and_after_a_rollback_neither(
         save(caller, rolled_back)
         outbox.add(caller, order_created(rolled_back), to="orders")
         caller.rollback()
-    assert (orders(engine, kept), events(engine, kept)) == (1, 1)
-    assert (orders(engine, rolled_back), events(engine, rolled_back)) == (0, 0)
+    assert (count_orders(engine, kept), count_events(engine, kept)) == (1, 1)
+    assert (count_orders(engine, rolled_back), count_events(engine, rolled_back)) == (0, 0)
 
 
 @pytest.mark.parametrize("open_caller", CALLERS)
 def test_add_begins_a_new_transaction_after_each_commit(engine: Engine, outbox: Outbox, open_caller: Caller) -> None:
-    first, second = new_name(), new_name()
+    first, second = unique_order_name(), unique_order_name()
     with open_caller(engine) as caller:
         outbox.add(caller, order_created(first), to="orders")
         caller.commit()
         outbox.add(caller, order_created(second), to="orders")
-        assert events(engine, first) == 1
-    assert (events(engine, first), events(engine, second)) == (1, 0)
+        assert count_events(engine, first) == 1
+    assert (count_events(engine, first), count_events(engine, second)) == (1, 0)
 
 
 @pytest.mark.parametrize("open_caller", CALLERS)
@@ -98,7 +97,7 @@ def test_rolling_back_a_savepoint_removes_its_events_and_no_others(
     engine: Engine, outbox: Outbox, open_caller: Caller
 ) -> None:
     """An event exists if and only if every transaction and savepoint around it commits."""
-    before, inside, nested, after = (new_name() for _ in range(4))
+    before, inside, nested, after = (unique_order_name() for _ in range(4))
     with open_caller(engine) as caller:
         outbox.add(caller, order_created(before), to="orders")
         savepoint = caller.begin_nested()
@@ -110,11 +109,11 @@ def test_rolling_back_a_savepoint_removes_its_events_and_no_others(
         with caller.begin_nested():
             outbox.add(caller, order_created(after), to="orders")
         caller.commit()
-    assert [events(engine, name) for name in (before, inside, nested, after)] == [1, 0, 0, 1]
+    assert [count_events(engine, name) for name in (before, inside, nested, after)] == [1, 0, 0, 1]
 
 
 def test_events_added_between_flushes_are_kept(engine: Engine, outbox: Outbox) -> None:
-    names = [new_name() for _ in range(3)]
+    names = [unique_order_name() for _ in range(3)]
     with Session(engine) as session:
         for name in names:
             session.add(Order(name=name))
@@ -122,11 +121,11 @@ def test_events_added_between_flushes_are_kept(engine: Engine, outbox: Outbox) -
             outbox.add(session, order_created(name), to="orders")
         session.flush()
         session.commit()
-    assert [events(engine, name) for name in names] == [1, 1, 1]
+    assert [count_events(engine, name) for name in names] == [1, 1, 1]
 
 
 def test_add_returns_the_id_that_is_stored(engine: Engine, outbox: Outbox) -> None:
-    name = new_name()
+    name = unique_order_name()
     event_id = UUID(int=int.from_bytes(name.encode(), "big"))
     with engine.begin() as connection:
         generated = outbox.add(connection, order_created(name), to="orders")
@@ -140,9 +139,9 @@ def test_add_returns_the_id_that_is_stored(engine: Engine, outbox: Outbox) -> No
 
 
 def test_add_all_keeps_the_order_and_uses_a_constant_number_of_statements(engine: Engine, outbox: Outbox) -> None:
-    names = [new_name() for _ in range(500)]
+    names = [unique_order_name() for _ in range(500)]
     with engine.begin() as connection:
-        outbox.add(connection, order_created(new_name()), to="orders")
+        outbox.add(connection, order_created(unique_order_name()), to="orders")
         for batch in (names[:3], names[3:]):
             with capture_statements(engine) as statements:
                 outbox.add_all(connection, map(order_created, batch), to=["orders", "audit"])
@@ -159,9 +158,9 @@ def test_add_all_keeps_the_order_and_uses_a_constant_number_of_statements(engine
 
 def test_one_event_takes_one_statement_on_postgresql_and_two_elsewhere(engine: Engine, outbox: Outbox) -> None:
     with engine.begin() as connection:
-        outbox.add(connection, order_created(new_name()), to="orders")
+        outbox.add(connection, order_created(unique_order_name()), to="orders")
         with capture_statements(engine) as statements:
-            outbox.add(connection, order_created(new_name()), to="orders")
+            outbox.add(connection, order_created(unique_order_name()), to="orders")
     assert len(statements) == (1 if engine.dialect.name == "postgresql" else 2)
 
 
@@ -172,13 +171,13 @@ def test_a_delivery_references_its_event_even_if_a_listener_inserts_another_row(
         if statement.startswith("INSERT INTO outbox_event"):
             insert_order(connection, "audited")
 
-    name = new_name()
+    name = unique_order_name()
     event.listen(engine, "after_cursor_execute", audit)
     with engine.begin() as connection:
         for _ in range(2):
-            insert_order(connection, new_name())
+            insert_order(connection, unique_order_name())
         Outbox(engine).add(connection, order_created(name), to="orders")
-    assert events(engine, name) == 1
+    assert count_events(engine, name) == 1
 
 
 def test_an_empty_list_writes_nothing(engine: Engine, outbox: Outbox) -> None:
@@ -187,11 +186,11 @@ def test_an_empty_list_writes_nothing(engine: Engine, outbox: Outbox) -> None:
 
 
 def test_copies_of_an_engine_with_other_options_count_as_the_same_engine(engine: Engine) -> None:
-    name = new_name()
+    name = unique_order_name()
     outbox = Outbox(engine.execution_options(logging_token="copy"))
     with Session(engine.execution_options(logging_token="other")) as session, session.begin():
         outbox.add(session, order_created(name), to="orders")
-    assert events(engine, name) == 1
+    assert count_events(engine, name) == 1
 
 
 @contextmanager

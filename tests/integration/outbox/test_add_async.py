@@ -22,8 +22,15 @@ from sqlalchemy.ext.asyncio import (
 from pillarbox.errors import NotAwaitedError, PillarboxError, SessionClosedError, SessionTypeError
 from pillarbox.inbox import AsyncInbox, Inbox
 from pillarbox.outbox import AsyncOutbox, Outbox
-from tests.integration.shop import Order, events, insert_order, new_name, orders, with_driver
-from tests.integration.shop import event as order_created
+from tests.integration.shop import (
+    Order,
+    count_events,
+    count_orders,
+    insert_order,
+    order_created,
+    unique_order_name,
+    with_driver,
+)
 
 Caller = Callable[[AsyncEngine], AbstractAsyncContextManager["Any"]]
 
@@ -73,7 +80,7 @@ def test_after_a_commit_both_rows_exist_and_after_a_rollback_neither(
     async_engine: AsyncEngine, reader: Engine, bound: bool, open_caller: Caller
 ) -> None:
     outbox = AsyncOutbox(async_engine if bound else None)
-    kept, rolled_back = new_name(), new_name()
+    kept, rolled_back = unique_order_name(), unique_order_name()
 
     async def scenario() -> None:
         async with open_caller(async_engine) as caller:
@@ -85,8 +92,8 @@ def test_after_a_commit_both_rows_exist_and_after_a_rollback_neither(
             await caller.rollback()
 
     run(async_engine, scenario)
-    assert (orders(reader, kept), events(reader, kept)) == (1, 1)
-    assert (orders(reader, rolled_back), events(reader, rolled_back)) == (0, 0)
+    assert (count_orders(reader, kept), count_events(reader, kept)) == (1, 1)
+    assert (count_orders(reader, rolled_back), count_events(reader, rolled_back)) == (0, 0)
 
 
 @pytest.mark.parametrize("open_caller", CALLERS)
@@ -95,7 +102,7 @@ def test_rolling_back_a_savepoint_removes_its_events(
 ) -> None:
     """An event exists if and only if every transaction and savepoint around it commits."""
     outbox = AsyncOutbox(async_engine)
-    inside, after = new_name(), new_name()
+    inside, after = unique_order_name(), unique_order_name()
 
     async def scenario() -> None:
         async with open_caller(async_engine) as caller:
@@ -106,12 +113,12 @@ def test_rolling_back_a_savepoint_removes_its_events(
             await caller.commit()
 
     run(async_engine, scenario)
-    assert (events(reader, inside), events(reader, after)) == (0, 1)
+    assert (count_events(reader, inside), count_events(reader, after)) == (0, 1)
 
 
 def test_add_all_and_an_add_in_a_separate_task_are_both_stored(async_engine: AsyncEngine, reader: Engine) -> None:
     outbox = AsyncOutbox(async_engine)
-    names = [new_name() for _ in range(20)]
+    names = [unique_order_name() for _ in range(20)]
 
     async def scenario() -> None:
         async with AsyncSession(async_engine) as session, session.begin():
@@ -119,13 +126,13 @@ def test_add_all_and_an_add_in_a_separate_task_are_both_stored(async_engine: Asy
             await asyncio.create_task(outbox.add(session, order_created(names[0]), to="orders"))
 
     run(async_engine, scenario)
-    assert [events(reader, name) for name in names] == [1] * 20
+    assert [count_events(reader, name) for name in names] == [1] * 20
 
 
 def test_concurrent_adds_on_one_session_do_not_mix_up_their_rows(async_engine: AsyncEngine, reader: Engine) -> None:
     """SQLAlchemy advises against concurrent use of a session, but some drivers allow it. No event may be lost."""
     outbox = AsyncOutbox(async_engine)
-    names = [new_name() for _ in range(5)]
+    names = [unique_order_name() for _ in range(5)]
 
     async def scenario() -> None:
         async with AsyncSession(async_engine) as session, session.begin():
@@ -133,7 +140,7 @@ def test_concurrent_adds_on_one_session_do_not_mix_up_their_rows(async_engine: A
             await asyncio.gather(*(outbox.add(session, order_created(name), to="orders") for name in names[1:]))
 
     run(async_engine, scenario)
-    assert [events(reader, name) for name in names] == [1] * 5
+    assert [count_events(reader, name) for name in names] == [1] * 5
 
 
 def test_an_unawaited_add_outside_a_transaction_does_not_affect_the_next_user_of_the_connection(shops: Any) -> None:
@@ -142,9 +149,9 @@ def test_an_unawaited_add_outside_a_transaction_does_not_affect_the_next_user_of
 
     async def scenario() -> None:
         async with engine.connect() as connection:
-            outbox.add(connection, order_created(new_name()), to="orders")
+            outbox.add(connection, order_created(unique_order_name()), to="orders")
         async with engine.begin() as connection:
-            await connection.run_sync(insert_order, new_name())
+            await connection.run_sync(insert_order, unique_order_name())
 
     run(engine, scenario)
 
@@ -154,7 +161,7 @@ def test_an_unawaited_add_fails_the_commit_and_nothing_is_committed(
     async_engine: AsyncEngine, reader: Engine, open_caller: Caller
 ) -> None:
     outbox = AsyncOutbox(async_engine)
-    name, later = new_name(), new_name()
+    name, later = unique_order_name(), unique_order_name()
 
     async def scenario() -> None:
         async with open_caller(async_engine) as caller:
@@ -167,7 +174,7 @@ def test_an_unawaited_add_fails_the_commit_and_nothing_is_committed(
             await caller.commit()
 
     run(async_engine, scenario)
-    assert (orders(reader, name), events(reader, name), events(reader, later)) == (0, 0, 1)
+    assert (count_orders(reader, name), count_events(reader, name), count_events(reader, later)) == (0, 0, 1)
 
 
 def test_an_unawaited_add_fails_the_commit_of_an_otherwise_unused_session(
@@ -192,7 +199,7 @@ def test_an_add_that_was_awaited_and_failed_is_not_pending(async_engine: AsyncEn
 
 def test_a_rollback_clears_an_unawaited_add(async_engine: AsyncEngine, reader: Engine) -> None:
     outbox = AsyncOutbox(async_engine)
-    name = new_name()
+    name = unique_order_name()
 
     async def scenario() -> None:
         async with AsyncSession(async_engine) as session:
@@ -203,7 +210,7 @@ def test_a_rollback_clears_an_unawaited_add(async_engine: AsyncEngine, reader: E
             await session.commit()
 
     run(async_engine, scenario)
-    assert events(reader, name) == 1
+    assert count_events(reader, name) == 1
 
 
 def test_a_sync_async_mismatch_names_the_class_to_use(async_engine: AsyncEngine) -> None:
@@ -224,14 +231,14 @@ def test_a_sync_async_mismatch_names_the_class_to_use(async_engine: AsyncEngine)
 
 
 def test_the_sync_outbox_works_inside_run_sync(async_engine: AsyncEngine, reader: Engine) -> None:
-    name = new_name()
+    name = unique_order_name()
 
     async def scenario() -> None:
         async with AsyncSession(async_engine) as session, session.begin():
             await session.run_sync(lambda sync: Outbox(async_engine).add(sync, order_created(name), to="orders"))
 
     run(async_engine, scenario)
-    assert events(reader, name) == 1
+    assert count_events(reader, name) == 1
 
 
 def test_a_closed_async_connection_is_refused(async_engine: AsyncEngine) -> None:
@@ -248,7 +255,7 @@ def test_a_closed_async_connection_is_refused(async_engine: AsyncEngine) -> None
 
 
 def test_the_async_inbox_records_an_event_once(async_engine: AsyncEngine) -> None:
-    inbox, name = AsyncInbox("stock"), new_name()
+    inbox, name = AsyncInbox("stock"), unique_order_name()
     results: list[bool] = []
 
     async def scenario() -> None:

@@ -27,14 +27,14 @@ from tests.integration.shop import (
     ASYNC,
     SYNC,
     Order,
-    event,
-    events,
+    count_events,
+    count_orders,
     insert_order,
     installed,
-    new_name,
+    on_drivers,
     open_engine,
-    orders,
-    through,
+    order_created,
+    unique_order_name,
 )
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
@@ -56,79 +56,87 @@ def kill(engine: Engine, session: int) -> None:
             connection.execute(text(f"KILL {session}"))
 
 
-@through(*SERVERS)
+@on_drivers(*SERVERS)
 def test_a_connection_lost_before_add_rolls_back_and_the_next_transaction_works(engine: Engine, shops: Any) -> None:
-    outbox, name, admin_engine = Outbox(engine), new_name(), open_engine(str(engine.url.render_as_string(False)))
+    outbox, name, admin_engine = (
+        Outbox(engine),
+        unique_order_name(),
+        open_engine(str(engine.url.render_as_string(False))),
+    )
     with Session(engine) as session:
         session.add(Order(name=name))
-        outbox.add(session, event(name), to="orders")
+        outbox.add(session, order_created(name), to="orders")
         kill(admin_engine, session_id(session.connection()))
         with pytest.raises(DatabaseUnavailableError, match="PB-004"):
-            outbox.add(session, event(name), to="orders")
+            outbox.add(session, order_created(name), to="orders")
         with pytest.raises(DatabaseUnavailableError, match=r"lost in this transaction.*Roll back"):
-            outbox.add(session, event(name), to="orders")
+            outbox.add(session, order_created(name), to="orders")
         session.rollback()
-        assert (orders(admin_engine, name), events(admin_engine, name)) == (0, 0)
+        assert (count_orders(admin_engine, name), count_events(admin_engine, name)) == (0, 0)
         session.add(Order(name=name))
-        outbox.add(session, event(name), to="orders")
+        outbox.add(session, order_created(name), to="orders")
         session.commit()
-    assert (orders(admin_engine, name), events(admin_engine, name)) == (1, 1)
+    assert (count_orders(admin_engine, name), count_events(admin_engine, name)) == (1, 1)
     admin_engine.dispose()
 
 
-@through(*SERVERS)
+@on_drivers(*SERVERS)
 def test_a_connection_lost_before_the_commit_leaves_neither_row(engine: Engine) -> None:
-    outbox, name, admin_engine = Outbox(engine), new_name(), open_engine(str(engine.url.render_as_string(False)))
+    outbox, name, admin_engine = (
+        Outbox(engine),
+        unique_order_name(),
+        open_engine(str(engine.url.render_as_string(False))),
+    )
     with Session(engine) as session:
         insert_order(session.connection(), name)
-        outbox.add(session, event(name), to="orders")
+        outbox.add(session, order_created(name), to="orders")
         kill(admin_engine, session_id(session.connection()))
         with pytest.raises(DBAPIError):
             session.commit()
-    assert (orders(admin_engine, name), events(admin_engine, name)) == (0, 0)
+    assert (count_orders(admin_engine, name), count_events(admin_engine, name)) == (0, 0)
     admin_engine.dispose()
 
 
-@through(*ASYNC_SERVERS, fixture="async_engine")
+@on_drivers(*ASYNC_SERVERS, fixture="async_engine")
 def test_a_lost_async_connection_rolls_back_and_the_next_transaction_works(
     async_engine: AsyncEngine, reader: Engine
 ) -> None:
-    outbox, name = AsyncOutbox(async_engine), new_name()
+    outbox, name = AsyncOutbox(async_engine), unique_order_name()
 
     async def scenario() -> None:
         async with AsyncSession(async_engine) as session:
-            await outbox.add(session, event(name), to="orders")
+            await outbox.add(session, order_created(name), to="orders")
             kill(reader, await (await session.connection()).run_sync(session_id))
             with pytest.raises(DatabaseUnavailableError, match="PB-004"):
-                await outbox.add(session, event(name), to="orders")
+                await outbox.add(session, order_created(name), to="orders")
             await session.rollback()
-            await outbox.add(session, event(name), to="orders")
+            await outbox.add(session, order_created(name), to="orders")
             await session.commit()
         await async_engine.dispose()
 
     asyncio.run(scenario())
-    assert events(reader, name) == 1
+    assert count_events(reader, name) == 1
 
 
-@through("postgres-psycopg", "mysql-pymysql", "mysql-mysqldb")
+@on_drivers("postgres-psycopg", "mysql-pymysql", "mysql-mysqldb")
 def test_connection_errors_name_the_server_without_the_password(engine: Engine) -> None:
     unreachable = create_engine(engine.url.set(port=1))
     with Session(unreachable) as session, pytest.raises(DatabaseUnavailableError, match=r"PB-004.*:1/"):
-        Outbox(unreachable).add(session, event("x"), to="orders")
+        Outbox(unreachable).add(session, order_created("x"), to="orders")
     if engine.dialect.name == "mysql":  # the PostgreSQL test server accepts any password
         refused = create_engine(engine.url.set(password="wrong-secret"))
         with Session(refused) as session, pytest.raises(AccessDeniedError, match="PB-008") as caught:
-            Outbox(refused).add(session, event("x"), to="orders")
+            Outbox(refused).add(session, order_created("x"), to="orders")
         assert "wrong-secret" not in str(caught.value)
 
 
 def test_a_full_disk_on_sqlite_is_an_error_at_add_and_nothing_is_lost(tmp_path: Any) -> None:
     """SQLite rolls back the whole transaction when the disk is full. Later statements must not commit on their own."""
-    name, kept, url = new_name(), new_name(), f"sqlite:///{tmp_path / 'full.db'}"
+    name, kept, url = unique_order_name(), unique_order_name(), f"sqlite:///{tmp_path / 'full.db'}"
     with installed(url) as engine:
         outbox = Outbox(engine)
         with Session(engine) as session, session.begin():
-            outbox.add(session, event(kept), to="orders")
+            outbox.add(session, order_created(kept), to="orders")
         with Session(engine) as session:
             session.add(Order(name=name))
             session.flush()
@@ -137,23 +145,23 @@ def test_a_full_disk_on_sqlite_is_an_error_at_add_and_nothing_is_lost(tmp_path: 
                 outbox.add(session, Event("x" * 500_000, type="big", aggregate=("order", name)), to="orders")
             with pytest.raises(TransactionAbortedError, match="PB-029"):
                 session.commit()
-        assert (orders(engine, name), events(engine, name), events(engine, kept)) == (0, 0, 1)
+        assert (count_orders(engine, name), count_events(engine, name), count_events(engine, kept)) == (0, 0, 1)
         with Session(engine) as session, session.begin():
             session.add(Order(name=name))
-            outbox.add(session, event(name), to="orders")
-        assert (orders(engine, name), events(engine, name)) == (1, 1)
+            outbox.add(session, order_created(name), to="orders")
+        assert (count_orders(engine, name), count_events(engine, name)) == (1, 1)
 
 
 def test_a_full_disk_at_a_business_row_on_sqlite_is_detected_before_the_commit(tmp_path: Any) -> None:
-    name, url = new_name(), f"sqlite:///{tmp_path / 'full.db'}"
+    name, url = unique_order_name(), f"sqlite:///{tmp_path / 'full.db'}"
     with installed(url) as engine, engine.connect() as connection:
-        Outbox(engine).add(connection, event(name), to="orders")
+        Outbox(engine).add(connection, order_created(name), to="orders")
         simulate_full_disk(connection)
         with pytest.raises(DBAPIError, match="full"):
             connection.execute(text("INSERT INTO orders (name) VALUES (zeroblob(500000))"))
         with pytest.raises(ImplicitCommitError, match="None of its events were committed"):
             connection.commit()
-        assert events(engine, name) == 0
+        assert count_events(engine, name) == 0
 
 
 def simulate_full_disk(connection: Connection) -> None:
@@ -161,17 +169,17 @@ def simulate_full_disk(connection: Connection) -> None:
     connection.execute(text("PRAGMA max_page_count = 1"))
 
 
-@through("mysql-pymysql", "sqlite-pysqlite")
+@on_drivers("mysql-pymysql", "sqlite-pysqlite")
 def test_the_transaction_stays_usable_if_the_first_statement_of_add_fails(engine: Engine) -> None:
-    outbox, name, kept = Outbox(engine), new_name(), new_name()
+    outbox, name, kept = Outbox(engine), unique_order_name(), unique_order_name()
     with Session(engine) as session, session.begin():
-        queued = outbox.add(session, event(name), to="orders")
+        queued = outbox.add(session, order_created(name), to="orders")
     with Session(engine) as session, session.begin():
         with pytest.raises(InvalidEventError):
-            outbox.add(session, event(kept, id=queued.id), to="orders")
+            outbox.add(session, order_created(kept, id=queued.id), to="orders")
         session.add(Order(name=kept))
-        outbox.add(session, event(kept), to="orders")
-    assert (orders(engine, kept), events(engine, kept)) == (1, 1)
+        outbox.add(session, order_created(kept), to="orders")
+    assert (count_orders(engine, kept), count_events(engine, kept)) == (1, 1)
 
 
 FORK = """
@@ -179,7 +187,7 @@ import os, sys
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.outbox import Outbox
 from sqlalchemy.orm import Session
-from tests.integration.shop import event, open_engine
+from tests.integration.shop import open_engine, order_created
 
 engine, name = open_engine(sys.argv[1]), sys.argv[2]
 outbox = Outbox(engine)
@@ -187,7 +195,7 @@ outbox = Outbox(engine)
 
 def add():
     with Session(engine) as session, session.begin():
-        outbox.add(session, event(name), to="orders")
+        outbox.add(session, order_created(name), to="orders")
 
 
 def fork(work):
@@ -200,7 +208,7 @@ def fork(work):
 def add_on_inherited_connection():
     try:
         with Session(engine) as session, session.begin():
-            outbox.add(session, event(name), to="orders")
+            outbox.add(session, order_created(name), to="orders")
     except UsedAfterForkError as error:
         print(error, flush=True)
         return
@@ -222,18 +230,18 @@ add()  # the parent can still use the connection that the first child inherited
 """
 
 
-@through("sqlite-pysqlite", "postgres-psycopg", "postgres-psycopg2", "mysql-pymysql")
+@on_drivers("sqlite-pysqlite", "postgres-psycopg", "postgres-psycopg2", "mysql-pymysql")
 def test_a_connection_used_before_a_fork_is_refused_in_the_child_and_still_works_in_the_parent(engine: Engine) -> None:
     check_fork(engine, "used")
 
 
-@through("mysql-pymysql")
+@on_drivers("mysql-pymysql")
 def test_a_connection_only_opened_before_a_fork_is_refused_in_the_child(engine: Engine) -> None:
     check_fork(engine, "only opened")
 
 
 def check_fork(engine: Engine, usage_before_fork: str) -> None:
-    name = new_name()
+    name = unique_order_name()
     url = engine.url.render_as_string(False)
     result = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(FORK), url, name, usage_before_fork],
@@ -243,4 +251,4 @@ def check_fork(engine: Engine, usage_before_fork: str) -> None:
         check=True,
     )
     assert "[PB-028]" in result.stdout
-    assert events(engine, name) == (3 if usage_before_fork == "used" else 2)
+    assert count_events(engine, name) == (3 if usage_before_fork == "used" else 2)

@@ -15,19 +15,19 @@ from sqlalchemy.orm.session import JoinTransactionMode
 
 from pillarbox import after_commit, sqlite_engine
 from pillarbox.errors import ConfigError, SessionTypeError
-from tests.integration.shop import Order, new_name, orders, through
+from tests.integration.shop import Order, count_orders, on_drivers, unique_order_name
 
-SYNC = through("sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql")
-ASYNC = through("sqlite-aiosqlite", "postgres-asyncpg", "mysql-aiomysql", fixture="async_engine")
+SYNC = on_drivers("sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql")
+ASYNC = on_drivers("sqlite-aiosqlite", "postgres-asyncpg", "mysql-aiomysql", fixture="async_engine")
 
 
 @SYNC
 def test_a_hook_runs_once_after_the_commit_and_sees_what_was_committed(engine: Engine) -> None:
-    name, seen = new_name(), list[int]()
+    name, seen = unique_order_name(), list[int]()
     with Session(engine) as session:
         session.add(Order(name=name))
         session.flush()
-        assert after_commit(session, lambda: seen.append(orders(engine, name)))
+        assert after_commit(session, lambda: seen.append(count_orders(engine, name)))
         assert seen == []
         session.commit()
         assert seen == [1]
@@ -41,7 +41,7 @@ def test_hooks_run_in_order_and_belong_to_one_transaction(engine: Engine) -> Non
     seen: list[str] = []
     with Session(engine) as session:
         for round_ in ("first", "second"):
-            session.add(Order(name=new_name()))
+            session.add(Order(name=unique_order_name()))
             after_commit(session, lambda r=round_: seen.append(f"{r} a"))  # type: ignore[misc]
             after_commit(session, lambda r=round_: seen.append(f"{r} b"))  # type: ignore[misc]
             session.commit()
@@ -53,7 +53,7 @@ def test_hooks_run_in_order_and_belong_to_one_transaction(engine: Engine) -> Non
 def test_a_hook_does_not_run_when_the_transaction_does_not_commit(engine: Engine, ending: str) -> None:
     seen: list[str] = []
     with Session(engine) as session:
-        session.add(Order(name=new_name()))
+        session.add(Order(name=unique_order_name()))
         session.flush()
         after_commit(session, lambda: seen.append("ran"))
         if ending == "rollback":
@@ -68,7 +68,7 @@ def test_a_hook_does_not_run_when_the_transaction_does_not_commit(engine: Engine
             with pytest.raises(IntegrityError):
                 session.commit()
             session.rollback()
-        session.add(Order(name=new_name()))
+        session.add(Order(name=unique_order_name()))
         session.commit()
     assert seen == []
 
@@ -83,7 +83,7 @@ def test_a_savepoint_drops_its_hooks_on_rollback_and_keeps_them_on_release(
         after_commit(session, lambda: seen.append(name))
 
     with Session(engine) as session:
-        session.add(Order(name=new_name()))
+        session.add(Order(name=unique_order_name()))
         hook("before")
         with session.begin_nested():
             hook("released")
@@ -113,7 +113,7 @@ def test_a_savepoint_drops_its_hooks_on_rollback_and_keeps_them_on_release(
 def test_a_hook_error_is_logged_and_affects_neither_the_caller_nor_the_next_hook(
     engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    name, seen = new_name(), list[str]()
+    name, seen = unique_order_name(), list[str]()
 
     def broken() -> None:
         raise RuntimeError("the cache is unavailable")
@@ -122,7 +122,7 @@ def test_a_hook_error_is_logged_and_affects_neither_the_caller_nor_the_next_hook
         session.add(Order(name=name))
         after_commit(session, broken)
         after_commit(session, lambda: seen.append("next"))
-    assert (orders(engine, name), seen) == (1, ["next"])
+    assert (count_orders(engine, name), seen) == (1, ["next"])
     assert "the cache is unavailable" in caplog.text
     assert "broken" in caplog.text
 
@@ -137,7 +137,7 @@ def test_without_a_transaction_a_hook_runs_only_with_fallback_run(
         assert "is not called" in caplog.text
         assert not after_commit(session, lambda: seen.append("run"), fallback="run")
         assert seen == ["run"]
-        session.add(Order(name=new_name()))
+        session.add(Order(name=unique_order_name()))
         session.commit()
     assert seen == ["run"]
 
@@ -170,7 +170,7 @@ def test_hooks_of_a_session_in_an_external_transaction_run_only_if_the_session_c
 def test_a_hook_cannot_register_another_hook_on_the_finished_transaction(engine: Engine) -> None:
     seen: list[bool] = []
     with Session(engine) as session, session.begin():
-        session.add(Order(name=new_name()))
+        session.add(Order(name=unique_order_name()))
         after_commit(session, lambda: seen.append(after_commit(session, lambda: seen.append(True))))
     assert seen == [False]
 
@@ -179,7 +179,7 @@ def test_a_hook_cannot_register_another_hook_on_the_finished_transaction(engine:
 def test_hooks_work_with_scoped_sessions_and_without_autobegin(engine: Engine) -> None:
     seen: list[str] = []
     scoped = scoped_session(sessionmaker(engine))
-    scoped.add(Order(name=new_name()))
+    scoped.add(Order(name=unique_order_name()))
     scoped.flush()
     after_commit(scoped, lambda: seen.append("scoped"))
     scoped.commit()
@@ -193,7 +193,7 @@ def test_hooks_work_with_scoped_sessions_and_without_autobegin(engine: Engine) -
 
 @ASYNC
 def test_an_async_hook_is_awaited_within_the_commit(async_engine: AsyncEngine, reader: Engine) -> None:
-    name, seen = new_name(), list[int]()
+    name, seen = unique_order_name(), list[int]()
 
     async def count() -> None:
         async with AsyncSession(async_engine) as other:
@@ -205,7 +205,7 @@ def test_an_async_hook_is_awaited_within_the_commit(async_engine: AsyncEngine, r
             session.add(Order(name=name))
             await session.flush()
             after_commit(session, count)
-            after_commit(session, lambda: seen.append(orders(reader, name)))
+            after_commit(session, lambda: seen.append(count_orders(reader, name)))
             await session.commit()
 
     asyncio.run(sell())
@@ -235,7 +235,7 @@ def test_async_sessions_handle_rollback_close_and_savepoints_like_sync_ones(
             await insert("closed", session)
 
     async def insert(name: str, session: AsyncSession) -> None:
-        session.add(Order(name=new_name()))
+        session.add(Order(name=unique_order_name()))
         await session.flush()
         after_commit(session, lambda: seen.append(name))
 

@@ -16,11 +16,20 @@ from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Inbox, Outbox, PillarboxWarning
 from pillarbox.errors import EngineMismatchError
-from tests.integration.shop import Order, event, events, installed, new_name, open_engine, orders, through
+from tests.integration.shop import (
+    Order,
+    count_events,
+    count_orders,
+    installed,
+    on_drivers,
+    open_engine,
+    order_created,
+    unique_order_name,
+)
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
-on_servers = through("postgres-psycopg", "mysql-pymysql")
+on_servers = on_drivers("postgres-psycopg", "mysql-pymysql")
 
 
 @pytest.fixture
@@ -48,7 +57,7 @@ def routing_session_class(primary: Engine, replica: Engine) -> type[Session]:
 def test_a_routing_session_commits_row_inbox_record_and_event_in_one_transaction(
     engine: Engine, replica: Engine, bound: bool, event_first: bool
 ) -> None:
-    name, bind = new_name(), engine if bound else None
+    name, bind = unique_order_name(), engine if bound else None
     outbox, inbox = Outbox(bind), Inbox("routing", bind)
 
     for broken in (engine, replica, None):
@@ -60,32 +69,34 @@ def test_a_routing_session_commits_row_inbox_record_and_event_in_one_transaction
             session.scalars(select(Order)).first()
             assert inbox.once(session, name)
             if event_first:
-                outbox.add(session, event(name), to="orders")
+                outbox.add(session, order_created(name), to="orders")
             session.add(Order(name=name))
             session.flush()
             if not event_first:
-                outbox.add(session, event(name), to="orders")
+                outbox.add(session, order_created(name), to="orders")
             if broken is not None:
                 session.connection(bind_arguments={"bind": broken}).connection.driver_connection.close()  # type: ignore[union-attr]
         with engine.begin() as connection:
             recorded = not inbox.once(connection, name)
             connection.rollback()
-        assert (orders(engine, name), events(engine, name), recorded) in {(0, 0, False), (1, 1, True)}, broken
+        assert (count_orders(engine, name), count_events(engine, name), recorded) in {(0, 0, False), (1, 1, True)}, (
+            broken
+        )
         if recorded:
-            name = new_name()
+            name = unique_order_name()
     assert recorded
 
 
 @on_servers
 def test_the_event_follows_a_row_that_was_written_to_the_replica(engine: Engine, replica: Engine) -> None:
-    name = new_name()
+    name = unique_order_name()
     with routing_session_class(engine, replica)() as session, session.begin():
         session.execute(text("INSERT INTO orders (name) VALUES (:name)"), {"name": name})
-        Outbox().add(session, event(name), to="orders")
+        Outbox().add(session, order_created(name), to="orders")
         with pytest.raises(EngineMismatchError):
-            Outbox(create_engine(engine.url)).add(session, event(name), to="orders")
+            Outbox(create_engine(engine.url)).add(session, order_created(name), to="orders")
         assert session.connection(bind_arguments={"bind": engine}).scalar(text("SELECT 1")) == 1
-    assert (orders(engine, name), events(engine, name)) == (1, 1)
+    assert (count_orders(engine, name), count_events(engine, name)) == (1, 1)
 
 
 @pytest.fixture
@@ -95,7 +106,7 @@ def other(tmp_path: Any) -> Iterator[Engine]:
         yield engine
 
 
-on_each_dialect = through("sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql")
+on_each_dialect = on_drivers("sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql")
 
 
 @on_each_dialect
@@ -104,61 +115,61 @@ on_each_dialect = through("sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql"
 def test_a_commit_is_refused_if_the_row_and_its_event_or_inbox_record_are_in_different_databases(
     engine: Engine, other: Engine, record_type: str, row_first: bool
 ) -> None:
-    name = new_name()
+    name = unique_order_name()
     with Session(bind=engine, binds={Order: other}) as session:
         if row_first:
             session.add(Order(name=name))
             session.flush()
         if record_type == "event":
-            Outbox(engine).add(session, event(name), to="orders")
+            Outbox(engine).add(session, order_created(name), to="orders")
         else:
             Inbox("two", engine).once(session, name)
         if not row_first:
             session.add(Order(name=name))
         with pytest.raises(EngineMismatchError, match=r"PB-021.*commit separately.*twophase"):
             session.commit()
-    assert (orders(other, name), events(engine, name)) == (0, 0)
+    assert (count_orders(other, name), count_events(engine, name)) == (0, 0)
     with engine.begin() as connection:
         assert Inbox("two", engine).once(connection, name), "the inbox record must be rolled back"
 
 
 @on_each_dialect
 def test_without_a_bind_the_event_goes_to_the_database_that_has_the_row(engine: Engine, other: Engine) -> None:
-    name = new_name()
+    name = unique_order_name()
     with Session(bind=engine, binds={Order: other}) as session, session.begin():
         session.execute(select(text("1"))).all()
         session.add(Order(name=name))
         session.flush()
-        Outbox().add(session, event(name), to="orders")
-    assert (orders(other, name), events(other, name), events(engine, name)) == (1, 1, 0)
+        Outbox().add(session, order_created(name), to="orders")
+    assert (count_orders(other, name), count_events(other, name), count_events(engine, name)) == (1, 1, 0)
 
 
 @on_each_dialect
 def test_rows_in_two_databases_cause_a_warning(engine: Engine, other: Engine) -> None:
-    name = new_name()
+    name = unique_order_name()
     with Session(binds={Order: other}, bind=engine) as session:
         session.add(Order(name=name))
         session.execute(text("/* an audit */ INSERT INTO orders (name) VALUES (:name)"), {"name": name})
-        Outbox(engine).add(session, event(name), to="orders")
+        Outbox(engine).add(session, order_created(name), to="orders")
         with pytest.warns(PillarboxWarning, match="which commit separately"):
             session.commit()
-    assert (orders(engine, name), orders(other, name), events(engine, name)) == (1, 1, 1)
+    assert (count_orders(engine, name), count_orders(other, name), count_events(engine, name)) == (1, 1, 1)
 
 
-@through("postgres-psycopg", "mysql-pymysql")
+@on_drivers("postgres-psycopg", "mysql-pymysql")
 def test_two_phase_commit_allows_the_row_and_event_in_different_databases(engine: Engine, shops: Any) -> None:
-    name, server = new_name(), "mysql57" if engine.dialect.name == "postgresql" else "postgres"
+    name, server = unique_order_name(), "mysql57" if engine.dialect.name == "postgresql" else "postgres"
     other = open_engine(shops.url(server))
     with Session(bind=engine, binds={Order: other}, twophase=True) as session, session.begin():
         session.add(Order(name=name))
-        Outbox(engine).add(session, event(name), to="orders")
-    assert (orders(other, name), events(engine, name)) == (1, 1)
+        Outbox(engine).add(session, order_created(name), to="orders")
+    assert (count_orders(other, name), count_events(engine, name)) == (1, 1)
     other.dispose()
 
 
 @pytest.mark.services
 def test_an_async_session_that_reads_from_a_replica_commits_row_and_event_together(shops: Any) -> None:
-    name, url = new_name(), shops.url("postgres").replace("+psycopg", "+asyncpg")
+    name, url = unique_order_name(), shops.url("postgres").replace("+psycopg", "+asyncpg")
 
     async def scenario() -> None:
         primary, replica = create_async_engine(url), create_async_engine(url)
@@ -166,14 +177,14 @@ def test_an_async_session_that_reads_from_a_replica_commits_row_and_event_togeth
         async with AsyncSession(sync_session_class=session_class) as session, session.begin():
             (await session.scalars(select(Order))).first()
             session.add(Order(name=name))
-            await AsyncOutbox(primary).add(session, event(name), to="orders")
-            await AsyncOutbox().add(session, event(name), to="orders")
+            await AsyncOutbox(primary).add(session, order_created(name), to="orders")
+            await AsyncOutbox().add(session, order_created(name), to="orders")
         await primary.dispose()
         await replica.dispose()
 
     asyncio.run(scenario())
     engine = open_engine(shops.url("postgres"))
-    assert (orders(engine, name), events(engine, name)) == (1, 2)
+    assert (count_orders(engine, name), count_events(engine, name)) == (1, 2)
     engine.dispose()
 
 
@@ -191,9 +202,9 @@ FUNCTIONS = {
 }
 
 
-@through("postgres-psycopg", "mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql")
+@on_drivers("postgres-psycopg", "mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql")
 def test_a_write_by_select_in_another_database_is_refused_and_a_read_is_not(engine: Engine, other: Engine) -> None:
-    name = new_name().replace("-", "_")
+    name = unique_order_name().replace("-", "_")
     with engine.begin() as connection:
         for statement in FUNCTIONS[engine.dialect.name.replace("mariadb", "mysql")]:
             connection.execute(text(statement.format(name=name)))
@@ -202,20 +213,20 @@ def test_a_write_by_select_in_another_database_is_refused_and_a_read_is_not(engi
 
     def commit(query: str) -> None:
         with Session(bind=other, binds={Order: engine}) as session:
-            outbox.add(session, event(name), to="orders")
+            outbox.add(session, order_created(name), to="orders")
             session.execute(text(query), bind_arguments={"mapper": Order})
             session.commit()
 
     with pytest.raises(EngineMismatchError, match=r"PB-021.*function"):
         commit(f"SELECT add_{name}()")
-    assert (orders(engine, name), events(other, name)) == (1, 0)
+    assert (count_orders(engine, name), count_events(other, name)) == (1, 0)
     commit(f"SELECT read_{name}(), lower(name) FROM orders WHERE name = '{name}' FOR UPDATE")
-    assert (orders(engine, name), events(other, name)) == (1, 1)
+    assert (count_orders(engine, name), count_events(other, name)) == (1, 1)
 
 
-@through("sqlite-pysqlite", "postgres-psycopg")
+@on_drivers("sqlite-pysqlite", "postgres-psycopg")
 def test_a_sharded_session_stores_the_event_in_the_shard_of_its_row(engine: Engine, other: Engine) -> None:
-    name, shards = new_name(), {"first": engine, "second": other}
+    name, shards = unique_order_name(), {"first": engine, "second": other}
 
     def commit(outbox: Outbox, *, flush: bool) -> None:
         with ShardedSession(
@@ -227,7 +238,7 @@ def test_a_sharded_session_stores_the_event_in_the_shard_of_its_row(engine: Engi
             session.add(Order(name=name))
             if flush:
                 session.flush()
-            outbox.add(session, event(name), to="orders")
+            outbox.add(session, order_created(name), to="orders")
             session.commit()
 
     commit(Outbox(), flush=True)
@@ -236,4 +247,4 @@ def test_a_sharded_session_stores_the_event_in_the_shard_of_its_row(engine: Engi
         commit(Outbox(), flush=False)
     with pytest.raises(EngineMismatchError, match="commit separately"):
         commit(Outbox(engine), flush=True)
-    assert (orders(other, name), events(other, name), events(engine, name)) == (2, 2, 0)
+    assert (count_orders(other, name), count_events(other, name), count_events(engine, name)) == (2, 2, 0)

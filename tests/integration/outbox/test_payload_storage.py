@@ -18,7 +18,7 @@ from pillarbox.errors import InvalidEventError
 from pillarbox.events.codec import encode
 from pillarbox.events.event import Event
 from pillarbox.outbox import AsyncOutbox, Outbox
-from tests.integration.shop import through
+from tests.integration.shop import on_drivers
 
 text = st.text(st.characters(exclude_categories=["Cs"]), max_size=30)
 names = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), min_size=1, max_size=60)
@@ -125,7 +125,7 @@ def test_async_drivers_store_edge_case_payloads_unchanged(async_engine: AsyncEng
 
 
 @pytest.mark.parametrize("charset", ["utf8", "latin1"])
-@through("mysql-pymysql", "mysql-mysqldb", "mariadb102-pymysql")
+@on_drivers("mysql-pymysql", "mysql-mysqldb", "mariadb102-pymysql")
 def test_a_key_that_the_connection_charset_cannot_encode_is_refused(engine: Engine, charset: str) -> None:
     """Without strict mode, MySQL would silently store an emoji as question marks."""
     narrow = create_engine(
@@ -139,10 +139,10 @@ def test_a_key_that_the_connection_charset_cannot_encode_is_refused(engine: Engi
     narrow.dispose()
 
 
-@through("postgres-psycopg", "postgres-psycopg2")
+@on_drivers("postgres-psycopg", "postgres-psycopg2")
 def test_payloads_are_intact_without_standard_conforming_strings(engine: Engine) -> None:
     with engine.connect() as connection:
         connection.exec_driver_sql("SET LOCAL standard_conforming_strings = off")
         queued = Outbox().add_all(connection, [Event({"n": n}, type="t") for n in range(2)], to="orders")
-        rows = stored_rows(connection, [str(one.id) for one in queued])
+        rows = stored_rows(connection, [str(added.id) for added in queued])
         assert [row.payload for row in rows] == [b'{"n":0}', b'{"n":1}']

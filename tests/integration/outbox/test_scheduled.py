@@ -18,7 +18,15 @@ from pillarbox.errors import InvalidEventError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox import AsyncOutbox, Outbox
-from tests.integration.shop import event, events, insert_order, installed, new_name, orders, through
+from tests.integration.shop import (
+    count_events,
+    count_orders,
+    insert_order,
+    installed,
+    on_drivers,
+    order_created,
+    unique_order_name,
+)
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
@@ -47,10 +55,10 @@ def as_datetime(value: Any) -> datetime:
 
 @pytest.mark.parametrize("count", [1, 30])
 def test_a_scheduled_event_is_parked_with_its_due_time(engine: Engine, count: int) -> None:
-    name = new_name()
+    name = unique_order_name()
     with engine.begin() as connection:
         insert_order(connection, name)
-        batch = [event(name) for _ in range(count)]
+        batch = [order_created(name) for _ in range(count)]
         Outbox(engine).add_all(connection, batch, to=DESTINATIONS, available_at=FUTURE)
     rows, key_hash = parked_rows(engine, name), hash_of(name)
     assert [tuple(row[:4]) for row in rows] == [
@@ -66,24 +74,24 @@ def test_a_scheduled_event_is_parked_with_its_due_time(engine: Engine, count: in
             text("SELECT DISTINCT status, last_error FROM outbox_status WHERE aggregate_id = :name"), {"name": name}
         ).all()
     assert statuses == [("SCHEDULED", None)]
-    assert orders(engine, name) == 1
+    assert count_orders(engine, name) == 1
 
 
 def test_a_scheduled_event_is_rolled_back_with_its_transaction(engine: Engine) -> None:
-    name = new_name()
+    name = unique_order_name()
     with Session(engine) as session:
-        Outbox(engine).add(session, event(name), to="orders", available_at=FUTURE)
+        Outbox(engine).add(session, order_created(name), to="orders", available_at=FUTURE)
         session.rollback()
     assert parked_rows(engine, name) == []
-    assert events(engine, name) == 0
+    assert count_events(engine, name) == 0
 
 
 def test_an_event_scheduled_in_the_past_is_ready_immediately(engine: Engine) -> None:
-    name = new_name()
+    name = unique_order_name()
     with engine.begin() as connection:
-        Outbox(engine).add(connection, event(name), to="orders", available_at=datetime(2020, 1, 1, tzinfo=UTC))
+        Outbox(engine).add(connection, order_created(name), to="orders", available_at=datetime(2020, 1, 1, tzinfo=UTC))
     assert parked_rows(engine, name) == []
-    assert events(engine, name) == 1
+    assert count_events(engine, name) == 1
 
 
 def test_scheduling_takes_no_extra_statements(engine: Engine) -> None:
@@ -97,22 +105,24 @@ def test_scheduling_takes_no_extra_statements(engine: Engine) -> None:
     def count_statements(number: int, **options: Any) -> int:
         nonlocal statements
         with engine.begin() as connection:
-            outbox.add(connection, event(new_name()), to="orders")
+            outbox.add(connection, order_created(unique_order_name()), to="orders")
             statements = 0
-            outbox.add_all(connection, [event(new_name()) for _ in range(number)], to="orders", **options)
+            outbox.add_all(
+                connection, [order_created(unique_order_name()) for _ in range(number)], to="orders", **options
+            )
             return statements
 
     for number in (1, 40):
         assert count_statements(number, available_at=FUTURE) == count_statements(number)
 
 
-@through("postgres-psycopg", "mysql-pymysql", "sqlite-pysqlite")
+@on_drivers("postgres-psycopg", "mysql-pymysql", "sqlite-pysqlite")
 def test_the_database_clock_decides_whether_an_event_is_due(engine: Engine) -> None:
     """The host's clock is an hour ahead, but an event that is due in half an hour is still scheduled."""
-    name, clock = new_name(), FakeClock(datetime.now(UTC) + timedelta(hours=1))
+    name, clock = unique_order_name(), FakeClock(datetime.now(UTC) + timedelta(hours=1))
     due = datetime.now(UTC) + timedelta(minutes=30)
     with engine.begin() as connection:
-        Outbox(engine, clock=clock).add(connection, event(name), to="orders", available_at=due)
+        Outbox(engine, clock=clock).add(connection, order_created(name), to="orders", available_at=due)
     assert [row.state for row in parked_rows(engine, name)] == ["SCHEDULED"]
 
 
@@ -124,20 +134,20 @@ OUT_OF_RANGE = WITHOUT_ZONE.replace(year=9999, month=12, day=31, hour=23, tzinfo
 def test_a_naive_non_datetime_or_out_of_range_time_is_refused(moment: Any, tmp_path: Any) -> None:
     with installed(f"sqlite:///{tmp_path}/a.db") as engine, engine.begin() as connection:
         with pytest.raises(InvalidEventError, match=r"PB-010.*available_at must be a datetime with a time zone"):
-            Outbox(engine).add(connection, event("x"), to="orders", available_at=moment)
+            Outbox(engine).add(connection, order_created("x"), to="orders", available_at=moment)
         with pytest.raises(InvalidEventError, match="available_at is out of range when converted to UTC"):
-            Outbox(engine).add(connection, event("x"), to="orders", available_at=OUT_OF_RANGE)
+            Outbox(engine).add(connection, order_created("x"), to="orders", available_at=OUT_OF_RANGE)
 
 
 @pytest.fixture
 def order_scheduled_async(async_engine: AsyncEngine) -> str:
-    name = new_name()
+    name = unique_order_name()
 
     async def add() -> None:
         async with AsyncSession(async_engine) as session, session.begin():
             outbox = AsyncOutbox(async_engine)
-            await outbox.add(session, event(name), to=DESTINATIONS, available_at=FUTURE)
-            await outbox.add_all(session, [event(name), event(name)], to="orders", available_at=FUTURE)
+            await outbox.add(session, order_created(name), to=DESTINATIONS, available_at=FUTURE)
+            await outbox.add_all(session, [order_created(name), order_created(name)], to="orders", available_at=FUTURE)
 
     asyncio.run(add())
     return name

@@ -1,7 +1,13 @@
 """The ``outbox_status`` view has one row per event and destination, with a readable status."""
 
 from __future__ import annotations
+
 from datetime import datetime
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine, text
+
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
@@ -10,11 +16,7 @@ from pillarbox.outbox import Outbox
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Settlement
 from pillarbox_lab.conformance.store_harness import ManualRelay
-from sqlalchemy import Engine
-from sqlalchemy import text
 from tests.integration.shop import installed
-from typing import Any
-import pytest
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -1,52 +1,44 @@
 """Outboxes with different table prefixes are independent within one schema, and one transaction can add to both."""
 
 from __future__ import annotations
+
+import asyncio
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from pillarbox import AsyncOutbox
-from pillarbox import Event
-from pillarbox import Outbox
-from pillarbox import install
+
+import pytest
+from sqlalchemy import Engine, inspect, text
+from sqlalchemy.exc import ProgrammingError
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+from pillarbox import AsyncOutbox, Event, Outbox, install
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.listen_notify import listening
 from pillarbox.db.migrations.install import ddl
-from pillarbox.db.migrations.lock import MigrationTarget
-from pillarbox.db.migrations.lock import migration_lock
+from pillarbox.db.migrations.lock import MigrationTarget, migration_lock
 from pillarbox.db.migrations.metadata import include_object
-from pillarbox.db.naming import NAMES
-from pillarbox.db.naming import with_table_prefix
-from pillarbox.errors import ImplicitCommitError
-from pillarbox.errors import InvalidEventError
-from pillarbox.errors import MigrationLockedError
-from pillarbox.errors import TablesMissingError
-from pillarbox.errors import TransactionAbortedError
+from pillarbox.db.naming import NAMES, with_table_prefix
+from pillarbox.errors import (
+    ImplicitCommitError,
+    InvalidEventError,
+    MigrationLockedError,
+    TablesMissingError,
+    TransactionAbortedError,
+)
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retention.lock import create_prune_lock
 from pillarbox.retention.policy import RetentionPeriods
-from pillarbox.retention.pruner import ARCHIVE_TO_TABLE
-from pillarbox.retention.pruner import PruneSettings
-from pillarbox.retention.pruner import Pruner
-from pillarbox.retention.pruner import run
+from pillarbox.retention.pruner import ARCHIVE_TO_TABLE, Pruner, PruneSettings, run
 from pillarbox_lab.conformance.store_harness import ManualRelay
-from sqlalchemy import Engine
-from sqlalchemy import inspect
-from sqlalchemy import text
-from sqlalchemy.exc import ProgrammingError
-from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.orm import Session
-from tests.integration.db.migrations.revisions import add_second_revision
-from tests.integration.db.migrations.revisions import run_script
-from tests.servers import DATABASES
-from tests.servers import fresh_database
+from tests.integration.db.migrations.revisions import add_second_revision, run_script
+from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import require_server
 from tests.sql_outbox import TABLES
-import asyncio
-import pytest
-import threading
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

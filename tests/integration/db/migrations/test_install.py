@@ -22,7 +22,7 @@ from pillarbox.outbox import Outbox
 from tests.integration.db.migrations.revisions import (
     run_script,
 )
-from tests.integration.shop import Base, event, events, new_name, open_engine
+from tests.integration.shop import Base, count_events, open_engine, order_created, unique_order_name
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
@@ -165,10 +165,10 @@ def test_the_printed_ddl_runs_unchanged_and_install_finds_it_up_to_date(
 ) -> None:
     run_script(database_url, ddl("mariadb" if database_name.startswith("mariadb") else engine.dialect.name))
     assert [line.split(" (")[0] for line in install(engine)] == ["The outbox is up to date", "The inbox is up to date"]
-    name = new_name()
+    name = unique_order_name()
     with engine.begin() as connection:
-        Outbox(engine).add(connection, event(name), to="orders")
-    assert events(engine, name) == 1
+        Outbox(engine).add(connection, order_created(name), to="orders")
+    assert count_events(engine, name) == 1
     assert schema_differences(engine, outbox_metadata, include_object=outbox_only) == []
 
 
@@ -222,15 +222,15 @@ def test_frequently_updated_tables_on_postgresql_have_tuned_storage_options(
 def test_install_restores_emptied_metadata_tables_without_losing_events(engine: Engine) -> None:
     """Test suites often empty every table. Empty version tables must not make ``install`` treat the outbox as new."""
     install(engine)
-    outbox, name = Outbox(engine), new_name()
+    outbox, name = Outbox(engine), unique_order_name()
     with engine.begin() as connection:
-        outbox.add(connection, event(name), to="orders")
+        outbox.add(connection, order_created(name), to="orders")
     for table in ("outbox_meta", "outbox_partition", "outbox_alembic", "inbox_alembic"):
         with engine.begin() as connection:
             connection.execute(text(f"DELETE FROM {table}"))
         message = install(engine)[0]
         assert (table in message) is (table in ("outbox_meta", "outbox_partition")), message
-        assert events(engine, name) == 1
+        assert count_events(engine, name) == 1
         with engine.connect() as connection:
             metadata_row = connection.execute(text("SELECT schema_version, partitions FROM outbox_meta")).one()
             assert tuple(metadata_row) == (SCHEMA_VERSION, 16)
