@@ -29,7 +29,7 @@ def broker(proxied_kafka: KafkaBroker) -> KafkaBroker:
 # The network --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("trouble", ["cut", "drop_responses", "refuse", "freeze"])
+@pytest.mark.parametrize("fault", ["cut", "drop_responses", "refuse", "freeze"])
 @in_rounds(1, long=2)
 def test_network_faults_neither_lose_nor_reorder_messages(broker: KafkaBroker, fault: str, rounds: int) -> None:
     """A message without a delivery report is sent again before the later messages of its key."""

@@ -136,7 +136,7 @@ def test_key_that_exceeds_the_deadline_continues_in_the_next_call(broker: Rabbit
 # The network --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("trouble", ["cut", "drop_responses", "refuse", "freeze"])
+@pytest.mark.parametrize("fault", ["cut", "drop_responses", "refuse", "freeze"])
 @in_rounds(1, long=3)
 def test_network_faults_neither_lose_nor_reorder_messages(broker: RabbitBroker, fault: str, rounds: int) -> None:
     """A message without a confirm is sent again before the later messages of its key."""

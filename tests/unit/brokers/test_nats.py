@@ -56,7 +56,7 @@ def test_plain_headers_are_unchanged_and_server_headers_are_removed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("pattern", "subject", "taken"),
+    ("pattern", "subject", "matches"),
     [
         ("a", "a", True),
         ("a", "a.b", False),

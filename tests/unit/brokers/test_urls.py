@@ -24,7 +24,7 @@ def test_PB_002_an_unknown_scheme_lists_the_known_ones() -> None:
         assert scheme in str(caught.value)
 
 
-@pytest.mark.parametrize("nonsense", ["", "s3cret", "no colon here", 5, None])
+@pytest.mark.parametrize("invalid", ["", "s3cret", "no colon here", 5, None])
 def test_PB_002_text_without_a_scheme_is_not_echoed_in_the_error(invalid: str) -> None:
     with pytest.raises(InvalidUrlError) as caught:
         scheme_of(invalid)
