@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from pillarbox_lab.consumers import WAYS
+from pillarbox_lab.consumers import CONSUMER_STRATEGIES
 from pillarbox_lab.model import Impossible, LoseResponse, NotRun, Outcome, Planned
 from pillarbox_lab.points import POINT_DESCRIPTIONS
 from pillarbox_lab.strategies import STRATEGIES
@@ -14,7 +14,7 @@ SERVERS = list(itertools.product(("sqlite", "postgres", "mysql", "mariadb"), ("e
 SENDING_WINDOWS = [window.id for window in WINDOWS if window.side == "sending"]
 CONSUMING_WINDOWS = [window.id for window in WINDOWS if window.side == "consuming"]
 SENDING_BY_ID = {strategy.id: strategy for strategy in STRATEGIES}
-CONSUMING_BY_ID = {strategy.id: strategy for strategy in WAYS}
+CONSUMING_BY_ID = {strategy.id: strategy for strategy in CONSUMER_STRATEGIES}
 OUTBOX = ("S5", "S6")
 
 EXPECTED = {
@@ -51,7 +51,9 @@ def find_strategy(name: str):
 @pytest.mark.parametrize(("database", "broker"), SERVERS)
 def test_every_cell_has_a_plan_with_an_explanation(database: str, broker: str) -> None:
     cells = [
-        (window.id, strategy) for window in WINDOWS for strategy in (STRATEGIES if window.side == "sending" else WAYS)
+        (window.id, strategy)
+        for window in WINDOWS
+        for strategy in (STRATEGIES if window.side == "sending" else CONSUMER_STRATEGIES)
     ]
     for window, strategy in cells:
         plan = strategy.plan(window, database, broker)
@@ -82,7 +84,7 @@ def test_outbox_is_never_expected_to_cause_a_loss_a_ghost_or_a_repeated_effect()
 @pytest.mark.parametrize(("database", "broker"), SERVERS)
 def test_every_fault_point_has_a_timeline_description(database: str, broker: str) -> None:
     for window in WINDOWS:
-        for strategy in STRATEGIES if window.side == "sending" else WAYS:
+        for strategy in STRATEGIES if window.side == "sending" else CONSUMER_STRATEGIES:
             plan = strategy.plan(window.id, database, broker)
             if isinstance(plan, Planned):
                 assert plan.fault.point in POINT_DESCRIPTIONS
@@ -109,5 +111,5 @@ def test_kafka_transaction_strategy_is_skipped_with_a_reason_on_other_brokers() 
 def test_window_is_impossible_for_a_strategy_of_the_other_side() -> None:
     for window, strategy in itertools.product(CONSUMING_WINDOWS, STRATEGIES):
         assert isinstance(strategy.plan(window, "mysql", "kafka"), Impossible)
-    for window, strategy in itertools.product(SENDING_WINDOWS, WAYS):
+    for window, strategy in itertools.product(SENDING_WINDOWS, CONSUMER_STRATEGIES):
         assert isinstance(strategy.plan(window, "mysql", "kafka"), Impossible)

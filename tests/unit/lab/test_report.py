@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from pillarbox_lab import results
-from pillarbox_lab.consumers import WAYS
+from pillarbox_lab.consumers import CONSUMER_STRATEGIES
 from pillarbox_lab.kafka.experiment import Experiment, SentEvent, save_experiments
 from pillarbox_lab.matrix.run import matrix
 from pillarbox_lab.matrix.schedule import LabOptions
@@ -308,7 +308,7 @@ def texts_of_plans_and_points() -> Iterator[str]:
         yield from (plan.reason for plan in plans if isinstance(plan, NotRun))
     for window in WINDOWS:
         yield from (window.name, window.boundary)
-        for strategy in STRATEGIES if window.side == "sending" else WAYS:
+        for strategy in STRATEGIES if window.side == "sending" else CONSUMER_STRATEGIES:
             yield from (strategy.name, strategy.summary)
             for database in ("sqlite", "postgresql", "mysql", "mariadb"):
                 for broker in ("embedded", "kafka", "rabbitmq"):

@@ -166,11 +166,11 @@ def _check_servers(options: LabOptions) -> None:
 
 def _normalize_ids(ids: list[str] | None) -> tuple[str, ...]:
     """Remove repeated IDs and correct their case, so that `s5` selects `S5`."""
-    from pillarbox_lab.consumers import WAYS
+    from pillarbox_lab.consumers import CONSUMER_STRATEGIES
     from pillarbox_lab.strategies import STRATEGIES
     from pillarbox_lab.windows import WINDOWS
 
-    known = {item.id.lower(): item.id for items in (WINDOWS, STRATEGIES, WAYS) for item in items}
+    known = {item.id.lower(): item.id for items in (WINDOWS, STRATEGIES, CONSUMER_STRATEGIES) for item in items}
     return tuple(dict.fromkeys(known.get(id_.lower(), id_) for id_ in ids or ()))
 
 

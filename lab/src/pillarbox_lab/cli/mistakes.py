@@ -16,7 +16,7 @@ from pillarbox_lab.cli.options import LabDatabase
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from pillarbox_lab.mistakes import Shown
+    from pillarbox_lab.mistakes import MistakeResult
 
 
 @command()
@@ -38,17 +38,17 @@ def mistakes(
     from rich.console import Group
 
     from pillarbox_lab.cli.check_servers import checked_database
-    from pillarbox_lab.mistakes import chosen, show
+    from pillarbox_lab.mistakes import run_mistake, select_mistakes
     from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 
-    selected = chosen(names or ())
+    selected = select_mistakes(names or ())
     if database is not None and not database.startswith("sqlite"):  # the next check rejects SQLite and explains why
         checked_database(database)
     check_name_conflicts(database, None)
     remove_leftovers(database, None)
     logging.disable(logging.WARNING)  # handlers fail on purpose here
     try:
-        demonstrations = [show(mistake, database, rounds) for mistake in selected]
+        demonstrations = [run_mistake(mistake, database, rounds) for mistake in selected]
     finally:
         logging.disable(logging.NOTSET)
     code = ExitCode.OK if all(shown.as_expected for shown in demonstrations) else ExitCode.FAILED
@@ -56,7 +56,7 @@ def mistakes(
     return Result(data, lambda: Group(*map(_as_table, demonstrations)), code)
 
 
-def _as_json(shown: Shown) -> dict[str, Any]:
+def _as_json(shown: MistakeResult) -> dict[str, Any]:
     return {
         "name": shown.mistake.name,
         "database": shown.database,
@@ -66,7 +66,7 @@ def _as_json(shown: Shown) -> dict[str, Any]:
     }
 
 
-def _as_table(shown: Shown) -> Table:
+def _as_table(shown: MistakeResult) -> Table:
     mistake, wrong, right = shown.mistake, shown.wrong, shown.right
     rows = [(name, str(value), str(right.figures[name])) for name, value in wrong.figures.items()]
     rows.append(("harm", wrong.harm or "none", right.harm or "none"))

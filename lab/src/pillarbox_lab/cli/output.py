@@ -14,7 +14,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from pillarbox.cli.command import Result
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.output import table
-from pillarbox_lab.consumers import WAYS
+from pillarbox_lab.consumers import CONSUMER_STRATEGIES
 from pillarbox_lab.matrix.run import RunProgress
 from pillarbox_lab.model import CellKey, CellResult, Impossible, NotRun, Plan, Planned, Run
 from pillarbox_lab.report import phrases
@@ -23,7 +23,7 @@ from pillarbox_lab.report.terminal import render_terminal
 from pillarbox_lab.strategies import STRATEGIES
 from pillarbox_lab.windows import WINDOWS
 
-_ALL_STRATEGIES = (*STRATEGIES, *WAYS)
+_ALL_STRATEGIES = (*STRATEGIES, *CONSUMER_STRATEGIES)
 
 
 @contextmanager

@@ -8,9 +8,9 @@ from pillarbox_lab.consumers.applying import APPLYING
 from pillarbox_lab.consumers.forwarding import FORWARDING
 from pillarbox_lab.consumers.strategy import ConsumerConfig
 
-__all__ = ["CONSUMER_STRATEGY_BY_ID", "WAYS", "ConsumerConfig"]
+__all__ = ["CONSUMER_STRATEGIES", "CONSUMER_STRATEGY_BY_ID", "ConsumerConfig"]
 
-WAYS: Final = (*APPLYING, *FORWARDING)
+CONSUMER_STRATEGIES: Final = (*APPLYING, *FORWARDING)
 """All consumer strategies, in the order of the matrix's columns."""
 
-CONSUMER_STRATEGY_BY_ID: Final = {strategy.id: strategy for strategy in WAYS}
+CONSUMER_STRATEGY_BY_ID: Final = {strategy.id: strategy for strategy in CONSUMER_STRATEGIES}

@@ -17,7 +17,7 @@ from pillarbox.i18n import gettext
 from pillarbox.masking import mask_whole_url
 from pillarbox.relay_factory import dialect_name
 from pillarbox_lab.clients import broker_name, client_module
-from pillarbox_lab.consumers import WAYS
+from pillarbox_lab.consumers import CONSUMER_STRATEGIES
 from pillarbox_lab.matrix.cell import ServerInfo, run_cell
 from pillarbox_lab.matrix.running_cell import Cancelled
 from pillarbox_lab.matrix.schedule import LabOptions
@@ -110,7 +110,7 @@ def matrix(options: LabOptions) -> dict[CellKey, Plan]:
     database = "sqlite" if options.database is None else dialect_name(options.database)
     plans: dict[CellKey, Plan] = {}
     for window in WINDOWS:
-        for column in STRATEGIES if window.side == "sending" else WAYS:
+        for column in STRATEGIES if window.side == "sending" else CONSUMER_STRATEGIES:
             if options.wants(window.id, column.id):
                 broker = broker_name(options.broker_for(column.id))
                 plans[CellKey(window.id, column.id)] = column.plan(window.id, database, broker)

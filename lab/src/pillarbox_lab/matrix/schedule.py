@@ -11,7 +11,7 @@ from uuid import UUID
 
 from pillarbox.errors import ConfigError
 from pillarbox_lab.alarms import Alarm
-from pillarbox_lab.consumers import WAYS
+from pillarbox_lab.consumers import CONSUMER_STRATEGIES
 from pillarbox_lab.model import CellKey, Model
 from pillarbox_lab.sandboxes.rocketmq_admin import parse_endpoints
 from pillarbox_lab.strategies import STRATEGIES
@@ -60,7 +60,7 @@ class LabOptions:
 
     def __post_init__(self) -> None:
         _check_ids("window", self.windows, [window.id for window in WINDOWS])
-        _check_ids("strategy", self.strategies, [strategy.id for strategy in (*STRATEGIES, *WAYS)])
+        _check_ids("strategy", self.strategies, [strategy.id for strategy in (*STRATEGIES, *CONSUMER_STRATEGIES)])
         if not 1 <= self.rounds <= MAX_ROUNDS:
             raise ConfigError(f"--rounds must be between 1 and {MAX_ROUNDS:,}, got {self.rounds}.")
         if not 1 <= self.parallel <= 8:

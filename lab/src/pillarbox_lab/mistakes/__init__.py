@@ -32,7 +32,7 @@ class Mistake:
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class MistakeResult:
     """The measurements of the wrong and the correct program on ``database``."""
 
     mistake: Mistake
@@ -60,7 +60,7 @@ MISTAKES: Final = (
 )
 
 
-def chosen(names: Sequence[str]) -> list[Mistake]:
+def select_mistakes(names: Sequence[str]) -> list[Mistake]:
     """Return the named mistakes, or all if ``names`` is empty. Raise ``ConfigError`` (PB-001) for an unknown name."""
     known = {mistake.name: mistake for mistake in MISTAKES}
     if unknown := [name for name in names if name not in known]:
@@ -68,7 +68,7 @@ def chosen(names: Sequence[str]) -> list[Mistake]:
     return [known[name] for name in dict.fromkeys(names or known)]
 
 
-def show(mistake: Mistake, url: str | None, rounds: int) -> Shown:
+def run_mistake(mistake: Mistake, url: str | None, rounds: int) -> MistakeResult:
     """Run both variants, each with its own databases and embedded broker. If ``url`` is None, use SQLite."""
     measurements = {}
     for wrong in (True, False):
@@ -78,4 +78,4 @@ def show(mistake: Mistake, url: str | None, rounds: int) -> Shown:
             Harness(database, broker, rounds) as harness,
         ):
             measurements[wrong] = mistake.program(harness, wrong)
-    return Shown(mistake, database.name, measurements[True], measurements[False])
+    return MistakeResult(mistake, database.name, measurements[True], measurements[False])

@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from pillarbox_lab.consumers import WAYS
+from pillarbox_lab.consumers import CONSUMER_STRATEGIES
 from pillarbox_lab.model import CellKey, CellResult, EventId, Facts, Impossible, NotRun, Outcome, Run, Verdict
 from pillarbox_lab.strategies import STRATEGIES
 from pillarbox_lab.windows import WINDOWS
 
 _WINDOW_ORDER: Final = tuple(window.id for window in WINDOWS)
-_STRATEGY_ORDER: Final = tuple(strategy.id for strategy in (*STRATEGIES, *WAYS))
+_STRATEGY_ORDER: Final = tuple(strategy.id for strategy in (*STRATEGIES, *CONSUMER_STRATEGIES))
 _CONSUMING_WINDOWS: Final = frozenset(window.id for window in WINDOWS if window.side == "consuming")
-_CONSUMING_STRATEGIES: Final = frozenset(strategy.id for strategy in WAYS)
+_CONSUMING_STRATEGIES: Final = frozenset(strategy.id for strategy in CONSUMER_STRATEGIES)
 
 HARMFUL: Final = (Outcome.GHOST, Outcome.LOSS, Outcome.NOT_APPLIED, Outcome.APPLIED_TWICE)
 SEVERITY: Final = (*HARMFUL, Outcome.DUPLICATE, Outcome.NOTHING)

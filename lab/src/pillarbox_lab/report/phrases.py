@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, Literal, NamedTuple
 
 from pillarbox.i18n import gettext, ngettext
-from pillarbox_lab.consumers import WAYS
+from pillarbox_lab.consumers import CONSUMER_STRATEGIES
 from pillarbox_lab.model import CellResult, NotRun, NotVisible, Outcome, Run, RunFacts
 from pillarbox_lab.report.analysis import (
     CellState,
@@ -38,7 +38,7 @@ class Label(NamedTuple):
 
 
 _LABELS: Final = {window.id: Label(window.name, window.boundary) for window in WINDOWS} | {
-    strategy.id: Label(strategy.name, strategy.summary) for strategy in (*STRATEGIES, *WAYS)
+    strategy.id: Label(strategy.name, strategy.summary) for strategy in (*STRATEGIES, *CONSUMER_STRATEGIES)
 }
 
 
