@@ -41,7 +41,7 @@ class FaultyDestination(NamedTuple):
 
 @contextmanager
 def kafka_without_permissions(request: pytest.FixtureRequest) -> Iterator[FaultyDestination]:
-    broker: KafkaBroker = request.getfixturevalue("lone_kafka")
+    broker: KafkaBroker = request.getfixturevalue("proxied_kafka")
     topic, other = broker.topic(unique("t"), 3), broker.topic(unique("t"))
 
     def break_it() -> None:
@@ -58,7 +58,7 @@ def kafka_without_permissions(request: pytest.FixtureRequest) -> Iterator[Faulty
 
 @contextmanager
 def kafka_that_rejects_the_timestamp(request: pytest.FixtureRequest) -> Iterator[FaultyDestination]:
-    broker: KafkaBroker = request.getfixturevalue("lone_kafka")
+    broker: KafkaBroker = request.getfixturevalue("proxied_kafka")
     topic = broker.topic(unique("t"), 1)
 
     def set_max_age(milliseconds: int) -> None:
