@@ -68,12 +68,12 @@ class ProcessRelay:
         self._signal(signal.SIGCONT)
         self._signal(signal.SIGTERM)
         try:
-            how = self._process.wait().how
+            cause = self._process.wait().cause
         except LabError as error:
-            self.error, how = error, self._process.kill().how
-        if how not in ("status 0", "signal 9"):
-            self.error = RuntimeError(f"ended with {how}: {self._log.read_text()}")
-        return Counter({"process killed": int(how == "signal 9")})
+            self.error, cause = error, self._process.kill().cause
+        if cause not in ("status 0", "signal 9"):
+            self.error = RuntimeError(f"ended with {cause}: {self._log.read_text()}")
+        return Counter({"process killed": int(cause == "signal 9")})
 
     def _signal(self, number: signal.Signals) -> None:
         if self.is_running:

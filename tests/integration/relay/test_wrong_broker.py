@@ -78,9 +78,9 @@ def check_refusal_and_switch(harness: CdcHarness, folder: Path) -> None:
             wait_until(lambda: harness.states() == {"SENT": 80})
     assert (count_messages(old_path), count_messages(new_path)) == (40, 40)
     with harness.engine.connect() as connection:
-        (entry,) = audit.of_outbox(connection)
+        (entry,) = audit.read_outbox_entries(connection)
     assert (entry.action, entry.by, entry.reason) == ("switch-broker", "ada", "moving")
-    assert str(new_path) in entry.what
+    assert str(new_path) in entry.subject
     assert str(old_path) in entry.detail
 
 

@@ -367,8 +367,8 @@ def test_poison_event_becomes_a_dead_letter_and_other_events_are_published(drain
     crashes = 0
     for run_no in range(20):
         # Simulate a killed process: it releases nothing, so its leases have to expire.
-        relay = make_relay(outbox, publisher, f"life-{run_no}", lease=0.4, broker_deadline=0.1)
-        relay._leave = lambda: None  # type: ignore[method-assign]
+        relay = make_relay(outbox, publisher, f"run-{run_no}", lease=0.4, broker_deadline=0.1)
+        relay._shut_down = lambda: None  # type: ignore[method-assign]
         try:
             threading.Timer(1.2, relay.stop).start()
             relay.run()
