@@ -325,7 +325,7 @@ def test_effects_in_doubt_are_listed_and_every_resolution_is_recorded(engine: En
         effects.call(event, "charge", Provider(TimeoutError()))
     with engine.begin() as connection:
         resolve(connection, effect_id, Decision("done", "bert", "found it", '{"id": 11}'))
-        with pytest.raises(EffectNotFoundError, match="not in doubt but done"):
+        with pytest.raises(EffectNotFoundError, match="not in doubt: its state is done"):
             resolve(connection, effect_id, Decision("refused", "carl", "no"))
         effect_details = details(connection, effect_id)
     assert [
