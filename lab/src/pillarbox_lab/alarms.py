@@ -62,7 +62,7 @@ class Alarm:
         return Event(AlarmRaised(self.device, self.celsius), aggregate=("device", self.device), id=UUID(self.event_id))
 
 
-shop_tables: Final = MetaData()
+producer_tables: Final = MetaData()
 consumer_tables: Final = MetaData()
 
 _id_type = BigInteger().with_variant(sqlite.INTEGER(), "sqlite")
@@ -81,7 +81,7 @@ _NOW: Final = {
 
 lab_alarm = Table(
     "lab_alarm",
-    shop_tables,
+    producer_tables,
     Column("event_id", String(36), primary_key=True),
     Column("device", String(64), nullable=False),
     Column("raised_at", _timestamp_type, nullable=False),  # set by the database
@@ -98,7 +98,7 @@ lab_notification = Table(
 )
 
 
-def tables_for(metadata: MetaData, dialect: str) -> MetaData:
+def with_timestamp_defaults(metadata: MetaData, dialect: str) -> MetaData:
     """Return a copy of the tables in which the timestamp columns default to the database's current time."""
     adapted = MetaData()
     for table in metadata.tables.values():
@@ -109,16 +109,16 @@ def tables_for(metadata: MetaData, dialect: str) -> MetaData:
     return adapted
 
 
-SECONDS: Final = 10  # the timeout of each call to a database driver or broker client
+CLIENT_TIMEOUT: Final = 10  # the timeout of each call to a database driver or broker client
 
 _CONNECT_ARGS: Final[Mapping[str, Mapping[str, Any]]] = {
-    "sqlite": {"timeout": float(SECONDS)},
-    "mysql": {"connect_timeout": SECONDS, "read_timeout": SECONDS, "write_timeout": SECONDS},
-    "mariadb": {"connect_timeout": SECONDS, "read_timeout": SECONDS, "write_timeout": SECONDS},
+    "sqlite": {"timeout": float(CLIENT_TIMEOUT)},
+    "mysql": {"connect_timeout": CLIENT_TIMEOUT, "read_timeout": CLIENT_TIMEOUT, "write_timeout": CLIENT_TIMEOUT},
+    "mariadb": {"connect_timeout": CLIENT_TIMEOUT, "read_timeout": CLIENT_TIMEOUT, "write_timeout": CLIENT_TIMEOUT},
     "postgresql": {
-        "connect_timeout": SECONDS,
-        "tcp_user_timeout": SECONDS * 1000,
-        "options": f"-c statement_timeout={SECONDS}s",
+        "connect_timeout": CLIENT_TIMEOUT,
+        "tcp_user_timeout": CLIENT_TIMEOUT * 1000,
+        "options": f"-c statement_timeout={CLIENT_TIMEOUT}s",
     },
 }
 

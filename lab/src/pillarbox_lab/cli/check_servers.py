@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-def checked_database(url: str) -> str:
+def check_database(url: str) -> str:
     """Connect to the database once, and return its URL with the driver filled in. Raises if the connection fails."""
     from sqlalchemy.exc import SQLAlchemyError
 

@@ -9,7 +9,7 @@ import typer
 
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import AsJson, option
-from pillarbox_lab.cli.check_servers import check_broker, checked_database
+from pillarbox_lab.cli.check_servers import check_broker, check_database
 
 
 class Only(StrEnum):
@@ -40,7 +40,7 @@ def demo(
 
     if dashboard and (broker or json):
         raise typer.BadParameter("cannot be combined with --broker or --json", param_hint="--dashboard")
-    server = checked_database(database) if database else None
+    server = check_database(database) if database else None
     if broker and broker.startswith("embedded:"):
         broker = None
     if broker:

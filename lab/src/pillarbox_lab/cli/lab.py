@@ -150,12 +150,12 @@ def report(
 
 def _check_servers(options: LabOptions) -> None:
     """Connect to each server once, so that a mistyped URL fails immediately instead of being retried by the lab."""
-    from pillarbox_lab.cli.check_servers import check_broker, checked_database
+    from pillarbox_lab.cli.check_servers import check_broker, check_database
     from pillarbox_lab.matrix.connector_faults import check_connect_home
     from pillarbox_lab.matrix.run import check_rocketmq
 
     if options.database is not None:
-        checked_database(options.database)
+        check_database(options.database)
     if options.broker is not None:
         check_broker(options.broker)
     if options.rocketmq is not None:

@@ -37,13 +37,13 @@ def mistakes(
     """
     from rich.console import Group
 
-    from pillarbox_lab.cli.check_servers import checked_database
+    from pillarbox_lab.cli.check_servers import check_database
     from pillarbox_lab.mistakes import run_mistake, select_mistakes
     from pillarbox_lab.sandboxes import check_name_conflicts, remove_leftovers
 
     selected = select_mistakes(names or ())
     if database is not None and not database.startswith("sqlite"):  # the next check rejects SQLite and explains why
-        checked_database(database)
+        check_database(database)
     check_name_conflicts(database, None)
     remove_leftovers(database, None)
     logging.disable(logging.WARNING)  # handlers fail on purpose here

@@ -92,7 +92,7 @@ def soak(
         out=out,
         source=source.value,
     )
-    for disturbance in options.disturb:
+    for disturbance in options.disturb:  # reject a malformed command before starting
         split_command(disturbance)
     screen = console(stderr=context.json)
     # Mask URLs before quoting them, because a password can contain a space.

@@ -15,7 +15,7 @@ from rocketmq import ClientConfiguration, Credentials, Message, Producer, Transa
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.errors import LabError
 from pillarbox.events.destination import Destination
-from pillarbox_lab.alarms import SECONDS
+from pillarbox_lab.alarms import CLIENT_TIMEOUT
 from pillarbox_lab.sandboxes.rocketmq_admin import parse_endpoints, read_messages
 
 _RESOLUTIONS: Final = {
@@ -37,7 +37,7 @@ class RocketMQSender:
         self._topic = topic
         self._transaction: ContextVar[Any] = ContextVar("transaction")
         host, port = parse_endpoints(url).proxy
-        configuration = ClientConfiguration(f"{host}:{port}", Credentials(), request_timeout=SECONDS)
+        configuration = ClientConfiguration(f"{host}:{port}", Credentials(), request_timeout=CLIENT_TIMEOUT)
         self._producer = Producer(configuration, (topic,), checker=self)
         self._producer.startup()
 

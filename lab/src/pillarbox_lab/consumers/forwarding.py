@@ -17,7 +17,7 @@ from pillarbox.events.event import Event
 from pillarbox.faultpoints import reach
 from pillarbox.i18n import gettext
 from pillarbox.outbox import Outbox
-from pillarbox_lab.alarms import SECONDS, AlarmRaised, lab_notification, plain_engine
+from pillarbox_lab.alarms import CLIENT_TIMEOUT, AlarmRaised, lab_notification, plain_engine
 from pillarbox_lab.consumers.applying import notify
 from pillarbox_lab.consumers.strategy import ConsumerConfig, ConsumerStrategy
 from pillarbox_lab.model import Freeze, Kill, Outcome
@@ -49,14 +49,14 @@ def _in_kafka_transaction(config: ConsumerConfig, lab: LabConnection, *, side_ef
                     raise RuntimeError(message.error())
                 with event_context(event_id := text_headers(message)["id"]):
                     producer.produce(output, message.value(), message.key(), headers={CAUSE: event_id})
-                    producer.flush(SECONDS)
+                    producer.flush(CLIENT_TIMEOUT)
                     if side_effects:
                         notify(engine, config.name, event_id)
                         reach(SMS)
                     reach("c3.produced")
             offsets = consumer.position(consumer.assignment())
-            producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), SECONDS)
-            producer.commit_transaction(SECONDS)
+            producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), CLIENT_TIMEOUT)
+            producer.commit_transaction(CLIENT_TIMEOUT)
             reach("c3.committed")
 
 

@@ -21,7 +21,13 @@ from pillarbox.db.transaction_state import is_autocommit
 from pillarbox.errors import InvalidUrlError
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.testing.proxy import Address
-from pillarbox_lab.alarms import consumer_tables, lab_notification, plain_engine, shop_tables, tables_for
+from pillarbox_lab.alarms import (
+    consumer_tables,
+    lab_notification,
+    plain_engine,
+    producer_tables,
+    with_timestamp_defaults,
+)
 from pillarbox_lab.model import EventId, Facts, NotVisible, Record
 from pillarbox_lab.sandboxes.broker import measure_clock_offset
 from pillarbox_lab.sandboxes.claims import (
@@ -203,9 +209,9 @@ def _install_tables(dialect: ServerDialect | Sqlite, shop_url: str, consumers_ur
     shop, consumers = (relay_engine(url, pool_size=2) for url in (shop_url, consumers_url))
     try:
         install(shop, ["outbox"])
-        tables_for(shop_tables, shop.dialect.name).create_all(shop)
+        with_timestamp_defaults(producer_tables, shop.dialect.name).create_all(shop)
         install(consumers, ["inbox"])
-        tables_for(consumer_tables, consumers.dialect.name).create_all(consumers)
+        with_timestamp_defaults(consumer_tables, consumers.dialect.name).create_all(consumers)
         yield DatabaseSandbox(dialect, shop_url, consumers_url, shop, consumers)
     except exc.DBAPIError as error:
         raise translate_error(error, shop_url) from error
