@@ -174,7 +174,7 @@ def _decode_message(data: Mapping[str, Any]) -> TranslatableText:
     }
     if plural_id is None:
         return gettext(message_id, **arguments)
-    return ngettext(message_id, plural_id, arguments["n"], **arguments)
+    return ngettext(message_id, plural_id, data["arguments"]["n"], **arguments)
 
 
 def _restore_messages(data: Any, messages: Mapping[str, TranslatableText]) -> Any:
