@@ -24,7 +24,8 @@ from pillarbox.masking import mask_whole_url
 from pillarbox.memory_limit import cap_to_memory_limit
 from pillarbox.signatures import signature_of
 
-# These modules are slow to import. Applications do not need the configuration, and most commands do not need a relay.
+# These imports are deferred because they are slow. Applications do not need the configuration modules, and most
+# commands do not need the relay modules.
 if TYPE_CHECKING:
     from pillarbox.brokers.publishing import Publisher
     from pillarbox.config import Config, RelayConfig
@@ -97,7 +98,7 @@ def collect_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog
 
 @contextmanager
 def open_pruning_engine(config: Config) -> Iterator[Engine]:
-    """Like :func:`open_checked_engine`, but wait at most a second for a lock, so that pruning yields to other work."""
+    """Like :func:`open_checked_engine`, but with a lock timeout of one second, so pruning rarely blocks other work."""
     with open_checked_engine(config, pool_size=2, timeouts=Timeouts(lock=1)) as engine:
         yield engine
 
@@ -127,8 +128,8 @@ def build_relay(config: Config, relay_id: str | None = None, *, wait_for_databas
     Args:
         config: The configuration.
         relay_id: The relay's ID in leases and receipts. Defaults to a newly generated ID.
-        wait_for_database: If False, check the database and its tables now and raise any error. By default, the running
-            relay waits for them. An invalid URL raises an error in either case.
+        wait_for_database: If False, check the database and its tables now and raise any error. By default, the relay
+            waits for them when it runs. An invalid URL raises an error in either case.
     """
     settings = relay_settings(config.relay)
     publisher = publisher_for(resolve_broker(config), settings)
@@ -278,7 +279,7 @@ def broker_url(config: Config) -> str:
 
 
 def config_for(database: Database, broker: str | None = None, table_prefix: str = "") -> Config:
-    """Create a configuration without a file. An engine is stored as it is, which preserves how it authenticates."""
+    """Create a configuration without a file. An engine is not converted to a URL, so it keeps its authentication."""
     from pillarbox.config import Config
 
     if not isinstance(database, str) and not _is_database(database):
@@ -302,7 +303,10 @@ def resolve_broker(config: Config) -> Any:
 
 
 def resolve_consumer_broker(text: str) -> Any:
-    """Resolve a broker setting for a consumer. A task publisher is replaced with the broker URL in its ``events``."""
+    """Resolve a broker setting for a consumer. If it names a Celery publisher, return that publisher's ``events`` URL.
+
+    A publisher without such a URL is returned unchanged.
+    """
     broker = _resolve_broker_setting(text)
     return url if isinstance(url := getattr(broker, "events", None), str) else broker
 

@@ -1,8 +1,7 @@
-"""A batch: the deliveries that are read, published and settled together.
+"""A batch: the deliveries that are read, published and settled (recorded in the database) together.
 
-The column-based sequences at the end of this module are an optimization for the transaction log. If a batch is read
-from memory and confirmed completely, no object has to be created for each event. Those objects used to account for a
-fifth of the relay's CPU time.
+``Columns`` and ``AllSent`` are an optimization for events from the transaction log. They avoid creating objects for
+each event when the broker confirms the whole batch. Creating those objects takes about a fifth of the relay's CPU time.
 """
 
 from __future__ import annotations
@@ -27,17 +26,18 @@ _new_tuple: Any = tuple.__new__  # Faster than the constructor of a named tuple.
 
 @dataclass(slots=True)
 class Batch:
-    """Rows from ``outbox_ready``, or (in a drain) rows from ``outbox_parked`` whose holds are due.
+    """Either rows from ``outbox_ready``, or a drain: rows from ``outbox_parked`` that were waiting behind due holds.
 
     Attributes:
         partitions: The partitions that the rows belong to, by number.
         deliveries: The deliveries to publish, in the order in which they were read.
-        parked: The rows to park without publishing them.
-        read_up_to: For each partition, the row ID up to which the read missed nothing. This is never above the
-            ``next_watermark`` that the partition had at the time of the read.
-        draining: None unless the batch is a drain. Maps each hold to whether it has more rows than were read.
+        parked: The rows to move to ``outbox_parked`` without publishing them.
+        read_up_to: A row ID for each partition. The read returned every ready row up to this ID. The ID is never above
+            the ``next_watermark`` that the partition had at the time of the read.
+        draining: None unless the batch is a drain. The keys are the holds that were read. The value is True if the
+            hold has more rows than this batch contains.
         bytes: The total size of the payloads.
-        holds: New holds behind the events that :meth:`dead_letter` removed.
+        holds: The holds that :meth:`dead_letter` created to block the later events of a key.
     """
 
     partitions: Mapping[int, OwnedPartition]
@@ -63,12 +63,12 @@ class Batch:
         return {number: max(row_ids) for number, row_ids in ids_of(self.deliveries).items()}
 
     def set_busy(self, busy: bool) -> None:
-        """Mark the batch's partitions as having, or no longer having, a batch in flight."""
+        """Record whether the batch's partitions have a batch in flight."""
         for partition in self.partitions.values():
             partition.busy = busy
 
     def dead_letter(self, delivery: Delivery, ordering_key: OrderingKey, reason: str, *, hold: bool) -> None:
-        """Park a delivery as a dead letter instead of publishing it. With ``hold``, later events of its key wait."""
+        """Make a delivery a dead letter without publishing it. If ``hold`` is True, later events of its key wait."""
         self.deliveries = [other for other in self.deliveries if other.key != delivery.key]
         self.parked.append(Parked(delivery.key, ordering_key, "DEAD", None, delivery.attempts, reason))
         if hold and is_ordered(delivery.message.key, delivery.key_hash):
@@ -76,7 +76,7 @@ class Batch:
             self.holds.append(Hold(ordering_key, "dead", delivery.key.id, None, destination, reason))
 
     def extend(self, other: Batch) -> None:
-        """Add the contents of a batch of ready rows from other partitions."""
+        """Add the contents of another batch, which must contain ready rows from different partitions."""
         self.partitions = {**self.partitions, **other.partitions}
         self.deliveries = [*self.deliveries, *other.deliveries] if self.deliveries else other.deliveries
         self.parked += other.parked
@@ -123,7 +123,7 @@ class _LazyRows(Sequence[T]):
 class Columns(_LazyRows[Delivery]):
     """Deliveries stored column by column. Each one is the first attempt for the first destination of its event."""
 
-    ids: Mapping[int, Sequence[int]]  # Row IDs by partition. No partition has an empty list.
+    ids: Mapping[int, Sequence[int]]  # Row IDs by partition. The lists are never empty.
     key_hashes: Sequence[int]
     messages: Sequence[Message]
 

@@ -10,7 +10,7 @@ log = get_logger("pillarbox.relay")
 
 
 def identify_broker(publisher: Publisher) -> BrokerIdentity:
-    """Return the publisher's broker. A publisher without an ``identity`` method is known only by its scheme."""
+    """Return the identity of the publisher's broker. Without an ``identity`` method, that is only the URL scheme."""
     if isinstance(publisher, IdentifiablePublisher):
         return publisher.identity()
     return BrokerIdentity(publisher.capabilities.scheme)
@@ -19,8 +19,9 @@ def identify_broker(publisher: Publisher) -> BrokerIdentity:
 class BrokerGuard:
     """Checks the broker at start-up, when its identity changes, and whenever the relay has acquired partitions.
 
-    A deliberate switch ends all leases, so a running relay notices the switch without polling for it. Without a
-    ``registry`` every broker is accepted. A refused relay checks again every ``interval`` seconds.
+    ``pillarbox switch-broker`` ends all leases. A running relay then has to acquire its partitions again, so it notices
+    the switch without polling. If the broker is the wrong one, the check is repeated every ``interval`` seconds.
+    Without a ``registry``, every broker is accepted.
     """
 
     def __init__(self, registry: BrokerRegistry | None, publisher: Publisher, interval: float) -> None:
@@ -28,25 +29,27 @@ class BrokerGuard:
         self._publisher = publisher
         self._interval = interval
         # Decided once, because isinstance() with a protocol is too slow for every step of the relay.
-        self._identity = publisher.identity if isinstance(publisher, IdentifiablePublisher) else None
-        self._checked: tuple[BrokerIdentity, bool, int] | None = None
+        self._get_identity = publisher.identity if isinstance(publisher, IdentifiablePublisher) else None
+        self._last_check_inputs: tuple[BrokerIdentity, bool, int] | None = None
         self._retry_at = 0.0
         self._may_publish = registry is None
-        self.connected = self._identity is None
+        self.connected = self._get_identity is None
         self.refusal: BrokerMismatchError | None = None
 
-    def check(self, acquired: int, now: float) -> BrokerMismatchError | None:
+    def check(self, acquired_count: int, now: float) -> BrokerMismatchError | None:
         """Return the reason why the relay must not publish, or None. Called on the relay's main thread.
 
         Args:
-            acquired: The number of partitions that the relay has acquired since it started.
+            acquired_count: The number of partitions that the relay has acquired since it started.
             now: The monotonic time in seconds.
         """
         if self._registry is None:
             return None
         connected = self.connected  # Read first: the identity is complete only after the publisher has connected.
-        broker = self._identity() if self._identity else BrokerIdentity(self._publisher.capabilities.scheme)
-        if (broker, connected, acquired) == self._checked and (self.refusal is None or now < self._retry_at):
+        broker = self._get_identity() if self._get_identity else BrokerIdentity(self._publisher.capabilities.scheme)
+        if (broker, connected, acquired_count) == self._last_check_inputs and (
+            self.refusal is None or now < self._retry_at
+        ):
             return self.refusal
         try:
             self._registry.check(broker, connected=connected)
@@ -58,15 +61,15 @@ class BrokerGuard:
             if self.refusal is not None:
                 log.info("the outbox now publishes to %s; the relay resumes", broker)
             self.refusal = None
-        self._checked = broker, connected, acquired
+        self._last_check_inputs = broker, connected, acquired_count
         self._may_publish = connected and self.refusal is None
         return self.refusal
 
     def require_checked_broker(self) -> None:
         """Raise BrokerUnavailableError unless the broker has passed the check. The sender calls this for each batch.
 
-        If the broker was unreachable at start-up, this connects to it. The batch stays in the outbox, and the main
-        thread checks the broker before the next attempt.
+        If the broker was unreachable at start-up, this method connects to it and still raises the error. The batch
+        stays in the outbox, and the main thread checks the broker before the next attempt.
         """
         if self._may_publish:
             return

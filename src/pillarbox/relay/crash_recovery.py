@@ -1,18 +1,19 @@
-"""Crash recovery: finding a poison event, which crashes the relay that publishes it, and delivering all the others.
+"""Crash recovery: finding a poison event (an event that crashes the relay) and delivering all other events.
 
-Before a relay publishes, it stores an upper bound on the row IDs in flight (``in_flight_max_id``). If it crashes, the
-next owner of the partition publishes those rows again, in groups that shrink with each further crash. In the end, each
-event is a suspect that is published in isolation. A suspect that keeps crashing relays becomes a dead letter.
+Before a relay publishes, it stores an upper bound on the row IDs in flight (``in_flight_max_id``). If the relay
+crashes, the next owner of the partition publishes those rows again. It uses smaller groups after each further crash,
+until it publishes the events in isolation (one at a time). Such an event is called a suspect, and its ``claims`` column
+counts the relays that have tried to publish it. A suspect that keeps crashing relays becomes a dead letter.
 
-Crashes are counted per partition, and only for partitions that had events in flight. Recovering partitions are
-published one at a time, so the count keeps growing only for the partition with the poison event.
+Crashes are counted per partition, and only for partitions that had events in flight. The relay recovers one partition
+at a time, so the count keeps growing only for the partition with the poison event.
 
-Relays also crash for unrelated reasons, such as a host restart or a lack of memory. Three rules protect ordinary
-events from being blamed:
+Relays also crash for unrelated reasons, such as a host restart or a lack of memory. Three rules keep such crashes from
+turning an ordinary event into a dead letter:
 
 * A relay must run for a warm-up period before it publishes a suspect.
-* A crash counts against a suspect only if it happens shortly after the suspect was published.
-* A crash with nothing in flight resets the count (see ``polling/leases.py``).
+* A crash counts against a suspect only if it happens shortly after the suspect was published (the blame window).
+* If a relay crashes with nothing in flight, a high crash count is reset (see ``polling/leases.py``).
 """
 
 from __future__ import annotations
@@ -41,12 +42,12 @@ BLAME_WINDOW_FRACTION: Final = 1 / 16
 MAX_ISOLATED_EVENTS: Final = 500
 """Recovery ends after this many events were published in isolation without a crash.
 
-The previous crash involved at most four events. The limit is far higher because parked events may be read in a
-different order.
+At most four events were in flight during the previous crash. The limit is far higher than four because the relay may
+now read parked events in a different order, and so reach those four events later.
 """
 
 IN_FLIGHT_MARGIN: Final = 50_000
-"""How many row IDs ``in_flight_max_id`` is set ahead, so that the next batch rarely needs a separate write."""
+"""How far ``in_flight_max_id`` is set above the batch's highest ID, so that later batches rarely have to update it."""
 
 
 class CrashRecovery:
@@ -65,7 +66,7 @@ class CrashRecovery:
         self._ordering_keys = ordering_keys
         self._settings = settings
         self._monotonic = monotonic
-        self._stored_crash_loops: set[int] = set()  # Partitions whose row shows more than one crash.
+        self._stored_crash_loops: set[int] = set()  # Partitions whose stored crash count is above 1.
 
     def record_in_flight(self, batch: Batch) -> Sequence[Lease]:
         """Make sure that the stored ``in_flight_max_id`` covers the batch, before the batch is published.
@@ -102,14 +103,14 @@ class CrashRecovery:
             keys = [delivery.key for delivery in batch.deliveries if delivery.key.partition_no == partition.number]
             published_before = all(key in partition.isolated_claims for key in keys)
             self._count_claims(partition, batch)
-            if published_before:  # This relay has already survived the event, so it is no longer a suspect.
+            if published_before:  # This relay has already published the event without crashing, so it is not a suspect.
                 return False
             partition.isolated_at = self._monotonic()
         partition.in_flight_max_id = max(max_id, partition.low_watermark, 1)
         return True
 
     def _count_claims(self, partition: OwnedPartition, batch: Batch) -> None:
-        """Count one claim per relay for each suspect, and dead-letter a suspect that has too many."""
+        """Increment each suspect's ``claims`` once per relay. Dead-letter a suspect that has too many claims."""
         for delivery in batch.deliveries:
             claims = partition.isolated_claims.get(delivery.key)
             if claims is None:
@@ -121,7 +122,7 @@ class CrashRecovery:
                 batch.dead_letter(delivery, self._ordering_keys.of(delivery), reason, hold=hold)
 
     def clear_suspects(self, now: float) -> None:
-        """Record that a suspect which is still in flight after the blame window is not the cause of a later crash."""
+        """Store that nothing is in flight once a suspect's blame window ends, so a later crash is not blamed on it."""
         blame_window = self._settings.lease * BLAME_WINDOW_FRACTION
         for partition in self._partitions:
             if partition.isolated_at is None or now - partition.isolated_at <= blame_window:
@@ -132,11 +133,11 @@ class CrashRecovery:
                 self._store.settle(Settlement([partition.progress()]))
 
     def has_crash_loop(self) -> bool:
-        """Return True if a partition has had repeated crashes, or if the end of such a loop is not stored yet."""
+        """Return True if a partition has had repeated crashes, or if its stored crash count still shows them."""
         return bool(self._stored_crash_loops) or any(partition.crashes > 1 for partition in self._partitions)
 
     def record_ended_crash_loops(self) -> None:
-        """Store the end of a crash loop, so that operators see it even if the partition has no further events."""
+        """Store crash counts that were reset. Otherwise operators would see a crash loop until the next settlement."""
         for partition in self._partitions:
             if partition.crashes > 1:
                 self._stored_crash_loops.add(partition.number)
@@ -166,8 +167,8 @@ def is_poison(claims: int, crashes: int) -> bool:
 def warmup_seconds(crashes: int, lease: float) -> float:
     """Return how long a relay must have run before it publishes from a partition with this many crashes.
 
-    The period doubles with each isolated crash. If relays are always killed at the same age, for example by a liveness
-    probe or a job's time limit, the crashes therefore cannot all be attributed to one event.
+    The period doubles with each crash in isolation. A liveness probe or a job's time limit may kill every relay after
+    the same time. The growing period prevents all of those crashes from being attributed to one event.
     """
     return lease * WARMUP_FRACTION * 2 ** min(crashes - len(GROUP_SIZES), 2) if is_isolated(crashes) else 0.0
 
@@ -175,7 +176,7 @@ def warmup_seconds(crashes: int, lease: float) -> float:
 def next_to_recover(partitions: Iterable[OwnedPartition], now: float) -> OwnedPartition | None:
     """Return the only recovering partition that may be read now.
 
-    A partition that is still in its warm-up period is returned once, to check whether anything is left to recover.
+    A partition in its warm-up period is returned only once, so the caller can check if it has events to recover.
     """
     recovering = [partition for partition in partitions if partition.in_recovery and not partition.releasing]
     candidates = [partition for partition in recovering if partition.warmup_until <= now or not partition.was_checked]
@@ -185,7 +186,7 @@ def next_to_recover(partitions: Iterable[OwnedPartition], now: float) -> OwnedPa
 def end_if_recovered(partition: OwnedPartition, first_ready_id: int | None, now: float) -> None:
     """End the recovery if all events that were in flight at the crash are settled.
 
-    If the remaining events all wait behind holds, pause the recovery instead.
+    If all remaining events are blocked by holds that are not due yet, pause the recovery instead.
     """
     if len(partition.isolated_claims) < MAX_ISOLATED_EVENTS:
         if (first_ready_id is not None and first_ready_id <= partition.recovery_max_id) or partition.holds.due(now, 1):

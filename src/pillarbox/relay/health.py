@@ -10,12 +10,12 @@ from typing import Final, NamedTuple
 from pillarbox.clock import Clock
 
 NOT_READY_AFTER: Final = 5.0
-"""Seconds without a loop iteration after which the relay is not ready. It is then waiting for a server."""
+"""Seconds without a loop iteration after which the relay is not ready. The usual cause is a slow server."""
 
 NOT_LIVE_AFTER: Final = 60.0
 """The minimum number of seconds without a loop iteration after which the relay is not live.
 
-Every call to a server has a shorter timeout.
+Every call to a server has a shorter timeout, so a slow server alone cannot cause this.
 """
 
 
@@ -53,7 +53,7 @@ def evaluate_health(inputs: HealthInputs, timeout: float, details: Mapping[str, 
     affect liveness, because a restart would not help.
 
     A relay is ready if its loop has iterated recently, it reaches both servers, and it owns partitions. A standby
-    relay, whose fair share is zero, is also ready, so that a rolling update does not wait for it.
+    relay, which is not expected to own partitions, is also ready, so that a rolling update does not wait for it.
 
     >>> evaluate_health(HealthInputs(True, 0.1, True, False), timeout=60).problems
     ('the broker is unreachable',)
@@ -139,18 +139,18 @@ class RelayStats:
         sent: Deliveries that the broker confirmed and the relay recorded as sent.
         retried: Deliveries scheduled for a retry.
         dead: Deliveries that became dead letters.
-        unknown: Deliveries that were published but that the broker did not answer.
+        unknown: Deliveries that were published, but that the broker neither confirmed nor rejected.
         lost: Outcomes that were not recorded because another relay had taken over the partition.
         unrecorded: Outcomes that could not be recorded before the lease ended. These events are published again.
-        came_due: Times that a partition had scheduled events or retries that became ready.
+        came_due: How often scheduled events or retries became ready, counted once per partition each time.
         outages: Outages of the broker or of a destination.
         database_errors: Database calls that failed.
         restarts: Restarts of the loop after an unexpected error.
         renewed: Lease renewals.
-        held: Deliveries parked behind a failed event of their key, or because their destination was unavailable.
+        held: Deliveries that had to wait for a failed event with the same key, or for an unavailable destination.
         skipped: Failed deliveries that did not block later events because ``on_failure`` is ``"skip"``.
-        vanished: Rows that no longer existed when the relay settled them, although it owned their partition.
-        stragglers: Times that a ready row was found below the low watermark.
+        vanished: Rows that had been deleted when the relay recorded their outcome, although its lease was valid.
+        stragglers: How often a ready row was found below the low watermark, the row ID where reads normally start.
         partitions: The number of partitions that the relay owns now.
         acquired: Partitions acquired.
         released: Partitions released.

@@ -25,28 +25,30 @@ class HoldEntry(NamedTuple):
 class Holds:
     """The holds of one partition, with a schedule of when they are due.
 
-    There may be a million holds behind dead letters, so only the row ID of the dead letter is kept for those (about 100
-    bytes each). The destination and the reason of a hold are never kept, because no decision depends on them.
+    There may be a million holds that are caused by dead letters. To save memory, only the dead letter's row ID is kept
+    for such a hold (about 100 bytes each). No hold keeps its destination or reason, because the relay never uses them.
     """
 
     def __init__(self, holds: Iterable[Hold], now: float) -> None:
         self._entries: dict[OrderingKey, HoldEntry] = {}  # All holds except those in mode "dead".
-        self._dead: dict[tuple[int, int], dict[int, int]] = {}  # (partition, destination hash) -> key hash -> row ID
+        self._dead_head_ids: dict[
+            tuple[int, int], dict[int, int]
+        ] = {}  # (partition, destination hash) -> key hash -> row ID
         self._schedule: list[tuple[float, OrderingKey]] = []  # A heap. It may contain outdated items.
         for hold in holds:
             self.put(hold, now)
-        # A clock that ran ahead can both cause an outage and store due times that are far in the future.
+        # If the clock was ahead, that may have caused an outage, and the stored due times may be far in the future.
         self.reschedule_outage_holds(MAX_PROBE_DELAY, now)
 
     def __len__(self) -> int:
-        return len(self._entries) + sum(map(len, list(self._dead.values())))
+        return len(self._entries) + sum(map(len, list(self._dead_head_ids.values())))
 
     def __bool__(self) -> bool:
-        return bool(self._entries) or any(self._dead.values())
+        return bool(self._entries) or any(self._dead_head_ids.values())
 
     def __iter__(self) -> Iterator[HoldEntry]:
         yield from self._entries.values()
-        for (partition_no, destination_hash), head_ids in self._dead.items():
+        for (partition_no, destination_hash), head_ids in self._dead_head_ids.items():
             for key_hash, head_id in head_ids.items():
                 yield _dead_entry(OrderingKey(partition_no, key_hash, destination_hash), head_id)
 
@@ -58,20 +60,20 @@ class Holds:
     def get(self, key: OrderingKey) -> HoldEntry | None:
         """Return the hold on exactly this ordering key."""
         entry = self._entries.get(key)
-        if entry is not None or not self._dead:
+        if entry is not None or not self._dead_head_ids:
             return entry
         partition_no, key_hash, destination_hash = key
-        head_id = self._dead.get((partition_no, destination_hash), {}).get(key_hash)
+        head_id = self._dead_head_ids.get((partition_no, destination_hash), {}).get(key_hash)
         return None if head_id is None else _dead_entry(key, head_id)
 
     def blocking(self, key: OrderingKey) -> Hold | None:
-        """Return the hold that blocks events of this ordering key: its own hold, or that of its destination."""
+        """Return the hold that blocks this ordering key: a hold on the key itself, or on its whole destination."""
         entry = self.get(key) or self.get(key._replace(key_hash=EVERY_KEY))
         return None if entry is None else entry.hold
 
     def key_hashes(self, limit: int) -> list[int]:
         """Return up to ``limit`` hashes of keys that have their own hold."""
-        key_hashes = chain((key.key_hash for key in self._entries), *self._dead.values())
+        key_hashes = chain((key.key_hash for key in self._entries), *self._dead_head_ids.values())
         return list(islice((key_hash for key_hash in key_hashes if key_hash != EVERY_KEY), limit))
 
     def put(self, hold: Hold, now: float) -> None:
@@ -79,7 +81,7 @@ class Holds:
         self.remove(hold.ordering_key)
         if hold.mode == "dead":
             partition_no, key_hash, destination_hash = hold.ordering_key
-            self._dead.setdefault((partition_no, destination_hash), {})[key_hash] = hold.head_id
+            self._dead_head_ids.setdefault((partition_no, destination_hash), {})[key_hash] = hold.head_id
             return
         due_at = 0.0 if hold.mode == "drain" else None if hold.due_in is None else now + hold.due_in
         self._entries[hold.ordering_key] = HoldEntry(hold._replace(destination="", reason=""), due_at)
@@ -92,7 +94,7 @@ class Holds:
                 heapq.heapify(self._schedule)
 
     def reschedule_outage_holds(self, max_delay: float, now: float) -> None:
-        """Spread the outage holds that are due later than ``max_delay`` seconds from now evenly over that period."""
+        """Reschedule outage holds that are due in more than ``max_delay`` seconds, evenly within that many seconds."""
         late_holds = [
             hold for hold, due_at in self._entries.values() if hold.mode == "outage" and (due_at or 0) > now + max_delay
         ]
@@ -103,13 +105,13 @@ class Holds:
         """Remove the hold on this ordering key, if there is one."""
         partition_no, key_hash, destination_hash = key
         self._entries.pop(key, None)
-        if self._dead:
-            self._dead.get((partition_no, destination_hash), {}).pop(key_hash, None)
+        if self._dead_head_ids:
+            self._dead_head_ids.get((partition_no, destination_hash), {}).pop(key_hash, None)
 
     def due(self, now: float, limit: int) -> list[Hold]:
         """Return up to ``limit`` holds that are due. A key's hold is postponed while its whole destination is held."""
         due_holds: list[Hold] = []
-        requeue: list[tuple[float, OrderingKey]] = []
+        items_to_push: list[tuple[float, OrderingKey]] = []
         seen: set[OrderingKey] = set()  # A hold that was put twice with the same due time is in the heap twice.
         while self._schedule and self._schedule[0][0] <= now and len(due_holds) < limit:
             due_at, key = heapq.heappop(self._schedule)
@@ -121,11 +123,11 @@ class Holds:
             if destination_entry is not None and destination_entry.hold.mode != "drain":
                 postponed_to = max(destination_entry.due_at or 0.0, now + 1.0)
                 self._entries[key] = entry._replace(due_at=postponed_to)
-                requeue.append((postponed_to, key))
+                items_to_push.append((postponed_to, key))
                 continue
-            requeue.append((due_at, key))  # The hold stays due until it is replaced or removed.
+            items_to_push.append((due_at, key))  # The hold stays due until it is replaced or removed.
             due_holds.append(entry.hold)
-        for item in requeue:
+        for item in items_to_push:
             heapq.heappush(self._schedule, item)
         return due_holds
 

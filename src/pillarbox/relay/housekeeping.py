@@ -1,7 +1,11 @@
 """The relay's periodic tasks between batches.
 
-They make due retries and scheduled events ready, load the holds that operators have released, advance the low
-watermarks, and sweep for stragglers (ready rows below a watermark, which a read would never find).
+These tasks:
+
+* move retries and scheduled events to ``outbox_ready`` when they are due,
+* load the holds (blocks on the later events of a key) that operators have released,
+* advance the low watermarks, the row IDs where reads start, and
+* sweep for stragglers: ready rows below a watermark, which a normal read would never find.
 """
 
 from __future__ import annotations
@@ -43,8 +47,8 @@ class Housekeeping:
         self._stats = stats
         self._transaction_log = transaction_log
         self._watermarks = WatermarkTracker(store.open_transactions, settings.late_commit)
-        # A candidate is valid only under the lease that proposed it, because the database may have been rewound since.
-        self._proposing_leases: set[Lease] = set()
+        # A candidate watermark is dropped if the partition's lease changes, because the database may have lost commits.
+        self._leases_at_proposal: set[Lease] = set()
         self._due_at = dict.fromkeys(("move_due", "holds", "watermarks", "sweep"), 0.0)
 
     def run_due_tasks(self, now: float) -> None:
@@ -79,7 +83,7 @@ class Housekeeping:
         return pending.ready or pending.due or self._any_hold_due(now)
 
     def is_outbox_empty(self, now: float) -> bool:
-        """Return True if the relay's partitions have nothing to publish now. If it owns none, check all partitions."""
+        """Return True if the relay's partitions have nothing to publish. A relay without partitions checks them all."""
         if self._transaction_log is not None and not self._transaction_log.is_drained():
             return False
         if self._partitions:
@@ -141,10 +145,10 @@ class Housekeeping:
             return
         for number, safe_id in self._watermarks.take_safe(now).items():
             partition = self._partitions.by_number.get(number)
-            if partition is not None and partition.lease in self._proposing_leases:
+            if partition is not None and partition.lease in self._leases_at_proposal:
                 partition.next_watermark = max(partition.next_watermark, safe_id)
         if not self._watermarks.has_candidates:
-            self._proposing_leases = set(self._partitions.leases())
+            self._leases_at_proposal = set(self._partitions.leases())
         advanced = [partition for partition in self._partitions if partition.settled_max_id > partition.next_watermark]
         self._watermarks.propose({partition.number: partition.settled_max_id for partition in advanced}, now)
 

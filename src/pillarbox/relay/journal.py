@@ -52,7 +52,7 @@ class Journal(Protocol):
         ...
 
     def run_leader_tasks(self) -> bool:
-        """Sample the backlog, search for orphans and prune old entries. Only one relay calls this, every second."""
+        """Sample the backlog, search for orphans and prune old entries. Called every second, but only by one relay."""
         ...
 
 
@@ -62,7 +62,7 @@ class JournalBuffer:
     Args:
         journal: The storage, or None to discard the entries.
         get_state: Returns the relay's current state.
-        is_leader: Returns True if this relay should run the journal's leader tasks.
+        is_leader: Returns True if this is the one relay that calls :meth:`Journal.run_leader_tasks`.
     """
 
     def __init__(

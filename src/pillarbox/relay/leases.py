@@ -1,7 +1,7 @@
 """Partition leases: renewing them, and dividing the partitions evenly among the running relays.
 
-Correctness does not depend on timely renewals. If a lease expires, another relay takes over the partition, and the
-fencing token makes the store reject the previous owner's settlements.
+Correctness does not depend on timely renewals. If a lease expires, another relay takes over the partition and increases
+its fencing token. The store then rejects writes from the previous owner, because they carry the old token.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ log = get_logger("pillarbox.relay")
 
 REBALANCE_INTERVAL: Final = 1.0
 IDLE_REBALANCE_INTERVAL: Final = 60.0
-"""Seconds between rebalances while the relay is idle and owns its fair share."""
+"""Seconds between rebalances while the relay is idle and owns its fair share (an equal share) of the partitions."""
 
 
 class Heartbeat:
@@ -197,7 +197,7 @@ class Rebalancer:
         assignment = assign(members, relay_id, kept_numbers)
         expected_numbers = kept_numbers.union(assignment.to_acquire)
         self._due_at = now + next_rebalance_delay(members, expected_numbers, REBALANCE_INTERVAL)
-        # An idle relay notices new relays through its poll, so it can wait much longer once its share is complete.
+        # An idle relay notices new relays when it polls for events. With a complete share, it rarely has to rebalance.
         is_complete = len(expected_numbers) == self.fair_share and not assignment.to_acquire
         idle_interval = IDLE_REBALANCE_INTERVAL if is_complete else REBALANCE_INTERVAL
         self._idle_due_at = now + next_rebalance_delay(members, expected_numbers, idle_interval)
@@ -297,7 +297,7 @@ class Rebalancer:
 
 
 class Assignment(NamedTuple):
-    """The partitions that a relay should acquire, or the number of partitions that it should release."""
+    """The change that brings a relay to its fair share: partitions to acquire, or how many to release."""
 
     to_acquire: list[int]
     surplus: int
@@ -313,8 +313,8 @@ def fair_share(relay_ids: Collection[str], relay_id: str, partition_count: int) 
 def assign(members: Members, relay_id: str, owned: Collection[int]) -> Assignment:
     """Compare the partitions that a relay owns with its fair share.
 
-    Relays need no coordination, because all relays that see the same members compute the same shares. Each one starts
-    at a different partition, so that they rarely compete for the same one.
+    Relays do not have to coordinate, because they all compute the same shares from the same members. Each relay starts
+    its search for free partitions at a different number, so two relays rarely compete for the same partition.
     """
     partition_count = len(members.partitions)
     missing = fair_share(members.relays, relay_id, partition_count) - len(owned)
@@ -327,10 +327,10 @@ def assign(members: Members, relay_id: str, owned: Collection[int]) -> Assignmen
 
 
 def next_rebalance_delay(members: Members, owned: Collection[int], max_delay: float) -> float:
-    """Return the seconds until the first lease of another relay would expire, but at most ``max_delay``.
+    """Return the seconds until the next lease of another relay expires if it is not renewed, at most ``max_delay``.
 
-    The leases of a crashed relay expire at different times, because each settlement renews its partitions. A free
-    partition is checked again after a second, in case the relay that should acquire it never does.
+    The leases of a crashed relay expire at different times, because settling a batch renews only that batch's leases.
+    A free partition is checked again after a second, in case the relay that should acquire it never does.
     """
     others = [state for state in members.partitions if state.partition_no not in owned]
     return min([max_delay, *(1.0 if state.free else max(state.free_in, 0.0) + 0.05 for state in others)])
@@ -339,9 +339,11 @@ def next_rebalance_delay(members: Members, owned: Collection[int], max_delay: fl
 class DuplicateIdDetector:
     """Detects another running relay that uses the same relay ID.
 
-    Partitions that are leased under this ID but not owned by this process usually belong to a previous process that
-    crashed, and their leases soon expire. If they stay leased, another process is renewing them. The detector waits an
-    extra half lease, because one of this relay's own renewals may have been in progress when it dropped a partition.
+    A partition may be leased under this relay's ID although this process does not own it. Usually a previous process
+    has crashed, and the lease soon expires. If the partition stays leased, another process is renewing the lease.
+
+    The detector waits half a lease longer than the expiry time. This relay may have dropped the partition while its own
+    heartbeat was renewing the lease, and that renewal must not be mistaken for another process.
 
     Attributes:
         partitions: The partitions that another process has leased under this ID.
@@ -356,8 +358,8 @@ class DuplicateIdDetector:
     def check(self, members: Members, owned: Collection[int], now: float) -> Literal["none", "waiting", "duplicate"]:
         """Return ``"duplicate"`` if this relay has to stop, or ``"waiting"`` if the other leases may still end.
 
-        Of two running relays, the one with fewer partitions stops. In a tie, the one with the lowest partition number
-        continues.
+        If two relays with the same ID are running, the relay with fewer partitions stops. If both have equally many,
+        the relay that owns the lowest partition number continues.
         """
         self._deadlines = {
             number: self._deadlines.get(number, now + max(free_in, self._lease) + self._lease / 2)

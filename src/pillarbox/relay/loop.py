@@ -2,9 +2,9 @@
 
 The main thread claims, reads and settles. The sender thread publishes, and the heartbeat thread renews the leases.
 
-Each partition has at most one batch in flight. A read starts at the partition's low watermark and uses one snapshot, so
-it returns exactly the events that have not been sent. This preserves order: an event that committed late is read before
-or together with every later event of its key.
+Each partition has at most one batch in flight. A read starts at the partition's low watermark (all events up to that
+row ID are settled) and uses one snapshot, so it returns exactly the events that have not been sent. This preserves
+order: even if an event commits late, it is read no later than the following events of its key.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ _SLOW_BROKER_SECONDS: Final = 1.0
 _COALESCE_SECONDS: Final = 0.25
 """How long new events from the transaction log wait for the batch in flight, unless there is a backlog.
 
-The log wakes the relay for single events. Without this wait, many small batches would queue up at the broker, each one
-blocking its partitions, and latency would double.
+The log wakes the relay for every event. Without this wait, many small batches would queue up at the broker. Each batch
+blocks its partitions until it is confirmed, so latency would double.
 """
 
 
@@ -125,7 +125,7 @@ class RelayLoop(Relay):
             is_stopping=lambda: self._stopping,
         )
         self._batch_limit = settings.batch_size("log")  # Drops to 1 in an outage and then ramps up.
-        self._leases_in_doubt_since: float | None = None
+        self._renewal_needed_since: float | None = None
         self._linger_until = 0.0
 
     # The loop
@@ -161,14 +161,14 @@ class RelayLoop(Relay):
             except DatabaseUnavailableError as error:
                 self._wait_after_database_error(error)
             else:
-                # A step makes no query while the leases are in doubt, so only the heartbeat can end the outage.
-                reachable = self._leases_in_doubt_since is None and not self._heartbeat.failing
+                # A step does not query the database until the leases are renewed, so ask the heartbeat thread instead.
+                reachable = self._renewal_needed_since is None and not self._heartbeat.failing
                 self._liveness.record_iteration(database_reachable=reachable)
                 if reachable:
                     self._database_outage.record_success()
 
     def _step(self) -> bool:
-        """Settle the batches that the broker has answered, then start one more. Return False if neither happened."""
+        """Settle the batches that the broker has answered, then start a new batch. Return False if neither happened."""
         self._check_not_forked()
         settled = self._settle(self._sender.take_published(0))
         self._rebalancer.drop_lost_leases()
@@ -208,11 +208,11 @@ class RelayLoop(Relay):
         return True
 
     def _leases_are_valid(self) -> bool:
-        """Return True if the leases were renewed recently, and after the last database error."""
-        if self._leases_in_doubt_since is not None:
-            if not self._heartbeat.has_renewed_since(self._leases_in_doubt_since):
+        """Return True if the latest renewal of the leases is recent and happened after the last database error."""
+        if self._renewal_needed_since is not None:
+            if not self._heartbeat.has_renewed_since(self._renewal_needed_since):
                 return False
-            self._leases_in_doubt_since = None
+            self._renewal_needed_since = None
         if self._heartbeat.leases_are_fresh:
             return True
         self._heartbeat.renew_now()
@@ -241,7 +241,7 @@ class RelayLoop(Relay):
         from_log = self._transaction_log is not None and self._transaction_log.is_active()
         if from_log and not self._reader.has_backlog and 0 < self._sender.unanswered_for < _COALESCE_SECONDS:
             return None
-        # With a slow broker, a large batch would look like an outage and would delay a shutdown.
+        # A slow broker takes so long to confirm a large batch that it would look unavailable and delay a shutdown.
         large = from_log and self._sender.broker_is_fast
         batch_size = self.settings.batch_size("log" if large else "polling")
         limit = 1 if permit == "probe" else min(self._batch_limit, batch_size)
@@ -329,7 +329,7 @@ class RelayLoop(Relay):
         except BrokerUnavailableError as error:
             if self._until_empty and isinstance(error, AccessDeniedError):
                 raise
-            # Start anyway and let the circuit breaker probe the broker. Otherwise an outage would cause a crash loop.
+            # Start anyway and let the circuit breaker probe the broker. Exiting would cause a restart loop.
             self._breaker.record_failure(self._clock.monotonic())
             self.stats.outages += 1
             self._broker_outage.record_failure(str(error), 0.0)
@@ -375,7 +375,7 @@ class RelayLoop(Relay):
 
     def _wait_after_database_error(self, error: DatabaseUnavailableError) -> None:
         delay = self._record_database_error(error)
-        self._leases_in_doubt_since = self._clock.monotonic()
+        self._renewal_needed_since = self._clock.monotonic()
         self._heartbeat.renew_now()
         self._sleep(delay)
 
@@ -390,7 +390,7 @@ class RelayLoop(Relay):
         self._sender.wake()
 
     def _report_delay_to_log(self) -> None:
-        """Report a slow broker, because an operator may delete the rows of events while they wait in memory."""
+        """Tell the log reader that the broker is slow, so that it checks if buffered events were deleted meanwhile."""
         if self._transaction_log is None:
             return
         if self._breaker.is_open or self._sender.unanswered_for > _SLOW_BROKER_SECONDS:

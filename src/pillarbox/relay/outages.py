@@ -1,6 +1,7 @@
 """Tracking outages of the broker (with a circuit breaker) and of single destinations.
 
-An outage never counts as an attempt. All times are passed in, as seconds of a monotonic clock.
+An outage never counts towards an event's retry limit. A probe is a publish that tests whether the outage has ended.
+All times are passed in, as seconds of a monotonic clock.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ MAX_PROBE_DELAY: Final = 15.0
 """The longest delay, in seconds, before an unavailable destination is tried again."""
 
 MAX_CONSECUTIVE_REJECTIONS: Final = 20
-"""If a destination rejects more events than this and accepts none, it is treated as unavailable."""
+"""If a destination rejects more events than this in a row, it is treated as unavailable."""
 
 _MAX_PROBES_PER_SECOND: Final = 200
-"""This limit keeps the probes for a very large number of held keys from delaying other destinations."""
+"""Limits the probes when very many keys are waiting, so that the probes do not delay other destinations."""
 
 _MAX_TRACKED_SCOPES: Final = 10_000
 
@@ -80,11 +81,12 @@ def partial_scope(destination: str) -> str:
 class DestinationOutages:
     """Tracks destinations that are unavailable although the broker answers.
 
-    Examples are a topic that is missing, has no leader, or may not be written. Its events would be at the front of
-    every batch, so they are parked for about as long as the outage has already lasted. The longer an outage lasts, the
-    less often each event is tried.
+    Examples are a topic that is missing, has no leader, or denies writes. If the events for such a topic stayed ready,
+    they would be at the front of every batch. They are therefore parked (set aside in ``outbox_parked``) for about as
+    long as the outage has already lasted. The longer an outage lasts, the less often each event is tried.
 
-    The scope of an outage is the name of a destination, a :func:`route_scope` or a :func:`partial_scope`.
+    A scope names what is unavailable. It is the name of a destination, a :func:`route_scope` or a
+    :func:`partial_scope`.
 
     Attributes:
         rejections: For each destination, the number of permanent rejections since it last accepted an event.
@@ -101,7 +103,7 @@ class DestinationOutages:
         return bool(self._started_at or self.rejections)
 
     def probe_delay(self, scope: str, now: float, random_fraction: float) -> float:
-        """Return the seconds until an event is tried again. ``random_fraction`` shortens that by up to a half."""
+        """Return the seconds until an event is tried again. ``random_fraction`` shortens the delay by up to 50%."""
         duration = now - self._started_at.get(scope, now)
         max_delay = max(MAX_PROBE_DELAY, self.held_keys / _MAX_PROBES_PER_SECOND)
         return min(max(duration, MIN_PROBE_DELAY), max_delay) * (0.5 + random_fraction / 2)
@@ -119,7 +121,7 @@ class DestinationOutages:
     def record_confirmed(self, messages: Iterable[Message], now: float) -> set[str]:
         """Record that the broker confirmed these messages, and return the scopes whose outage has ended.
 
-        An outage also ends if its scope has had no failure for twice the longest probe delay.
+        An outage also ends if its scope has not failed for ``2 * MAX_PROBE_DELAY`` seconds.
         """
         scopes = {scope for message in messages for scope in (message.destination, route_scope(message))}
         for scope in scopes & self.rejections.keys():

@@ -11,7 +11,7 @@ from pillarbox.relay.holds import Holds
 from pillarbox.relay.store import Delivery, DeliveryKey, Lease, OrderingKey, Partition, Progress, Span
 
 ALWAYS_READ_IDS: Final = 1_000
-"""Row IDs up to this value are always read, whatever the watermark. That is cheap, and it detects a reset sequence."""
+"""Rows up to this ID are read even if they are below the watermark. This cheaply detects a reset ID sequence."""
 
 _MAX_CACHED_HASHES: Final = 10_000
 
@@ -54,13 +54,13 @@ class OwnedPartition:
 
     # The low watermark (see watermark.py)
     settled_max_id: int = 0  # Every row up to this ID that the relay has read has left outbox_ready.
-    next_watermark: int = 0  # No transaction can still commit a row up to this ID. One more read has to confirm it.
+    next_watermark: int = 0  # No row up to this ID can still commit. Becomes low_watermark after one more read.
     reset_while_busy: bool = False  # The watermarks were reset after the batch in flight was read.
 
     # Crash recovery (see crash_recovery.py)
-    isolated_claims: dict[DeliveryKey, int] = field(default_factory=dict)  # Claims of the suspects published so far.
+    isolated_claims: dict[DeliveryKey, int] = field(default_factory=dict)  # The ``claims`` of each published suspect.
     isolated_at: float | None = None  # When the current suspect was published.
-    recovery_paused: bool = False  # All events that are left to recover wait for a hold to become due.
+    recovery_paused: bool = False  # All events left to recover are blocked by holds that are not due yet.
     warmup_until: float = 0.0  # No suspect is published before this time.
     was_checked: bool = False  # The relay has checked whether anything is left to recover.
 

@@ -1,4 +1,8 @@
-"""Choosing and reading the next batch. The reader alternates between ready and parked events, and among partitions."""
+"""Choosing and reading the next batch.
+
+The reader takes turns among the partitions. It also alternates between ready events and drains. A drain is a batch of
+parked events, which had to wait in ``outbox_parked`` because a hold blocked their key or destination.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ ORPHAN_REASON: Final = "orphan: the event row is missing (deleted by hand?), so 
 _MAX_HOLDS_PER_BATCH: Final = 200
 
 _MAX_HELD_HASHES: Final = 1_000
-"""The maximum number of held keys per partition whose payloads a read leaves out."""
+"""A read skips the payloads of held keys, because those events are only parked. This limits such keys per partition."""
 
 _MAX_CONSECUTIVE_DRAINS: Final = 4
 """After this many batches of parked events, a partition's ready events are read first."""
@@ -47,10 +51,11 @@ def plan_reads(
         available: The partitions that may be read, sorted by number.
         start: The partition number at which to continue the rotation.
         limit: The batch size.
-        has_backlog: Whether the previous read left events behind.
+        has_backlog: Whether the previous read reached its limit, so that more events are waiting.
         spread_over: With a backlog, divide the batch among this many partitions, with one query each. This helps a
-            publisher that sends only one event per key at a time, because more partitions contain more keys. With 1,000
-            keys in 16 partitions, 2,000 events need 16 round trips from two partitions, but only 4 from eight.
+            publisher that sends only one event per key at a time, because more partitions contain more keys. For
+            example, with 1,000 keys in 16 partitions, publishing 2,000 events takes 16 round trips to the broker if
+            they come from two partitions, but only 4 if they come from eight.
         partitions_per_read: With a backlog, and unless the batch is spread, read only this many partitions.
     """
     candidates = [partition for partition in available if partition.number >= start] or list(available)
@@ -71,7 +76,7 @@ class BatchReader:
         one_in_flight_per_key: Whether the publisher waits for a confirmation before it sends the next event of a key.
 
     Attributes:
-        has_backlog: True if the previous read left events behind.
+        has_backlog: True if the previous read reached its limit, so that more events are waiting.
     """
 
     def __init__(
@@ -91,7 +96,7 @@ class BatchReader:
         self._one_in_flight_per_key = one_in_flight_per_key
         self._next_ready_partition = 0
         self._next_drain_partition = 0
-        self._drained_last = False
+        self._last_batch_was_drain = False
 
     def next_batch(self, limit: int, max_bytes: int, now: float, *, large: bool = False) -> Batch | None:
         """Read up to ``limit`` events and ``max_bytes`` of payload, or return None if there are no events.
@@ -99,9 +104,9 @@ class BatchReader:
         The first event may exceed ``max_bytes``. ``large`` is set for the larger batches from the transaction log.
         """
         crash_recovery.resume_paused(self._partitions, now)
-        drain_first, self._drained_last = not self._drained_last, False
+        drain_first, self._last_batch_was_drain = not self._last_batch_was_drain, False
         if drain_first and (batch := self._next_drain(limit, max_bytes, now)) is not None:
-            self._drained_last = True
+            self._last_batch_was_drain = True
             return batch
         # Draining is tried again at the end, because reading ready events resets ``consecutive_drains``.
         return (
@@ -197,7 +202,7 @@ class BatchReader:
         return None
 
     def _read_parked(self, partition: OwnedPartition, holds: Sequence[Hold], limit: int, max_bytes: int) -> Batch:
-        """Read the failed event of each hold that is due for a retry, then share the rest among the draining holds."""
+        """Read one event (the failed one) for each hold that is due for a retry. Draining holds share the rest."""
         deliveries: list[Delivery] = []
         parked: list[Parked] = []
         draining: dict[OrderingKey, bool] = {}
@@ -215,7 +220,7 @@ class BatchReader:
 
 
 class PayloadNeededError(Exception):
-    """A delivery was read without its payload because its key is held, but the hold is for another destination."""
+    """A payload was skipped because its key has a hold, but that hold is for another destination, so it is needed."""
 
 
 def build_ready_batch(
@@ -254,7 +259,7 @@ def _row_ids(result: ReadResult) -> Mapping[int, Sequence[int]]:
 
 
 def _park_orphan(orphan: OrphanDelivery, destination_hash: int = 0) -> Parked:
-    """Turn an orphan into a dead letter. It needs no hold, because it can never be published out of order."""
+    """Turn a delivery whose event is missing into a dead letter. It is never published, so later events do not wait."""
     ordering_key = OrderingKey(orphan.key.partition_no, orphan.key_hash, destination_hash)
     return Parked(orphan.key, ordering_key, "DEAD", None, orphan.attempts, ORPHAN_REASON)
 
@@ -262,7 +267,7 @@ def _park_orphan(orphan: OrphanDelivery, destination_hash: int = 0) -> Parked:
 def _read_up_to(
     row_ids: Mapping[int, Sequence[int]], partitions: Mapping[int, OwnedPartition], *, more: bool
 ) -> dict[int, int]:
-    """Compute ``Batch.read_up_to``. Rows are sorted by partition, so all partitions before the last are complete."""
+    """Compute ``Batch.read_up_to``. Rows are sorted by partition, so only the last partition can be partly read."""
     if not more:
         return {number: partition.next_watermark for number, partition in partitions.items()}
     last = max(row_ids)

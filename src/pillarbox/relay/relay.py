@@ -35,7 +35,7 @@ FAST_STOP_TIMEOUT: Final = 0.4
 """Seconds that the application waits for the relay to stop while the broker or the database is unavailable."""
 
 _STABLE_AFTER: Final = 60.0
-"""A run that lasted this many seconds resets the backoff between restarts."""
+"""If the loop has run for this many seconds before it fails, the backoff between restarts is reset."""
 
 _ERRORS_NEEDING_AN_OPERATOR: Final = (
     AccessDeniedError,
@@ -88,12 +88,12 @@ class Relay(ABC):
     def run(self, *, until_empty: bool = False, broker_timeout: float | None = None) -> None:
         """Publish events on the calling thread until :meth:`stop` is called.
 
-        The relay waits for an unavailable broker or database, and also for credentials and tables that do not exist
-        yet. Meanwhile it logs what is missing, and :meth:`health` reports that it is not ready. After an unexpected
-        error, the relay logs the error and restarts its loop.
+        The relay waits if the broker or the database is unavailable, or if its credentials or tables do not exist yet.
+        Meanwhile it logs what is missing, and :meth:`health` reports that it is not ready. After an unexpected error,
+        the relay logs the error and restarts its loop.
 
-        If the broker is not the one recorded for the outbox, the relay publishes nothing and waits for
-        ``pillarbox switch-broker``.
+        The outbox records which broker it publishes to. If the relay is configured for another broker, it does not
+        publish until you run ``pillarbox switch-broker``.
 
         Args:
             until_empty: Return as soon as no event is ready. The relay then waits only for outages, and raises all
@@ -158,8 +158,8 @@ class Relay(ABC):
     def stop(self) -> None:
         """Ask the relay to stop, and return immediately.
 
-        The relay starts no new batch and waits up to ``broker_deadline`` seconds for the batches in flight. This method
-        is safe to call from signal handlers and other threads.
+        The relay does not start a new batch, and waits up to ``broker_deadline`` seconds for the batches in flight.
+        This method is safe to call from signal handlers and other threads.
 
         Example:
             ::
@@ -219,7 +219,7 @@ class Relay(ABC):
         """Return True if a batch is in flight or has not been settled."""
 
     def _prepare_restart(self, error: Exception, uptime: float) -> None:
-        """Wait, then discard the state of the failed run. Its partitions were released, or their leases will expire."""
+        """Wait, then discard the state of the failed run. Leases that the run could not release will expire."""
         if uptime > _STABLE_AFTER:
             self._restart_backoff = self._new_restart_backoff()
         self.stats.restarts += 1

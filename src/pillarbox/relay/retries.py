@@ -1,7 +1,9 @@
 """Deciding what happens to each delivery after a publish: it is sent, retried, held or dead-lettered.
 
 One rule preserves order: if an event is not confirmed, it stays in the outbox together with all later events of its
-key. This module does no I/O, so every combination of outcomes can be tested without a broker or a database.
+key. To hold an event means to park it in ``outbox_parked`` until an earlier failure is resolved.
+
+This module does not do any I/O, so every combination of outcomes can be tested without a broker or a database.
 """
 
 from __future__ import annotations
@@ -80,7 +82,7 @@ class FailureRules(NamedTuple):
         retry: The retry policy.
         on_failure: Whether a failed event blocks the later events of its key.
         rng: Returns a random number in [0, 1).
-        probe_delay: Returns the seconds until the given scope of a destination outage is tried again.
+        probe_delay: Returns the seconds until an unavailable destination is tried again, given the outage's scope.
         rejections: Returns the number of permanent rejections since the given destination last accepted an event.
     """
 
@@ -99,7 +101,7 @@ class Decision:
     sent_parked: list[SentParked] = field(default_factory=list)
     parked: list[Parked] = field(default_factory=list)
     holds: dict[OrderingKey, Hold] = field(default_factory=dict)
-    freed: list[OrderingKey] = field(default_factory=list)  # Holds that have no more parked rows.
+    freed: list[OrderingKey] = field(default_factory=list)  # Holds to remove, because all their rows were read.
     first_remaining_ids: dict[int, int] = field(default_factory=dict)  # The lowest ID that stays ready, by partition.
     broker_outage: str | None = None  # The error message, if the broker is unreachable.
     broker_answered: bool = False
@@ -149,7 +151,7 @@ class _DecisionBuilder:
             if isinstance(outcome, Unknown):
                 decision.unknown += 1
                 decision.attempts.append(Attempt(delivery.key, "unknown", outcome.reason))
-            is_blocked = ordering_key in self._blocked_keys or self._new_hold_on(ordering_key) is not None
+            is_blocked = ordering_key in self._blocked_keys or self._find_new_hold(ordering_key) is not None
             if isinstance(outcome, Withheld) or is_blocked:
                 self._deferred.append((delivery, ordering_key))
             else:
@@ -189,10 +191,10 @@ class _DecisionBuilder:
         if isinstance(outcome, Rejected):
             decision.attempts.append(Attempt(delivery.key, "rejected", outcome.reason))
         if self._batch.is_drain and state == "RETRY":
-            # Rows under a draining hold are published immediately, so the backoff needs a hold of its own.
+            # Rows under a draining hold are published immediately. A new hold makes this retry wait for its backoff.
             self._add_hold(delivery, ordering_key, "backoff", due_in, reason)
         elif not is_ordered(delivery.message.key, delivery.key_hash):
-            pass  # No event has to wait for an unordered one, and a hold for each would fill the table and the memory.
+            pass  # No event waits for an unordered event, and a hold for each one would fill the table and the memory.
         elif rules.on_failure == "hold":
             self._add_hold(delivery, ordering_key, "backoff" if state == "RETRY" else "dead", due_in, reason)
         else:
@@ -209,9 +211,10 @@ class _DecisionBuilder:
     ) -> None:
         """Park a delivery until its destination is available again, without counting an attempt.
 
-        The whole destination is held, unless it accepted other events or the error concerns only one routing key. A
-        permanently rejected event also gets its own hold, so that the next probe uses a different event. If that probe
-        succeeds, the destination works and the rejected event can become a dead letter.
+        The whole destination is held, unless it accepted other events or the error concerns only one routing key.
+
+        A permanently rejected event also gets its own hold, so that the relay tests the destination with a different
+        event next. If the destination accepts that event, it works, and the rejected event can become a dead letter.
         """
         destination = delivery.message.destination
         if isinstance(outcome, Rejected) and not outcome.destination_wide and outcome.route_wide:
@@ -236,14 +239,14 @@ class _DecisionBuilder:
         if self._batch.draining is not None:
             has_own_hold = ordering_key in self._batch.draining
             self._unfinished_holds.add(ordering_key if has_own_hold else ordering_key._replace(key_hash=EVERY_KEY))
-        elif (hold := self._new_hold_on(ordering_key)) is not None:
+        elif (hold := self._find_new_hold(ordering_key)) is not None:
             self._decision.parked.append(park_behind(hold, delivery, ordering_key))
         else:
             partition_no, row_id, _ = delivery.key
             first_ids = self._decision.first_remaining_ids
             first_ids[partition_no] = min(row_id, first_ids.get(partition_no, row_id))
 
-    def _new_hold_on(self, ordering_key: OrderingKey) -> Hold | None:
+    def _find_new_hold(self, ordering_key: OrderingKey) -> Hold | None:
         """Return the hold that this batch has put on the key or on its destination."""
         holds = self._decision.holds
         return holds.get(ordering_key) or holds.get(ordering_key._replace(key_hash=EVERY_KEY))

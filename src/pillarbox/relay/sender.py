@@ -28,7 +28,7 @@ _QUEUE_CHECK_INTERVAL: Final = 0.002
 _WAIT_INTERVAL: Final = 1.0
 
 _FAST_BROKER_RATE: Final = 4_000
-"""The number of events per second from which a broker counts as fast."""
+"""A broker counts as fast if it confirms at least this many events per second."""
 
 
 class PublishedBatch(NamedTuple):
@@ -51,7 +51,7 @@ class Sender:
     Attributes:
         in_flight: The number of batches that were submitted and not yet returned by :meth:`take_published`.
         bytes_in_flight: The total payload size of those batches.
-        broker_is_fast: True if the broker has shown that it confirms a large batch within about two seconds.
+        broker_is_fast: True if the measured rate is high enough to confirm a large batch within about two seconds.
     """
 
     def __init__(self, publisher: Publisher, before_publish: Callable[[], None] = lambda: None) -> None:
@@ -116,7 +116,7 @@ class Sender:
             self._changed.notify_all()
 
     def cancel_queued(self) -> None:
-        """Do not start any more batches, because the relay is about to release its partitions."""
+        """Do not start any more batches. The relay calls this before it releases its partitions."""
         self._stopping = True
 
     def stop(self, timeout: float) -> None:
@@ -176,7 +176,7 @@ class Sender:
                 self._changed.notify_all()
 
     def _update_broker_speed(self, events: int, seconds: float) -> None:
-        # A small batch does not measure throughput, unless it takes long.
+        # The duration of a small batch is mostly latency, so ignore the batch unless it was slow.
         if events >= _FAST_BROKER_RATE / 4 or seconds > 1.0:
             self.broker_is_fast = events >= _FAST_BROKER_RATE * seconds
 

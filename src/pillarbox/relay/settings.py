@@ -25,7 +25,7 @@ class RelaySettings:
         poll_max: The longest pause between polls. The pause doubles while the relay is idle. Defaults to 0.56.
         due_interval: How often to check for scheduled events and retries that are due. Defaults to 0.5.
         probe_interval: How often to try a single event while the broker is unavailable. Defaults to 1.
-        linger: How long after the last event the relay keeps polling every ``poll_min`` seconds. Defaults to 1.
+        linger: How long the relay keeps polling every ``poll_min`` seconds after the last event. Defaults to 1.
         on_failure: With ``"hold"`` (the default), a failed event blocks the later events of its key. With ``"skip"``,
             the later events are published without waiting for it.
         max_bytes: The maximum total size of the payloads in flight, in bytes. Defaults to 32 MiB.
@@ -82,8 +82,8 @@ class RelaySettings:
     def batch_size(self, source: Literal["polling", "log"]) -> int:
         """Return the maximum number of events in a batch.
 
-        The default is larger for the transaction log, because its events are already in memory and a larger batch does
-        not lead to a larger transaction.
+        The default is larger for the transaction log. Events from the log are already in memory, and recording a larger
+        batch of them does not take a larger database transaction.
 
         Args:
             source: Where the relay currently reads events from.

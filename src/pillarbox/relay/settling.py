@@ -20,7 +20,7 @@ log = get_logger("pillarbox.relay")
 
 LOG_REPEAT_INTERVAL: Final = 60.0
 MAX_LOG_SUBJECTS: Final = 1_000
-"""The number of subjects that the rate limiter remembers. With more, some are logged more than once per interval."""
+"""How many subjects the rate limiter remembers. Above this number, a subject may be logged again too early."""
 
 _LOG_LEVELS: Final = {"HELD": logging.DEBUG, "RETRY": logging.INFO, "DEAD": logging.ERROR}
 _RETRY_DELAY: Final = 0.2  # Seconds between attempts to settle while the database is unavailable.
@@ -89,8 +89,8 @@ class Settler:
     def abandon(self, batch: Batch, outcome_count: int) -> None:
         """Give up on settling a batch.
 
-        The write may have committed after all, including holds that this relay does not have in memory. The partitions
-        are therefore dropped, and acquired again when their leases expire.
+        The write may have committed despite the error, and may have stored holds that this relay does not have in
+        memory. The partitions are therefore dropped, and acquired again when their leases expire.
         """
         self._stats.unrecorded += outcome_count
         batch.set_busy(False)
@@ -119,9 +119,9 @@ class Settler:
             remaining_id = decision.first_remaining_ids.get(number)
             read_up_to, max_id = batch.read_up_to.get(number), max_settled_ids.get(number)
             if read_up_to is not None:
-                partition.low_watermark = max(partition.low_watermark, _keep_below(read_up_to, remaining_id))
+                partition.low_watermark = max(partition.low_watermark, _cap_below_remaining(read_up_to, remaining_id))
             if max_id is not None and not batch.is_drain:
-                partition.settled_max_id = max(partition.settled_max_id, _keep_below(max_id, remaining_id))
+                partition.settled_max_id = max(partition.settled_max_id, _cap_below_remaining(max_id, remaining_id))
             if partition.in_recovery:
                 partition.in_flight_max_id = 0
             elif partition.in_flight_max_id and max_id is not None:
@@ -166,7 +166,7 @@ class Settler:
     def _log_parked(self, row: Parked, message: Message | None) -> None:
         """Log a parked row. ``message`` is None if the row was parked without being published."""
         level, suffix = _LOG_LEVELS[row.state], ""
-        if row.state == "RETRY":  # A missing exchange, for example, fails every attempt of every event in the same way.
+        if row.state == "RETRY":  # Limit these lines: a missing exchange, for example, fails every event the same way.
             destination = row.key.destination_no if message is None else message.destination
             suppressed = self._log_limiter.allow((destination, row.error), self._monotonic())
             level = logging.DEBUG if suppressed is None else level
@@ -178,12 +178,12 @@ class Settler:
         log.log(level, "%s: %s, %s%s", event, row.state, row.error, suffix)
 
 
-def _keep_below(row_id: int, remaining_id: int | None) -> int:
+def _cap_below_remaining(row_id: int, remaining_id: int | None) -> int:
     return row_id if remaining_id is None else min(row_id, remaining_id - 1)
 
 
 class LogRateLimiter:
-    """Allows one log line per minute for each subject. Not thread-safe.
+    """Allows one log line per minute for each subject, which is any key for similar lines. Not thread-safe.
 
     >>> limiter = LogRateLimiter()
     >>> [limiter.allow("no exchange", now) for now in (0.0, 1.0, 2.0, 61.0)]

@@ -2,8 +2,13 @@
 
 ``polling/`` implements it by querying the outbox tables, and ``pillarbox.cdc`` by reading the transaction log.
 
-A delivery is one event for one destination. It is ready (in ``outbox_ready``), parked (in ``outbox_parked``, because it
-is scheduled, failed or blocked by a hold) or sent (with a receipt in ``outbox_receipt``).
+A delivery is one event for one destination. It is in one of three states:
+
+* ready to publish, in ``outbox_ready``,
+* parked, in ``outbox_parked``, because it is scheduled for later, has failed, or is blocked by a :class:`Hold`, or
+* sent, which a receipt (a row of ``outbox_receipt``) records.
+
+To settle a delivery means to record the outcome of publishing it.
 """
 
 from __future__ import annotations
@@ -20,7 +25,7 @@ EVERY_KEY: Final = -1
 ISOLATION_THRESHOLD: Final = 5
 """The number of consecutive crashes after which a partition's events are published one at a time.
 
-From this count on, a crash with nothing in flight resets the count.
+Once the count is this high, it is reset if a relay crashes with nothing in flight.
 """
 
 
@@ -46,7 +51,7 @@ class Delivery(NamedTuple):
 
 
 class OrphanDelivery(NamedTuple):
-    """A delivery whose event row is missing. It is never skipped silently, but parked as a dead letter."""
+    """A delivery whose event row is missing. It becomes a dead letter, so that operators notice the loss."""
 
     key: DeliveryKey
     key_hash: int
@@ -114,14 +119,14 @@ class Lease(NamedTuple):
 
     partition_no: int
     token: int  # The fencing token, which increases with each acquisition.
-    nonce: int  # A random number that distinguishes equal tokens after the database was rewound.
+    nonce: int  # A random number. It tells leases apart if a database that has lost commits reuses a token.
 
 
 class Partition(NamedTuple):
     """The stored state of a partition that a relay has just acquired."""
 
     lease: Lease
-    low_watermark: int  # No row at or below this ID can become ready any more.
+    low_watermark: int  # Reads start above this ID, because the rows up to it have left outbox_ready.
     recovery_max_id: int  # Rows up to this ID may have been in flight when an owner crashed. 0 without a crash.
     crashes: int  # The number of consecutive crashes.
     holds: Sequence[Hold]
@@ -239,9 +244,11 @@ class Store(Protocol):
     Only :meth:`renew` may be called from a second thread. Every method may raise DatabaseUnavailableError (PB-004), and
     can then be called again with the same arguments.
 
-    Both read methods check ownership in the same snapshot as the rows, and leave out partitions that another relay has
-    taken over. Otherwise a stalled relay with outdated holds could publish events that have to wait. A batch that was
-    read by the owner remains safe to publish later, because it is a prefix of each key's events.
+    :meth:`read` and :meth:`read_parked` check ownership in the same snapshot as the rows, and leave out partitions that
+    another relay has taken over. Otherwise a stalled relay with outdated holds could publish events that have to wait.
+
+    A batch that was read under a valid lease remains safe to publish after the lease is lost. It contains the oldest
+    unsent events of each key, so it can cause duplicates but cannot overtake an earlier event.
     """
 
     relay_id: str
@@ -263,7 +270,7 @@ class Store(Protocol):
         ...
 
     def acquire(self, partition_nos: Sequence[int]) -> Sequence[Partition]:
-        """Acquire those of the partitions that are free, each with an atomic compare-and-set."""
+        """Acquire each of these partitions that is free, with an atomic compare-and-set."""
         ...
 
     def release(self, progress: Sequence[Progress]) -> None:
@@ -278,7 +285,10 @@ class Store(Protocol):
         ...
 
     def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> ReadResult:
-        """Read the HELD and RETRY rows of a hold in ID order. For a destination, skip keys that have their own hold."""
+        """Read the HELD and RETRY rows of a hold in ID order.
+
+        For a hold on a whole destination, skip the keys that have their own hold.
+        """
         ...
 
     def holds(self, partition_nos: Sequence[int], *, drain_only: bool) -> Sequence[Hold]:
@@ -318,7 +328,7 @@ class TransactionLog(Protocol):
     """The additional methods of a store that can read events from the database's transaction log."""
 
     def is_active(self) -> bool:
-        """Return True while events come from the log. They then arrive in commit order, and need no watermarks."""
+        """Return True while events come from the log. They arrive in commit order, so watermarks are not needed."""
         ...
 
     def set_wake_callback(self, wake: Callable[[], None]) -> None:
@@ -326,7 +336,7 @@ class TransactionLog(Protocol):
         ...
 
     def note_delay(self) -> None:
-        """Note that the broker is slow or unavailable, so buffered events are checked for deletion before a read."""
+        """Note that the broker is slow or unavailable. The store then checks that buffered events still exist."""
         ...
 
     def is_drained(self) -> bool:

@@ -1,14 +1,14 @@
-"""Advancing the low watermark: the row ID at or below which no event of a partition can become ready any more.
+"""Advancing a partition's low watermark. All rows up to this ID have left ``outbox_ready``, and no more can commit.
 
 Reads start at the low watermark. Without it, every read would scan the index entries of all rows deleted since the last
 vacuum or purge, which a long-running transaction can postpone indefinitely.
 
-Transactions can commit in a different order than that of their row IDs. The watermark therefore advances in steps:
+A transaction with a lower row ID can commit after one with a higher ID. The watermark therefore advances in steps:
 
-1. Propose the highest settled ID of each partition as a candidate.
+1. Propose the highest row ID that has left ``outbox_ready`` as the candidate for each partition.
 2. A moment later, list the open transactions that may have added events.
 3. When all of them have ended, the candidate is safe.
-4. The next read still starts at the old watermark, and raises it if no rows remain up to the candidate.
+4. The next read still starts at the old watermark. If no rows remain up to the candidate, it becomes the watermark.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class WatermarkTracker:
         list_transactions: Returns the names of the open transactions, or None if they cannot be listed.
         late_commit: If transactions cannot be listed, candidates count as safe after this many seconds. An event that
             commits even later is found by the periodic sweep, and may be published after later events of its key.
-            Transactions that can be listed are waited for without a limit.
+            If transactions can be listed, the tracker waits for them without a time limit.
     """
 
     def __init__(self, list_transactions: Callable[[], frozenset[str] | None], late_commit: float = 900.0) -> None:

@@ -1,4 +1,4 @@
-"""Archive events before they are deleted, either in two tables or through a function of the application.
+"""Archive events before they are deleted, either in two tables or by calling a function that the application provides.
 
 ``outbox_archive`` holds the events, and ``outbox_archive_delivery`` holds the outcome of each delivery. The server
 copies the rows in the transaction that deletes them, so no payload crosses the network. Pillarbox never reads these
@@ -78,7 +78,7 @@ class ArchivedEvent(NamedTuple):
 
 
 def create_archive(connection: Connection) -> None:
-    """Create the archive tables if they do not exist. Only creating them requires the CREATE privilege."""
+    """Create the archive tables if they do not exist. If they exist, the CREATE privilege is not needed."""
     for table in archive_metadata.sorted_tables:
         if not has_table(connection, table.name):
             table.create(connection, checkfirst=False)

@@ -40,9 +40,9 @@ class InboxPruneSettings:
 
     Args:
         keep: Seconds to keep a record. It must be longer than ``horizon``. Defaults to 30 days.
-        horizon: For how many seconds after its first delivery an event can be redelivered. This is the broker's
-            retention plus the time spent in retry and dead-letter queues. Defaults to 7 days.
-        consumer: Delete only this consumer's records, and no external effects. Defaults to all consumers.
+        horizon: The redelivery window: for how many seconds after its first delivery an event can be redelivered. This
+            is the broker's retention plus the time spent in retry and dead-letter queues. Defaults to 7 days.
+        consumer: Delete only this consumer's records, and keep all external effects. Defaults to all consumers.
         batch: The maximum number of records per transaction, up to 1,000. Defaults to 500.
         rate: The maximum number of records deleted per second. Defaults to 0, which means no limit.
         share: The maximum fraction of the time spent deleting. Defaults to 0.5.
@@ -78,7 +78,7 @@ class InboxPruner:
     """Deletes old inbox records and then old completed effects, one batch per call of :meth:`step`.
 
     A step is one short transaction and never sleeps. The process can stop at any time without losing data. An instance
-    is not thread-safe and makes a single run. Concurrent pruners are safe, but repeat each other's work.
+    is not thread-safe, and goes through the inbox only once. Concurrent pruners are safe, but repeat each other's work.
 
     Args:
         engine: An engine for the inbox's database, with a short lock timeout.
@@ -108,7 +108,7 @@ class InboxPruner:
         self._throttle = Throttle(batch=settings.batch, rate=rate, share=share)
         self._dry_run = dry_run
         self._consumer = settings.consumer
-        self._after = ""  # The event ID that the scan of this consumer's records has reached.
+        self._after_event_id = ""  # The event ID that the scan of this consumer's records has reached.
         self._records_finished = False
         self._finished = False
 
@@ -141,7 +141,7 @@ class InboxPruner:
             count = self._database.write(partial(self._delete_records, consumer=consumer, event_ids=event_ids))
         self.removed[consumer] = self.removed.get(consumer, 0) + count
         if next_after is not None:
-            self._after = next_after
+            self._after_event_id = next_after
         else:
             self._move_to_next_consumer(consumer)
         return count
@@ -152,7 +152,7 @@ class InboxPruner:
             f"SELECT event_id, CASE WHEN applied_at < {self._cutoff(connection)} THEN 1 ELSE 0 END FROM inbox_event"
             " WHERE consumer = :consumer AND event_id > :after ORDER BY event_id LIMIT :limit"
         )
-        after, batch = self._after, self._throttle.batch
+        after, batch = self._after_event_id, self._throttle.batch
         for _ in range(_PAGES_PER_STEP):
             rows = connection.execute(query, {"consumer": consumer, "after": after, "limit": _PAGE_SIZE}).all()
             expired = [event_id for event_id, is_expired in rows if is_expired]
@@ -173,7 +173,7 @@ class InboxPruner:
         return dialect_of(connection).now_plus(f"{-self._settings.keep:.3f}")
 
     def _move_to_next_consumer(self, current: str) -> str | None:
-        self._after = ""
+        self._after_event_id = ""
         self._consumer = None
         if self._settings.consumer is None:
             self._consumer = self._database.read(partial(next_consumer, after=current))

@@ -77,11 +77,12 @@ class _SessionLock:
             return
         connection, self._connection = self._connection, None
         try:
-            fetch(connection, self._queries.release)  # The server may take a moment to notice the disconnect.
+            # Release the lock explicitly, because the server may take a moment to notice the disconnect.
+            fetch(connection, self._queries.release)
         except exc.DBAPIError as error:
             log.debug("could not release the prune lock; closing its connection instead: %s", error)
         finally:
-            connection.invalidate()  # A connection that returned to the pool might still hold the lock.
+            connection.invalidate()  # Do not return the connection to the pool, because it might still hold the lock.
             connection.close()
 
 

@@ -1,7 +1,7 @@
 """Drop whole table partitions, if a DBA has partitioned ``outbox_event`` or ``outbox_receipt`` by RANGE (id).
 
-Dropping a partition is cheap and writes no rows to the transaction log. However, it briefly locks the table
-exclusively, so it waits for every transaction that has used the table, up to the engine's lock timeout.
+Dropping a partition is cheap and does not write rows to the transaction log. However, it needs a brief exclusive lock
+on the table. It therefore waits for every open transaction that has used the table, up to the engine's lock timeout.
 
 PostgreSQL and MySQL require every unique key of a partitioned table to contain the partition column. The unique key on
 ``event_id`` therefore has to become ``(event_id, id)``, which no longer rejects duplicate event IDs.
@@ -34,7 +34,7 @@ def drop_partitions(engine: Engine, keep: RetentionPeriods, *, dry_run: bool = F
     """Drop the table partitions in which every event was published and has expired.
 
     This starts with the lowest partition and stops at the first one that must be kept. The partition with the highest
-    row ID is always kept. Partitions of receipts are dropped after those of their events.
+    row ID is always kept. Partitions of ``outbox_receipt`` are dropped after those of ``outbox_event``.
 
     Args:
         engine: An engine for the outbox's database, with a short lock timeout.
@@ -85,7 +85,9 @@ def _drop_receipt_partitions(
     database: Transactions, partitions: list[TablePartition], scope: PruneScope
 ) -> Iterator[TablePartition]:
     for partition in partitions:
-        if partition.high > scope.highest_id or database.read(partial(_needs_receipts, ids=partition, scope=scope)):
+        if partition.high > scope.highest_id or database.read(
+            partial(_needs_receipts, partition=partition, scope=scope)
+        ):
             return
         database.write(partial(_drop_partition, partition=partition))
         yield partition
@@ -114,7 +116,7 @@ def _count_if_all_expired(database: Transactions, partition: TablePartition, sco
 
 
 def _read_page(connection: Connection, after: int, end: int, scope: PruneScope) -> list[tuple[int, bool]]:
-    """Return the row IDs of the next events, each with whether all its destinations have an expired receipt."""
+    """Return ``(row ID, is expired)`` for the next events. An event is expired if all its receipts are expired."""
     receipts = f"(SELECT COUNT(*) FROM outbox_receipt r WHERE r.id = e.id AND r.sent_at <= '{scope.sent_until}')"
     if scope.has_ranges:
         receipts += f" + CASE WHEN {range_column('sent_at')} <= '{scope.sent_until}' THEN 1 ELSE 0 END"
@@ -126,9 +128,9 @@ def _read_page(connection: Connection, after: int, end: int, scope: PruneScope) 
     return [(row_id, receipt_count == count_destinations(more)) for row_id, more, receipt_count in rows]
 
 
-def _needs_receipts(connection: Connection, ids: TablePartition, scope: PruneScope) -> bool:
-    """Return True if one of these row IDs still has an event, or has a receipt that has not expired."""
-    condition = f"id >= {ids.low:d} AND id < {ids.high:d}"
+def _needs_receipts(connection: Connection, partition: TablePartition, scope: PruneScope) -> bool:
+    """Return True if the partition's ID range still has an event, or a receipt that has not expired."""
+    condition = f"id >= {partition.low:d} AND id < {partition.high:d}"
     recent_receipts = f"SELECT 1 FROM outbox_receipt WHERE {condition} AND sent_at > '{scope.sent_until}' LIMIT 1"
     events = f"SELECT 1 FROM outbox_event WHERE {condition} LIMIT 1"
     return bool(fetch(connection, events) or fetch(connection, recent_receipts))

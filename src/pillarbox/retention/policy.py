@@ -43,12 +43,12 @@ class RetentionPeriods:
 class Throttle:
     """Chooses the size of the next batch and the pause before it, so that pruning does not overload the database.
 
-    The pause is the longest that ``rate``, ``share`` and the backoff require.
+    ``rate``, ``share`` and the backoff each require a minimum pause. The throttle uses the longest of the three.
 
     The throttle backs off after a lock conflict, or if a batch takes more than 3 times as long per event as the median
     of the last 31 batches. Each time, the backoff doubles (from 0.25 s up to 30 s) and the batch size halves. Each
-    normal batch undoes one such step. A lasting slowdown raises the median and so becomes normal. Otherwise pruning
-    would never catch up on a database that has become slower.
+    normal batch undoes one such step. If the database stays slow, the median rises and the throttle stops backing off.
+    Otherwise pruning would never catch up on such a database.
 
     Args:
         batch: The maximum number of events per batch.

@@ -1,7 +1,7 @@
 """Delete expired events in small batches.
 
-A run goes through the row IDs once, in ascending order. It stores no progress: the oldest events have the lowest IDs,
-so a new run starts where there is still work to do.
+A run goes through the row IDs once, in ascending order. It does not have to store its progress: the oldest events have
+the lowest IDs and are deleted first, so a new run automatically starts at the remaining events.
 
 Each batch finds candidates without taking locks and passes them to the archive function, if there is one. One
 transaction at READ COMMITTED then locks the candidates, checks them again, and deletes them by primary key.
@@ -45,8 +45,10 @@ log = get_logger("pillarbox.retention")
 
 ARCHIVE_TO_TABLE: Final = "table"
 MAX_BYTES: Final = 16 * 1_048_576
-"""The payload bytes deleted per transaction. Deletes fill the undo log and binary log, and Group Replication and Galera
-limit the size of a transaction."""
+"""The maximum total size of the payloads that one transaction deletes.
+
+Deletes fill the undo log and the binary log. Group Replication and Galera also limit the size of a transaction.
+"""
 
 _PAGES_PER_STEP: Final = 20
 _PAGE_SIZE: Final = 1_000
@@ -140,7 +142,7 @@ class Pruner:
         self._must_create_archive = settings.archive == ARCHIVE_TO_TABLE
         self._scope: PruneScope | None = None  # None between runs.
         self._phases: list[Callable[[PruneScope, int], _BatchResult]] = []  # The remaining phases of this run.
-        self._after = 0  # The row ID that the current phase has reached.
+        self._after_row_id = 0  # The row ID that the current phase has reached.
 
     def step(self) -> StepResult:
         """Delete one batch, starting a new run if necessary. A lock conflict only results in a longer pause.
@@ -169,10 +171,10 @@ class Pruner:
     def _run_batch(self) -> StepResult:
         started_at = self._clock.monotonic()
         scope = self._scope or self._start_run()
-        removed, after = self._phases[0](scope, self._after)
+        removed, after = self._phases[0](scope, self._after_row_id)
         self.removed += removed
         faultpoints.reach("prune.after-batch")
-        self._after = after or 0
+        self._after_row_id = after or 0
         if after is None:
             del self._phases[0]
         pause = self._throttle.record_batch(removed, self._clock.monotonic() - started_at)
@@ -186,7 +188,7 @@ class Pruner:
             self._database.write(create_archive)
             self._must_create_archive = False
         scope = self._database.read(partial(read_scope, keep=self._settings.keep))
-        self._scope, self._after = scope, 0
+        self._scope, self._after_row_id = scope, 0
         self._phases = [self._expand_ranges, self._prune_sent] if scope.has_ranges else [self._prune_sent]
         if self._settings.keep.dead is not None:
             self._phases += [partial(self._prune_dead, state) for state in DEAD_STATES]
@@ -198,7 +200,7 @@ class Pruner:
             self._lock.release()
 
     def _expand_ranges(self, scope: PruneScope, after: int) -> _BatchResult:
-        """Write receipts for expired events that were published from the transaction log, for the next phase."""
+        """Write receipts for expired events that have only an ``outbox_range`` row, so the next phase finds them."""
         return 0, self._database.write(
             partial(expand_ranges, after=after, to=scope.end_id, sent_until=scope.sent_until)
         )

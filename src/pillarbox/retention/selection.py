@@ -1,7 +1,10 @@
 """Find the events that can be deleted safely.
 
-A published event can be deleted when every destination has an expired receipt and no delivery is queued again. If
-dead letters have a retention period, an expired dead or discarded delivery counts like an expired receipt.
+A receipt is the record that an event was published to one destination. It expires after the retention period. An event
+can be deleted when every destination has an expired receipt and no delivery is queued again. If dead letters have a
+retention period, an expired dead or discarded delivery counts like an expired receipt.
+
+A dead letter may have a hold, which blocks the later events of its key. Those events are parked in ``outbox_parked``.
 
 Like all other code, these queries lock rows in the order: hold, parked row, event, receipt.
 """
@@ -60,9 +63,9 @@ class PruneScope(NamedTuple):
         dead_until: Dead and discarded deliveries up to this timestamp have expired. None keeps all of them.
         highest_id: The highest row ID. That event is never deleted, because MySQL 5.7 and older MariaDB versions would
             reuse its ID after a restart.
-        end_id: Events from this row ID on are too recent to have an expired receipt.
+        end_id: Events with this row ID or a higher one are too recent to have an expired receipt.
         partitions: The number of partitions of the outbox.
-        has_ranges: Whether events published from the transaction log are recorded in ranges instead of receipts.
+        has_ranges: Whether ``outbox_range`` has rows. They replace receipts for events read from the transaction log.
         lock_clause: The SQL clause that locks rows.
     """
 
@@ -161,11 +164,11 @@ def _read_time_ago(connection: Connection, seconds: float) -> str:
 
 
 def _find_first_id_after(connection: Connection, timestamp: str, highest_id: int) -> int:
-    """Find the first event recorded after ``timestamp``. That event and later ones cannot have been published before.
+    """Find the first event recorded after ``timestamp``. That event and all later ones cannot have expired yet.
 
     ``recorded_at`` has no index, so this is a binary search with about 25 lookups. Slow transactions put IDs and times
-    slightly out of order, which can postpone the events of a few seconds to the next run. Timestamps in the future come
-    from a wrong clock and do not end the search.
+    slightly out of order, so a few seconds' worth of events may have to wait for the next run. A timestamp in the
+    future comes from a wrong clock. Such an event is treated as old, so that later events can still be pruned.
     """
     is_recent = f"recorded_at > '{timestamp}' AND recorded_at <= '{_read_time_ago(connection, 0.0)}'"
     low, high = 0, highest_id
@@ -227,7 +230,7 @@ def find_prunable_sent(
 
 
 def _filter_deleted(connection: Connection, ids: set[int]) -> list[int]:
-    """Return the row IDs that have no event. A locking read also omits events that exist but are locked."""
+    """Return the row IDs whose event is deleted. This needs its own query, because a locking read skips locked rows."""
     return sorted(ids - find_existing_ids(connection, sorted(ids)))
 
 
@@ -237,7 +240,7 @@ def _filter_deleted(connection: Connection, ids: set[int]) -> list[int]:
 def scan_dead_letters(
     connection: Connection, state: str, after: int, scope: PruneScope, limit: int
 ) -> list[tuple[int, bool]]:
-    """Return the row IDs of the next ``limit`` parked rows in ``state``, each with whether it has expired."""
+    """Return ``(row ID, is expired)`` for the next ``limit`` parked rows in ``state``."""
     rows = fetch(
         connection,
         f"SELECT id, CASE WHEN error_at <= '{scope.dead_until}' THEN 1 ELSE 0 END"
@@ -297,7 +300,7 @@ def release_holds(connection: Connection, holds: Sequence[HoldKey]) -> None:
 
 
 def _read_expired_parked(connection: Connection, ids: Sequence[int], scope: PruneScope) -> dict[int, set[ParkedKey]]:
-    """Return the dead and discarded rows by row ID, leaving out events with such a row that has not expired."""
+    """Return the dead and discarded rows by row ID. An event is left out if one of those rows has not expired."""
     dialect = dialect_of(connection)
     columns = f"{_PARKED_KEY_COLUMNS}, CASE WHEN error_at <= '{scope.dead_until}' THEN 1 ELSE 0 END"
     parked: dict[int, set[ParkedKey]] = defaultdict(set)
@@ -346,7 +349,8 @@ def _check_holds(
     A hold on a whole destination always counts as blocking, because it affects every ordering key.
 
     Returns:
-        The row IDs of the dead letters that block other events, and the unused holds with their dead letter's row ID.
+        The row IDs of the dead letters that block other events, and a mapping from each hold that blocks nothing to
+        the row ID of its dead letter.
     """
     dialect = dialect_of(connection)
     prefixes = {
@@ -383,7 +387,7 @@ def _lock_holds(connection: Connection, holds: Sequence[HoldKey], lock: str) -> 
 def _filter_with_ready_rows(connection: Connection, holds: Collection[HoldKey]) -> set[HoldKey]:
     """Return the holds whose key has new events that no relay has parked yet.
 
-    A partition with a long backlog is not searched completely, so all of its holds are returned.
+    A partition with a long backlog is not searched completely. To be safe, all holds of such a partition are returned.
     """
     if not holds:
         return set()

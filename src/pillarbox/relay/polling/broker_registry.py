@@ -31,8 +31,8 @@ _LOOPBACK: Final = ("localhost:", "127.", "[::1]:")
 class BrokerRecord(NamedTuple):
     """The broker that an outbox publishes to.
 
-    ``previous_ids`` are the cluster IDs that its addresses reported earlier. The nodes of a RabbitMQ cluster without a
-    configured name each report their own name, and reconnecting to a known node must not count as a change.
+    ``previous_ids`` are the cluster IDs that the broker reported earlier. If a RabbitMQ cluster has no configured name,
+    each node reports its own name as the cluster ID. Reconnecting to a known node must not count as a change.
     """
 
     broker: BrokerIdentity
@@ -103,7 +103,7 @@ class DatabaseBrokerRegistry:
         self._refused = False
 
     def check(self, broker: BrokerIdentity, *, connected: bool) -> None:
-        """Raise BrokerMismatchError if the broker is not the recorded one. The relay is then put on standby."""
+        """If the broker is not the recorded one, put the relay on standby and raise BrokerMismatchError."""
         try:
             record = self._database.read(lambda connection: _decode(connection.scalar(_SELECT_RECORD)))
             if check_broker(record, broker, connected=connected) != record:
@@ -133,7 +133,7 @@ def switch_broker(connection: Connection, broker: BrokerIdentity, *, by: str, re
     """Record ``broker`` as the outbox's broker, write an audit entry, and return the previous broker.
 
     All leases end in the same transaction. A relay that still uses the previous broker can then no longer mark events
-    as sent, and it is refused when it acquires partitions again.
+    as sent. When that relay acquires partitions again, its broker check fails and it stops publishing.
     """
     partitions = outbox_partition.c.partition_no
     connection.execute(select(partitions).order_by(partitions).with_for_update()).all()
@@ -146,7 +146,7 @@ def switch_broker(connection: Connection, broker: BrokerIdentity, *, by: str, re
 
 
 def _lock_record(connection: Connection, by: str) -> BrokerRecord | None:
-    """Lock the row until the transaction ends. An empty row is inserted first, because a missing row has no lock."""
+    """Lock and return the record. An empty row is inserted first, because a missing row cannot be locked."""
     insert = (
         "INSERT INTO outbox_incident (incident_id, kind, reported_at, reported_by, subject, body, first_id, last_id)"
         f" VALUES (:name, :name, {clock.now(connection)}, :by, '', '', 0, 0)"

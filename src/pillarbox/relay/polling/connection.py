@@ -29,11 +29,11 @@ class Database(Protocol):
     """Runs functions on a database connection. ``Transactions`` and ``PersistentConnection`` implement it."""
 
     def write(self, work: Callable[[Connection], T]) -> T:
-        """Run ``work`` in a transaction and commit. It may be repeated, even after a commit whose reply was lost."""
+        """Run ``work`` in a transaction and commit. ``work`` may run twice, even if its first commit succeeded."""
         ...
 
     def read(self, work: Callable[[Connection], T]) -> T:
-        """Run ``work``, which must either change nothing or consist of one statement that commits by itself."""
+        """Run ``work`` in autocommit mode. It may only read, or else execute a single statement that writes."""
         ...
 
     def close(self) -> None:
@@ -45,7 +45,8 @@ class PersistentConnection:
     """An autocommit connection with explicit READ COMMITTED transactions. Not thread-safe.
 
     After a failover, the old primary may keep answering without receiving new writes. The connection is therefore
-    replaced after ``MAX_CONNECTION_AGE``, and whenever an error on another connection has replaced the engine's pool.
+    replaced after ``MAX_CONNECTION_AGE``. It is also replaced when the engine has discarded its pool, which happens
+    after an error on another connection.
 
     Args:
         engine: The engine to take the connection from.
@@ -138,7 +139,7 @@ class PersistentConnection:
         return self._connection
 
     def _open_replacement(self) -> None:
-        """Connect while the old connection is open. If the password has changed, only the old one can record that."""
+        """Connect before closing the old connection, which is needed to record a denial after a password change."""
         old_connection, on_access_denied = self._connection, self._on_access_denied
         if old_connection is None or on_access_denied is None:
             return
@@ -147,7 +148,7 @@ class PersistentConnection:
         except (exc.SQLAlchemyError, OSError) as error:  # If the error persists, the next attempt raises it.
             if classify_error(error) is ErrorKind.ACCESS_DENIED:
                 reason = str(translate_error(error, self._engine.url))
-                with suppress(exc.SQLAlchemyError, OSError):  # Do not hide the denial behind a second error.
+                with suppress(exc.SQLAlchemyError, OSError):  # A second error must not hide the access error.
                     self._run_statement(old_connection, lambda connection: on_access_denied(connection, reason))
 
     def _discard(self) -> None:
@@ -162,6 +163,6 @@ class PersistentConnection:
 
 
 def _is_reusable_after(error: BaseException) -> bool:
-    """Return False if the connection is lost, leads to a replica, or is in an unknown state."""
+    """Return False if the connection is lost, is connected to a read-only replica, or is in an unknown state."""
     fatal_kinds = (ErrorKind.UNAVAILABLE, ErrorKind.READ_ONLY, ErrorKind.UNKNOWN)
     return isinstance(error, Exception) and classify_error(error) not in fatal_kinds

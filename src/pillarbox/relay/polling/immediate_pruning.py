@@ -1,7 +1,8 @@
-"""Delete events in the transaction that settles them, for a retention period of 0.
+"""Deleting events in the transaction that settles them (records them as sent), if the retention period is 0.
 
-This takes two writes per event: the deletes of the ready row and of the event. Writing a receipt and pruning later
-takes five. The missing event shows that it was published, so no receipt is needed.
+This takes two writes per event: deleting the ready row and deleting the event. Writing a receipt (the record that a
+delivery was published) and pruning later takes five writes. A receipt is not needed, because only published events are
+deleted.
 """
 
 from __future__ import annotations
@@ -32,20 +33,21 @@ class ImmediatePruner:
     """Deletes each event in the transaction that settles its last delivery."""
 
     def __init__(self) -> None:
-        self._partitions = 0
+        self._partition_count = 0
         self._lock_clause = ""
 
     def remove(self, connection: Connection, receipts: Sequence[Receipt]) -> list[Receipt]:
         """Delete the events that have reached all their destinations, and return the receipts that are still needed.
 
-        An event may already be gone if an earlier attempt committed but its reply was lost. It needs no receipt either.
+        An event that is already deleted does not need a receipt either. That happens if an earlier commit succeeded
+        but its reply was lost.
         """
         if not receipts:
             return []
-        if not self._partitions:
-            self._partitions, self._lock_clause = read_partition_count(connection), detect_lock_clause(connection)
+        if not self._partition_count:
+            self._partition_count, self._lock_clause = read_partition_count(connection), detect_lock_clause(connection)
         sent = [(row_id, destination_no) for row_id, destination_no, *_ in receipts]
-        deleted = delete_sent_events(connection, sent, self._partitions, self._lock_clause)
+        deleted = delete_sent_events(connection, sent, self._partition_count, self._lock_clause)
         existing = find_existing_ids(connection, sorted({row_id for row_id, _ in sent} - deleted))
         return [receipt for receipt in receipts if receipt[0] in existing]
 
@@ -56,8 +58,8 @@ def delete_sent_events(connection: Connection, sent: Iterable[tuple[int, int]], 
     Call this in the settlement's transaction, after the ready rows were deleted under the lease and before receipts are
     written. Rows are locked by primary key, in the order: ready row, event, receipt.
 
-    Some events are kept, and a pruner deletes them later: the event with the highest row ID, events with another
-    delivery that is ready or parked, and events with another delivery that is being settled concurrently.
+    An event is left for the pruner if it has the highest row ID, or if it has another delivery that is ready, parked or
+    being settled concurrently.
 
     Args:
         connection: The connection with the settlement's transaction.
@@ -81,7 +83,7 @@ def delete_sent_events(connection: Connection, sent: Iterable[tuple[int, int]], 
 def _filter_completed(
     connection: Connection, destination_counts: dict[int, int], settled: dict[int, set[int]], partitions: int
 ) -> dict[int, int]:
-    """Keep the events whose other deliveries all have a receipt and are not queued again."""
+    """Return the entries of ``destination_counts`` whose deliveries are all published and not queued again."""
     dialect, ids = dialect_of(connection), sorted(destination_counts)
     queued = find_queued_ids(connection, ids, partitions)
     receipts: dict[int, set[int]] = defaultdict(set)

@@ -26,7 +26,7 @@ log = get_logger("pillarbox.db")
 
 
 _REWIND_REPORT_PERIOD: Final = 900.0
-"""Seconds for which a rewind is reported repeatedly. A restore that is still running also overwrites the incidents."""
+"""Seconds for which a rewind (lost commits) is reported repeatedly. A running restore may overwrite a report."""
 
 _MIN_DELAY_AFTER_FAILURE: Final = 5.0
 _MAX_ERROR_LENGTH: Final = 1_000
@@ -53,7 +53,7 @@ class DatabaseJournal:
         self._stored_state: RelayState | None = None
         self._reported_rewind: SeenEvent | None = None
         self._report_rewind_until = 0.0
-        self._scanned_up_to: SeenEvent | None = SeenEvent()  # The newest event when the last orphan scan finished.
+        self._scanned_up_to: SeenEvent | None = SeenEvent()  # The relay's newest event at the end of the orphan scan.
         now = time.monotonic()
         self._due_at = {"backlog": now + 10, "orphans": now + 10, "prune": now + 60, "idle_orphans": now + 900}
         self._retry_at: dict[str, float] = {}
@@ -64,7 +64,9 @@ class DatabaseJournal:
     def record_state(self, state: RelayState) -> bool:
         """Store the relay's state if it has changed, and report a rewind if one was detected."""
         self._report_rewind()
-        return state == self._stored_state or self._try("state", lambda connection: self.write_state(connection, state))
+        return state == self._stored_state or self._try_write(
+            "state", lambda connection: self.write_state(connection, state)
+        )
 
     def write_state(self, connection: Connection, state: RelayState) -> None:
         """Store the relay's state on the given connection."""
@@ -95,22 +97,22 @@ class DatabaseJournal:
                 rows[primary_key] = dict(zip(outbox_attempt.c.keys(), values, strict=True))
             connection.execute(insert(outbox_attempt), [*rows.values()])
 
-        return self._try("attempts", write)
+        return self._try_write("attempts", write)
 
     def record_counts(self, sent: Mapping[str, int], dead: Mapping[str, int]) -> bool:
         """Add this relay's counts to the current minute in ``outbox_stats``."""
-        return self._try("counts", lambda connection: backlog.record_counts(connection, sent, dead))
+        return self._try_write("counts", lambda connection: backlog.record_counts(connection, sent, dead))
 
     def run_leader_tasks(self) -> bool:
         """Run at most one of the periodic tasks that a single relay runs for the whole outbox."""
         if self._start_if_due("backlog", 58):  # Below 60 s, so that no minute is missed.
-            return self._try("backlog", backlog.record_backlog)
+            return self._try_write("backlog", backlog.record_backlog)
         if self._start_if_due("prune", 900):
-            return self._try("prune", prune_journal)
-        # The timer covers new events in partitions of other relays, which this relay never reads.
+            return self._try_write("prune", prune_journal)
+        # Scan for orphans after this relay has read new events. The timer covers events that only other relays read.
         if self._rewind_detector.newest != self._scanned_up_to or self._start_if_due("idle_orphans", 900):
             self._scanned_up_to = None
-            return not self._start_if_due("orphans", 5) or self._try("orphans", self._scan_for_orphans)
+            return not self._start_if_due("orphans", 5) or self._try_write("orphans", self._scan_for_orphans)
         return True
 
     def _scan_for_orphans(self, connection: Connection) -> None:
@@ -128,7 +130,7 @@ class DatabaseJournal:
             self._reported_rewind, self._report_rewind_until = lost, float("inf")
             self._stored_state, self._due_at["rewind"] = None, 0.0
         if time.monotonic() < self._report_rewind_until and self._start_if_due("rewind", 3):
-            if self._try("rewind", lambda connection: report_rewind(connection, lost, self._relay_id)):
+            if self._try_write("rewind", lambda connection: report_rewind(connection, lost, self._relay_id)):
                 self._report_rewind_until = min(self._report_rewind_until, time.monotonic() + _REWIND_REPORT_PERIOD)
             else:
                 self._report_rewind_until = float("inf")
@@ -141,7 +143,7 @@ class DatabaseJournal:
         self._due_at[task] = now + interval
         return True
 
-    def _try(self, task: str, work: Callable[[Connection], object]) -> bool:
+    def _try_write(self, task: str, work: Callable[[Connection], object]) -> bool:
         """Run ``work`` once and return True if it succeeded. After a failure, the task is skipped for a while."""
 
         def run_and_return_error(connection: Connection) -> Exception | None:
@@ -170,7 +172,8 @@ class DatabaseJournal:
 def prune_journal(connection: Connection) -> None:
     """Delete expired statistics, resolved incidents about orphans, and attempts whose events no longer exist.
 
-    Attempts remain if their event was in a dropped table partition, or was deleted before they were written.
+    Such attempts exist if the event's table partition was dropped, or if the event was deleted before the journal
+    wrote the attempt.
     """
     backlog.delete_old_stats(connection)
     orphans.remove_resolved_incidents(connection)

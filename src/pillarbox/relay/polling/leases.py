@@ -1,7 +1,7 @@
 """Queries on ``outbox_relay`` and ``outbox_partition``: registering relays, and acquiring, renewing and ending leases.
 
-Only the database's clock is used. A partition is free if it has no owner, if its lease has expired, or if the lease
-ends further in the future than its own duration, which means that the clock was set back.
+Only the database's clock is used. A partition is free if it has no owner or if its lease has expired. It is also free
+if the remaining time is longer than the whole lease, because that means that the clock was set back.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pillarbox.relay.polling.statements import LeaseTerms, Statements, sql_list
 from pillarbox.relay.store import ISOLATION_THRESHOLD, DeliveryKey, Lease, Members, Partition, PartitionState, Progress
 
 NO_OWNER: Final = f"owner = '', leased_until = '{NEVER}'"
-"""The assignments that end a partition's lease."""
+"""The SQL assignments that end a partition's lease."""
 
 _HAS_LEASE: Final = "partition_no = :partition_no AND owner = :owner AND token = :token AND nonce = :nonce"
 _REGISTRATION_RETENTION: Final = 86_400.0  # Seconds for which an expired registration is kept.
@@ -44,7 +44,7 @@ class Registration:
         add_missing_partitions(connection)
         self.renew(connection, seconds)
         self.set_standby(connection, standby=False)
-        # Select first. A DELETE with this condition would wait for the rows of relays that froze during a renewal.
+        # Select first. A DELETE with this condition would wait for row locks held by relays that froze while renewing.
         cutoff = dialect_of(connection).now_plus(str(-_REGISTRATION_RETENTION))
         expired_ids = connection.scalars(text(f"SELECT relay_id FROM outbox_relay WHERE alive_until < {cutoff}"))
         if expired := [{"relay": relay_id} for relay_id in expired_ids]:
@@ -100,7 +100,7 @@ def read_members(connection: Connection) -> Members:
     sql = (
         "SELECT -1 AS partition_no, relay_id, 0 AS free, 0 AS free_in FROM outbox_relay"
         f" WHERE lease = 'partition' AND alive_until > {dialect.now}"
-        f" UNION ALL SELECT partition_no, owner, CASE WHEN {_is_free(dialect)} THEN 1 ELSE 0 END,"
+        f" UNION ALL SELECT partition_no, owner, CASE WHEN {_is_free_sql(dialect)} THEN 1 ELSE 0 END,"
         f" -{dialect.seconds_since('leased_until')} FROM outbox_partition"
     )
     rows = connection.execute(text(sql)).all()
@@ -130,8 +130,8 @@ def read_low_watermarks(connection: Connection, partition_nos: Sequence[int]) ->
 class Claim(NamedTuple):
     """A request for partitions.
 
-    The nonces are chosen in advance. If a commit succeeds but its reply is lost, the retry uses them to recognize the
-    partitions that it has already acquired.
+    The nonce (a random number) of each new lease is chosen in advance. If a commit succeeds but its reply is lost, the
+    retry uses the nonces to recognize the partitions that it has already acquired.
     """
 
     nonces: Mapping[int, int]
@@ -188,14 +188,14 @@ def _select_acquirable(connection: Connection, claim: Claim, *, skip_locked: boo
     dialect = dialect_of(connection)
     sql = (
         f"SELECT {', '.join(_PartitionRow._fields)} FROM outbox_partition"
-        f" WHERE partition_no IN ({sql_list(claim.nonces)}) AND ({_is_free(dialect)} OR owner = :owner)"
+        f" WHERE partition_no IN ({sql_list(claim.nonces)}) AND ({_is_free_sql(dialect)} OR owner = :owner)"
         f" ORDER BY partition_no{dialect.for_update(skip_locked=True) if skip_locked else ''}"
     )
     return [_PartitionRow(*row) for row in connection.execute(text(sql), {"owner": claim.terms.owner})]
 
 
 def _reset_unrelated_crashes(connection: Connection, rows: list[_PartitionRow]) -> list[_PartitionRow]:
-    """Reset high crash counts if the last owner had nothing in flight in any partition. No event caused that crash."""
+    """Reset high crash counts if the last owner had nothing in flight, because then no event caused its crash."""
     if not any(row.crashes >= ISOLATION_THRESHOLD for row in rows):
         return rows
     publishing_owners = set(connection.scalars(text("SELECT owner FROM outbox_partition WHERE in_flight_max_id > 0")))
@@ -254,7 +254,7 @@ def _acquire_row(connection: Connection, claim: Claim, row: _PartitionRow, max_e
         "UPDATE outbox_partition SET owner = :new_owner, token = token + 1, nonce = :new_nonce, lease_ms = :lease_ms,"
         f" leased_until = {dialect.now_plus(f'{claim.terms.seconds:f}')}, low_watermark = :low_watermark,"
         " in_flight_max_id = 0, recovery_max_id = :recovery_max_id, crashes = :crashes"
-        f" WHERE {_HAS_LEASE} AND {_is_free(dialect)}"
+        f" WHERE {_HAS_LEASE} AND {_is_free_sql(dialect)}"
     )
     parameters = {
         **_lease_parameters(old_lease, owner),
@@ -292,7 +292,7 @@ def renew(connection: Connection, statements: Statements, terms: LeaseTerms, lea
 
 
 def lock_lease(connection: Connection, owner: str, lease: Lease) -> bool:
-    """Return True if the lease is valid. It then cannot be taken over until the transaction ends."""
+    """Lock the partition so that it cannot be taken over during the transaction. Return False if the lease is lost."""
     sql = f"SELECT 1 FROM outbox_partition WHERE {_HAS_LEASE}{dialect_of(connection).for_update()}"
     return connection.execute(text(sql), _lease_parameters(lease, owner)).first() is not None
 
@@ -331,6 +331,6 @@ def _lease_parameters(lease: Lease, owner: str) -> dict[str, Any]:
     return {**lease._asdict(), "owner": owner}
 
 
-def _is_free(dialect: Dialect) -> str:
+def _is_free_sql(dialect: Dialect) -> str:
     latest_valid_end = dialect.now_plus("lease_ms / 1000.0")
     return f"(owner = '' OR leased_until <= {dialect.now} OR leased_until > {latest_valid_end})"

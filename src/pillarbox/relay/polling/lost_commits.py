@@ -1,9 +1,10 @@
-"""Detecting that the database was rewound, because a backup was restored or a lagging replica was promoted.
+"""Detecting that the database was rewound: it lost commits because of a restore or a failover to a lagging replica.
 
 A rewound database reuses the row IDs of the lost commits, while the leases still look valid. A relay that continued
-would mistake new events for those it has already sent, and would miss events below its watermarks. The relay therefore
-keeps checking for the newest event that it has read. As long as that event exists, no ID up to it can be reused. After
-a connection error, the relay also checks for its latest receipt.
+would mistake new events for events that it has already sent, and would miss events below its watermarks. The relay
+therefore keeps checking that the newest event that it has read still exists. While that event exists, its row ID and
+all lower IDs cannot be reused. After a connection error, the relay also checks that its latest receipt (the record of a
+published delivery) still exists.
 """
 
 from __future__ import annotations
@@ -71,7 +72,10 @@ class RewindDetector:
 
     @property
     def is_rewound_sql(self) -> str:
-        """A SQL expression that is 1 if the database was certainly rewound. Pruning never deletes the highest ID."""
+        """A SQL expression that is 1 if the database was certainly rewound.
+
+        Pruning cannot cause a false result, because it never deletes the event with the highest ID.
+        """
         row_id, event_id, _ = self.newest
         # There may be no event yet, or another program may have written an event ID that is unsafe to put into SQL.
         if not event_id.replace("-", "").isalnum():
@@ -84,9 +88,9 @@ class RewindDetector:
     def check(self, run: RunStatement, after_error: bool) -> bool:
         """Check for lost commits. If there may be any, end the relay's leases and return True.
 
-        If the newest event is missing but newer ones exist, it may simply have been pruned. That ends the leases only
-        after a connection error, where a false alarm costs at most one duplicate batch. It is reported as a rewind only
-        if an older event still exists that pruning would have deleted first.
+        If the ``newest`` event is missing but higher row IDs exist, the event may simply have been pruned. In that case
+        the leases end only after a connection error. A false alarm then duplicates at most one batch. The case is
+        reported as a rewind only if an older event still exists, because pruning would have deleted that event first.
         """
         if not self.newest.row_id:
             return False
@@ -108,7 +112,7 @@ class RewindDetector:
         return True
 
     def _only_unpublished_are_missing(self, connection: Connection) -> bool:
-        """Recognize an operator who deleted a waiting event to withdraw it, which is not a rewind."""
+        """Return True if only a buffered, unpublished event is missing. An operator has probably deleted it."""
         row_id, event_id, _ = self._newest_published
         if row_id == self.newest.row_id:
             return False
@@ -134,15 +138,15 @@ class RewindDetector:
             f"SELECT 1 FROM outbox_ready WHERE partition_no = {partition_no:d} AND {is_delivery}"
             f" AND NOT EXISTS (SELECT 1 FROM outbox_receipt WHERE {is_delivery})"
         )
-        # An operator may have replayed the event. This is a separate query because a relay that does not prune has no
-        # other use for outbox_replay.
+        # An operator may have replayed the event. This is a separate query, so that a relay that does not prune reads
+        # outbox_replay only in this rare case.
         was_replayed = f"SELECT 1 FROM outbox_replay WHERE {is_delivery}"
         return bool(fetch(connection, is_ready_again)) and not fetch(connection, was_replayed)
 
 
 def report_rewind(connection: Connection, lost: SeenEvent, relay_id: str) -> None:
     """Write or update the incident that shows operators which row IDs were lost."""
-    survivor = _newest_survivor(connection, lost)
+    survivor = _read_newest_survivor(connection, lost)
     first_lost_id = survivor.id + 1 if survivor else 1
     if first_lost_id <= lost.row_id:
         body = f"read event {lost.event_id} from row {lost.row_id}, which no longer contains it"
@@ -159,26 +163,26 @@ def report_rewind(connection: Connection, lost: SeenEvent, relay_id: str) -> Non
     )
 
 
-def _newest_survivor(connection: Connection, lost: SeenEvent) -> Any:
+def _read_newest_survivor(connection: Connection, lost: SeenEvent) -> Any:
     """Return the newest event from before the rewind. Events that reuse the lost IDs were recorded later."""
     events = outbox_event.c
     query = select(events.id, events.recorded_at, events.more_destinations).where(
         events.id <= lost.row_id,
-        (events.recorded_at <= _database_time_of(connection, lost)) | (events.event_id == lost.event_id),
+        (events.recorded_at <= _seen_at_in_database_time(connection, lost)) | (events.event_id == lost.event_id),
     )
     return connection.execute(query.order_by(events.id.desc()).limit(1)).first()
 
 
 def _was_not_pruned(connection: Connection, missing: SeenEvent) -> bool:
-    """Return True if an older event that was sent earlier still exists. Pruning would have deleted that one first."""
-    survivor = _newest_survivor(connection, missing)
+    """Return True if pruning cannot explain the missing event, because an older sent event still exists."""
+    survivor = _read_newest_survivor(connection, missing)
     if survivor is None or survivor.more_destinations:
         return False
     receipts = outbox_receipt.c
-    sent_earlier = receipts.sent_at <= _database_time_of(connection, missing)
+    sent_earlier = receipts.sent_at <= _seen_at_in_database_time(connection, missing)
     return connection.scalar(select(receipts.id).where(receipts.id == survivor.id, sent_earlier)) is not None
 
 
-def _database_time_of(connection: Connection, event: SeenEvent) -> datetime:
+def _seen_at_in_database_time(connection: Connection, event: SeenEvent) -> datetime:
     age = timedelta(seconds=time.monotonic() - event.seen_at)
     return clock.read(connection) - age

@@ -3,12 +3,13 @@
 Keys are written into the statements as literals, which is faster than any driver's parameters.
 
 If a table looks small, the optimizer prefers a full scan, which then waits for rows that writers have locked. UPDATE
-respects ``FORCE INDEX (PRIMARY)``, but SELECT and DELETE scan anyway, on every version. They therefore either join from
-a derived table of keys, or use an optimizer hint that forbids the scan.
+respects ``FORCE INDEX (PRIMARY)``, but on every server version SELECT and DELETE may still scan. These two statements
+therefore either join from a derived table of keys, or use an optimizer hint that forbids the scan.
 
-Reads return each row as one packed column, because three extra columns cost PyMySQL as much as an extra row. The server
-joins the values with a byte that cannot occur in UTF-8, so nothing needs escaping. The payload may contain that byte
-and comes last. This makes reading 2.7 times cheaper for the client, at no extra cost for the server.
+Reads return each row as one packed column, because PyMySQL decodes columns slowly: three columns cost as much as one
+more row. The server joins the values with a separator byte that cannot occur in UTF-8, so nothing needs escaping. Only
+the payload may contain that byte, so the payload comes last. Packing makes reading 2.7 times cheaper for the client, at
+no extra cost for the server.
 """
 
 from __future__ import annotations
@@ -51,25 +52,25 @@ from pillarbox.relay.polling.statements import (
 from pillarbox.relay.store import Delivery, DeliveryKey, Hold, Lease, Parked, Progress, Span
 
 KEYS_PER_STATEMENT: Final = 2_000
-"""This many keys use 1.4 MB of ``range_optimizer_max_mem_size`` (8 MiB). Beyond that, MySQL scans (warning 3170)."""
+"""2,000 keys use 1.4 MB of ``range_optimizer_max_mem_size`` (8 MiB). Above that size, MySQL scans (warning 3170)."""
 
 _MAX_STATEMENT_BYTES: Final = 900_000  # Fits into a max_allowed_packet of 1 MiB.
-_ROW_OVERHEAD_BYTES: Final = 200  # An upper bound for the SQL of a parked row or a hold, without its texts.
+_ROW_OVERHEAD_BYTES: Final = 200  # The maximum SQL size of a parked row or a hold, without its text columns.
 _MAX_CHARACTER_BYTES: Final = 4  # In UTF-8, or escaped.
 
 _NOW_PLUS: Final = "UTC_TIMESTAMP(6) + INTERVAL %s MICROSECOND"  # NULL if the parameter is NULL.
 _ER_LOCK_WAIT_TIMEOUT: Final = 1205
 
-# InnoDB does not report which tables a transaction has changed, so every transaction counts that has changed a row, is
-# running a statement, or is waiting for a lock. The name is the start time, the only value that stays the same when
-# the transaction is assigned an ID or when XA PREPARE detaches it from its thread.
+# InnoDB does not report which tables a transaction has changed. The query therefore lists every transaction that has
+# changed a row, is running a statement, or is waiting for a lock. A transaction's start time serves as its name. No
+# other value stays the same when the transaction is assigned an ID or when XA PREPARE detaches it from its thread.
 _LIST_TRANSACTIONS: Final = (
     "SELECT /* {marker} */ CONCAT(trx_started, ''), trx_mysql_thread_id, CONNECTION_ID(), LEFT(trx_query, 60)"
     " FROM information_schema.innodb_trx"
     " WHERE trx_rows_modified > 0 OR trx_query IS NOT NULL OR trx_state = 'LOCK WAIT'"
 )
 _TRANSACTION_LIST_INTERVAL: Final = 0.12
-"""The server refreshes ``innodb_trx`` only if it has not been read for 0.1 seconds. Faster reads keep it stale."""
+"""The server refreshes ``innodb_trx`` only if it was not read for 0.1 seconds. More frequent reads get stale data."""
 
 
 class MysqlStatements(Statements):
@@ -118,7 +119,7 @@ class MysqlStatements(Statements):
     def _list_transactions(self, database: Database) -> frozenset[str] | None:
         marker = secrets.token_hex(8)
         session, rows = database.write(lambda connection: _query_transactions(connection, marker))
-        # The list is fresh only if it contains this very query. Another client may have read it a moment ago.
+        # The list is fresh only if it contains this query. It is stale if another client read it a moment ago.
         own_thread = next((own for _, thread, own, query in rows if thread == own and marker in (query or "")), None)
         if own_thread is None:
             return None
@@ -153,10 +154,10 @@ class MysqlStatements(Statements):
         """Update all partitions in one statement."""
         return connection.exec_driver_sql(
             f"UPDATE outbox_partition FORCE INDEX (PRIMARY) SET leased_until = {_NOW_PLUS}, lease_ms = %s,"
-            f" low_watermark = {_by_partition(progress, lambda state: state.low_watermark)},"
-            f" in_flight_max_id = {_by_partition(progress, lambda state: state.in_flight_max_id)},"
-            f" recovery_max_id = {_by_partition(progress, lambda state: state.recovery_max_id)},"
-            f" crashes = {_by_partition(progress, lambda state: state.crashes)}"
+            f" low_watermark = {_case_by_partition_sql(progress, lambda state: state.low_watermark)},"
+            f" in_flight_max_id = {_case_by_partition_sql(progress, lambda state: state.in_flight_max_id)},"
+            f" recovery_max_id = {_case_by_partition_sql(progress, lambda state: state.recovery_max_id)},"
+            f" crashes = {_case_by_partition_sql(progress, lambda state: state.crashes)}"
             f" WHERE owner = %s AND ({match_leases(state.lease for state in progress)})",
             (_microseconds(terms.seconds), terms.milliseconds, terms.owner),
         ).rowcount
@@ -243,7 +244,7 @@ def _hold_bytes(hold: Hold) -> int:
     return _ROW_OVERHEAD_BYTES + _MAX_CHARACTER_BYTES * (len(hold.destination) + len(hold.reason))
 
 
-def _by_partition(progress: Sequence[Progress], get_value: Callable[[Progress], int]) -> str:
+def _case_by_partition_sql(progress: Sequence[Progress], get_value: Callable[[Progress], int]) -> str:
     branches = [f"WHEN {state.lease.partition_no:d} THEN {get_value(state):d}" for state in progress]
     return f"CASE partition_no {' '.join(branches)} END"
 
@@ -315,7 +316,7 @@ _ALL_PARTS: Final = _DELIVERY_PARTS + len(_PACKED_EVENT_COLUMNS) + 2  # The othe
 
 
 def _packed_column(held_hashes: Collection[int]) -> str:
-    """Return SQL that packs a delivery, the size of its payload if that is omitted, its event, and the payload.
+    """Return SQL that packs into one column: the delivery, the size of an omitted payload, the event, the payload.
 
     CONCAT_WS skips NULL values, so a row whose event is missing has fewer parts.
     """
@@ -341,7 +342,7 @@ def _unpack_row(packed: bytes) -> SizedRow:
 
 
 def _unpack_message(parts: list[bytes], destination_no: int) -> tuple[int, Message | None]:
-    """Return the size of the payload, and the message unless the event has no such destination."""
+    """Return the size of the payload and the message. The message is None if the event has no such destination."""
     (
         omitted_size,
         event_id,

@@ -1,4 +1,7 @@
-"""Queries on parked rows and holds: loading and removing holds, making due rows ready, and repairing lost holds."""
+"""Queries that load and remove holds, make due rows of ``outbox_parked`` ready, and repair rows whose hold was lost.
+
+A parked row is a delivery that cannot be published now. A hold blocks the later events of a key or a destination.
+"""
 
 from __future__ import annotations
 
@@ -44,11 +47,11 @@ def load_holds(connection: Connection, partition_nos: Sequence[int], *, drain_on
 def remove_empty_holds(
     connection: Connection, statements: Statements, ordering_keys: Sequence[OrderingKey]
 ) -> list[OrderingKey]:
-    """Delete those of the holds that have no HELD or RETRY rows, and return the others."""
+    """Delete the given holds unless they still have HELD or RETRY rows. Return the holds that remain."""
     kept: list[OrderingKey] = []
     for chunk in chunked(ordering_keys, _HOLDS_PER_STATEMENT):
         selects = [
-            f"SELECT {index} FROM (SELECT 1 AS dummy) x{index} WHERE EXISTS ({_held_rows(statements.dialect, key)})"
+            f"SELECT {index} FROM (SELECT 1 AS dummy) x{index} WHERE EXISTS ({_held_rows_sql(statements.dialect, key)})"
             for index, key in enumerate(chunk)
         ]
         in_use = {int(row[0]) for row in fetch(connection, " UNION ALL ".join(selects))}
@@ -59,7 +62,7 @@ def remove_empty_holds(
     return kept
 
 
-def _held_rows(dialect: Dialect, ordering_key: OrderingKey) -> str:
+def _held_rows_sql(dialect: Dialect, ordering_key: OrderingKey) -> str:
     """Return a query for the rows that a hold blocks. It reads a range of the primary key."""
     partition_no, key_hash, destination_hash = ordering_key
     hint = dialect.force_index()
@@ -90,7 +93,9 @@ def _join_holds(dialect: Dialect) -> str:
 
 def any_due_sql(dialect: Dialect, partition_nos: Sequence[int]) -> str:
     """Return a condition that is true if these partitions have a due row that no hold blocks."""
-    return " OR ".join(f"EXISTS (SELECT 1 FROM {_due_rows(dialect, state, partition_nos)})" for state in _DUE_STATES)
+    return " OR ".join(
+        f"EXISTS (SELECT 1 FROM {_due_rows_sql(dialect, state, partition_nos)})" for state in _DUE_STATES
+    )
 
 
 def any_due(connection: Connection, partition_nos: Sequence[int]) -> bool:
@@ -102,7 +107,7 @@ def any_due(connection: Connection, partition_nos: Sequence[int]) -> bool:
 def move_due(
     connection: Connection, statements: Statements, partition_nos: Sequence[int], limit: int
 ) -> dict[int, int]:
-    """Move up to ``limit`` due rows to ``outbox_ready``, and lower the stored watermarks to below them.
+    """Move up to ``limit`` due rows to ``outbox_ready``, and set the stored watermarks below the moved rows.
 
     The caller must have locked the leases of the partitions. Return the lowest moved row ID of each partition.
     """
@@ -113,7 +118,7 @@ def move_due(
         if partition_nos and len(rows) < limit:
             select = (
                 f"SELECT{dialect.straight_join} {', '.join(f'p.{name}' for name in columns)}"
-                f" FROM {_due_rows(dialect, state, partition_nos)} ORDER BY p.state, p.due_at, p.partition_no, p.id"
+                f" FROM {_due_rows_sql(dialect, state, partition_nos)} ORDER BY p.state, p.due_at, p.partition_no, p.id"
                 f" LIMIT {limit - len(rows):d}{dialect.for_update(of='p')}"
             )
             rows += map(tuple, connection.execute(text(select)))
@@ -139,8 +144,8 @@ def move_due(
     return lowest_ids
 
 
-def _due_rows(dialect: Dialect, state: str, partition_nos: Sequence[int]) -> str:
-    """Return the SQL after FROM for due rows ``p`` without a hold. It reads ``outbox_parked_due`` only up to now."""
+def _due_rows_sql(dialect: Dialect, state: str, partition_nos: Sequence[int]) -> str:
+    """Return the SQL after FROM for due rows ``p`` without a hold. The index scan stops at the current time."""
     return (
         f"outbox_parked p{dialect.force_index('outbox_parked_due')}{_join_holds(dialect)}"
         f" WHERE p.state = '{state}' AND p.due_at <= {dialect.now_as_index_bound()}"
@@ -165,7 +170,7 @@ def find_key_hash(connection: Connection, key: DeliveryKey) -> int:
 class LostHoldScanner:
     """Finds HELD rows that have no hold, and so would never be published.
 
-    Each scan reads the next page of every partition. The rest of a key that overflows the page is skipped.
+    Each scan reads the next page of every partition. If a key's rows continue beyond the page, the rest are skipped.
     """
 
     def __init__(self) -> None:
@@ -202,7 +207,7 @@ class LostHoldScanner:
 
 
 def release_unheld_rows(connection: Connection, keys: Sequence[tuple[int, int]]) -> int:
-    """Make the rows that :class:`LostHoldScanner` found due immediately, and return how many there were."""
+    """Make the rows found by :class:`LostHoldScanner` due now, and return the number of rows."""
     released = 0
     for partition_no, key_hash in keys:
         sql = (

@@ -1,7 +1,8 @@
 """The polling store's SQL for PostgreSQL.
 
 Keys are passed as one array per column, and each key is resolved to a row address (``ctid``) with one index lookup. A
-plain join would let the planner scan the whole table. It cannot reorder a LATERAL subquery that has ``OFFSET 0``.
+plain join would let the planner scan the whole table. A LATERAL subquery with ``OFFSET 0`` prevents that, because the
+planner cannot reorder such a subquery.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _WRITE_PROGRESS: Final = (
     " WHERE p.partition_no = k.partition_no AND p.token = k.token AND p.nonce = k.nonce AND p.owner = %s"
 )
 
-# The last line divides by zero, and so undoes everything, unless all leases are valid and all rows were deleted.
+# If a lease is lost or a row is missing, the last line divides by zero on purpose. The error undoes the statement.
 _SETTLE_ALL_SENT: Final = (
     "WITH k AS MATERIALIZED (SELECT *"
     " FROM unnest(%s::smallint[], %s::bigint[], %s::smallint[], %s::int[], %s::bigint[])"
@@ -55,7 +56,7 @@ _SETTLE_ALL_SENT: Final = (
 )
 
 # An INSERT locks the table before it allocates an ID, and holds that lock until its transaction ends, even if the
-# transaction is prepared. PREPARE changes the virtual transaction ID but not the real one, so both are used as names.
+# transaction is prepared. PREPARE changes the virtual transaction ID but not the real ID, so both IDs are listed.
 _LIST_LOCKS: Final = (
     "SELECT virtualtransaction, transactionid::text, locktype, pg_postmaster_start_time()::text"
     " FROM pg_locks WHERE granted AND"

@@ -19,8 +19,8 @@ _INITIAL_PAYLOAD_ESTIMATE: Final = 65_536.0
 class DeliveryReader:
     """Reads the deliveries of one relay. If recent payloads were large, it requests fewer rows.
 
-    Each query checks the partition's owner, but not its fencing token. That is enough because a relay ID belongs to one
-    running relay, which acquires and reads on the same thread. It cannot lose and reacquire a partition unnoticed.
+    Each query checks the partition's owner, but not its fencing token. That is enough because relay IDs are unique and
+    a relay acquires and reads on the same thread. The relay cannot lose and reacquire a partition during a read.
     """
 
     def __init__(self, statements: Statements, owner: str) -> None:
@@ -107,7 +107,7 @@ def poll(connection: Connection, spans: Sequence[Span], extra_flag_sql: str) -> 
     """
     dialect = dialect_of(connection)
     partition_nos = sorted({span.partition_no for span in spans})
-    any_ready = " OR ".join(f"EXISTS (SELECT 1 FROM {_ready_range(dialect, span)})" for span in spans) or "1 = 0"
+    any_ready = " OR ".join(f"EXISTS (SELECT 1 FROM {_ready_range_sql(dialect, span)})" for span in spans) or "1 = 0"
     any_draining = (
         f"EXISTS (SELECT 1 FROM outbox_hold{dialect.force_index('outbox_hold_mode')}"
         f" WHERE mode = 'drain' AND partition_no IN ({sql_list(partition_nos)}))"
@@ -127,14 +127,14 @@ def find_stragglers(connection: Connection, spans: Sequence[Span]) -> list[int]:
     dialect = dialect_of(connection)
     # SQLite allows LIMIT inside a UNION only in a derived table.
     selects = [
-        f"SELECT partition_no FROM (SELECT partition_no FROM {_ready_range(dialect, Span(number, 0, after))} LIMIT 1)"
-        f" s{number}"
+        f"SELECT partition_no FROM (SELECT partition_no FROM {_ready_range_sql(dialect, Span(number, 0, after))}"
+        f" LIMIT 1) s{number}"
         for number, after, _ in spans
     ]
     return sorted(row[0] for row in fetch(connection, " UNION ALL ".join(selects)))
 
 
-def _ready_range(dialect: Dialect, span: Span) -> str:
+def _ready_range_sql(dialect: Dialect, span: Span) -> str:
     return (
         f"outbox_ready{dialect.force_index()}"
         f" WHERE partition_no = {span.partition_no:d} AND id > {span.after:d} AND id <= {span.to:d}"

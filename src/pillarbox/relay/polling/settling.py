@@ -1,6 +1,6 @@
-"""Writing the outcomes of a batch in one transaction, fenced by the owner, token and nonce of each partition.
+"""Settling a batch: writing its outcomes in one transaction, for each partition whose lease is still valid.
 
-The fast path assumes that every lease is valid, every row exists and no receipt exists yet. If a row count or a
+The fast path assumes that every lease is valid, every row exists and no delivery has a receipt yet. If a row count or a
 constraint shows otherwise, the transaction is rolled back, and the slow path checks each row.
 
 Tables are locked in this order: partitions, holds, ready and parked rows, receipts.
@@ -60,13 +60,15 @@ class SettlementWriter:
 
     def _write_unchecked(self, connection: Connection, settlement: Settlement) -> SettleResult:
         statements = self.statements
-        _expect(statements.write_progress(connection, self.terms, settlement.progress), len(settlement.progress))
+        _require_row_count(
+            statements.write_progress(connection, self.terms, settlement.progress), len(settlement.progress)
+        )
         self._lock_holds(connection, settlement.freed)
         statements.write_holds(connection, settlement.holds)
         ready_keys, parked_keys = _ready_keys(settlement), _parked_keys(settlement)
-        _expect(len(self._find_discarded(connection, settlement)), 0)
-        _expect(statements.delete_rows(connection, READY, ready_keys), len(ready_keys))
-        _expect(statements.delete_rows(connection, PARKED, parked_keys), len(parked_keys))
+        _require_row_count(len(self._find_discarded(connection, settlement)), 0)
+        _require_row_count(statements.delete_rows(connection, READY, ready_keys), len(ready_keys))
+        _require_row_count(statements.delete_rows(connection, PARKED, parked_keys), len(parked_keys))
         parked_rows = [*settlement.parked, *settlement.parked_again]
         statements.write_parked(connection, parked_rows)
         self._write_receipts(connection, _receipts(settlement), overwrite=False)
@@ -92,8 +94,8 @@ class SettlementWriter:
         missing_again = [row for row in settlement.parked_again if _parked_key(row) not in parked_keys]
         missing_failed = {row.key for row in (*missing_parked, *missing_again)}
 
-        # Skip a hold whose head is missing. An earlier attempt may have committed it, and an operator may have released
-        # it since. Writing it again would block the key behind an event that is no longer there.
+        # Skip a hold if its head (the failed event) is missing. An earlier attempt may have committed the hold, and an
+        # operator may have released it since. Writing the hold again would block the key behind a missing event.
         missing_heads = {(key.partition_no, key.id) for key in missing_failed}
         holds = [
             hold for hold in settlement.holds if (hold.ordering_key.partition_no, hold.head_id) not in missing_heads
@@ -130,7 +132,7 @@ class SettlementWriter:
             self.statements.lock_rows(connection, HOLDS, sorted({tuple(key) for key in ordering_keys}))
 
     def _find_discarded(self, connection: Connection, settlement: Settlement) -> set[Key]:
-        """Find parked rows that an operator discarded while they were in flight. A failure must not bring them back."""
+        """Find parked rows that an operator discarded during the publish. They must stay discarded if it failed."""
         keys = {_parked_key(row) for row in settlement.parked_again}
         if not keys:
             return set()
@@ -163,14 +165,14 @@ class SettlementWriter:
 
 
 def _run_fast_path(write: Callable[[Connection, Settlement], T], connection: Connection, settlement: Settlement) -> T:
-    """Keep expected errors from counting as an outage: a duplicate receipt, or PostgreSQL's division by zero."""
+    """Run ``write``. A duplicate receipt or PostgreSQL's division by zero means "use the slow path", not an outage."""
     try:
         return write(connection, settlement)
     except (DataError, IntegrityError) as error:
         raise _FastPathError from error
 
 
-def _expect(row_count: int, expected: int) -> None:
+def _require_row_count(row_count: int, expected: int) -> None:
     if row_count != expected:
         raise _FastPathError
 

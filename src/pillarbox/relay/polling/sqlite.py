@@ -1,7 +1,7 @@
 """The polling store's SQL for SQLite.
 
-Statements handle one row or span at a time, because there are no round trips to save. Rows need no locks, because a
-writing transaction locks the whole database.
+Statements handle one row or ID range at a time, because there are no round trips to save. Row locks are not needed,
+because a writing transaction locks the whole database.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class SqliteStatements(Statements):
         )
 
     def open_transactions(self, database: Database) -> frozenset[str]:
-        """Return no names. There is only one writer at a time, so events always commit in the order of their IDs."""
+        """Return an empty set. SQLite has one writer at a time, so events always commit in the order of their IDs."""
         return frozenset()
 
     def write_progress(self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress]) -> int:

@@ -93,7 +93,7 @@ class Statements(ABC):
 
     Attributes:
         dialect: The SQL fragments that the rest of Pillarbox shares.
-        has_server: False for an embedded database, where a statement costs no round trip.
+        has_server: False for an embedded database, where a statement does not need a network round trip.
         renews_in_autocommit: Whether the heartbeat should first try to renew without a transaction.
         empty_payload: A literal for an empty binary value.
     """
@@ -157,8 +157,9 @@ class Statements(ABC):
     def open_transactions(self, database: Database) -> frozenset[str] | None:
         """Return the names of the open transactions that may have added events, or None if they cannot be listed.
 
-        The caller waits until none of these names is listed any more. A transaction may have several names, and may
-        share a name with others, but it never loses all of its names while it is open.
+        A name is any string that identifies a transaction. The caller waits until none of the names is listed any more.
+        A transaction may have several names or share a name with others. At least one of its names must stay listed
+        until the transaction ends.
         """
 
     # Leases
@@ -171,7 +172,7 @@ class Statements(ABC):
         return False
 
     def short_lock_timeout(self, connection: Connection) -> AbstractContextManager[None]:
-        """Return a context in which a statement waits briefly for a lock. Servers without SKIP LOCKED need this."""
+        """Return a context that shortens the lock timeout. Servers without SKIP LOCKED need this."""
         return nullcontext()
 
     def is_lock_timeout(self, error: exc.OperationalError) -> bool:
@@ -182,7 +183,7 @@ class Statements(ABC):
 
     @abstractmethod
     def write_progress(self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress]) -> int:
-        """Store the progress and renew the lease of each partition that is still owned. Return how many those are."""
+        """Store the progress and renew the lease of each partition that is still owned. Return their number."""
 
     @abstractmethod
     def lock_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> set[Key]:
@@ -196,7 +197,7 @@ class Statements(ABC):
     def write_receipts(
         self, connection: Connection, relay_id: str, receipts: Sequence[Receipt], *, overwrite: bool
     ) -> None:
-        """Insert receipts. Without ``overwrite``, which is slower, an existing receipt raises IntegrityError."""
+        """Insert receipts. An existing receipt raises IntegrityError unless ``overwrite`` is set, which is slower."""
 
     @abstractmethod
     def write_parked(self, connection: Connection, rows: Sequence[Parked]) -> None:
@@ -204,7 +205,7 @@ class Statements(ABC):
 
     @abstractmethod
     def write_holds(self, connection: Connection, holds: Sequence[Hold]) -> None:
-        """Insert or replace holds. A replaced hold keeps its ``since``."""
+        """Insert or replace holds. Replacing a hold does not change its ``since`` column."""
 
     def settle_all_sent(
         self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress], sent: Sequence[Sent]
@@ -219,8 +220,8 @@ class Statements(ABC):
 class TransactionNames:
     """Keeps the names of open transactions valid across a restart or failover of the server.
 
-    A prepared transaction survives a restart, but under a different name. The old names therefore stay listed until all
-    transactions that were open in the first list after the restart have ended.
+    A prepared transaction survives a restart, but gets a different name. Any transaction in the first list after the
+    restart could be such a transaction. The old names therefore stay listed until all of those have ended.
     """
 
     def __init__(self) -> None:
@@ -230,7 +231,7 @@ class TransactionNames:
         self._possible_survivors: frozenset[str] = frozenset()
 
     def update(self, server_run: Hashable, names: frozenset[str]) -> frozenset[str]:
-        """Return ``names`` plus the old names that still count. ``server_run`` must change with every restart."""
+        """Return ``names`` plus the old names that may still be open. ``server_run`` must change with every restart."""
         if server_run != self._server_run:
             self._before_restart, self._possible_survivors = self._before_restart | self._current, names
         self._server_run, self._current = server_run, names

@@ -62,10 +62,12 @@ def statements_for(source: Connection | Engine) -> Statements:
 class PollingStore:
     """The store of one relay. See the ``Store`` protocol for the contract of each method.
 
-    Nothing connects until the first call, which also checks the tables and the isolation level, and may raise
-    TablesMissingError (PB-006), SchemaMismatchError (PB-007) or ConfigError (PB-001). From then on, the store keeps two
-    connections: one for the heartbeat thread and one for the main thread. Every call may raise DatabaseUnavailableError
-    (PB-004), DatabaseBusyError (PB-031) or AccessDeniedError (PB-008), and can then be repeated.
+    The store does not connect until the first call. That call also checks the tables and the isolation level, and may
+    raise TablesMissingError (PB-006), SchemaMismatchError (PB-007) or ConfigError (PB-001). From then on, the store
+    keeps two connections: one for the heartbeat thread and one for the main thread.
+
+    Every call may raise DatabaseUnavailableError (PB-004), DatabaseBusyError (PB-031) or AccessDeniedError (PB-008). It
+    is safe to repeat the call after these errors.
 
     Args:
         engine: An engine from ``relay_engine``.
@@ -114,7 +116,7 @@ class PollingStore:
         if self._statements.has_server:
             self.database = PersistentConnection(engine, transactions, self._check_connection, self._record_denial)
             self._heartbeat_database = PersistentConnection(engine, transactions)
-            run_journal = self._heartbeat_database.read  # Each statement commits by itself, so no lock outlasts it.
+            run_journal = self._heartbeat_database.read  # Autocommit, so each statement releases its locks at once.
         self.journal = DatabaseJournal(run_journal, relay_id, self.rewind_detector)
         self.broker_registry = DatabaseBrokerRegistry(self.database, self._registration)
 
@@ -217,7 +219,7 @@ class PollingStore:
         )
 
     def has_work(self, spans: Sequence[Span]) -> PendingWork:
-        """Check for work. The same query detects a rewound database and a server that no longer receives writes."""
+        """Check for work. The same query detects lost commits, and a server that no longer receives writes."""
         is_rewound_sql = self.rewind_detector.is_rewound_sql
         pending, is_rewound = self.database.read(lambda connection: reading.poll(connection, spans, is_rewound_sql))
         if is_rewound:
@@ -256,7 +258,7 @@ class PollingStore:
             )
             if attempts == 1:
                 return lowest_ids
-            # An earlier attempt may have committed although its reply was lost. The stored watermarks cover its rows.
+            # An earlier commit may have succeeded although its reply was lost. It has lowered the stored watermarks.
             watermarks = lease_sql.read_low_watermarks(connection, partition_nos)
             return {partition_no: watermark + 1 for partition_no, watermark in watermarks.items()} | lowest_ids
 
@@ -267,7 +269,7 @@ class PollingStore:
         return self._statements.open_transactions(self.database)
 
     def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
-        """Increment and commit the ``claims`` of a suspect."""
+        """Increment and commit the ``claims`` of an event that is suspected of crashing relays."""
         return self.database.write(
             lambda connection: lease_sql.increment_claims(connection, self.relay_id, lease, key, parked=parked)
         )
@@ -316,12 +318,12 @@ class PollingStore:
         return self._server_info
 
     def _check_connection(self, run: RunStatement, after_error: bool) -> None:
-        """Check a new connection. It is replaced every minute, so this also finds a sequence that was altered later."""
+        """Check a new connection. This runs every minute, so it also detects later changes to the ID sequence."""
         self.rewind_detector.check(run, after_error)
         run(check_id_allocation)
 
     def _check_for_rewind(self) -> None:
-        """Check on the current connection, because a pooler hides a failover and a restore may keep sessions open."""
+        """Check for lost commits on the current connection, which may stay open during a failover or a restore."""
         if self.rewind_detector.check(self.database.read, after_error=False):
             raise DatabaseUnavailableError(
                 f"{mask_database_url(self._engine.url)} has lost commits.",
@@ -332,7 +334,7 @@ class PollingStore:
         self.journal.write_state(connection, RelayState("refused", reason))
 
     def _warn_if_locked(self, not_acquired: set[int]) -> None:
-        """Warn once if free partitions could not be acquired twice in a row. Another transaction has locked them."""
+        """Warn once if two consecutive claims could not acquire free partitions, which means that they are locked."""
         states = self.database.read(lease_sql.read_members).partitions if not_acquired else ()
         locked = [state.partition_no for state in states if state.free and state.partition_no in not_acquired]
         self._blocked_claims = self._blocked_claims + 1 if locked else 0
