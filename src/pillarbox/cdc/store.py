@@ -22,7 +22,7 @@ from pillarbox.cdc.switching import BackgroundRecovery
 from pillarbox.db import modes
 from pillarbox.db.ranges import estimate_log_backlog
 from pillarbox.errors import DatabaseUnavailableError, SourceMismatchError
-from pillarbox.relay.batch import ids_of
+from pillarbox.relay.batch import group_ids_by_partition
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import (
     Delivery,
@@ -436,14 +436,14 @@ class LogStore(_SharedOperations):
         if any(entry.crashes > 1 for entry in settlement.progress):  # Crash recovery must store each step durably.
             needs_rows += [sent.key for sent in settlement.sent]
         reader.enqueue(buffer.get(needs_rows))
-        buffered_ids = ids_of(settlement.sent)
+        buffered_ids = group_ids_by_partition(settlement.sent)
         if buffered_ids and buffer.contains_all(buffered_ids) and not (settlement.parked or settlement.holds):
             self._unwritten_progress |= {entry.lease.partition_no: entry for entry in settlement.progress}
             result = SettleResult(0, 0)
         else:
             for entry in settlement.progress:
                 self._unwritten_progress.pop(entry.lease.partition_no, None)
-            buffered_ids = ids_of([sent for sent in settlement.sent if buffer.contains(sent.key)])
+            buffered_ids = group_ids_by_partition([sent for sent in settlement.sent if buffer.contains(sent.key)])
             polled = [sent for sent in settlement.sent if not buffer.contains(sent.key)]
             result = self._tables.settle(replace(settlement, sent=polled))
         newest_keys = [DeliveryKey(partition_no, max(ids), 0) for partition_no, ids in buffered_ids.items() if ids]

@@ -60,7 +60,7 @@ class Batch:
 
     def max_ids(self) -> dict[int, int]:
         """Return the highest row ID to publish in each partition."""
-        return {number: max(row_ids) for number, row_ids in ids_of(self.deliveries).items()}
+        return {number: max(row_ids) for number, row_ids in group_ids_by_partition(self.deliveries).items()}
 
     def set_busy(self, busy: bool) -> None:
         """Record whether the batch's partitions have a batch in flight."""
@@ -155,17 +155,17 @@ class AllSent(_LazyRows[Sent]):
         return [_new_tuple(Sent, delivery[:1] + outcome) for delivery, outcome in results]
 
 
-def messages_of(deliveries: Sequence[Delivery]) -> Sequence[Message]:
+def get_messages(deliveries: Sequence[Delivery]) -> Sequence[Message]:
     """Return the message of each delivery, without building lazy rows."""
     return deliveries.messages if isinstance(deliveries, Columns) else [delivery.message for delivery in deliveries]
 
 
-def key_hashes_of(deliveries: Sequence[Delivery]) -> Sequence[int]:
+def get_key_hashes(deliveries: Sequence[Delivery]) -> Sequence[int]:
     """Return the key hash of each delivery, without building lazy rows."""
     return deliveries.key_hashes if isinstance(deliveries, Columns) else [delivery.key_hash for delivery in deliveries]
 
 
-def ids_of(rows: Sequence[Any]) -> Mapping[int, Sequence[int]]:
+def group_ids_by_partition(rows: Sequence[Any]) -> Mapping[int, Sequence[int]]:
     """Group the row IDs by partition, without building lazy rows. Each row needs a ``DeliveryKey`` named ``key``."""
     if isinstance(rows, AllSent):
         rows = rows.deliveries

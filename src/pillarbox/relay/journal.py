@@ -14,7 +14,7 @@ from typing import Final, Literal, NamedTuple, Protocol
 
 from pillarbox.db.backlog import MAX_DESTINATIONS, OTHER_DESTINATIONS
 from pillarbox.logs import get_logger
-from pillarbox.relay.batch import Batch, messages_of
+from pillarbox.relay.batch import Batch, get_messages
 from pillarbox.relay.retries import Decision
 from pillarbox.relay.store import Attempt
 
@@ -91,8 +91,8 @@ class JournalBuffer:
             dead = [delivery for delivery in batch.deliveries if delivery.key in dead_keys]
         now = time.monotonic()
         with self._lock:
-            self._count(self._sent, map(_get_destination, messages_of(sent)))
-            self._count(self._dead, map(_get_destination, messages_of(dead)))
+            self._count(self._sent, map(_get_destination, get_messages(sent)))
+            self._count(self._dead, map(_get_destination, get_messages(dead)))
             capacity = _MAX_BUFFERED_ATTEMPTS - len(self._attempts)
             self._attempts += [(attempt, now) for attempt in decision.attempts[:capacity]]
             self._dropped_attempts += len(decision.attempts[capacity:])

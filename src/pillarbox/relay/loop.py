@@ -239,7 +239,7 @@ class RelayLoop(Relay):
         if permit == "probe" and self._sender.in_flight:
             return None
         from_log = self._transaction_log is not None and self._transaction_log.is_active()
-        if from_log and not self._reader.has_backlog and 0 < self._sender.unanswered_for < _COALESCE_SECONDS:
+        if from_log and not self._reader.has_backlog and 0 < self._sender.unanswered_seconds < _COALESCE_SECONDS:
             return None
         # A slow broker takes so long to confirm a large batch that it would look unavailable and delay a shutdown.
         large = from_log and self._sender.broker_is_fast
@@ -393,7 +393,7 @@ class RelayLoop(Relay):
         """Tell the log reader that the broker is slow, so that it checks if buffered events were deleted meanwhile."""
         if self._transaction_log is None:
             return
-        if self._breaker.is_open or self._sender.unanswered_for > _SLOW_BROKER_SECONDS:
+        if self._breaker.is_open or self._sender.unanswered_seconds > _SLOW_BROKER_SECONDS:
             self._transaction_log.note_delay()
 
     # Health
@@ -420,7 +420,7 @@ class RelayLoop(Relay):
             return RelayState("wrong-broker", refusal.message)
         if reason := self._broker_outage.reason:
             return RelayState("broker-outage", reason)
-        if self._sender.unanswered_for > NOT_READY_AFTER:
+        if self._sender.unanswered_seconds > NOT_READY_AFTER:
             reason = f"the broker has not confirmed a batch for more than {NOT_READY_AFTER:.0f} s"
             return RelayState("broker-outage", reason)
         if self._liveness.is_stalled(NOT_READY_AFTER):

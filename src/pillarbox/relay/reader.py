@@ -11,7 +11,7 @@ from math import ceil
 from typing import Final, NamedTuple
 
 from pillarbox.relay import crash_recovery
-from pillarbox.relay.batch import Batch, ids_of, messages_of, park_behind
+from pillarbox.relay.batch import Batch, get_messages, group_ids_by_partition, park_behind
 from pillarbox.relay.partitions import OrderingKeys, OwnedPartition, OwnedPartitions
 from pillarbox.relay.store import Delivery, Hold, OrderingKey, OrphanDelivery, Parked, ReadResult, Store
 
@@ -250,12 +250,12 @@ def build_ready_batch(
                 raise PayloadNeededError
             else:
                 deliveries.append(delivery)
-    size = sum([len(message.payload) for message in messages_of(deliveries)])
+    size = sum([len(message.payload) for message in get_messages(deliveries)])
     return Batch(partitions, deliveries, parked, _read_up_to(row_ids, read_partitions, more=result.more), None, size)
 
 
 def _row_ids(result: ReadResult) -> Mapping[int, Sequence[int]]:
-    return ids_of([*result.deliveries, *result.orphans] if result.orphans else result.deliveries)
+    return group_ids_by_partition([*result.deliveries, *result.orphans] if result.orphans else result.deliveries)
 
 
 def _park_orphan(orphan: OrphanDelivery, destination_hash: int = 0) -> Parked:

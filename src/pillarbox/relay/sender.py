@@ -14,7 +14,7 @@ from pillarbox import tracing
 from pillarbox.brokers.publishing import InFlightBatch, Outcome, PipelinedPublisher, Publisher, Unavailable
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.partitions import UNORDERED
-from pillarbox.relay.batch import Batch, key_hashes_of, messages_of
+from pillarbox.relay.batch import Batch, get_key_hashes, get_messages
 
 if TYPE_CHECKING:
     from pillarbox.tracing.spans import SendSpans
@@ -81,7 +81,7 @@ class Sender:
         return self.in_flight < MAX_IN_FLIGHT
 
     @property
-    def unanswered_for(self) -> float:
+    def unanswered_seconds(self) -> float:
         """The number of seconds for which the sender has been waiting for the broker."""
         return time.monotonic() - self._waiting_since if self.in_flight > len(self._published) else 0.0
 
@@ -152,8 +152,8 @@ class Sender:
         except BrokerUnavailableError as error:
             outcomes: list[Outcome] = [Unavailable(error.message)] * len(batch.deliveries)
             return lambda timeout: outcomes
-        messages = messages_of(batch.deliveries)
-        unordered = [index for index, key_hash in enumerate(key_hashes_of(batch.deliveries)) if key_hash >= UNORDERED]
+        messages = get_messages(batch.deliveries)
+        unordered = [index for index, key_hash in enumerate(get_key_hashes(batch.deliveries)) if key_hash >= UNORDERED]
         if self._pipelining_publisher is not None:
             return self._pipelining_publisher.begin(messages, unordered)
         return lambda timeout: self._publisher.publish(messages, unordered)
@@ -169,7 +169,7 @@ class Sender:
             self._started.popleft()
             self._update_broker_speed(len(outcomes), (time.time_ns() - started_ns) / 1e9)
             if tracing.is_enabled():
-                self._spans.record(messages_of(batch.deliveries), outcomes, started_ns)
+                self._spans.record(get_messages(batch.deliveries), outcomes, started_ns)
             self._waiting_since = time.monotonic()
             with self._changed:
                 self._published.append(PublishedBatch(batch, outcomes))

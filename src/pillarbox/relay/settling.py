@@ -9,7 +9,7 @@ from typing import Final
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
-from pillarbox.relay.batch import Batch, ids_of
+from pillarbox.relay.batch import Batch, group_ids_by_partition
 from pillarbox.relay.crash_recovery import IN_FLIGHT_MARGIN
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.leases import Rebalancer
@@ -110,7 +110,7 @@ class Settler:
 
     def _advance_partitions(self, batch: Batch, decision: Decision, parked: Sequence[Parked]) -> list[Progress]:
         """Advance the low watermark and the in-flight bound of each partition, and return the state to store."""
-        settled_ids = ids_of([*decision.sent, *parked] if parked else decision.sent)
+        settled_ids = group_ids_by_partition([*decision.sent, *parked] if parked else decision.sent)
         max_settled_ids = {number: max(row_ids) for number, row_ids in settled_ids.items()}
         for number, partition in batch.partitions.items():
             if partition.reset_while_busy:

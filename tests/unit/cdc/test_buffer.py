@@ -17,7 +17,7 @@ from pillarbox.db.ranges import Range, merge_ranges
 from pillarbox.db.schema import MAX_RANGE_LENGTH
 from pillarbox.errors import LogPositionLostError
 from pillarbox.events.message import Message
-from pillarbox.relay.batch import AllSent, ids_of
+from pillarbox.relay.batch import AllSent, group_ids_by_partition
 from pillarbox.relay.store import Delivery, DeliveryKey, Sent
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
@@ -58,7 +58,7 @@ def test_ranges_contain_exactly_the_confirmed_events_and_the_checkpoint_skips_no
             buffer.add([*map(logged, log[position : position + size])], Checkpoint(str(position + size), 0))
             position += size
         elif step == "send":
-            buffer.confirm(ids_of(deliveries))
+            buffer.confirm(group_ids_by_partition(deliveries))
             sent.update(waiting)
         elif step == "hand over":
             buffer.remove(buffer.get(delivery.key for delivery in deliveries))
