@@ -21,11 +21,11 @@ class IncomingMessage(NamedTuple):
         body: The encoded payload.
         key: The ordering key, or None.
         position: An opaque value that the source uses to acknowledge the message.
-        redelivered: The broker reported that it has delivered this message before.
+        redelivered: True if the broker reported that it has delivered this message before.
         attempts: The number of failed attempts, for a message from the consumer's retry topic or queue. Otherwise 0.
-        due: The Unix time at which a retry was due, which also identifies that retry. 0 for other messages.
-        resumed: This is the first message since its partition was assigned. Set only by brokers that do not report
-            redeliveries.
+        due: For a retry, the Unix time when it was due. This time also identifies the retry. 0 for other messages.
+        resumed: True for the first message after its partition was assigned, which may have been delivered before.
+            Only brokers that do not report redeliveries set this flag.
 
     Example:
         >>> headers = {"id": "42", "eventType": "order.created"}
@@ -74,7 +74,7 @@ class Source(Protocol):
 
         Args:
             timeout: The maximum time to wait for the first message, in seconds.
-            limit: The maximum number of messages. With 0, wait for the whole timeout and return no messages.
+            limit: The maximum number of messages. With 0, wait for the whole timeout and return an empty list.
 
         Returns:
             The messages, or an empty list if none arrived in time.

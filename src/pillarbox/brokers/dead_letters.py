@@ -1,6 +1,6 @@
 """Broker-independent handling of a consumer's dead letters: naming, headers, listing and replay.
 
-Each adapter implements :class:`DeadLetterQueue` for the way in which its broker stores them.
+Each broker stores dead letters differently, so each adapter has its own :class:`DeadLetterQueue`.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ REPLAYED_BY: Final = "deadLetterReplayedBy"
 REPLAYED_AT: Final = "deadLetterReplayedAt"
 REPLAY_REASON: Final = "deadLetterReplayReason"
 
-_MAX_NAMES_LENGTH: Final = 500
+_MAX_LEFT_OUT_LENGTH: Final = 500
 """The maximum number of characters in the LEFT_OUT header."""
 _SHORT_REASON_LENGTH: Final = 100
-"""The number of characters that are kept of a reason that does not fit."""
+"""A reason that does not fit is cut to this many characters."""
 _MAX_EVENT_HEADER_LENGTH: Final = 1_000
-"""An outbox never writes a longer header. A header with a reserved name but more characters gets no priority."""
+"""An outbox never writes a longer header. A longer one is dropped like any other header, even with a reserved name."""
 
 
 def dead_letter_name(source: str, consumer: str) -> str:
@@ -78,11 +78,12 @@ def fit_headers(
 ) -> dict[str, Any]:
     """Merge the original and the added headers, and shrink the result until ``fits`` accepts it.
 
-    Some brokers limit the size of headers. If they rejected the copy, the original could never be acknowledged.
+    Some brokers limit the size of headers. If a broker rejected the dead-letter or retry copy of a message, the
+    consumer could never acknowledge the original.
 
     The original headers have priority. First the reason is shortened, and then the added diagnostic headers are
     dropped. If that is not enough, the largest original headers are dropped and listed in ``deadLetterLeftOut``. The
-    headers that identify the event are dropped last, because it cannot be replayed without them.
+    headers that identify the event are dropped last, because the event cannot be replayed without them.
     """
     complete = {**headers, **added}
     if fits(complete):
@@ -99,15 +100,19 @@ def fit_headers(
     sizes = {name: len(_to_text(value)) for name, value in headers.items() if name not in added}
     by_size = sorted(sizes, key=lambda name: -sizes[name])
     event_headers = [name for name in by_size if name in RESERVED_HEADERS and sizes[name] <= _MAX_EVENT_HEADER_LENGTH]
-    others = [name for name in by_size if name not in event_headers]
-    order = [*others, *diagnostics, LEFT_OUT, *sorted(event_headers, key=lambda name: name in (ID, TYPE))]
+    other_headers = [name for name in by_size if name not in event_headers]
+    drop_order = [*other_headers, *diagnostics, LEFT_OUT, *sorted(event_headers, key=lambda name: name in (ID, TYPE))]
 
     def leave_out(count: int) -> dict[str, Any]:
-        names, dropped = ", ".join(map(_to_text, others[:count]))[:_MAX_NAMES_LENGTH], {retries.REASON, *order[:count]}
+        names, dropped = (
+            ", ".join(map(_to_text, other_headers[:count]))[:_MAX_LEFT_OUT_LENGTH],
+            {retries.REASON, *drop_order[:count]},
+        )
         return {name: value for name, value in {**shortened, LEFT_OUT: names}.items() if name not in dropped}
 
-    # A binary search, because a message can have tens of thousands of headers and ``fits`` encodes all of them.
-    return leave_out(bisect_left(range(len(order)), True, lo=1, key=lambda count: fits(leave_out(count))))
+    # Find the fewest headers to drop. Use a binary search, because a message can have tens of thousands of headers
+    # and ``fits`` encodes all of them.
+    return leave_out(bisect_left(range(len(drop_order)), True, lo=1, key=lambda count: fits(leave_out(count))))
 
 
 def _to_text(value: object) -> str:
@@ -325,7 +330,7 @@ def replay(
 
 
 def replay_headers(message: DeadLetterMessage, request: ReplayRequest) -> list[tuple[str, str]]:
-    """Return the retry headers for a replayed message: it is due immediately and has no failed attempts."""
+    """Return the retry headers for a replayed message: it is due immediately, and its attempts start again at 0."""
     reason = f"replayed by {request.by}: {request.reason}"
     return retries.retry_headers(message.position, 0.0, reason, attempts=0, now=request.at)
 
@@ -344,8 +349,8 @@ def replay_marker_headers(message: DeadLetterMessage, request: ReplayRequest) ->
 def replayed_location(headers: Mapping[str, str]) -> str | None:
     """If the record is a replay marker, return the location of the dead letter that was replayed.
 
-    A dead letter keeps its producer's headers, so it may contain a forged ``deadLetterReplayed``. Every dead letter in
-    a log has a reason, which the consumer writes and a producer cannot remove. A marker never has one.
+    A dead letter keeps its producer's headers, so it may contain a forged ``deadLetterReplayed`` header. The reason
+    header tells the two apart: the consumer adds it to every dead letter, and a real marker never has it.
     """
     return None if REASON in headers else headers.get(REPLAYED)
 

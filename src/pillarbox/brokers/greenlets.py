@@ -32,7 +32,10 @@ def detect_monkey_patching() -> str | None:
 
 
 def adapt_to_greenlets(publisher: Publisher, driver: str) -> Publisher:
-    """Wrap the publisher if it would block greenlets. Warn if it or the database ``driver`` can still block them."""
+    """Wrap the publisher if it would block greenlets.
+
+    Log a warning if the publisher or the database ``driver`` can still block them.
+    """
     library, client = detect_monkey_patching(), publisher.capabilities.scheme
     if library is None:
         return publisher

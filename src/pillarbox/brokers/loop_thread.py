@@ -112,8 +112,8 @@ class ThreadedSource(ABC):
     """Base class for a :class:`pillarbox.brokers.Source` whose client library needs an event loop.
 
     The loop runs on its own thread, so that a slow handler does not stall the connection. After a connection is lost,
-    the source subscribes again with backoff. ``broker`` names the broker in messages, and ``deadline`` is the timeout
-    of each request, in seconds.
+    the source subscribes again with backoff. ``broker`` is the broker's name for errors and logs, and ``deadline`` is
+    the timeout of each request, in seconds.
     """
 
     client_errors: ClassVar[tuple[type[Exception], ...]]
@@ -129,13 +129,13 @@ class ThreadedSource(ABC):
         self.buffered_bytes = 0
         self._changed = threading.Condition()
         self._opened: Future[None] = Future()
-        self._serving: Future[None] | None = None
+        self._serve_future: Future[None] | None = None
         self._task: asyncio.Task[None] | None = None
 
     def open(self) -> None:
         """Subscribe, and raise the error if the first attempt fails."""
-        self._serving = self._loop.start(self._serve())
-        wait([self._opened, self._serving], 6 * self.deadline, FIRST_COMPLETED)
+        self._serve_future = self._loop.start(self._serve())
+        wait([self._opened, self._serve_future], 6 * self.deadline, FIRST_COMPLETED)
         if not self._opened.done():
             self._raise_if_ended()
             raise BrokerUnavailableError(f"{self._broker} did not answer in time.")
@@ -172,8 +172,10 @@ class ThreadedSource(ABC):
         self._loop.stop(self._shut_down(), CLOSE_SECONDS)
 
     def _raise_if_ended(self) -> None:
-        if self._serving is not None and self._serving.done():
-            raise RuntimeError(f"The thread of the {self._broker} connection has ended.") from self._serving.exception()
+        if self._serve_future is not None and self._serve_future.done():
+            raise RuntimeError(
+                f"The thread of the {self._broker} connection has ended."
+            ) from self._serve_future.exception()
 
     # The following methods run on the loop's thread.
 

@@ -1,7 +1,7 @@
 """Keeps messages with the same ordering key in order while a batch is published. Shared by all publishers.
 
-The rule is always the same: after a message that is not confirmed, no later message of its key may be sent. A publisher
-chooses the strategy that suits its client:
+The rule is always the same: if a message is not confirmed, the later messages with its key must not be sent. They are
+*withheld*, and the relay tries them again later. A publisher chooses the strategy that suits its client:
 
 * :func:`publish_one_by_one` sends one message at a time.
 * :class:`ChainedBatch` has one message per key in flight, and handles one batch at a time (RabbitMQ).
@@ -26,10 +26,13 @@ OrderingKey = tuple[str, str]
 """A destination and a message key."""
 
 INTERNAL_TIMEOUT_FRACTION: Final = 0.95
-"""A connection's thread abandons a batch shortly before the caller does, so that each outcome has a precise reason."""
+"""The part of the timeout after which a connection's thread abandons a batch.
+
+The thread gives up shortly before the caller, because only the thread knows the precise reason for each outcome.
+"""
 
 STOP_SENDING_FRACTION: Final = 0.7
-"""After this part of its timeout, a batch that is making progress sends nothing new and only awaits confirmations."""
+"""After this part of its timeout, a batch that is making progress stops sending and only waits for confirmations."""
 
 OUT_OF_TIME: Final = Withheld("not sent: all earlier messages were confirmed, but the publish call ran out of time")
 """Neither the message nor the destination is at fault. The relay sends the message in its next call."""
@@ -73,7 +76,7 @@ class AwaitedBatch(MessageBatch):
         self.done = threading.Event()
 
     def set_outcome(self, index: int, outcome: Outcome) -> bool:
-        """Set a message's outcome. Return False if it already has one. The caller is responsible for ``done``."""
+        """Set a message's outcome. Return False if it already has one. This method does not set ``done``."""
         if self.outcomes[index] is not None:
             return False
         self.outcomes[index] = outcome
@@ -87,7 +90,7 @@ class BlockedKeys(dict[OrderingKey | None, Withheld]):
     __slots__ = ()
 
     def block(self, key: OrderingKey | None, message: Message) -> None:
-        """Block a key because ``message`` was not confirmed. The outcome names the key's first such message."""
+        """Block a key because ``message`` was not confirmed. A key that is already blocked keeps its first reason."""
         if key is not None and key not in self:
             self[key] = withheld_behind(message)
 
@@ -183,7 +186,7 @@ class ChainedBatch(AwaitedBatch):
         return unblocked
 
     def fail(self, indexes: Iterable[int], outcome: Outcome) -> None:
-        """Set the outcome of the messages that have none yet, and withhold all their successors."""
+        """Set ``outcome`` on the messages that have no outcome yet, and withhold all their successors."""
         for index in indexes:
             if self.set_outcome(index, outcome) and index in self.successors:
                 withheld_outcome, successor = withheld_behind(self.messages[index]), self.successors.pop(index, None)
@@ -220,7 +223,7 @@ class QueuedBatch(AwaitedBatch):
         self.timers: list[TimerHandle] = []
 
     def finish(self) -> None:
-        """Signal completion. Cancel the timers, which would keep all payloads in memory until the deadline."""
+        """Signal completion. Also cancel the timers, because they keep all payloads in memory until they fire."""
         for timer in self.timers:
             timer.cancel()
         self.done.set()
@@ -244,8 +247,8 @@ class QueuedMessage(NamedTuple):
 class SendQueue:
     """Decides which message to send next, across all batches in flight. It is used by a single thread.
 
-    A message is ready only after the previous message of its ordering key is confirmed, even if that one belongs to an
-    earlier batch. Different keys are sent concurrently. Batches finish in the order in which they were started.
+    A message is ready only after the previous message of its ordering key is confirmed, even if that message is in an
+    earlier batch. Different keys are sent concurrently. Batches finish in the order that they were started.
     """
 
     def __init__(self) -> None:
@@ -333,7 +336,7 @@ class SendQueue:
             queued.batch.blocked.block(queued.key, cause)
 
     def _blocked_outcome(self, key: OrderingKey) -> Outcome | None:
-        """Return the outcome for a key that an unfinished batch left unconfirmed, which the caller cannot know yet."""
+        """Return ``Withheld`` if the key has failed in an unfinished batch. The caller does not know that yet."""
         return next((batch.blocked[key] for batch in self.batches if key in batch.blocked), None)
 
     def _set_outcome(self, queued: QueuedMessage, outcome: Outcome) -> bool:
@@ -348,7 +351,7 @@ class SendQueue:
 # Mapping keys to partitions
 
 _SEED = 0x9747B28C
-_M = 0x5BD1E995
+_MULTIPLIER = 0x5BD1E995
 _MASK = 0xFFFFFFFF
 
 
@@ -358,12 +361,12 @@ def murmur2(data: bytes) -> int:
     h = _SEED ^ length
     aligned_length = length & ~3
     for start in range(0, aligned_length, 4):
-        k = int.from_bytes(data[start : start + 4], "little") * _M & _MASK
-        k = (k ^ (k >> 24)) * _M & _MASK
-        h = (h * _M & _MASK) ^ k
+        k = int.from_bytes(data[start : start + 4], "little") * _MULTIPLIER & _MASK
+        k = (k ^ (k >> 24)) * _MULTIPLIER & _MASK
+        h = (h * _MULTIPLIER & _MASK) ^ k
     if aligned_length < length:
-        h = (h ^ int.from_bytes(data[aligned_length:], "little")) * _M & _MASK
-    h = (h ^ (h >> 13)) * _M & _MASK
+        h = (h ^ int.from_bytes(data[aligned_length:], "little")) * _MULTIPLIER & _MASK
+    h = (h ^ (h >> 13)) * _MULTIPLIER & _MASK
     return h ^ (h >> 15)
 
 

@@ -31,9 +31,9 @@ class Rejected(NamedTuple):
 
     Attributes:
         reason: The error message to show to operators.
-        permanent: The message itself is the problem (too large or invalid), so a retry cannot succeed.
-        destination_wide: Every message for this destination would be rejected, for example because the topic is missing
-            or the user may not write to it. Publishing resumes automatically once the broker is fixed.
+        permanent: True if the message itself is the problem (too large or invalid), so a retry cannot succeed.
+        destination_wide: True if every message for this destination would be rejected, for example because the topic
+            is missing or the user may not write to it. Publishing resumes automatically once the broker is fixed.
         route_wide: Like ``destination_wide``, but only for this routing key, for example because no queue is bound.
 
     Example:
@@ -52,7 +52,7 @@ class Unavailable(NamedTuple):
 
     Attributes:
         reason: The error message to show to operators.
-        broker_reachable: Only this destination is unavailable, so the relay continues to publish to others.
+        broker_reachable: True if only this destination is unavailable. The relay then continues to publish to others.
 
     Example:
         if response.status_code == 503:
@@ -70,7 +70,7 @@ class Unknown(NamedTuple):
         reason: The error message to show to operators.
         destination_healthy: False if the destination has an outage (no leader, too few replicas, lost connection). In
             that case the failure does not count as an attempt.
-        broker_reachable: The outage affects only this destination.
+        broker_reachable: True if the outage affects only this destination.
 
     Example:
         try:
@@ -105,7 +105,7 @@ Outcome = Confirmed | Rejected | Unavailable | Unknown | Withheld
 """The result of trying to publish one message."""
 
 InFlightBatch = Callable[[float], list[Outcome] | None]
-"""Waits for a started batch for up to the given seconds. Returns its outcomes, or None if it is still in flight."""
+"""A function that waits for a batch, with a timeout in seconds. It returns the outcomes, or None after the timeout."""
 
 
 class PublisherCapabilities(NamedTuple):
@@ -113,10 +113,10 @@ class PublisherCapabilities(NamedTuple):
 
     Attributes:
         scheme: The kind of broker, such as ``kafka``.
-        positions: :class:`Confirmed` outcomes contain the message's position in the broker.
-        headers: The broker delivers message headers to consumers.
-        one_in_flight_per_key: The publisher sends a message only after the previous message with the same ordering key
-            is confirmed. Defaults to False.
+        positions: Whether :class:`Confirmed` outcomes contain the message's position in the broker.
+        headers: Whether the broker delivers message headers to consumers.
+        one_in_flight_per_key: Whether the publisher sends a message only after the previous message with the same
+            ordering key is confirmed. Defaults to False.
 
     Example:
         >>> capabilities = PublisherCapabilities(scheme="https", positions=False, headers=True)
@@ -136,8 +136,8 @@ class BrokerIdentity(NamedTuple):
         addresses: The configured ``host:port`` pairs. Empty if unknown.
         namespace: The part of the broker that receives the messages, such as a virtual host. Empty if it has none.
         cluster_id: The ID or name that the broker reported on the latest connection. Empty if unknown.
-        version: The server's version, if ``cluster_id`` is only a name. Unrelated brokers often have the same default
-            name, so a name at a new address is trusted only if the version also matches.
+        version: The server's version. Set it if ``cluster_id`` is a name rather than a unique ID. Unrelated brokers
+            often have the same default name, so the broker at a new address must also have the same version.
 
     Example:
         >>> print(BrokerIdentity("kafka", ("kafka-1:9092",), cluster_id="MkU3OEVB"))
@@ -187,8 +187,8 @@ class Publisher(Protocol):
         automatically and reports :class:`Unavailable` until it succeeds.
 
         Messages with the same destination and key (the ordering key) keep their order: a message must not reach the
-        broker until all earlier messages with its ordering key have. A message that is not sent for this reason is
-        :class:`Withheld`. The order also holds across calls, provided the caller resends unconfirmed messages first.
+        broker before an earlier message with its ordering key. A message that is not sent for this reason is
+        :class:`Withheld`. The order is also kept across calls, if the caller resends unconfirmed messages first.
 
         Args:
             messages: The messages, in the order in which they must be published.
@@ -218,8 +218,8 @@ class PipelinedPublisher(Protocol):
     def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
         """Start publishing a batch without waiting for its outcomes.
 
-        Batches finish in the order in which they were started. If a batch leaves a message unconfirmed, that message's
-        ordering key is withheld in every later batch that was started before this batch finished.
+        Batches finish in the order that they were started. If a message is not confirmed, the later messages with its
+        ordering key are withheld. This includes messages in later batches that have already been started.
 
         Args:
             messages: See :meth:`Publisher.publish`.
@@ -236,7 +236,7 @@ class PipelinedPublisher(Protocol):
 class IdentifiablePublisher(Protocol):
     """A :class:`Publisher` that can identify its broker, so that a relay can detect that it is using the wrong one.
 
-    Other publishers are compared only by ``capabilities.scheme``.
+    For a publisher without this method, the relay compares only ``capabilities.scheme``.
 
     Example:
         class WebhookPublisher:
@@ -255,14 +255,14 @@ class IdentifiablePublisher(Protocol):
 
 
 class BrokerRegistry(Protocol):
-    """The outbox's record of the broker that it publishes to."""
+    """Stores the identity of the broker that an outbox publishes to."""
 
     def check(self, broker: BrokerIdentity, *, connected: bool) -> None:
-        """Compare ``broker`` with the record. The first broker that a relay has ``connected`` to is recorded.
+        """Compare ``broker`` with the stored identity. If there is none and ``connected`` is true, store ``broker``.
 
         Raises:
-            BrokerMismatchError: The relay must not publish (PB-155). Other relays stop leaving partitions to it until a
-                later check passes.
+            BrokerMismatchError: This relay must not publish (PB-155). Until a later check passes, the other relays do
+                not leave a share of the partitions for this relay.
             DatabaseUnavailableError: The check did not finish and can be repeated (PB-004).
         """
         ...

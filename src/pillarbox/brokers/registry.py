@@ -56,7 +56,7 @@ class BrokerAdapter:
         topic_reader: Called as ``topic_reader(url, deadline=seconds)``. Returns a :class:`TopicReader`.
         client_module: The top-level module of the client library. If it is missing, Pillarbox raises
             ``MissingDependencyError`` instead of ``ModuleNotFoundError``. Defaults to no client library.
-        requirement: The pip requirement that this error suggests. Defaults to ``client_module``.
+        requirement: The pip requirement that ``MissingDependencyError`` suggests. Defaults to ``client_module``.
         may_route: Called as ``may_route(destination, source)``. Returns False if a message published to the destination
             can never arrive at the source. By default, the two names must be equal.
 
@@ -165,7 +165,7 @@ def _find_entry_point(scheme: str) -> EntryPoint | None:
 
 
 def require_component(url: str, component: Component) -> str | Callable[..., Any]:
-    """Return a factory of the URL's adapter, or its import path. Raise InvalidUrlError if the adapter lacks it."""
+    """Return the component's factory or its import path. Raise InvalidUrlError if the URL's adapter has none."""
     scheme = scheme_of(url)
     factory: str | Callable[..., Any] | None = getattr(get_adapter(scheme), component)
     if factory is None:
@@ -177,7 +177,7 @@ def require_component(url: str, component: Component) -> str | Callable[..., Any
 
 
 def load_component(url: str, component: Component) -> Callable[..., Any]:
-    """Return a factory of the URL's adapter, importing it and its client library if necessary.
+    """Return the component's factory from the URL's adapter. Import the factory and its client library if necessary.
 
     Raises:
         InvalidUrlError: No adapter provides this component for the URL's scheme (PB-002).

@@ -17,7 +17,7 @@ from pillarbox.events.codec import format_utc
 from pillarbox.retry import RetryPolicy
 
 OUTAGE_RETRY: Final = RetryPolicy(base=0.5, cap=10.0, max_attempts=2**31)
-"""The backoff during a database or broker outage. It has no practical limit, because no event is at fault."""
+"""The backoff during a database or broker outage. Retries are practically unlimited: no event is at fault."""
 
 ATTEMPTS: Final = "retryAttempts"
 DUE: Final = "retryDue"
@@ -44,7 +44,7 @@ def retry_name(source: str, consumer: str) -> str:
 def retry_headers(
     position: str, seconds: float, reason: str, attempts: int, now: datetime | None = None
 ) -> list[tuple[str, str]]:
-    """Return the headers for a retry that is due in ``seconds``. ``position`` is that of the original message."""
+    """Return the headers for a retry that is due in ``seconds``. ``position`` is the original message's position."""
     due = datetime.fromtimestamp((now or datetime.now(UTC)).timestamp() + max(0.0, seconds), UTC)
     return [(ATTEMPTS, str(attempts)), (DUE, format_utc(due)), (REASON, reason), (POSITION, position)]
 
@@ -70,8 +70,8 @@ def without_retry_headers(headers: Mapping[str, str]) -> dict[str, str]:
 class DelayedMessages:
     """Buffers messages until they are due, and returns them in order of due time. All times are Unix times.
 
-    Reading retries ahead keeps one long delay from blocking shorter ones. The caller must stop reading while the buffer
-    is ``full``.
+    A source reads retries into this buffer before they are due, so that one long delay does not block shorter ones. The
+    source must stop reading while the buffer is ``full``.
 
     >>> delayed = DelayedMessages()
     >>> delayed.add(IncomingMessage("orders", {}, b"later", None, 1, False), due=20.0)

@@ -34,7 +34,7 @@ PASSWORD_FILE: Final = "password_file"
 class BrokerUrl(NamedTuple):
     """The decoded parts of ``scheme://user:password@host:port,host:port/path?option=value``.
 
-    ``redacted`` is the URL without its credentials and options. It is safe to use in messages.
+    ``redacted`` is the URL without its credentials and options. It is safe to show in errors and logs.
     """
 
     scheme: str

@@ -89,7 +89,10 @@ class CommitUnknownError(BrokerUnavailableError):
 
 
 class LogFile:
-    """One connection to the file. Threads can share it, and other processes can open the file. It is not fork-safe."""
+    """One connection to the file. Threads can share this object, but it cannot be used after a fork.
+
+    Other processes can open the same file at the same time.
+    """
 
     def __init__(self, path: Path, *, busy_timeout: float) -> None:
         self.path = path
@@ -108,7 +111,7 @@ class LogFile:
             return self._connection
 
     def close(self) -> None:
-        """Close the connection. The next call reopens it."""
+        """Close the connection. It is reopened on the next use."""
         with self._lock:
             connection, self._connection = self._connection, None
             if connection is not None and os.getpid() == self._pid:
@@ -177,11 +180,12 @@ class LogFile:
                     connection.execute(statement)
             connection.execute("COMMIT")
         _use_wal(connection, time.monotonic() + self._busy_timeout)
-        # A confirmed record leaves the outbox, so it must survive a power failure. NORMAL only survives a crash.
+        # The relay never resends a confirmed record, so it must survive a power failure. With NORMAL, it would only
+        # survive a process crash.
         connection.execute("PRAGMA synchronous = FULL")
 
     def _is_initialized(self, connection: sqlite3.Connection) -> bool:
-        # Use a single statement, because another process could create the log between two.
+        # Use a single statement. With two, another process could create the log between them.
         sql = "SELECT *, (SELECT count(*) FROM sqlite_master) FROM pragma_application_id, pragma_user_version"
         application, version, tables = connection.execute(sql).fetchone()
         if application == APPLICATION_ID and version == FORMAT:

@@ -22,7 +22,7 @@ from pillarbox.logs import get_logger
 
 
 class NewRecord(NamedTuple):
-    """A record to append. Records with the same key share a partition. A record without a key can go to any."""
+    """A record to append. Records with the same key share a partition. Records without a key are spread evenly."""
 
     topic: str
     key: str | None
@@ -50,13 +50,13 @@ class Record(NamedTuple):
 
 _log = get_logger("pillarbox.brokers.embedded")
 
-_READ = (
+_SELECT_RECORDS = (
     "SELECT position, key, headers, body FROM record"
     " WHERE partition_id = ? AND position >= ? ORDER BY position LIMIT ?"  # one range of record's primary key
 )
 
-_MAX_LEASE_FACTOR = 10  # a lease that ends this many lease durations from now predates a backward clock change
-_PARTITIONS = "SELECT id, number FROM topic_partition WHERE topic = ? ORDER BY number"
+_MAX_LEASE_FACTOR = 10  # a lease that ends more than 10 lease durations from now means that the clock was set back
+_SELECT_PARTITIONS = "SELECT id, number FROM topic_partition WHERE topic = ? ORDER BY number"
 
 
 @dataclass(slots=True)
@@ -73,9 +73,9 @@ class AssignedPartition:
 class GroupMember:
     """One member of a consumer group.
 
-    Members lease partitions in the file itself, so they can be threads or processes. When a member crashes, others take
-    over its partitions after its lease expires, and resume at the committed offsets. A fencing token prevents a
-    replaced member from committing.
+    The leases on partitions are stored in the file, so members can be threads or processes. When a member crashes,
+    other members take over its partitions after its leases expire, and resume at the committed offsets. A fencing
+    token prevents a replaced member from committing.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class GroupMember:
         self._rotation = 0
 
     def read(self, limit: int) -> list[Record]:
-        """Return up to ``limit`` new records from the member's partitions, starting at another partition each time."""
+        """Return up to ``limit`` new records from the member's partitions. Each call starts at the next partition."""
         with self._lock:
             if self.heartbeat_due():
                 self.heartbeat()
@@ -108,7 +108,7 @@ class GroupMember:
             return records
 
     def _read_partition(self, partition_id: int, partition: AssignedPartition, limit: int) -> Iterable[Record]:
-        rows = self._file.query(_READ, (partition_id, partition.next_offset, limit))
+        rows = self._file.query(_SELECT_RECORDS, (partition_id, partition.next_offset, limit))
         if rows:
             partition.next_offset = rows[-1][0] + 1
             partition.in_flight.update(row[0] for row in rows)
@@ -149,7 +149,7 @@ class GroupMember:
                 lost = [
                     id_ for id_, partition in changed_partitions.items() if not self._commit_offset(db, id_, partition)
                 ]
-            self._forget(lost)
+            self._drop_lost_partitions(lost)
             return len(lost)
 
     def owns(self, record: Record) -> bool:
@@ -201,16 +201,16 @@ class GroupMember:
             )
             if renewed.rowcount == 0:
                 lost.append(partition_id)
-        self._forget(lost)
+        self._drop_lost_partitions(lost)
 
     def _balance(self, db: sqlite3.Connection, topic: str) -> None:
-        partitions = db.execute(_PARTITIONS, (topic,)).fetchall()
+        partitions = db.execute(_SELECT_PARTITIONS, (topic,)).fetchall()
         (members,) = db.execute(
             "SELECT count(*) FROM group_member WHERE group_name = ? AND topic = ?", (self._group, topic)
         ).fetchone()
         fair_share = -(-len(partitions) // members)
         assigned_ids = [id_ for id_, partition in self._assigned.items() if partition.topic == topic]
-        # Release only partitions without in-flight records, because those would be delivered twice.
+        # Release only partitions without in-flight records, because the new owner would deliver such records again.
         for partition_id in [id_ for id_ in assigned_ids if not self._assigned[id_].in_flight][
             : max(0, len(assigned_ids) - fair_share)
         ]:
@@ -254,7 +254,7 @@ class GroupMember:
         self._assigned[partition_id] = AssignedPartition(topic, number, token=row[0], next_offset=row[1])
         return True
 
-    def _forget(self, lost: Iterable[int]) -> None:
+    def _drop_lost_partitions(self, lost: Iterable[int]) -> None:
         for partition_id in lost:
             partition = self._assigned.pop(partition_id)
             _log.warning(
@@ -267,9 +267,9 @@ class GroupMember:
 
 DEFAULT_PARTITIONS = 4
 
-_INSERT = "INSERT INTO record (partition_id, position, key, headers, body) VALUES (?, ?, ?, ?, ?)"
-_END = "SELECT next_offset FROM topic_partition WHERE id = ?"
-_IDS = "SELECT id FROM topic_partition WHERE topic = ? ORDER BY number"
+_INSERT_RECORD = "INSERT INTO record (partition_id, position, key, headers, body) VALUES (?, ?, ?, ?, ?)"
+_SELECT_NEXT_OFFSET = "SELECT next_offset FROM topic_partition WHERE id = ?"
+_SELECT_PARTITION_IDS = "SELECT id FROM topic_partition WHERE topic = ? ORDER BY number"
 
 
 class EmbeddedLog:
@@ -303,7 +303,7 @@ class EmbeddedLog:
         self._member = uuid4().hex
         self._members: dict[str, GroupMember] = {}
         self._partition_ids_cache: dict[str, list[int]] = {}  # a topic's partition IDs never change
-        self._unkeyed = count()
+        self._round_robin = count()
 
     def __enter__(self) -> EmbeddedLog:
         self.open()
@@ -317,7 +317,7 @@ class EmbeddedLog:
         self._file.open()
 
     def log_id(self) -> str:
-        """Return the random ID that distinguishes this log from any other, even from a later one at the same path."""
+        """Return the log's random ID. A new log at the same path gets a different ID."""
         if not self._file.query("SELECT 1 FROM sqlite_master WHERE name = 'log_id'"):
             with self._file.write() as connection:
                 connection.execute("CREATE TABLE IF NOT EXISTS log_id AS SELECT lower(hex(randomblob(8))) AS id")
@@ -345,7 +345,7 @@ class EmbeddedLog:
         with self._file.write() as db:
             ids = {topic: self._partition_ids(db, topic) for topic in {record.topic for record in records}}
             positions, rows, ends = self._assign_positions(db, records, ids)
-            db.executemany(_INSERT, rows)
+            db.executemany(_INSERT_RECORD, rows)
             db.executemany("UPDATE topic_partition SET next_offset = :end WHERE id = :id", ends)
         self._partition_ids_cache.update(ids)
         return positions
@@ -358,12 +358,14 @@ class EmbeddedLog:
         for topic, key, headers, body in records:
             partition_ids = ids[topic]
             number = (
-                next(self._unkeyed) % len(partition_ids) if key is None else partition_of_key(key, len(partition_ids))
+                next(self._round_robin) % len(partition_ids)
+                if key is None
+                else partition_of_key(key, len(partition_ids))
             )
             partition_id = partition_ids[number]
             offset = ends.get(partition_id)
             if offset is None:
-                (offset,) = db.execute(_END, (partition_id,)).fetchone()
+                (offset,) = db.execute(_SELECT_NEXT_OFFSET, (partition_id,)).fetchone()
             ends[partition_id] = offset + 1
             positions.append(Position(number, offset))
             rows.append((partition_id, offset, key, json.dumps(dict(headers), ensure_ascii=False), body))
@@ -384,7 +386,7 @@ class EmbeddedLog:
         if inserted.rowcount == 1:
             numbers = [(topic, number) for number in range(partition_count)]
             db.executemany("INSERT INTO topic_partition (topic, number) VALUES (?, ?)", numbers)
-        return [id_ for (id_,) in db.execute(_IDS, (topic,))]
+        return [id_ for (id_,) in db.execute(_SELECT_PARTITION_IDS, (topic,))]
 
     # Reading in a group
 
@@ -392,7 +394,7 @@ class EmbeddedLog:
         """Return up to ``limit`` new records for the group, waiting at most ``timeout`` seconds for the first.
 
         The first call joins the group and creates missing topics. Call this method or :meth:`renew` before the lease
-        expires, or another member takes over.
+        expires. Otherwise another member takes over the partitions.
         """
         member = self._join(group, topics)
         deadline = time.monotonic() + timeout
@@ -443,7 +445,7 @@ class EmbeddedLog:
         return member
 
     def _change_counter(self) -> int:
-        # data_version counts only the commits of other connections, and total_changes only those of this one.
+        # data_version counts only the commits of other connections. total_changes counts this connection's changes.
         ((version,),) = self._file.query("PRAGMA data_version")
         return int(version) + self._file.open().total_changes
 
@@ -464,7 +466,7 @@ class EmbeddedLog:
             Record(topic, number, offset, key, json.loads(headers), body) for number, offset, key, headers, body in rows
         ]
 
-    def ends(self, topic: str) -> dict[int, int]:
+    def end_offsets(self, topic: str) -> dict[int, int]:
         """Return the next offset of each partition. The result is empty if the topic does not exist."""
         return dict(self._file.query("SELECT number, next_offset FROM topic_partition WHERE topic = ?", (topic,)))
 

@@ -58,7 +58,7 @@ class EmbeddedPublisher:
         self._log.close()
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """Append all messages in one transaction, except invalid ones and those that follow them in their key."""
+        """Append the messages in one transaction. Skip each invalid message and the later messages with its key."""
         batch, blocked, records = MessageBatch(messages, unordered), BlockedKeys(), list[NewRecord]()
         for index, message in enumerate(messages):
             outcome = self._validate(message)

@@ -92,7 +92,7 @@ class EmbeddedTopicReader:
         return destination.name
 
     def offsets(self, topic: str, since: datetime | None = None) -> dict[int, range]:
-        ends = self._log.ends(topic) if self._log.path.exists() else {}
+        ends = self._log.end_offsets(topic) if self._log.path.exists() else {}
         if not ends:
             raise SourceMissingError(f"There is no topic {topic!r} in a log at {self._log.path}.")
         return {number: range(end) for number, end in ends.items()}
@@ -117,7 +117,7 @@ class EmbeddedSource:
     """Implements :class:`pillarbox.brokers.Source` for the log at ``embedded:///path``. Missing topics are created.
 
     ``lease`` is the number of seconds until the partitions of a crashed consumer are reassigned. A background thread
-    renews the lease, so a handler may take longer.
+    renews the lease, so a handler may run for longer than ``lease``.
     """
 
     def __init__(
@@ -212,7 +212,7 @@ class EmbeddedSource:
             ) from error
 
     def _original_position(self, incoming: IncomingMessage) -> str:
-        """Return the partition/offset of the original message, also for a retry."""
+        """Return the message's ``partition/offset``. For a retry, return that of the original message."""
         record = _record_of(incoming)
         retried_position = read_retry_headers(record.headers).position if record.topic in self._retry_sources else ""
         return retried_position or f"{record.partition}/{record.offset}"

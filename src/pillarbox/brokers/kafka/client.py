@@ -35,12 +35,13 @@ PRIMED_SECONDS: Final = 300.0
 
 
 class PrimedPartitions:
-    """The partitions in which the gapless producer is *primed*: it has had a message confirmed there.
+    """Tracks the *primed* partitions: those where the broker has confirmed a message from the gapless producer.
 
     A broker enforces sequence numbers only after it has accepted a first message from the producer. The client builds a
     partition's next request while the first is still in flight, regardless of ``max.in.flight``. If the broker rejects
-    the first request, it still accepts the second, and the fatal error comes too late to prevent the gap. In an
-    unprimed partition, the first message of a key must therefore be confirmed before the next one is produced.
+    the first request, it still accepts the second, so a message can be stored although an earlier one is missing. The
+    producer's fatal error comes too late to prevent this gap. In an unprimed partition, the first message of a key must
+    therefore be confirmed before the next message is produced.
 
     ``uses_murmur2`` means that the client maps keys to partitions like Kafka's Java client.
     """
@@ -75,11 +76,12 @@ _MIN_THROTTLE_SECONDS: Final = 1.0
 """Shorter throttling by a quota is normal. Longer throttling can make requests time out."""
 
 _THROTTLE_LOG_SECONDS: Final = 60.0
-"""Throttling is logged again only after this long without any throttling."""
+"""The throttling warning is repeated only after this many seconds without throttling."""
 
 ProducerKind = Literal["gapless", "isolated", "metadata"]
-"""The gapless producer publishes batches, and fails rather than leave a gap in a partition. The isolated producer sends
-each message in its own record batch. The metadata producer only fetches metadata."""
+"""The gapless producer publishes batches. It stops at its first failure, so that a message is never stored after an
+earlier one has failed. The isolated producer sends each message in its own record batch. The metadata producer only
+fetches metadata."""
 
 
 class TrackedProducer(Producer):
@@ -143,7 +145,7 @@ class KafkaClients:
         return self._max_batch_messages is not None
 
     def limit_batches(self, messages: int | None) -> None:
-        """Limit the number of messages per record batch, or remove the limit. No message may be in flight."""
+        """Limit the number of messages per record batch. None removes the limit. Call only with nothing in flight."""
         if messages != self._max_batch_messages:
             self._max_batch_messages = messages
             self.discard("gapless")
@@ -154,7 +156,7 @@ class KafkaClients:
         return self._url.fingerprint != self._fingerprint
 
     def renew(self) -> None:
-        """Replace the clients if they are outdated. No message may be in flight."""
+        """Replace the clients if they are outdated. Call only with nothing in flight."""
         fingerprint = self._url.fingerprint
         if fingerprint == self._fingerprint:
             return
@@ -222,7 +224,7 @@ class KafkaClients:
         return time.monotonic() - self._throttled_until < seconds
 
     def discard(self, kind: ProducerKind) -> None:
-        """Discard a producer, so that its next use creates a new one. No message may be in flight."""
+        """Discard a producer, so that a new one is created on next use. Call only with nothing in flight."""
         discarded = self._producers.pop(kind, None)
         self.fatal_error = getattr(discarded, "fatal_message", "") or self.fatal_error
         if kind == "gapless":
@@ -267,7 +269,8 @@ class KafkaClients:
         reason = self.reason(error)
         if self._errors.keys() & _AUTHENTICATION:
             return AccessDeniedError(f"Kafka at {self._url.redacted} refused the user name or password: {reason}.")
-        # A closed connection, or a client certificate that is rejected after a TLS 1.3 handshake, has another code.
+        # Also check the text. The code is not _SSL if the connection was closed, or if the client certificate was
+        # rejected after a TLS 1.3 handshake.
         if KafkaError._SSL in self._errors or "SSL" in reason:
             return BrokerUnavailableError(
                 f"Kafka at {self._url.redacted}: the TLS handshake failed: {reason}.",
@@ -293,7 +296,7 @@ Setting = str | int | float | bool
 
 MISSING: Final = frozenset({KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC})
 NEW_TOPIC_SECONDS: Final = 2.0
-"""How long to wait for a new topic, which not every broker knows immediately."""
+"""How long to wait for a new topic to appear. It takes a moment to reach the metadata of every broker."""
 _RETRY_PAUSE_SECONDS: Final = 0.1
 
 _CONSUMER_DEFAULTS: Final[Mapping[str, Setting]] = {
@@ -306,8 +309,9 @@ _CONSUMER_DEFAULTS: Final[Mapping[str, Setting]] = {
 STATIC_SESSION_MS: Final = 45_000
 """A static member that restarts within this time keeps its partitions."""
 _STATIC_STRATEGY: Final = "roundrobin"
-"""A restarted static member receives the group's last assignment without a rebalance, so that assignment must be
-complete. A cooperative rebalance has two steps. If a member is killed between them, some partitions have no owner."""
+"""Static members do not use the cooperative strategy. A cooperative rebalance has two steps, and if a member is killed
+between them, some partitions have no owner. A restarted static member receives the group's last assignment without a
+new rebalance, so those partitions would stay unassigned."""
 _PRODUCER_OPTIONS: Final = frozenset(
     {"acks", "enable.idempotence", "partitioner", "linger.ms", "request.timeout.ms", "message.timeout.ms"}
 )

@@ -45,7 +45,7 @@ _TOPIC_SETTINGS: Final = {
     "cleanup.policy": "delete",
     # Dead letters and retries must never expire. RetryPurger deletes the retries that have been processed.
     "retention.ms": "-1",
-    # A copy has additional headers, so the source topic's limit could reject a copy of a message that just fit.
+    # A copy has additional headers. With the source topic's limit, the copy of a very large message could be rejected.
     "max.message.bytes": "104857600",
 }
 _DEFAULT_REPLICATION: Final = -1
@@ -85,7 +85,7 @@ class ConsumerTopics:
                 raise BrokerUnavailableError(f"The topic {name!r} was not created in time.") from error
 
     def create_if_deleted(self, name: str) -> None:
-        """Recreate a topic that an operator deleted to empty it. Otherwise the message and its key would be stuck."""
+        """Recreate a topic that an operator has deleted. Otherwise the failed message would block its key forever."""
         with suppress(KafkaException):  # the cluster is unavailable, which explains the failed write
             if name not in self._client.admin().list_topics(timeout=_METADATA_TIMEOUT).topics:
                 _log.warning("the topic %r was deleted; creating it again", name)
@@ -119,7 +119,7 @@ class ConsumerTopics:
         """Wait until every broker's metadata contains the topics, or until the timeout.
 
         If the group leader asks a broker that does not have a topic yet, it assigns that topic to no member, and
-        nothing triggers another assignment.
+        nothing triggers a new assignment later.
         """
         deadline_at = time.monotonic() + self._deadline
         try:
@@ -151,7 +151,7 @@ class ConsumerTopics:
 class RetryPurger:
     """Periodically deletes processed records from the retry topics, which have unlimited retention.
 
-    It does not wait for the result. If the cluster rejects a request, purging is disabled.
+    It does not wait for the deletion to finish. If the cluster rejects a request, purging is disabled.
     """
 
     def __init__(self, admin: Callable[[], AdminClient], monotonic: Callable[[], float]) -> None:
@@ -186,8 +186,8 @@ class RetryPurger:
 class KafkaDeadLetters:
     """Implements :class:`pillarbox.brokers.DeadLetterQueue` for the topic ``<source>.<consumer>.dead``.
 
-    A replay appends a marker instead of deleting the record. Listing therefore reads the topic twice: first for the
-    markers, and then for the dead letters that have none. ``config`` holds additional librdkafka settings.
+    A replay appends a marker instead of deleting the record. Listing therefore reads the topic twice: first to find the
+    markers, and then to find the dead letters without a marker. ``config`` holds additional librdkafka settings.
     """
 
     def __init__(

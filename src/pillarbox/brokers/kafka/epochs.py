@@ -1,10 +1,11 @@
-"""Finishes a batch that could not simply be pipelined, without leaving a gap in any ordering key.
+"""Finishes a batch that had failures or could not be sent all at once, without leaving a gap in any ordering key.
 
 The gapless producer stops at its first failure, so a broker never accepts a message that follows a failed one in the
 same partition. (For the exception, see ``PrimedPartitions``.) The lifetime of one such producer is called an *epoch*.
 
-One rejected message ends the epoch, and many valid messages fail with it. A new producer sends those again within the
-same ``publish`` call, except for the ones that follow the rejected message in its ordering key.
+One rejected message (the *offender*) ends the epoch, and many valid messages fail with it. A new producer resends the
+valid messages in the same ``publish`` call, except for those that follow the offender in its ordering key. If the
+broker does not identify the offender, all messages of the rejected record batch are *suspects*.
 """
 
 from __future__ import annotations
@@ -39,16 +40,16 @@ _MAX_SINGLE_SENDS: Final = 64
 """Up to this many suspects are resent with one message per record batch."""
 
 _INVALID_PER_TOPIC_LIMIT: Final = 2
-"""After this many invalid messages for a topic that has accepted none, the rest are rejected without being sent."""
+"""If a topic has rejected this many messages as invalid and accepted none, its other messages are rejected unsent."""
 
 
 class EpochSender:
     """Sends the messages of a batch that have no outcome yet, unless their ordering keys are blocked.
 
-    A broker rejects a whole record batch, so a rejection identifies the offending message only if that message was
-    alone in it. A message that exceeds the topic's size limit normally exceeds the record batch size too, so it is
-    alone. For a topic with a lower limit, the record batch size is reduced until the message is alone. An invalid
-    record can be any of thousands, so these suspects are resent in smaller and smaller record batches.
+    A broker rejects a whole record batch, so a rejection identifies the offender only if the record batch had a single
+    message. A message that exceeds the topic's size limit normally exceeds the record batch size too, so the client
+    sends it alone. If the topic's limit is lower, the record batch size is reduced until the message is sent alone. An
+    invalid record can be any of thousands of suspects, so they are resent in smaller and smaller record batches.
     """
 
     def __init__(
@@ -60,12 +61,14 @@ class EpochSender:
         self._should_stop_waiting = should_stop
         self._blocked = BlockedKeys(batch.blocked)
         self._largest_payload = max(len(message.payload) for message in batch.messages)
-        self._too_large: dict[str, int] = {}  # per topic, the smallest payload size that was rejected as too large
-        # Messages that failed because of another message, or in an epoch shared with other batches (cause unknown).
+        self._rejected_sizes: dict[str, int] = {}  # per topic, the smallest payload size that was rejected as too large
+        # Messages that failed because of another message. That message may have been in another batch.
         self._to_resend: set[int] = set()
-        self._suspects: set[int] = set()  # the last rejected record batch, which contains an invalid message
-        self._invalid: Counter[str] = Counter()  # per topic, the number of messages that were identified as invalid
-        self._accepting_topics: set[str] = set()  # topics that are known to consider some messages valid
+        self._suspects: set[int] = set()  # the messages of the last rejected record batch; at least one is invalid
+        self._invalid_counts: Counter[str] = (
+            Counter()
+        )  # per topic, the number of messages that were identified as invalid
+        self._accepting_topics: set[str] = set()  # topics that have found at least one message valid
         self._rejected_topics: dict[str, Rejected] = {}  # the outcome for all remaining messages of a topic
         self._broker_responded = False
         for index in list(batch.failures):
@@ -115,7 +118,10 @@ class EpochSender:
         """Select the messages for the gapless producer, and the oversized ones for the isolated producer."""
         batch, max_bytes = self._batch, self._client.queue_bytes // 2
         unprimed = self._topics.unprimed(batch.destinations)
-        if not (unprimed or self._blocked or self._too_large or self._suspects) and self._largest_payload < max_bytes:
+        if (
+            not (unprimed or self._blocked or self._rejected_sizes or self._suspects)
+            and self._largest_payload < max_bytes
+        ):
             return pending, ()
         bulk: list[int] = []
         isolated: list[int] = []
@@ -129,11 +135,11 @@ class EpochSender:
                 deferred |= {key} if key is not None else set()
                 continue
             message = batch.messages[index]
-            small = len(message.payload) < self._too_large.get(message.destination, max_bytes)
+            small = len(message.payload) < self._rejected_sizes.get(message.destination, max_bytes)
             (bulk if small else isolated).append(index)
             if key is None or (small and key in pipelined):
                 continue
-            # The key's next message can follow without a confirmation only if the broker would reject a gap.
+            # The key's next message can be sent without waiting only in a primed partition (see PrimedPartitions).
             primed = key[0] not in unprimed or self._topics.partition(*key) in unprimed[key[0]]
             (pipelined if small and primed else deferred).add(key)
         return bulk, isolated
@@ -141,7 +147,7 @@ class EpochSender:
     def _send(self, indexes: Sequence[int]) -> None:
         batch, producer = self._batch, self._client.producer("gapless")
         unprimed = self._topics.unprimed(batch.destinations)
-        self._start(indexes)
+        self._clear_failures(indexes)
         produce_messages(producer, batch, indexes, self._blocked)
         if await_reports(producer, [batch], self._should_stop_waiting) != "ok":
             self._client.discard("gapless")
@@ -152,12 +158,12 @@ class EpochSender:
                 self._client.primed.mark(batch.messages[index].destination, outcome.partition)
 
     def _send_isolated(self, indexes: Sequence[int]) -> None:
-        """Send at most one message per key, so that no later message of the key is in flight if it fails."""
-        self._start(indexes)
+        """Send oversized messages. ``indexes`` has at most one per key, so a failure cannot leave a gap in a key."""
+        self._clear_failures(indexes)
         if not send_isolated(self._client.producer("isolated"), self._batch, indexes, self._should_stop_waiting):
             self._client.discard("isolated")
 
-    def _start(self, indexes: Sequence[int]) -> None:
+    def _clear_failures(self, indexes: Sequence[int]) -> None:
         self._batch.reset_failures(indexes)
         if self._to_resend:
             self._to_resend.difference_update(indexes)
@@ -170,7 +176,8 @@ class EpochSender:
         new_failures = [index for index in batch.failures if index not in self._to_resend]
         self._suspects.clear()
         offenders, batch_too_large = self._find_offenders(new_failures, was_isolated=was_isolated)
-        # The limit is stored in the client, so that the next call continues the search if this one runs out of time.
+        # The record batch limit is stored in the client. If this call runs out of time, the next call continues the
+        # search for the invalid record.
         suspect_count = len(self._suspects)
         if suspect_count or offenders or not new_failures:
             self._client.limit_batches(
@@ -193,7 +200,7 @@ class EpochSender:
 
     def _schedule_resend(self, index: int) -> None:
         failures = self._batch.failures
-        if failures[index].code in RECORD_BATCH_ERRORS:  # it was not stored, and it may well be valid
+        if failures[index].code in RECORD_BATCH_ERRORS:  # the message was not stored, and it may be valid
             self._broker_responded = True
             del failures[index]
         elif self._batch.ordering_key(index) in self._blocked:  # it follows the offender, so it was never sent
@@ -204,7 +211,7 @@ class EpochSender:
     def _find_offenders(self, failed: Sequence[int], *, was_isolated: bool) -> tuple[list[int], bool]:
         """Return the messages that caused their own rejection, and whether a record batch was too large.
 
-        The members of a record batch that contains an unidentified invalid record become suspects.
+        If a record batch contains an invalid record that the broker did not identify, its messages become suspects.
         """
         failures, messages = self._batch.failures, self._batch.messages
         by_partition: dict[tuple[str, int], list[int]] = defaultdict(list)
@@ -217,7 +224,7 @@ class EpochSender:
                 offenders.append(index)
         batch_too_large = False
         for indexes in by_partition.values():
-            # Recent brokers and clients identify invalid records (KIP-467). The others get INVALID_DIFFERENT_RECORD.
+            # Recent brokers and clients identify invalid records (KIP-467). Valid records get INVALID_DIFFERENT_RECORD.
             blamed = [index for index in indexes if failures[index].code != INVALID_DIFFERENT_RECORD]
             topic = messages[indexes[0]].destination
             if len(blamed) < len(indexes):
@@ -238,15 +245,15 @@ class EpochSender:
         if failure.code in MISSING:
             self._topics.forget(topic)
         if failure.code in TOO_LARGE:
-            smallest = self._too_large.get(topic, len(message.payload))
-            self._too_large[topic] = min(smallest, len(message.payload))
+            smallest = self._rejected_sizes.get(topic, len(message.payload))
+            self._rejected_sizes[topic] = min(smallest, len(message.payload))
             return
         assert isinstance(outcome, Rejected)
         if outcome.destination_wide:
             self._rejected_topics[topic] = outcome
             return
-        self._invalid[topic] += 1
-        if self._invalid[topic] >= _INVALID_PER_TOPIC_LIMIT and not self._accepts_messages(topic):
+        self._invalid_counts[topic] += 1
+        if self._invalid_counts[topic] >= _INVALID_PER_TOPIC_LIMIT and not self._accepts_messages(topic):
             reason = f"every message that was tried was rejected: {outcome.reason}"
             self._rejected_topics[topic] = Rejected(reason, permanent=False, destination_wide=True)
 

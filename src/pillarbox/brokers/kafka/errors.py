@@ -1,4 +1,7 @@
-"""Maps Kafka error codes to publish outcomes. ``retriable()`` cannot be used: it is False in every delivery report."""
+"""Maps Kafka error codes to publish outcomes.
+
+``KafkaError.retriable()`` cannot be used for this, because it is False in every delivery report.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ INVALID_DIFFERENT_RECORD: Final = -138
 _INVALID: Final = frozenset({KafkaError.INVALID_RECORD, KafkaError.INVALID_MSG_SIZE, KafkaError.POLICY_VIOLATION})
 
 RECORD_BATCH_ERRORS: Final = TOO_LARGE | _INVALID | {KafkaError.INVALID_TIMESTAMP, INVALID_DIFFERENT_RECORD}
-"""These errors reject a whole record batch. None of it is written, and any message in it may be the cause."""
+"""These errors reject a whole record batch. Its messages are not written, and any of them may be the cause."""
 
 MISSING: Final = frozenset({KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError._UNKNOWN_PARTITION})
 """These errors are retried, so that events do not have to be replayed if the topic is created a little later."""
@@ -70,8 +73,8 @@ _OUTAGE: Final = frozenset(
 PURGED_IN_FLIGHT: Final = KafkaError._PURGE_INFLIGHT
 
 _PURGED: Final = {
-    # A message that was already sent and is waiting for the client's retry is purged from the queue like an unsent one.
-    # So even this error does not prove that the broker has not stored the message.
+    # This error does not prove that the message was never sent. The queue also holds messages that were sent once and
+    # are waiting for the client's retry, so the broker may have stored the message.
     KafkaError._PURGE_QUEUE: "not confirmed in time (it was waiting to be sent, perhaps again)",
     PURGED_IN_FLIGHT: "sent and not confirmed in time",
 }
@@ -102,7 +105,7 @@ def classify_error(code: int, text: str, *, problem: str | None = None, broker_r
         code: The Kafka error code.
         text: The error message.
         problem: What is wrong with the topic, or None if it is healthy.
-        broker_reachable: ``problem`` comes from the cluster's metadata, rather than from a failed metadata request.
+        broker_reachable: True if ``problem`` comes from the cluster's metadata. False if the metadata request failed.
     """
     if code in _PERMANENT:
         return Rejected(f"{text} ({_CAUSE[code]})" if code in _CAUSE else text, permanent=True)

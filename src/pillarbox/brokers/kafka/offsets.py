@@ -46,7 +46,7 @@ class AssignedPartition:
 
 
 class RecordPosition(NamedTuple):
-    """A record's offset, and the partition assignment during which it was delivered."""
+    """A record's offset, and the state of its partition. A partition that is assigned again gets a new state object."""
 
     partition: AssignedPartition
     offset: int
@@ -125,7 +125,7 @@ class OffsetCommits:
         self._monotonic = monotonic
         self._pending: dict[TopicAndPartition, int] = {}
         self._in_flight: dict[TopicAndPartition, int] = {}
-        self._not_before = 0.0
+        self._retry_at = 0.0
 
     def add(self, offsets: Mapping[TopicAndPartition, int]) -> None:
         """Queue offsets for the next commit."""
@@ -133,7 +133,7 @@ class OffsetCommits:
 
     def send(self, client: Consumer) -> None:
         """Commit the queued offsets asynchronously, unless a commit is already in flight."""
-        if not self._pending or self._in_flight or self._monotonic() < self._not_before:
+        if not self._pending or self._in_flight or self._monotonic() < self._retry_at:
             return
         self._in_flight, self._pending = self._pending, {}
         try:
@@ -159,7 +159,7 @@ class OffsetCommits:
         """Commit the final offsets of revoked partitions, wait for at most ``seconds``, and forget the partitions."""
         final_offsets: dict[TopicAndPartition, int] = {}
         for partition_id in partition_ids:
-            # PendingCall offsets are the newest. Resend in-flight ones too, because the rebalance may invalidate them.
+            # Pending offsets are the newest. Resend in-flight offsets too, because the rebalance may make them fail.
             for offsets in (self._in_flight, self._pending):
                 if partition_id in offsets:
                     final_offsets[partition_id] = offsets.pop(partition_id)
@@ -187,8 +187,9 @@ class OffsetCommits:
             if self._monotonic() >= deadline or not any(error.code() in _REBALANCING for error in errors.values()):
                 self._log_errors(errors)
                 return
-            # A rebalance only finishes if the client polls. Its callbacks remove the partitions that move to another
-            # member, whose offsets must not be overwritten. A message fetched here is not committed, so it is not lost.
+            # A rebalance finishes only if the client polls. The rebalance callbacks remove the partitions that move to
+            # another member, so that member's offsets are not overwritten. If the poll returns a message, ignoring it
+            # is safe: its offset is not committed, so it is redelivered.
             self._pending = {partition_id: offsets[partition_id] for partition_id in errors}
             client.poll(_REBALANCE_POLL_SECONDS)
 
@@ -217,9 +218,9 @@ class OffsetCommits:
             offset = self._in_flight.pop(partition_id)
             if error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:  # a retry could apply the offset to a recreated topic
                 self._pending.setdefault(partition_id, offset)
-        if self._monotonic() >= self._not_before:
+        if self._monotonic() >= self._retry_at:
             _log.warning("consumer %s: offsets were not committed and will be retried: %s", self._consumer, error.str())
-        self._not_before = self._monotonic() + COMMIT_RETRY_SECONDS
+        self._retry_at = self._monotonic() + COMMIT_RETRY_SECONDS
 
 
 def _topic_partitions(offsets: Mapping[TopicAndPartition, int]) -> list[TopicPartition]:

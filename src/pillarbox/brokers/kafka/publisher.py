@@ -40,9 +40,9 @@ from pillarbox.events.message import Message, to_headers
 class KafkaPublisher:
     """Publishes each message to the topic that its destination names. Routing keys are ignored.
 
-    ``deadline`` limits each ``publish`` call, in seconds. Messages without a delivery report by then are purged and the
-    producer is discarded, so that nothing is sent later unnoticed. The publisher is thread-safe and handles one call at
-    a time. It cannot be used after a fork (PB-028).
+    ``deadline`` limits each ``publish`` call, in seconds. After that time, messages without a delivery report are
+    purged and the producer is discarded, so that it cannot send them later. The publisher is thread-safe and handles
+    one call at a time. It cannot be used after a fork (PB-028).
     """
 
     capabilities = PublisherCapabilities(scheme="kafka", positions=True, headers=True)
@@ -54,7 +54,7 @@ class KafkaPublisher:
         self._pid = os.getpid()
         self._client = client or KafkaClients(url)
         self._topics = TopicCache(self._client)
-        self._headers_of = _header_encoder(url.cloudevents)
+        self._encode_headers = _header_encoder(url.cloudevents)
         self._pipeline = Pipeline(self._client, self._topics)
         self._send_timeout = 0.8 * deadline  # the remaining time is used to diagnose missing delivery reports
         self._closed = False
@@ -76,7 +76,7 @@ class KafkaPublisher:
             self._check_process()
             self._closed = False
             self._client.connect(min(5.0, self._deadline / 2))
-            self._client.producer("gapless")  # getting a producer ID takes 0.5 s, which should not delay an event
+            self._client.producer("gapless")  # create it now, because getting a producer ID takes 0.5 s
             self._topics.on_topic_found = ReplicationLogger(self._client.new_admin).on_topic_found
 
     def identity(self) -> BrokerIdentity:
@@ -98,7 +98,7 @@ class KafkaPublisher:
         with self._lock:
             self._check_process()
             deadline_at = time.monotonic() + self._send_timeout
-            batch = KafkaBatch(messages, unordered, deadline_at=deadline_at, encode_headers=self._headers_of)
+            batch = KafkaBatch(messages, unordered, deadline_at=deadline_at, encode_headers=self._encode_headers)
             if not self._pipeline:
                 self._prepare(batch)
             self._pipeline.add(batch)
@@ -142,7 +142,7 @@ class KafkaPublisher:
         check_not_forked(self._pid, "This Kafka publisher")
 
     def _precheck_topics(self, batch: KafkaBatch, timeout: float) -> None:
-        """Detect missing topics and an unavailable cluster before sending. Otherwise they only cause timeouts."""
+        """Detect missing topics and an unavailable cluster before sending. A send would only report a timeout."""
         if self._check_cluster_first:
             self._topics.forget_all()
         outcomes: dict[str, Outcome] = {}
@@ -169,7 +169,7 @@ class KafkaPublisher:
         return None
 
     def _fetch_state_with_retry(self, name: str, timeout: float) -> TopicState:
-        """Fetch a topic's state. Retry a quick failure once: a stale connection fails at once and is then replaced."""
+        """Fetch a topic's state. Retry once if the request fails quickly, which happens on a stale connection."""
         deadline_at = time.monotonic() + timeout
         try:
             return self._topics.fetch_state(name, timeout)

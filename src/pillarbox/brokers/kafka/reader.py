@@ -32,8 +32,8 @@ Headers = list[tuple[str, str | bytes | None]]
 def readable_headers(message: Message) -> Headers:
     """Return the record's headers. A name that is not UTF-8 is replaced with U+FFFD."""
     try:
-        # The client returns normally with the exception still set. CPython does not check for that in a direct call
-        # once it has optimized the call, but it always checks in operator.call().
+        # If a name is not UTF-8, confluent-kafka sets a Python exception but returns normally. CPython misses that
+        # exception in a direct call that it has optimized. With operator.call(), it always raises.
         headers = cast("Headers", operator.call(message.headers) or [])
     except (SystemError, UnicodeDecodeError):
         headers = _repair_headers(message)
@@ -43,8 +43,9 @@ def readable_headers(message: Message) -> Headers:
 def _repair_headers(message: Message) -> Headers:
     """Replace the client's cached headers after it failed to decode a name.
 
-    confluent-kafka raises once, but caches a list in which that name is a NULL pointer. Reading the name crashes the
-    interpreter. ``gc.get_referents`` skips NULL pointers, so it can tell which pairs are affected.
+    confluent-kafka raises on the first call. It also caches the list of headers, with a NULL pointer in place of that
+    name, and reading the name crashes the interpreter. ``gc.get_referents`` skips NULL pointers, so it returns only one
+    object for an affected pair.
     """
     try:
         cached = cast("Headers", operator.call(message.headers) or [])
@@ -56,7 +57,7 @@ def _repair_headers(message: Message) -> Headers:
 
 
 def _unpack_debezium_headers(headers: Headers) -> Headers:
-    """Convert the headers from Debezium's outbox router to the form in which a relay would have sent them."""
+    """Convert the headers from Debezium's outbox router to the headers that a relay would have sent."""
     *plain, (_, packed) = headers
     try:
         return [*(header for header in plain if header[1] is not None), *unpack_headers(packed or "{}").items()]
@@ -114,7 +115,7 @@ def read_ranges(
 
 
 def _select_in_range(messages: Sequence[Message], remaining: dict[int, range]) -> Iterator[Message]:
-    """Yield the messages that are in ``remaining``, and remove each partition from it when its end is reached."""
+    """Yield the messages whose offsets are in ``remaining``. Remove a partition from ``remaining`` at its end."""
     for message in messages:
         number, offset, error = cast("int", message.partition()), cast("int", message.offset()), message.error()
         if error is not None and error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:

@@ -52,7 +52,7 @@ class KafkaBatch(MessageBatch):
         self.encode_headers = encode_headers
         self.destinations = {message.destination for message in messages}
         self.bytes = sum([len(message.payload) for message in messages])
-        self.blocked = BlockedKeys()  # keys that earlier batches left unconfirmed after this batch was started
+        self.blocked = BlockedKeys()  # keys that failed in an earlier batch while this batch was in flight
         self.producer: Producer | None = None  # None until the batch is produced, and after the producer is discarded
         self.fully_produced = False  # every message has been passed to the producer
         self.prepared = False  # its topics and the client's background errors have been checked
@@ -133,16 +133,22 @@ _CHECK_CLUSTER_AFTER_SECONDS: Final = 3.0
 """After this long without a delivery report, check the cluster's metadata. The check is repeated every 2 seconds."""
 
 _LONG_SILENCE_SECONDS: Final = 8.0
-"""After this long without a delivery report, stop waiting for an unresponsive cluster. A leader election takes 6 s."""
+"""After this long without a delivery report, stop waiting for an unresponsive cluster.
+
+It is longer than a leader election, which takes 6 seconds.
+"""
 
 _ANY_PARTITION: Final = -1
 """Lets the client choose the partition from the key."""
 
 WaitResult = Literal["ok", "failed", "abandoned"]
-"""No delivery failed, a delivery failed, or the wait ended while delivery reports were still missing."""
+"""``ok``: no delivery failed. ``failed``: a delivery failed. ``abandoned``: the wait ended with reports missing."""
 
 ShouldStopWaiting = Callable[[KafkaBatch, bool, float], bool]
-"""Decides whether to abandon a batch. Receives the batch, whether the silence has been long, and a timeout."""
+"""Decides whether to abandon a batch.
+
+Its arguments are the batch, whether ``_LONG_SILENCE_SECONDS`` have passed without a report, and a timeout in seconds.
+"""
 
 
 def send_isolated(
@@ -199,7 +205,8 @@ def produce_messages(
             continue
         while True:
             try:
-                # The timestamp 0 means "now". Retention is based on it, and an old event must not expire on arrival.
+                # The timestamp 0 means "now". Kafka's retention uses this timestamp, so with the event's own time, an
+                # old event could expire as soon as it arrives.
                 # All arguments are positional, because keyword arguments account for a third of the call's time.
                 produce(
                     message.destination,
@@ -263,7 +270,7 @@ def _wait_for_reports(
 
 
 def _purge_remaining(producer: Producer, batch: KafkaBatch) -> bool:
-    """Purge unsent messages, so that none is sent later unnoticed. Return False if the producer must be discarded."""
+    """Purge unsent messages, so that they cannot be sent later. Return False if the producer must be discarded."""
     producer_failed, remaining = batch.producer_failed, len(producer)
     if remaining:
         # purge(blocking=...) does the opposite of what its name suggests, so wait for the delivery reports here.
@@ -292,9 +299,10 @@ class Pipeline:
 
     All batches share the gapless producer, and a key always maps to the same partition, so a later batch cannot
     overtake an earlier one. A batch is produced early only if that is safe: its topics are known, their partitions are
-    primed, the client's queue has space, and no error has occurred. After the first failure the producer is purged and
-    discarded. Each batch then sends its remaining messages in turn, except for keys that an earlier batch left
-    unconfirmed. This class is not thread-safe.
+    primed (see ``PrimedPartitions``), the client's queue has space, and no error has occurred.
+
+    After the first failure, the producer is purged and discarded. Each batch then sends its remaining messages in turn,
+    except for keys that an earlier batch left unconfirmed. This class is not thread-safe.
     """
 
     def __init__(self, client: KafkaClients, topics: TopicCache) -> None:
@@ -345,7 +353,7 @@ class Pipeline:
             batch.producer_failed = batch.has_failure_report = False
 
     def finish_first(self, deadline: float) -> None:
-        """Remove the finished first batch. Restart the later batches' deadlines, and block its unconfirmed keys."""
+        """Remove the first batch. In the later batches, restart the deadlines and block its unconfirmed keys."""
         finished = self._batches.popleft()
         finished.finished = True
         for batch in self._batches:

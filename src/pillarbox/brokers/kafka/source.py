@@ -55,7 +55,7 @@ class KafkaRecord(NamedTuple):
 
     position: RecordPosition
     message: Message  # kept for exact dead-letter and retry copies
-    original: str  # the partition/offset of the original message, also for a retry
+    original: str  # the message's "partition/offset"; for a retry, that of the original message
 
 
 class KafkaSource:
@@ -70,9 +70,9 @@ class KafkaSource:
         sources: The topics to read. They must exist. The dead-letter and retry topics are created automatically.
         deadline: The timeout of each request, in seconds.
         config: Additional librdkafka settings, such as ``{"session.timeout.ms": 30000}``.
-        **fetching: ``prefetch`` and ``prefetch_bytes`` limit the client's buffer. ``instance_id``, which must differ
-            between processes, enables static membership. A restart within 45 s (``session.timeout.ms``) then moves no
-            partitions, but the partitions of a member that does not return are stalled for that long.
+        **fetching: ``prefetch`` and ``prefetch_bytes`` limit the client's buffer. ``instance_id`` enables static
+            membership, and must differ between processes. A static member keeps its partitions if it restarts within
+            45 s (``session.timeout.ms``). If it does not restart, its partitions are not read during that time.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class KafkaSource:
         self._delayed = DelayedMessages()  # retries that are not due yet
         self._paused: set[TopicAndPartition] = set()
         self._paused_when_revoked: set[TopicAndPartition] = set()  # the client remembers a pause across assignments
-        self._maybe_paused: set[TopicAndPartition] = set()  # those of them that have been assigned again
+        self._maybe_paused: set[TopicAndPartition] = set()  # paused when they were revoked, and now assigned again
         self._client: Consumer | None = None
         self._logged_codes: set[int] = set()
         self._metadata_checks_left = METADATA_CHECKS
@@ -217,19 +217,22 @@ class KafkaSource:
         if client is not None:
             # Use a thread, because closing the client blocks while the brokers are frozen.
             thread = threading.Thread(
-                target=self._leave, args=(client,), name=f"pillarbox-kafka-leave-{self._consumer}", daemon=True
+                target=self._commit_and_close,
+                args=(client,),
+                name=f"pillarbox-kafka-leave-{self._consumer}",
+                daemon=True,
             )
             thread.start()
             thread.join(CLOSE_SECONDS)
 
-    def _leave(self, client: Consumer) -> None:
+    def _commit_and_close(self, client: Consumer) -> None:
         self._commits.commit_on_close(client, CLOSE_SECONDS - 1.0)  # leaving the group needs some time, too
         client.close()
 
     def _reload_credentials(self) -> None:
         """Replace the client after a certificate or the password is rotated.
 
-        The client reads them only once, so its next connection would be rejected.
+        The client reads its credentials only once, so the broker would reject its next connection.
         """
         now = time.monotonic()
         if now - self._fingerprint_checked_at < RENEW_SECONDS:
@@ -251,7 +254,7 @@ class KafkaSource:
         self._subscribe(client)
 
     def _refresh_metadata(self) -> None:
-        """Refresh the metadata until it has contained all topics twice in a row.
+        """Refresh the metadata until two responses in a row contain all topics.
 
         A new topic does not reach every broker at once, and the client's own refresh would come much later.
         """
@@ -276,7 +279,7 @@ class KafkaSource:
         for partition_id in [partition_id for partition_id in self._partitions.assignment if partition_id[0] in topics]:
             self._partitions.reset(partition_id)
             self._commits.lost([partition_id])
-            with suppress(KafkaException):  # fetching has not started, and will start at the group's offset
+            with suppress(KafkaException):  # seek() fails before fetching starts; it then starts at the group's offset
                 self._open_client.seek(TopicPartition(*partition_id, OFFSET_BEGINNING))
 
     # Backpressure

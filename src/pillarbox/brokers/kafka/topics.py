@@ -33,8 +33,8 @@ _CONFIG_TIMEOUT: Final = 10.0
 class TopicReplication(NamedTuple):
     """A snapshot of a topic's replication, which determines how durable an acknowledged event is.
 
-    ``acks=all`` waits only for the replicas that are currently in sync, however few they are. Only
-    ``min.insync.replicas`` keeps the leader from acknowledging a message alone.
+    ``acks=all`` waits only for the replicas that are currently in sync, which may be only the leader.
+    ``min.insync.replicas`` is the setting that prevents the leader from acknowledging a message alone.
 
     Attributes:
         topic: The topic name.
@@ -126,8 +126,8 @@ def fetch_min_in_sync(admin: AdminClient, topic: str, seconds: float) -> int | N
 class ReplicationLogger:
     """Logs each topic's replication once, with a warning if it is unsafe.
 
-    It fetches ``min.insync.replicas`` on a background thread with a short-lived admin client, because a child process
-    that is forked while an admin client exists crashes at exit.
+    It fetches ``min.insync.replicas`` on a background thread. The admin client is discarded right after use: if the
+    process forks while an admin client exists, the child crashes at exit.
     """
 
     def __init__(self, make_admin: Callable[[], AdminClient]) -> None:
@@ -257,7 +257,7 @@ class TopicCache:
         return self._client.primed.partition_of(key, self.partitions(name))
 
     def unprimed(self, names: Iterable[str]) -> dict[str, frozenset[int]]:
-        """Map each topic that still has an unprimed partition to its primed partitions. See ``PrimedPartitions``."""
+        """Return the primed partitions of each topic that is not fully primed yet. See ``PrimedPartitions``."""
         primed = {name: self._client.primed.partitions(name) for name in names}
         return {name: numbers for name, numbers in primed.items() if len(numbers) < max(1, self.partitions(name))}
 

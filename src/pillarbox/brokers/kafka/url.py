@@ -38,7 +38,7 @@ class KafkaUrl(NamedTuple):
     """A parsed Kafka URL."""
 
     settings: dict[str, Any]  # librdkafka settings, including callbacks such as oauth_cb
-    redacted: str  # the URL without credentials and options, for messages
+    redacted: str  # the URL without credentials and options, for errors and logs
     cloudevents: str | None = None  # the CloudEvents source attribute, or None to send plain headers
     password: Reloading[str | None] | None = None  # set only if the password comes from a file
 
@@ -98,8 +98,8 @@ def parse_kafka_url(url: str, *, deadline: float, config: Mapping[str, Any] = _N
         "enable.idempotence": True,
         # Matches the Java client and Debezium. librdkafka's default would map a key to a different partition.
         "partitioner": "murmur2_random",
-        # This adds no latency, because every batch is flushed right after it is produced. It keeps a large batch on a
-        # busy machine from being split into many small requests, which would take a third longer.
+        # Lingering does not add latency, because every batch is flushed right after it is produced. Without it, a busy
+        # machine splits a large batch into many small requests, which takes a third longer.
         "linger.ms": 50,
         # Requests to a frozen broker are stuck until this timeout expires. They are then retried on another broker.
         "socket.timeout.ms": 6_000,
@@ -107,8 +107,8 @@ def parse_kafka_url(url: str, *, deadline: float, config: Mapping[str, Any] = _N
         "socket.keepalive.enable": True,
         "reconnect.backoff.ms": 250,
         "reconnect.backoff.max.ms": 1_000,
-        "log_level": 2,  # important errors reach the error callback, which does not log them at every reconnect
-        # Only a fallback. The publisher purges the queue at its own deadline, which shows what was in flight.
+        "log_level": 2,  # important errors still reach the error callback, which logs each of them only once
+        # Only a fallback. The publisher purges the queue at its own deadline, and learns from that what was in flight.
         "message.timeout.ms": int(deadline * 1_000) + 1_000,
         # Let the broker enforce the size limit, which differs per topic.
         "message.max.bytes": 1_000_000_000,
@@ -156,11 +156,12 @@ def gapless_config(url: KafkaUrl, batch_size: int) -> dict[str, Any]:
     return {
         **{name: value for name, value in url.config.items() if name not in _OVERRIDDEN_ALIASES},
         "enable.gapless.guarantee": True,
-        # The guarantee does not cover messages that expire in the client, so only the publisher's deadline applies.
+        # The gapless guarantee does not cover messages that expire in the client, so disable expiry. The publisher's
+        # deadline still applies.
         "message.timeout.ms": 0,
         "retries": 2_147_483_647,
         # A broker accepts any first sequence number from a new producer. With two requests in flight, it could accept
-        # the second after rejecting the first. One request at a time has no measurable cost.
+        # the second after rejecting the first. Sending one request at a time is not measurably slower.
         "max.in.flight.requests.per.connection": 1,
         "batch.size": batch_size,
     }

@@ -72,7 +72,7 @@ class MemoryPublisher:
         """Do nothing. ``arrived`` remains readable."""
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """Store the messages. After a message that is not confirmed, withhold the later messages of its key.
+        """Store the messages. If a message is not confirmed, withhold the later messages with the same key.
 
         Args:
             messages: The messages to publish. ``answer`` is not called for those that are withheld.

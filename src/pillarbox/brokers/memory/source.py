@@ -35,7 +35,7 @@ class MemoryRecord(NamedTuple):
 
 
 class MemoryPosition(NamedTuple):
-    """The ``position`` of an IncomingMessage: its topic and index, and for a retry the original's position."""
+    """The ``position`` of an IncomingMessage. For a retry, ``original`` is the position of the original message."""
 
     topic: str
     number: int
@@ -48,7 +48,7 @@ class MemoryPosition(NamedTuple):
 class MemoryBroker:
     """An in-memory broker. Pass it as ``Consumer(broker=...)``.
 
-    Each consumer name reads a topic from the beginning. Consumers with the same name share its messages.
+    Each new consumer name starts at the beginning of a topic. Consumers with the same name share the topic's messages.
 
     Attributes:
         unavailable: Set it to True to simulate an outage.

@@ -27,7 +27,7 @@ PING_SECONDS: Final = 10
 class Connection(PatchedClient):
     """One connection to one server. ``violations`` collects the permission errors that the server reports.
 
-    The client's automatic reconnection is disabled. It would resend buffered messages after later ones, out of order.
+    The client's automatic reconnection is disabled, because it would resend buffered messages out of order.
     """
 
     def __init__(self, url: NatsUrl, on_violation: Callable[[str], None] = lambda text: None) -> None:
@@ -38,7 +38,7 @@ class Connection(PatchedClient):
         self._on_violation = on_violation
 
     async def open(self, number: int, name: str, seconds: float) -> None:
-        """Connect to the URL's server with this number. Raises one of CLIENT_ERRORS."""
+        """Connect to the server at index ``number`` in the URL's hosts. Raises one of CLIENT_ERRORS."""
         url = self._url
         try:
             async with asyncio.timeout(seconds):
@@ -108,9 +108,9 @@ class Connection(PatchedClient):
 async def connect(
     url: NatsUrl, name: str, *, first: int, seconds: float, on_violation: Callable[[str], None] = lambda text: None
 ) -> Connection:
-    """Try each server for ``seconds``, starting at number ``first``, and return the first connection that opens.
+    """Try each server for ``seconds``, starting at index ``first``, and return the first connection that opens.
 
-    If all fail, raise BrokerUnavailableError or AccessDeniedError for the last one.
+    If all servers fail, raise BrokerUnavailableError or AccessDeniedError with the last server's error.
     """
     error: BaseException = OSError("no server")
     for number in range(first, first + len(url.hosts)):

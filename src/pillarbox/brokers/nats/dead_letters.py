@@ -1,4 +1,7 @@
-"""A consumer's dead letters and retries on NATS. All consumers share two streams, each with its own subjects."""
+"""A consumer's dead letters and retries on NATS.
+
+There is one dead-letter stream and one retry stream for all consumers. Each consumer has its own subjects in them.
+"""
 
 from __future__ import annotations
 
@@ -38,9 +41,9 @@ MAX_HEADER_BYTES: Final = 64 * 1024 - 1_000
 
 
 def copy_id(subject: str, original: NatsDelivery) -> str:
-    """Return a message ID that is identical only for repeated copies of one message, so that the server discards those.
+    """Return the message ID for a copy. Repeated copies of one message get the same ID, so the server stores only one.
 
-    It is shorter than the ID that a relay gave the original, so it always fits.
+    The ID is shorter than the one that a relay gave the original, so it cannot make the copy too large.
     """
     return blake2b(f"{subject} {original.position} {original.stored_at}".encode(), digest_size=16).hexdigest()
 
@@ -135,7 +138,7 @@ class NatsDeadLetters:
         )
 
     def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
-        """Delete the message. The request is recorded in the log and in the copy's ``retryReason``."""
+        """Delete the message. The audit information is already in the log and in the copy's ``retryReason``."""
         self._api.api(f"STREAM.MSG.DELETE.{DEAD_STREAM}", {"seq": int(message.location), "no_erase": True})
 
     def close(self) -> None:

@@ -1,4 +1,7 @@
-"""Durables: the server-side JetStream consumers. Creates them, pulls from them, and tracks unacknowledged messages."""
+"""Creates durables, pulls messages from them, and tracks the messages until they are acknowledged.
+
+A *durable* is a JetStream consumer whose state is stored on the server. The processes that share it are its *members*.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, Sourc
 _NO_STREAM: Final = 10059
 _NO_CONSUMER: Final = 10014
 _STREAM_EXISTS: Final = 10058
-_NS: Final = 1_000_000_000
+_NS_PER_SECOND: Final = 1_000_000_000
 
 
 class Durable(NamedTuple):
@@ -53,7 +56,7 @@ class JetStreamApi:
         self._url = url
         self._seconds = seconds
 
-    async def stream_of(self, source: str) -> str:
+    async def find_stream(self, source: str) -> str:
         """Return the name of the stream that has the source's subject. Raise SourceMissingError if there is none."""
         if self._url.stream is not None:
             response = await self._connection.api_request(f"STREAM.INFO.{self._url.stream}", None, self._seconds)
@@ -73,7 +76,7 @@ class JetStreamApi:
             )
         return str(streams[0])
 
-    async def replicas_of(self, stream: str) -> int:
+    async def fetch_replica_count(self, stream: str) -> int:
         """Return the stream's number of replicas."""
         response = await self._connection.api_request(f"STREAM.INFO.{stream}", None, self._seconds)
         self._check(response, f"The stream {stream!r}")
@@ -101,7 +104,7 @@ class JetStreamApi:
                 "max_bytes": -1,
             }
             response = await self._connection.api_request(f"STREAM.CREATE.{name}", stream_config, self._seconds)
-            if _error_code(response) != _STREAM_EXISTS:  # another process may have just created it differently
+            if _error_code(response) != _STREAM_EXISTS:  # another process has just created it with other settings
                 self._check(response, f"Creating the stream {name!r}")
 
     async def ensure_durable(
@@ -120,7 +123,11 @@ class JetStreamApi:
         self._check(response, f"The consumer {name!r} of the stream {stream!r}")
         _check_durable(stream, name, subject, response["config"])
         return Durable(
-            stream, name, source, response["config"].get("ack_wait", 30 * _NS) / _NS, response.get("created", "")
+            stream,
+            name,
+            source,
+            response["config"].get("ack_wait", 30 * _NS_PER_SECOND) / _NS_PER_SECOND,
+            response.get("created", ""),
         )
 
     async def created_at(self, stream: str, durable: str) -> str | None:
@@ -172,10 +179,10 @@ HEARTBEAT_SECONDS: Final = 5.0
 
 SILENCE_SECONDS: Final = 2.5 * HEARTBEAT_SECONDS
 PREFETCH_BYTES: Final = 16 * 1024 * 1024
-"""Limits both a pull request and a member's unacknowledged messages. A single larger message is still delivered."""
+"""The size limit of a pull request and of all unacknowledged messages. A single larger message is still delivered."""
 
 PAUSE_SECONDS: Final = 0.1
-"""The pause after a refused request, and before a request for less than half of the prefetch limit."""
+"""The pause after a refused request. Also the wait for more free slots, if fewer than half of them are free."""
 
 _HEARTBEAT, _NOT_FOUND, _TIMEOUT, _CONFLICT, _NO_RESPONDERS = "100", "404", "408", "409", "503"
 
@@ -184,7 +191,7 @@ class Puller:
     """Pulls messages from one durable, with at most one open request. It runs on the event loop's thread.
 
     ``free_slots`` returns how many more messages the source can hold, and ``deliver`` receives each message. nats-py's
-    ``fetch`` is not used: it sends two requests per batch, and leaves requests open whose messages are never read.
+    ``fetch`` is not used: it sends two requests per batch, and it leaves requests open but never reads their messages.
     """
 
     def __init__(
@@ -217,7 +224,7 @@ class Puller:
             while True:
                 await self._pull_once()
         finally:
-            # Drain, because a message that is dropped in transit is not redelivered until its ack_wait expires.
+            # Drain the subscription. If a message in transit were dropped, its redelivery would wait for its ack_wait.
             if not self._connection.ended.is_set():
                 await subscription.drain()  # type: ignore[no-untyped-call]
 
@@ -300,7 +307,7 @@ class NatsDelivery(NamedTuple):
 
     @property
     def original(self) -> str:
-        """The position of the original message, also for a retry."""
+        """The position of this message. For a retry, the position of the original message."""
         return self.original_position or self.position
 
 
@@ -315,7 +322,7 @@ class _UnackedEntry:
 class UnackedMessages:
     """Tracks unacknowledged deliveries and when their ``ack_wait`` expires, after which the server redelivers them.
 
-    The loop's thread writes it, and other threads read it.
+    The event loop's thread changes this object, and other threads read it.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -349,14 +356,14 @@ class UnackedMessages:
         return entry is not None and self._clock() < entry.expires_at
 
     def extend(self, deliveries: Iterable[NatsDelivery], since: float) -> None:
-        """Restart the deliveries' ``ack_wait``. The server received a progress report for them after ``since``."""
+        """Restart the deliveries' ``ack_wait`` at ``since``, the time just before their progress report was sent."""
         for delivery in deliveries:
             entry = self._entries.get(delivery.reply)
             if entry is not None:
                 entry.expires_at = since + entry.ack_wait
 
     def release(self, delivery: NatsDelivery) -> None:
-        """Stop tracking a delivery that was acknowledged or returned."""
+        """Stop tracking a delivery that was acknowledged or returned to the server."""
         with self._lock:
             self._entries.pop(delivery.reply, None)
 

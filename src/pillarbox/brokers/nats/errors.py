@@ -25,7 +25,7 @@ _SAME_ID_IN_PROGRESS: Final = 10158
 def classify_ack(response: Mapping[str, Any], subject: str) -> Outcome:
     """Return the outcome for JetStream's response to a published message.
 
-    A duplicate is confirmed with the sequence number of the original. A stream has no partitions.
+    A duplicate is confirmed with the sequence number of the original. The partition is always None on NATS.
 
     >>> classify_ack({"stream": "ORDERS", "seq": 7}, "orders")
     Confirmed(partition=None, offset=7)
@@ -39,7 +39,7 @@ def classify_ack(response: Mapping[str, Any], subject: str) -> Outcome:
 
 
 def no_stream(subject: str) -> Rejected:
-    """Return a retryable outcome, because an operator may still create the stream."""
+    """Return the outcome for a subject without a stream. It is retried, because an operator may create the stream."""
     return Rejected(f"no stream has the subject {subject!r}", permanent=False, route_wide=True)
 
 

@@ -1,8 +1,8 @@
 """Converts message headers to and from the form that NATS can carry.
 
-A NATS header name must be an ASCII token, and a value loses surrounding whitespace and cannot contain line breaks. If
-any header of a message does not fit these rules, all of its headers are percent-encoded (RFC 3986), and an extra header
-marks the message as escaped. Ordinary headers are sent unchanged, so that any NATS client can read them.
+A NATS header name must be an ASCII token. A value cannot contain line breaks, and loses surrounding whitespace. If any
+header of a message breaks these rules, all of its headers are percent-encoded (RFC 3986), and an extra header marks the
+message as escaped. Ordinary headers are sent unchanged, so that any NATS client can read them.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Header = tuple[str, str]
 
 
 class _RepeatedName(str):
-    """The name of a header that occurs again later. It only equals itself, so a dict keeps every occurrence."""
+    """A header name that is repeated later in the message. It is compared by identity, so a dict keeps each repeat."""
 
     __slots__ = ()
     __eq__ = object.__eq__
@@ -120,7 +120,7 @@ def publish_headers(message: Message, subject: str, url: NatsUrl) -> dict[str, s
         plain.append((KEY, message.key))
     headers = escape_headers(plain)
     if url.deduplicate:
-        # Include the subject. One stream may hold two destinations of an event, and would drop the second message.
+        # Include the subject. Otherwise a stream that receives an event on two subjects drops the second message.
         headers[MSG_ID] = quote(f"{message.event_id}:{subject}", safe=":*>/")
     if url.stream is not None:
         headers[EXPECTED_STREAM] = url.stream

@@ -1,4 +1,4 @@
-"""Every use of nats-py's private attributes. Each one does something that the public API cannot.
+"""All code that uses nats-py's private attributes. Each use does something that the public API cannot do.
 
 pyproject.toml limits the nats-py version, and tests/unit/brokers/test_private_attributes.py checks that the attributes
 still exist.
@@ -40,7 +40,7 @@ class PatchedClient(Client):
             writer.transport.abort()
 
     async def _process_headers(self, headers: bytes | None) -> dict[str, str] | None:
-        """The client's own parser replaces invalid UTF-8, and drops repeated headers and unusual names."""
+        """Parse the headers exactly. nats-py replaces invalid UTF-8, and drops repeated headers and unusual names."""
         if not headers:
             return None
         parsed = parse_header_block(bytes(headers))

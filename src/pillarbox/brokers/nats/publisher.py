@@ -53,7 +53,7 @@ _log = get_logger("pillarbox.brokers.nats")
 
 WINDOW_MESSAGES: Final = 1_000
 WINDOW_BYTES: Final = 16 * 1024 * 1024
-"""The in-flight limits. Higher limits are not faster, and a lost connection makes every in-flight outcome unknown."""
+"""The in-flight limits. Higher limits are not faster, and cause more unknown outcomes when a connection is lost."""
 
 NO_RESPONDERS: Final = "503"
 _MAX_SUBJECTS_TO_DIAGNOSE: Final = 20
@@ -81,9 +81,9 @@ class PublisherSession:
         self._queue = SendQueue()
         self._connection: Connection | None = None
         self._connecting = asyncio.Lock()
-        self._inbox = ""
-        self._first_server = 0
-        self._token = 0
+        self._reply_prefix = ""
+        self._first_server_index = 0
+        self._last_reply_id = 0
         self._in_flight: dict[int, InFlightMessage] = {}
         self._in_flight_bytes = 0
         self._wake = asyncio.Event()
@@ -93,7 +93,7 @@ class PublisherSession:
 
     async def open(self) -> None:
         """Connect now, or raise BrokerUnavailableError (PB-005) or AccessDeniedError (PB-008)."""
-        await self._connected()
+        await self._ensure_connected()
 
     def begin(self, batch: QueuedBatch) -> None:
         """Send the messages of a batch."""
@@ -142,7 +142,7 @@ class PublisherSession:
             self._queue.fail(queued, Rejected(subject_error, permanent=True))
             return
         try:
-            connection = await self._connected()
+            connection = await self._ensure_connected()
         except PillarboxError as error:
             self._fail_all(Unavailable(error.message))  # otherwise each message would wait for a connection in turn
             return
@@ -156,28 +156,28 @@ class PublisherSession:
         await self._publish(connection, InFlightMessage(queued, subject, size), headers)
 
     async def _publish(self, connection: Connection, sent: InFlightMessage, headers: dict[str, str]) -> None:
-        self._token += 1
-        token = self._token
-        self._in_flight[token] = sent
+        self._last_reply_id += 1
+        reply_id = self._last_reply_id
+        self._in_flight[reply_id] = sent
         self._in_flight_bytes += sent.size
-        payload, reply = sent.queued.message.payload, f"{self._inbox}{token}"
+        payload, reply = sent.queued.message.payload, f"{self._reply_prefix}{reply_id}"
         try:
             await connection.publish(sent.subject, payload, reply=reply, headers=headers)
         except (nats.errors.BadSubjectError, nats.errors.BadHeaderError) as error:
-            self._complete(token, Rejected(f"cannot be written: {describe_error(error)}", permanent=True))
+            self._complete(reply_id, Rejected(f"cannot be written: {describe_error(error)}", permanent=True))
         except CLIENT_ERRORS as error:  # raised before any part of the message is written
-            self._complete(token, Unavailable(f"not sent: {describe_error(error)}"))
+            self._complete(reply_id, Unavailable(f"not sent: {describe_error(error)}"))
             self._drop_connection(connection, describe_error(error))
 
     # Responses
 
     async def _on_response(self, response: Msg) -> None:
-        token = int(response.subject.rpartition(".")[2])
-        sent = self._in_flight.get(token)
+        reply_id = int(response.subject.rpartition(".")[2])
+        sent = self._in_flight.get(reply_id)
         if sent is None:
             return  # a late response for a message that already has an outcome
         if response.headers and response.headers.get("Status") == NO_RESPONDERS:
-            self._pop_in_flight(token)
+            self._pop_in_flight(reply_id)
             self._diagnose_later(sent)
             return
         try:
@@ -185,10 +185,10 @@ class PublisherSession:
         except ValueError:
             ack = {}
         sent.queued.batch.responses += 1
-        self._complete(token, classify_ack(ack, sent.subject))
+        self._complete(reply_id, classify_ack(ack, sent.subject))
 
-    def _complete(self, token: int, outcome: Outcome) -> None:
-        sent = self._pop_in_flight(token)
+    def _complete(self, reply_id: int, outcome: Outcome) -> None:
+        sent = self._pop_in_flight(reply_id)
         if sent is not None:
             self._apply_outcome(sent, outcome)
 
@@ -201,18 +201,18 @@ class PublisherSession:
             self._queue.fail(sent.queued, outcome)
         self._wake.set()
 
-    def _pop_in_flight(self, token: int) -> InFlightMessage | None:
-        sent = self._in_flight.pop(token, None)
+    def _pop_in_flight(self, reply_id: int) -> InFlightMessage | None:
+        sent = self._in_flight.pop(reply_id, None)
         if sent is not None:
             self._in_flight_bytes -= sent.size
             self._wake.set()
         return sent
 
     def _on_violation(self, text: str) -> None:
-        """Reject the messages that a permission error names, in lower case. They will never get a response."""
-        for token, sent in list(self._in_flight.items()):
+        """Reject the messages whose subject appears (in lower case) in a permission error. No response will come."""
+        for reply_id, sent in list(self._in_flight.items()):
             if f'"{sent.subject.lower()}"' in text:
-                self._complete(token, forbidden(text))
+                self._complete(reply_id, forbidden(text))
 
     # Subjects without responders
 
@@ -245,10 +245,13 @@ class PublisherSession:
             return
         if batch.responses:  # many messages with one key can exceed the deadline even on a healthy server
             self._queue.stop_sending(batch)
-        self._spawn(self._check_silence(batch))
+        self._spawn(self._diagnose_missing_responses(batch))
 
-    async def _check_silence(self, batch: QueuedBatch) -> None:
-        """Find out why responses are missing: the server is down, or a subject has plain subscribers but no stream."""
+    async def _diagnose_missing_responses(self, batch: QueuedBatch) -> None:
+        """Find out why responses are missing.
+
+        Either the server is down, or a subject has no stream and only core NATS subscribers, which do not acknowledge.
+        """
         connection = self._connection
         if connection is None:
             return
@@ -267,15 +270,15 @@ class PublisherSession:
         if not batch.pending:
             return
         timeout_reason = f"no acknowledgement within {self._deadline:g} s"
-        reachable = self._connection is not None  # _check_silence drops a connection that does not respond
+        reachable = self._connection is not None  # a connection that does not respond was already dropped
         self._fail_in_flight(batch, Unknown(timeout_reason, destination_healthy=False, broker_reachable=reachable))
         self._queue.fail_remaining(batch, Unavailable(f"not sent within {self._deadline:g} s"))
         self._wake.set()
 
     def _fail_in_flight(self, batch: QueuedBatch, outcome: Outcome, subject: str | None = None) -> None:
-        for token, sent in list(self._in_flight.items()):
+        for reply_id, sent in list(self._in_flight.items()):
             if sent.queued.batch is batch and subject in (None, sent.subject):
-                self._complete(token, outcome)
+                self._complete(reply_id, outcome)
 
     def _fail_all(self, outcome: Outcome) -> None:
         for batch in list(self._queue.batches):
@@ -283,7 +286,7 @@ class PublisherSession:
 
     # The connection
 
-    async def _connected(self) -> Connection:
+    async def _ensure_connected(self) -> Connection:
         async with self._connecting:
             connection = self._connection
             if connection is not None and not connection.ended.is_set():
@@ -295,18 +298,18 @@ class PublisherSession:
             connection = await connect(
                 self._url,
                 "pillarbox relay",
-                first=self._first_server,
+                first=self._first_server_index,
                 seconds=self._connect_seconds,
                 on_violation=self._on_violation,
             )
             self._on_connected(connection)
-            self._inbox = f"{connection.new_inbox()}."
-            await connection.subscribe(f"{self._inbox}*", cb=self._on_response)
+            self._reply_prefix = f"{connection.new_inbox()}."
+            await connection.subscribe(f"{self._reply_prefix}*", cb=self._on_response)
             self._connection = connection
-            self._spawn(self._watch(connection))
+            self._spawn(self._watch_connection(connection))
             return connection
 
-    async def _watch(self, connection: Connection) -> None:
+    async def _watch_connection(self, connection: Connection) -> None:
         await connection.ended.wait()
         self._drop_connection(connection, describe_error(connection.failure or OSError("the server closed it")))
 
@@ -314,7 +317,7 @@ class PublisherSession:
         if connection is not self._connection:
             return
         self._connection = None
-        self._first_server += 1  # another server of the cluster may be available
+        self._first_server_index += 1  # another server of the cluster may be available
         connection.abort()
         _log.warning("NATS at %s: the connection was lost: %s", self._url.redacted, reason)
         self._abandon_in_flight(f"the connection was lost: {reason}")

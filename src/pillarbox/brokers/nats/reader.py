@@ -15,7 +15,7 @@ from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination
 from pillarbox.events.ids import read_event_id
 
-_BATCH: Final = 500
+_BATCH_SIZE: Final = 500
 
 
 class NatsTopicReader:
@@ -48,7 +48,7 @@ class NatsTopicReader:
         ):
             batch.append(record)
             remaining = range(record.offset + 1, remaining.stop)
-            if len(batch) == _BATCH:
+            if len(batch) == _BATCH_SIZE:
                 yield batch
                 batch = []
         yield batch

@@ -1,4 +1,7 @@
-"""The NATS source. It pulls messages from JetStream durables, and reports progress until they are acknowledged."""
+"""The NATS source. It pulls messages from durables, which are JetStream's server-side consumers.
+
+Until a message is acknowledged, the source reports it as in progress, so that the server does not redeliver it.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ Start = Literal["all", "new"]
 
 MAX_PREFETCH: Final = 10_000
 MAX_ACK_PENDING: Final = 20_000
-"""The limit for all members of a consumer together. The server's default of 1,000 would be reached by a few members."""
+"""The maximum number of unacknowledged messages across all members. The server's default of 1,000 is too low."""
 
 _DUE_TOLERANCE_SECONDS: Final = 0.005
 """A retry that is due within this time is delivered immediately."""
@@ -60,7 +63,8 @@ class NatsSource(ThreadedSource):
         consumer: The consumer's name.
         sources: The subjects to read, or patterns such as ``orders.*``. Their streams must exist.
         prefetch: The maximum number of unacknowledged messages.
-        ack_wait: The seconds until the messages of a killed process are redelivered. Handlers may take longer.
+        ack_wait: The time in seconds until the messages of a killed process are redelivered. A handler may run for
+            longer than this.
         start: ``"all"`` reads the existing messages too. ``"new"`` reads only later ones.
         deadline: The timeout of each request, in seconds.
     """
@@ -106,7 +110,7 @@ class NatsSource(ThreadedSource):
         self._durable_created: dict[tuple[str, str], str] = {}  # the last known creation time, by stream and durable
         self._checked_at: dict[tuple[str, str], float] = {}
         self._pullers: list[Puller] = []
-        self._attempt = 0
+        self._first_server_index = 0
         self._closing = False
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
@@ -127,7 +131,7 @@ class NatsSource(ThreadedSource):
         self._copy(dead_letter_subject(incoming.source, self.consumer), incoming, added)
 
     def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Publish a copy to the retry stream. If it is delivered too early, it is returned with a delayed NAK."""
+        """Publish a copy to the retry stream. A copy that arrives before it is due is returned with a delayed NAK."""
         added = retry_headers(_delivery_of(incoming).original, seconds, reason, attempts)
         self._copy(retry_subject(incoming.source, self.consumer), incoming, added)
 
@@ -166,13 +170,13 @@ class NatsSource(ThreadedSource):
     def _is_from_current_durable(self, delivery: NatsDelivery) -> bool:
         """Return False if the message's durable has been recreated since its delivery, possibly with its stream.
 
-        Such a message must not be acknowledged. The server would apply that to a new, unprocessed message with the same
-        sequence number.
+        Such a message must not be acknowledged. The server would apply the acknowledgement to a new, unprocessed
+        message with the same sequence number.
         """
         return self._durable_created[delivery.stream, delivery.durable] == delivery.durable_created
 
     async def _refresh_creation_times(self, connection: Connection, deliveries: Sequence[NatsDelivery]) -> None:
-        """Check for recreated durables. A member with a full buffer does not pull, so it would not notice them."""
+        """Check for recreated durables. Pulling also detects them, but a member with a full buffer does not pull."""
         api = JetStreamApi(connection, self._url, self.deadline / 10)
         for durable in {(delivery.stream, delivery.durable) for delivery in deliveries}:
             if time.monotonic() - self._checked_at.get(durable, 0.0) >= DURABLE_CHECK_SECONDS:
@@ -184,9 +188,9 @@ class NatsSource(ThreadedSource):
 
     async def subscribe(self) -> None:
         connection = await connect(
-            self._url, f"pillarbox consumer {self.consumer}", first=self._attempt, seconds=self.deadline
+            self._url, f"pillarbox consumer {self.consumer}", first=self._first_server_index, seconds=self.deadline
         )
-        self._attempt += 1
+        self._first_server_index += 1
         try:
             self._durables = await self._find_durables(JetStreamApi(connection, self._url, self.deadline))
         except BaseException:
@@ -196,9 +200,11 @@ class NatsSource(ThreadedSource):
         self._connection = connection
 
     async def _find_durables(self, api: JetStreamApi) -> list[Durable]:
-        streams = {source: await api.stream_of(source) for source in self._sources}
-        await api.ensure_consumer_streams(max([await api.replicas_of(stream) for stream in set(streams.values())]))
-        # Retries that are waiting for their due time count as pending, so the retry durables must have no limit.
+        streams = {source: await api.find_stream(source) for source in self._sources}
+        await api.ensure_consumer_streams(
+            max([await api.fetch_replica_count(stream) for stream in set(streams.values())])
+        )
+        # Retries that are not due yet count towards max_ack_pending, so disable that limit for the retry durables.
         retry_config = {**self._durable_config, "max_ack_pending": -1, "deliver_policy": "all"}
         targets = [(stream, source, self._durable_config) for source, stream in streams.items()]
         targets += [(RETRY_STREAM, source, retry_config) for source in streams]
@@ -294,8 +300,9 @@ class NatsSource(ThreadedSource):
         if connection is not None and not connection.ended.is_set() and unacked:
             try:
                 async with asyncio.timeout(1.0):
-                    # The server still has this member's closed pull requests. It notices that when it redelivers the
-                    # first message, and requeues that one behind the others. So return the oldest first, and pause.
+                    # The server does not know yet that this member's pull requests are closed. It finds out when it
+                    # tries to redeliver the first message, and then queues that message behind the other returned
+                    # ones. To keep the order, return only the oldest message, pause, and then return the others.
                     oldest = {(delivery.stream, delivery.durable): delivery for delivery in reversed(unacked)}.values()
                     await self._nak(connection, oldest)
                     await asyncio.sleep(_NAK_PAUSE_SECONDS)

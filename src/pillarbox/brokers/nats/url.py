@@ -36,8 +36,8 @@ class NatsUrl(NamedTuple):
         token: The authentication token. A user name without a password is a token.
         context: The TLS context, or None for a plain-text connection.
         stream: The stream to publish to and read from. None means whichever stream has the subject.
-        deduplicate: Send the event ID as the message ID, so that the server discards duplicates.
-        redacted: The URL without credentials and options, for messages.
+        deduplicate: Whether to send the event ID as the message ID, so that the server discards duplicates.
+        redacted: The URL without credentials and options, for errors and logs.
     """
 
     hosts: tuple[tuple[str, int], ...]
@@ -63,7 +63,7 @@ class NatsUrl(NamedTuple):
         return None if self.context is None else self.context.current()
 
     def address(self, number: int) -> str:
-        """Return the URL of a server. ``number`` wraps around the list of hosts."""
+        """Return the URL of the server at index ``number``, modulo the number of hosts."""
         host, port = self.hosts[number % len(self.hosts)]
         return f"nats://{format_host(host)}:{port}"
 
@@ -175,8 +175,8 @@ _UNESCAPED: Final = "!#$&'()+,:;=@[]^`{|}~"
 def durable_name(consumer: str, source: str) -> str:
     """Return the name of the durable (the server-side consumer) for one source, with reserved characters escaped.
 
-    Each source has its own durable. With a shared one, a process that runs an older version of the consumer would
-    receive events from a source that it does not handle.
+    Each source has its own durable. If the sources shared a durable, an older version of the consumer could receive
+    events from a new source that it does not handle.
 
     >>> durable_name("stock", "orders"), durable_name("stock.v2", "orders.*")
     ('stock@orders', 'stock%2Ev2@orders%2E%2A')

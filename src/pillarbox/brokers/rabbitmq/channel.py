@@ -35,7 +35,7 @@ _log = get_logger("pillarbox.brokers.rabbitmq")
 
 WINDOW_MESSAGES: Final = 1_000
 WINDOW_BYTES: Final = 16 * 1024 * 1024
-"""The in-flight limits per channel. Higher limits do not help, because the broker confirms hundreds at a time."""
+"""The in-flight limits per channel. Higher limits are not faster: the broker confirms messages in hundreds."""
 
 _MESSAGES_PER_WRITE: Final = 100
 """Messages are written in chunks, so that the broker can process one chunk while the next is being encoded."""
@@ -97,7 +97,7 @@ class ExchangeChannel:
         self._batch = ChainedBatch([])
         self._waiting: deque[int] = deque()
         self._suspects: deque[int] = deque()  # resent one at a time, to find the message that closed the channel
-        self._isolating = False  # the in-flight message is a suspect
+        self._suspect_in_flight = False  # the in-flight message is a suspect
         self._returned: dict[int, Rejected] = {}
         self._by_address: dict[tuple[str | None, str], deque[int]] = {}
         self._reset_channel()
@@ -121,13 +121,13 @@ class ExchangeChannel:
             self._open()
         elif self._ready and self._channel.is_open:
             self._send_suspect()
-            if not self._isolating:
+            if not self._suspect_in_flight:
                 self._send_waiting()
 
     def abandon(self, *, sent: Outcome, waiting: Outcome) -> None:
         """Stop waiting. In-flight messages get the outcome ``sent``, and unsent messages get ``waiting``.
 
-        If anything is in flight, the channel is closed, so that a late return is not attributed to the next batch.
+        If anything is in flight, close the channel, so that a late Basic.Return is not attributed to the next batch.
         """
         in_flight = list(self._tags.values())
         self._fail_returned(in_flight)
@@ -153,8 +153,8 @@ class ExchangeChannel:
     def _send_suspect(self) -> None:
         while self._suspects and not self._tags:
             self._send(self._suspects.popleft())
-            self._isolating = True
-        self._isolating = self._isolating and bool(self._tags)
+            self._suspect_in_flight = True
+        self._suspect_in_flight = self._suspect_in_flight and bool(self._tags)
 
     def _send_waiting(self) -> None:
         tags, waiting = self._tags, self._waiting
@@ -228,7 +228,11 @@ class ExchangeChannel:
             self._in_flight_bytes = 0
 
     def _on_return(self, channel: Any, method: Any, properties: Any, _body: bytes) -> None:
-        """Handle an unroutable message. A return precedes the confirm, and has the message but no delivery tag."""
+        """Handle an unroutable message.
+
+        Basic.Return arrives before the message's confirm. It has no delivery tag, so the message is found by its
+        address: its event ID and routing key.
+        """
         if channel is not self._channel:
             return
         if not self._by_address:
@@ -245,7 +249,7 @@ class ExchangeChannel:
 
     def _on_close(self, channel: Any, reason: Exception) -> None:
         if channel is not self._channel or not isinstance(reason, ChannelClosedByBroker):
-            return  # the publisher closed the channel, or the connection was lost, which the session handles
+            return  # the publisher closed the channel itself, or PublisherSession handles the lost connection
         in_flight = list(self._tags.values())
         exchange_seen = self._exchange_seen
         self._fail_returned(in_flight)
@@ -287,7 +291,7 @@ class ExchangeChannel:
         self._had_nack = False
         self._tags = DeliveryTags()
         self._in_flight_bytes = 0
-        self._isolating = False
+        self._suspect_in_flight = False
         self._by_address.clear()
 
     def _enqueue(self, indexes: Iterable[int]) -> None:
@@ -310,9 +314,9 @@ class ExchangeChannel:
 
 
 RECHECK_SECONDS: Final = 30.0
-"""How long an exchange that was found is assumed to exist. Its channel detects an earlier deletion."""
+"""How long an exchange that was found is assumed to exist. If it is deleted sooner, the broker closes its channel."""
 
-_MAX_CACHED: Final = 10_000
+_MAX_CACHED_TARGETS: Final = 10_000
 
 EnsureCallback = Callable[[Outcome | None], None]
 
@@ -320,10 +324,11 @@ EnsureCallback = Callable[[Outcome | None], None]
 class Topology:
     """Checks that an exchange exists before a connection publishes to it, and optionally declares it.
 
-    Checking first gives messages for a missing exchange a definite outcome. ``declare`` is the type of queue to
-    declare, or None to declare nothing. A missing exchange is declared as a durable topic exchange, with a queue of the
-    same name that receives all its messages. For the default exchange, the queue that the routing key names is
-    declared. Existing exchanges and queues are never changed.
+    Without the check, messages for a missing exchange could get the outcome ``Unknown`` instead of ``Rejected``.
+
+    ``declare`` is the type of queue to declare, or None to declare nothing. A missing exchange is declared as a durable
+    topic exchange, with a queue of the same name that receives all its messages. For the default exchange, the routing
+    key is the name of the queue to declare. Existing exchanges and queues are never changed.
     """
 
     def __init__(self, connection: CorkedConnection, declare: str | None) -> None:
@@ -333,21 +338,21 @@ class Topology:
         self._callbacks: dict[tuple[str, str], EnsureCallback] = {}  # a newer batch replaces an older batch's callback
 
     @property
-    def declares(self) -> bool:
+    def auto_declare(self) -> bool:
         """Whether missing exchanges and queues are declared."""
         return self._declare is not None
 
     def ensure(self, exchange: str, queues: Collection[str], done: EnsureCallback) -> None:
-        """Call ``done`` with None if messages can be sent to ``exchange``, or else with the outcome for them.
+        """Check the exchange, and call ``done`` with None if it is usable. Otherwise pass the messages' outcome.
 
         The default exchange always exists, so ``queues`` are checked instead. If the connection is lost or the batch is
         abandoned, ``done`` is never called.
         """
         targets = [(exchange, exchange)] if exchange else [("", queue) for queue in queues]
         cutoff = time.monotonic() - RECHECK_SECONDS
-        self._ensure_each([target for target in targets if self._found_at.get(target, cutoff) <= cutoff], done)
+        self._ensure_targets([target for target in targets if self._found_at.get(target, cutoff) <= cutoff], done)
 
-    def _ensure_each(self, missing: list[tuple[str, str]], done: EnsureCallback) -> None:
+    def _ensure_targets(self, missing: list[tuple[str, str]], done: EnsureCallback) -> None:
         if not missing:
             done(None)
             return
@@ -355,7 +360,7 @@ class Topology:
 
         def check_next(outcome: Outcome | None) -> None:
             if outcome is None:
-                self._ensure_each(rest, done)
+                self._ensure_targets(rest, done)
             else:
                 done(outcome)
 
@@ -377,7 +382,7 @@ class Topology:
 
     def _on_check_failed(self, target: tuple[str, str], reason: ChannelClosedByBroker) -> None:
         exchange, queue = target
-        if reason.reply_code == ACCESS_REFUSED:  # a user who may not check may still be allowed to publish
+        if reason.reply_code == ACCESS_REFUSED:  # the user may still have the permission to publish
             self._finish(target, None)
         elif reason.reply_code != NOT_FOUND:
             self._finish(target, _declare_rejection(target, reason))
@@ -387,17 +392,17 @@ class Topology:
             _log.info("declaring the missing exchange %r and queue %r (%s)", exchange, queue, self._declare)
             self._request(
                 target,
-                self._declaration(target),
+                self._make_declare_request(target),
                 lambda reason: self._finish(target, _declare_rejection(target, reason)),
             )
 
-    def _declaration(self, target: tuple[str, str]) -> Callable[[Any, Callable[[object], None]], None]:
+    def _make_declare_request(self, target: tuple[str, str]) -> Callable[[Any, Callable[[object], None]], None]:
         exchange, queue = target
         version = str((self._connection.server_properties or {}).get("version", ""))
         arguments = with_unlimited_deliveries({"x-queue-type": self._declare}, version)
 
-        # Send the three methods together, so that another relay is unlikely to see the exchange without its binding.
-        # Without a callback, pika sets nowait. An error still closes the channel.
+        # Send the three AMQP methods together, so that another relay is unlikely to see the exchange without its
+        # binding. For methods without a callback, pika does not wait for a reply. An error still closes the channel.
         def declare(channel: Any, on_success: Callable[[object], None]) -> None:
             if not exchange:
                 channel.queue_declare(queue, durable=True, arguments=arguments, callback=on_success)
@@ -423,7 +428,7 @@ class Topology:
                 channel.close()
 
         def on_close(_channel: Any, reason: Exception) -> None:
-            # Any other close was intentional, or is a lost connection, which the session handles.
+            # Otherwise the channel was closed on purpose, or PublisherSession handles the lost connection.
             if isinstance(reason, ChannelClosedByBroker):
                 on_refused(reason)
 
@@ -438,7 +443,7 @@ class Topology:
 
     def _finish(self, target: tuple[str, str], outcome: Outcome | None) -> None:
         if outcome is None:
-            if len(self._found_at) >= _MAX_CACHED:
+            if len(self._found_at) >= _MAX_CACHED_TARGETS:
                 self._found_at.clear()
             self._found_at[target] = time.monotonic()
         self._callbacks.pop(target)(outcome)

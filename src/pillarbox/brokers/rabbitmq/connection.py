@@ -34,7 +34,7 @@ class Connection:
     async def channel(self) -> Channel:
         """Open a channel."""
         opened: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        raw = self.raw.channel(on_open_callback=resolver(opened))
+        raw = self.raw.channel(on_open_callback=make_resolver(opened))
         channel = Channel(raw, self.lost)
         await channel.wait_for(opened)
         return channel
@@ -56,7 +56,7 @@ class Channel:
     def __init__(self, raw: Any, lost: asyncio.Future[BaseException]) -> None:
         self.raw = raw
         self.closed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
-        close = resolver(self.closed)
+        close = make_resolver(self.closed)
         raw.add_on_close_callback(lambda _channel, reason: close(reason))
         lost.add_done_callback(lambda done: close(done.result()) if not done.cancelled() else None)
 
@@ -66,7 +66,7 @@ class Channel:
         Raises the channel's close reason if the channel closes first, or TimeoutError.
         """
         response: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        method(*args, callback=resolver(response), **kwargs)
+        method(*args, callback=make_resolver(response), **kwargs)
         return await self.wait_for(response)
 
     async def wait_for(self, future: asyncio.Future[Any], seconds: float = RESPONSE_TIMEOUT) -> Any:
@@ -100,7 +100,7 @@ async def _connect(parameters: pika.ConnectionParameters) -> Connection:
         if not opened.done():
             opened.set_exception(error if isinstance(error, BaseException) else OSError(error))
 
-    ready, close = resolver(opened), resolver(lost)
+    ready, close = make_resolver(opened), make_resolver(lost)
     # No timeout is needed here: pika applies the socket and stack timeouts of the parameters.
     raw = LosslessAsyncioConnection(
         parameters,
@@ -117,7 +117,7 @@ async def _connect(parameters: pika.ConnectionParameters) -> Connection:
     return Connection(raw, lost)
 
 
-def resolver(future: asyncio.Future[Any]) -> Callable[[Any], None]:
+def make_resolver(future: asyncio.Future[Any]) -> Callable[[Any], None]:
     """Return a callback that sets the future's result. Later calls are ignored."""
 
     def resolve(value: Any) -> None:

@@ -37,15 +37,15 @@ DELAY_STEPS_MS: Final = (
     *(100, 250, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 30_000),
     *(minutes * 60_000 for minutes in (1, 2, 5, 10, 20, 30, 60, 120, 240, 480, 720, 1440)),
 )
-"""The delays of the delay queues, which are declared on first use. A per-message TTL would not work: the broker expires
-messages only at the head of a queue, so one long delay would block all later messages."""
+"""Each of these delays has its own queue, declared on first use. A per-message TTL would not work: the broker
+expires messages only at the head of a queue, so one long delay would block all later messages."""
 
 MIN_DELAY_SECONDS: Final = 0.03
 """A retry with a shorter delay is sent directly to the retry queue."""
 
 QUORUM_ARGUMENTS: Final[Mapping[str, Any]] = {"x-queue-type": "quorum"}
-"""The default arguments of dead-letter and retry queues. A classic queue is stored on a single node. While that node is
-down, nothing can be written to the queue and its consumer cannot start. If the node's disk fails, the queue is lost."""
+"""The default arguments of dead-letter and retry queues. A classic queue is unsafe, because it is on a single node.
+While that node is down, the consumer cannot start or write to the queue. If its disk fails, the queue is lost."""
 
 DELAY_ARGUMENTS: Final[Mapping[str, Any]] = {
     "x-queue-type": "quorum",
@@ -79,10 +79,10 @@ def delay_queue(retry: Queue, seconds: float, arguments: Mapping[str, Any]) -> Q
 
 
 class ConsumerQueues:
-    """Declares a consumer's queues and publishes confirmed copies to them, one at a time. Reconnects on demand.
+    """Declares a consumer's queues, and publishes message copies to them one at a time. Reconnects on demand.
 
-    It uses its own connection. A broker that is low on memory blocks connections that publish, and it would then stop
-    reading the subscription's acknowledgements. All methods run on the event loop's thread.
+    It does not share the subscription's connection. A broker that is low on memory blocks every connection that
+    publishes, which would also block the subscription's acknowledgements. All methods run on the event loop's thread.
     """
 
     def __init__(self, url: RabbitUrl, consumer: str) -> None:
@@ -96,7 +96,7 @@ class ConsumerQueues:
     async def declare(self, queues: Sequence[Queue]) -> None:
         """Declare the queues. Existing queues are not changed."""
         try:
-            connection = await self._connected()
+            connection = await self._ensure_connected()
             for queue in queues:
                 await self._declare(connection, queue)
         except (AMQPError, OSError) as error:
@@ -128,25 +128,25 @@ class ConsumerQueues:
             await connection.close()
 
     async def _publish(self, queue: Queue, body: bytes, properties: BasicProperties, seconds: float) -> str | None:
-        connection = await self._connected()
+        connection = await self._ensure_connected()
         if queue.name not in self._declared:
             await self._declare(connection, queue)
         channel = self._channel
         if channel is None or channel.closed.done():
-            channel = await self._confirming_channel(connection)
+            channel = await self._open_confirm_channel(connection)
         self._confirm = asyncio.get_running_loop().create_future()
         channel.raw.basic_publish("", queue.name, body, properties, mandatory=True)
         rejection: str | None = await channel.wait_for(self._confirm, seconds)
         return rejection
 
-    async def _confirming_channel(self, connection: Connection) -> Channel:
+    async def _open_confirm_channel(self, connection: Connection) -> Channel:
         channel = await connection.channel()
         channel.raw.add_on_return_callback(self._on_return)
         await channel.call(channel.raw.confirm_delivery, self._on_confirm)
         self._channel = channel
         return channel
 
-    async def _connected(self) -> Connection:
+    async def _ensure_connected(self) -> Connection:
         if self._connection is None or self._connection.lost.done():
             self._channel = None
             self._declared.clear()
@@ -182,7 +182,7 @@ class ConsumerQueues:
         channel.raw.close()
 
     def _on_return(self, _channel: object, method: Any, _properties: object, _body: bytes) -> None:
-        # The return comes before the confirm of the same message.
+        # Basic.Return arrives before the confirm of the same message, so the rejection takes precedence.
         self._resolve_confirm(f"{method.reply_text} (was it deleted?)")
 
     def _on_confirm(self, frame: Any) -> None:
@@ -277,7 +277,7 @@ class RabbitDeadLetters:
             raise self._unavailable_error(error) from error
 
     def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
-        """Acknowledge the message. The request is recorded in the log and in the copy's ``retryReason``."""
+        """Acknowledge the message. The audit information is already in the log and in the copy's ``retryReason``."""
         tag, _, _ = message.handle
         try:
             self._get_channel.basic_ack(tag)

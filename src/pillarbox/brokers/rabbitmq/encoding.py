@@ -1,6 +1,6 @@
 """Converts between messages and the AMQP wire format, for publishing, consuming and copying.
 
-Publishing bypasses pika's encoder. The bytes are identical, but encoding takes 10 instead of 20 microseconds.
+Publishing bypasses pika's encoder. This module produces the same bytes in 10 microseconds instead of 20.
 
 Consuming bypasses pika's header decoder, which truncates floating-point numbers and closes the connection on a value
 that it cannot convert (a timestamp in milliseconds, deep nesting). RabbitMQ would then redeliver that message forever.
@@ -63,8 +63,9 @@ def publish_frames(
 ) -> list[bytes]:
     """Encode a mandatory Basic.Publish with its content header and body (AMQP 0-9-1, sections 2.3.5 and 4.2.6).
 
-    The frames are joined, unless the body needs several frames of ``frame_max`` bytes. That avoids another copy of a
-    large body. Raises ShortStringTooLong or struct.error if a value does not fit its field.
+    The frames are joined into one byte string. If the body needs several frames of ``frame_max`` bytes, they stay
+    separate, to avoid copying a large body again. Raises ShortStringTooLong or struct.error if a value does not fit its
+    field.
     """
     header = pack(">BHIHHQ", _HEADER, channel, 12 + len(properties), _BASIC, 0, len(body))
     first = (_publish_method(channel, exchange, routing_key), header, properties, _END)
@@ -87,8 +88,8 @@ def _publish_method(channel: int, exchange: str, routing_key: str) -> bytes:
 def encode_properties(message: Message) -> bytes:
     """Encode the property flags and values of a content header frame (AMQP 0-9-1, section 4.2.6).
 
-    The message ID, type, content type and time use the standard AMQP properties. They are also sent as headers, as is
-    the key. Raises ShortStringTooLong if a value does not fit its field.
+    The message ID, type, content type and time use the standard AMQP properties, and are also sent as headers. The key
+    is sent only as a header. Raises ShortStringTooLong if a value does not fit its field.
     """
     headers = to_headers(message)
     if message.key is not None:
@@ -230,12 +231,12 @@ class EncodedValue(NamedTuple):
 
 
 class LosslessProperties(BasicProperties):  # type: ignore[misc]
-    """Message properties whose header values are either text or :class:`Encoded`."""
+    """Message properties whose header values are either text or :class:`EncodedValue`."""
 
     headers: dict[Any, Any] | None
 
     def decode(self, encoded: bytes, offset: int = 0) -> LosslessProperties:
-        # RabbitMQ ignores the last two flag bits and passes them on. pika would expect another word of flags.
+        # Clear the last two flag bits. RabbitMQ passes them on unchecked, and pika would then expect more flag bytes.
         encoded = bytes([encoded[0], encoded[1] & 0xFC]) + encoded[2:]
         start = _find_table(encoded)
         if start is None:
@@ -276,7 +277,7 @@ def _find_table(properties: bytes) -> int | None:
 
 
 def _split_fields(content: bytes, *, named: bool) -> Iterator[tuple[str | bytes, bytes]]:
-    """Yield the names and encoded values of a table, or of an array if not ``named``, without descending into them."""
+    """Yield the names and encoded values of a table, or of an array if not ``named``. Nested values stay encoded."""
     offset, name = 0, ""
     while offset < len(content):
         if named:
@@ -314,8 +315,8 @@ MAX_PROPERTIES: Final = 131_072 - PROPERTIES_OVERHEAD
 _DEATH_HEADERS: Final = frozenset(
     {"x-death", *(f"x-{when}-death-{what}" for when in ("first", "last") for what in ("queue", "reason", "exchange"))}
 )
-"""RabbitMQ reads and rewrites these when it moves a message from a delay queue to the retry queue. It drops a message
-whose ``x-death`` looks like a cycle. A retry therefore carries the original's values under other names."""
+"""RabbitMQ reads and rewrites these headers when it moves a message from a delay queue to the retry queue. It drops the
+message if ``x-death`` looks like a cycle. If the original message has these headers, they are renamed in the retry."""
 
 _HIDDEN_NAMES: Final = {name: f"retry-{name}" for name in _DEATH_HEADERS}
 _ORIGINAL_NAMES: Final = {hidden: name for name, hidden in _HIDDEN_NAMES.items()}
@@ -352,7 +353,7 @@ def _to_text(value: object, name: str = "") -> str:
 
 
 def _with_text_names(value: object) -> object:
-    """Convert nested names to text. They may be invalid UTF-8, and an exception here would close the connection."""
+    """Convert nested table keys to text. A key may be invalid UTF-8, and an error would close the connection."""
     if isinstance(value, dict):
         return {_to_text(name): _with_text_names(item) for name, item in value.items()}
     return [_with_text_names(item) for item in value] if isinstance(value, list) else value

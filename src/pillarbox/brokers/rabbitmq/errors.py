@@ -20,7 +20,7 @@ from pillarbox.events.message import Message
 NOT_FOUND: Final = 404
 ACCESS_REFUSED: Final = 403
 _PERMANENT: Final = frozenset({311, 406, 501, 502, 503})
-"""Content too large, precondition failed (the message exceeds max_message_size), and malformed frames.
+"""The reply codes for content too large, precondition failed (max_message_size is exceeded), and malformed frames.
 
 Other reply codes, such as 541 (internal error) and 506 (resource error), may be transient.
 """
@@ -41,7 +41,7 @@ def unroutable(message: Message, routing_key: str, reply_text: str) -> Rejected:
 
 
 def no_such_exchange(exchange: str) -> Rejected:
-    """Return a retryable outcome, so that events need no replay if the exchange is declared a little later."""
+    """Return the outcome for a missing exchange. It is retried, because the exchange may be declared a little later."""
     return Rejected(f"no exchange {exchange!r}", permanent=False, destination_wide=True)
 
 

@@ -56,9 +56,9 @@ def with_unlimited_deliveries(arguments: Mapping[str, Any], version: str) -> dic
 
 
 def delivery_limit(queue: Mapping[str, Any], version: str | None) -> int | None:
-    """Return the delivery limit of a quorum queue as the management API describes it, or None if it has no limit.
+    """Return a quorum queue's delivery limit, or None if it has no limit. ``queue`` comes from the management API.
 
-    If the broker's ``version`` is None, the result is only a limit that the description itself states.
+    If ``version`` is None, the broker's default limit is not considered.
 
     >>> delivery_limit({"arguments": {}}, "4.1.2"), delivery_limit({"arguments": {}}, "3.10.8")
     (20, None)
@@ -100,8 +100,8 @@ class QueueInfo(NamedTuple):
 class DestinationInfo(NamedTuple):
     """Describes a destination. It is safe if neither it nor any of its queues has a warning.
 
-    ``queues`` are the queues that the destination routes to. Without a routing key, the event type is used, so every
-    bound queue is included. ``warnings`` concern the exchange.
+    ``queues`` are the queues that the destination routes to. If the destination has no routing key, each event is
+    routed by its type, so every bound queue is included. ``warnings`` are about the exchange.
     """
 
     destination: Destination
@@ -122,7 +122,9 @@ def published_within(url: str, destinations: Sequence[Destination], seconds: int
     The broker's statistics lag slightly. The default exchange is not counted, because all applications share it.
     """
     api = ManagementApi(parse_rabbitmq_url(url, connect_timeout=deadline), time.monotonic() + deadline)
-    return sum(api.published(name, seconds) for name in {destination.name for destination in destinations} if name)
+    return sum(
+        api.count_published(name, seconds) for name in {destination.name for destination in destinations} if name
+    )
 
 
 def _inspect_destination(api: ManagementApi, destination: Destination) -> DestinationInfo:
@@ -145,7 +147,7 @@ def _reachable_queues(
     """Yield the names of the queues that the exchange routes to, following exchange-to-exchange bindings."""
     seen.add(exchange["name"])
     for binding in api.get("exchanges", exchange["name"], "bindings/source") or ():
-        if not leads_to(exchange["type"], binding["routing_key"], key):
+        if not binding_matches(exchange["type"], binding["routing_key"], key):
             continue
         if binding["destination_type"] == "queue":
             yield binding["destination"]
@@ -197,12 +199,12 @@ def _queue_warnings(queue: Mapping[str, Any], kind: str, members: int) -> Iterat
         yield f"events are dropped from it after {limits['message-ttl']} ms"
 
 
-def leads_to(exchange_type: str, pattern: str, key: str | None) -> bool:
+def binding_matches(exchange_type: str, pattern: str, key: str | None) -> bool:
     """Return whether a binding with ``pattern`` matches a routing key. None represents any routing key.
 
     Exchange types that do not route by key (headers, plugins) return True, because some messages may match.
 
-    >>> leads_to("topic", "order.*", "order.created"), leads_to("direct", "order.*", "order.created")
+    >>> binding_matches("topic", "order.*", "order.created"), binding_matches("direct", "order.*", "order.created")
     (True, False)
     """
     if key is None:
@@ -243,11 +245,12 @@ class ManagementApi:
 
     def queue(self, name: str) -> Any:
         """Describe a queue and its policy, or return None if it does not exist."""
-        # The statistics are several seconds old, but older versions report the policy only as part of them.
+        # Try without statistics first, because they are several seconds old. Older versions of RabbitMQ report the
+        # policy only together with the statistics.
         queue = self._get(f"queues/{self._vhost}/{quote(name, safe='')}?disable_stats=true")
         return queue if queue is None or "effective_policy_definition" in queue else self.get("queues", name)
 
-    def published(self, exchange: str, seconds: int) -> int:
+    def count_published(self, exchange: str, seconds: int) -> int:
         """Return the number of messages that the exchange received in the last ``seconds``."""
         path = f"exchanges/{self._vhost}/{quote(exchange, safe='')}?msg_rates_age={seconds}&msg_rates_incr=5"
         samples = ((self._get(path) or {}).get("message_stats") or {}).get("publish_in_details", {}).get("samples", ())
@@ -255,7 +258,7 @@ class ManagementApi:
         return max(counts) - min(counts)
 
     def arguments(self, kind: str) -> Mapping[str, Mapping[str, Any]]:
-        """Map the name of each of the ``"queues"`` or ``"exchanges"`` to its arguments."""
+        """Return the arguments of every queue or exchange, by name. ``kind`` is ``"queues"`` or ``"exchanges"``."""
         items = self._get(f"{kind}/{self._vhost}?columns=name,arguments") or ()
         return {item["name"]: item.get("arguments") or {} for item in items}
 
@@ -298,16 +301,16 @@ _log = get_logger("pillarbox.consumer")
 
 _API_SECONDS: Final = 10.0
 _OPTIONAL_API_SECONDS: Final = 1.0
-"""The timeout when no queue is about to be refused. A firewall in front of the API must not delay each start."""
+"""The timeout if the probe did not find a limit. It is short, so that a firewalled API does not delay every start."""
 
 _MAX_ARGUMENTS: Final = 20
-_PROBE: Final = {
+_PROBE_ARGUMENTS: Final = {
     "x-queue-type": "quorum",
     DELIVERY_LIMIT_ARGUMENT: "?",
     "x-queue-leader-locator": "?",  # invalid on purpose, so that the probe never creates a queue
 }
 _MISMATCH: Final = re.compile(r"PRECONDITION_FAILED - inequivalent arg '([\w-]{1,255})'")
-_CURRENT: Final = re.compile(r"none|'(.{0,255})'|the value '(.{0,255})' of type '(\w{1,20})'")
+_CURRENT_VALUE: Final = re.compile(r"none|'(.{0,255})'|the value '(.{0,255})' of type '(\w{1,20})'")
 
 
 async def refuse_delivery_limits(
@@ -316,18 +319,18 @@ async def refuse_delivery_limits(
     """Refuse to read from queues that have a delivery limit. Call this before fetching any message.
 
     A quorum queue counts a delivery whenever a connection closes with unacknowledged messages, and drops a message once
-    the count exceeds its limit. A consumer cannot rescue messages reliably: those still in the socket buffer are
-    counted without being seen, and moving them to another queue would change their order.
+    the count exceeds the limit. A consumer cannot reliably prevent that. It never sees the messages that are still in
+    the socket buffer, and moving messages to another queue would change their order.
 
     Args:
         connection: An open connection to the queues' virtual host.
         url: The broker URL. Queues named in its option ``allow_delivery_limit`` are not checked.
         queues: The names of existing queues.
-        accepted: The result of the previous check. A consumer can reconnect while the management API is unavailable,
-            unless a queue's arguments or the broker's version now give the queue a different limit.
+        accepted: The result of the previous check. It lets a consumer reconnect while the management API is
+            unavailable. A queue is not accepted again if its arguments or the broker's version have changed its limit.
 
     Returns:
-        A description of each queue's limit without policies, to pass as ``accepted`` next time.
+        A description of each queue's limit, ignoring policies. Pass it as ``accepted`` next time.
 
     Raises:
         DeliveryLimitError: A queue has a limit, or may have RabbitMQ 4's default limit (PB-140).
@@ -367,17 +370,18 @@ def _describe_limit(queue: Mapping[str, Any], version: str) -> str:
 async def _probe_queue(connection: Connection, name: str) -> dict[str, Any]:
     """Find the queue's type and delivery limit, in the management API's format. On failure, ``error`` is set.
 
-    AMQP has no method for this. But when a queue is declared again with other arguments, RabbitMQ names the first
-    argument that differs and its current value. The probe adopts that value and repeats until it reaches the limit.
+    AMQP cannot read a queue's arguments. But when a queue is declared again with other arguments, RabbitMQ's error
+    names the first argument that differs and its current value. The probe copies that value and declares the queue
+    again, until the error names the delivery limit.
     """
-    arguments: dict[str, Any] = dict(_PROBE)
+    arguments: dict[str, Any] = dict(_PROBE_ARGUMENTS)
     reply = ""
     for _ in range(_MAX_ARGUMENTS):
         reply = await _redeclare_queue(connection, name, arguments)
         mismatch = _MISMATCH.match(reply)
         if not reply or (mismatch and mismatch[1] in ("x-queue-type", "durable", "auto_delete")):
             return {"type": "classic"}  # or a stream, which has no delivery limit either
-        current = _CURRENT.fullmatch(reply.rpartition(" but current is ")[2])
+        current = _CURRENT_VALUE.fullmatch(reply.rpartition(" but current is ")[2])
         if mismatch is None or current is None:
             break
         value, kind = current[1] or current[2], current[3]

@@ -1,4 +1,4 @@
-"""Every use of pika's private attributes. Each one does something that pika's public API cannot.
+"""All code that uses pika's private attributes. Each use does something that the public API cannot do.
 
 pyproject.toml limits the pika version, and tests/unit/brokers/test_private_attributes.py checks that the attributes
 still exist.
@@ -30,7 +30,7 @@ _KEEPALIVE_READ_SECONDS: Final = 4.0
 
 
 class CorkedConnection(pika.SelectConnection):  # type: ignore[misc]  # pika is untyped
-    """A SelectConnection that can buffer frames and write them to the socket together.
+    """A SelectConnection that can buffer frames and write them to the socket together, like ``TCP_CORK``.
 
     pika writes each frame separately, which takes three system calls per message. Writing a hundred messages in one
     call halves the time to publish them.
@@ -116,7 +116,7 @@ def close_without_cancelling(connection: Any) -> None:
     """Close a connection without first cancelling its consumers, as pika normally does.
 
     After a cancellation, the next consumer would immediately receive newer messages, ahead of the unacknowledged ones.
-    If the channel simply closes, the broker requeues those before it delivers anything else.
+    Without a cancellation, the broker requeues the unacknowledged messages before it delivers anything else.
     """
     for channel in connection._channels.values():
         channel._cancelled.update(channel._consumers)

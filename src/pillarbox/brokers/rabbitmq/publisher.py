@@ -1,4 +1,4 @@
-"""The RabbitMQ publisher. Its connection runs on a background thread, which also sends heartbeats when it is idle."""
+"""The RabbitMQ publisher. Its connection runs on a background thread, so heartbeats continue between batches."""
 
 from __future__ import annotations
 
@@ -60,8 +60,8 @@ class PublisherSession:
         self._thread = threading.Thread(target=self._run, name="pillarbox-rabbitmq", daemon=True)
         self._connection: Any = None
         self._connecting = False
-        self._node = 0
-        self._waiters: list[ConnectCallback] = []
+        self._node_index = 0
+        self._connect_callbacks: list[ConnectCallback] = []
         self._channels: dict[str, ExchangeChannel] = {}
         self._topology: Any = None  # belongs to the current connection
         self._batch = ChainedBatch([])
@@ -116,7 +116,7 @@ class PublisherSession:
             self._channels.pop(next(iter(self._channels))).close()
         topology = self._topology
         for exchange, indexes in batch.ready().items():
-            queues = _queues_of(batch) if topology.declares and not exchange else ()
+            queues = _default_exchange_queues(batch) if topology.auto_declare and not exchange else ()
             topology.ensure(exchange, queues, partial(self._send, batch, exchange, indexes))
 
     def _send(self, batch: ChainedBatch, exchange: str, indexes: list[int], failure: Outcome | None) -> None:
@@ -130,7 +130,7 @@ class PublisherSession:
         channel.publish(batch, indexes)
 
     def _stop_sending(self) -> None:
-        """Stop early, because many messages with one key can exceed the deadline even on a healthy broker."""
+        """Stop sending before the deadline. Even a healthy broker needs a long time for many messages with one key."""
         batch = self._batch
         if batch.responses:
             batch.stop_sending(OUT_OF_TIME)
@@ -200,13 +200,13 @@ class PublisherSession:
         if self._connection is not None and self._connection.is_open:
             callback(None)
             return
-        self._waiters.append(callback)
+        self._connect_callbacks.append(callback)
         if not self._connecting:
             self._connecting = True
             self._try_node(len(self._url.nodes))
 
     def _try_node(self, nodes_left: int) -> None:
-        parameters = self._url.nodes[self._node % len(self._url.nodes)]
+        parameters = self._url.nodes[self._node_index % len(self._url.nodes)]
         self._connection = CorkedConnection(
             parameters,
             on_open_callback=self._on_open,
@@ -216,33 +216,33 @@ class PublisherSession:
         )
 
     def _on_open(self, connection: Any) -> None:
-        self._connection = connection  # abandoning a batch during the connection attempt has cleared it
+        self._connection = connection  # it was reset to None if a batch was abandoned while connecting
         self._on_connected(connection.server_properties or {})
         self._topology = Topology(connection, self._url.declare)
         connection.add_on_connection_blocked_callback(self._on_blocked)
         connection.add_on_connection_unblocked_callback(self._on_unblocked)
         self._connecting = False
-        self._notify_waiters(None)
+        self._run_connect_callbacks(None)
 
     def _on_open_error(self, nodes_left: int, _connection: object, error: BaseException) -> None:
         self._connection = None
-        self._node += 1  # another node of the cluster may be available
+        self._node_index += 1  # another node of the cluster may be available
         if nodes_left > 0:
             self._try_node(nodes_left)
             return
         self._connecting = False
-        self._notify_waiters(error)
+        self._run_connect_callbacks(error)
 
-    def _notify_waiters(self, error: BaseException | None) -> None:
-        waiters, self._waiters = self._waiters, []
-        for callback in waiters:
+    def _run_connect_callbacks(self, error: BaseException | None) -> None:
+        callbacks, self._connect_callbacks = self._connect_callbacks, []
+        for callback in callbacks:
             callback(error)
 
     def _on_close(self, connection: Any, reason: BaseException) -> None:
         if connection is not self._connection:
             return
         self._connection = None
-        self._node += 1
+        self._node_index += 1
         text = f"the connection was lost: {describe_error(reason)}"
         _log.warning("RabbitMQ at %s: %s", self._url.redacted, text)
         self._abandon(Unknown(text, destination_healthy=False), Unavailable(text))
@@ -254,7 +254,7 @@ class PublisherSession:
         connection, self._connection = self._connection, None
         self._channels.clear()
         self._blocked_reason = None
-        self._node += 1
+        self._node_index += 1
         if connection is not None and connection.is_open:
             _log.warning("RabbitMQ at %s: aborting the connection: %s", self._url.redacted, reason)
             abort_connection(connection, reason)
@@ -282,7 +282,7 @@ class PublisherSession:
             )
         finally:
             self._batch.fail_remaining(Unknown("the connection's thread has ended", destination_healthy=False))
-            self._notify_waiters(ConnectionError("the connection's thread has ended"))
+            self._run_connect_callbacks(ConnectionError("the connection's thread has ended"))
             self._ioloop.close()
 
     def _call_later(self, seconds: float, callback: Callable[[], None]) -> None:
@@ -294,7 +294,7 @@ class PublisherSession:
         self._timers.clear()
 
 
-def _queues_of(batch: ChainedBatch) -> set[str]:
+def _default_exchange_queues(batch: ChainedBatch) -> set[str]:
     """Return the queues that the batch addresses through the default exchange."""
     return {routing_key_of(message) for message in batch.messages if not message.destination}
 
@@ -305,7 +305,7 @@ _CLOSE_SECONDS: Final = 2.0
 class RabbitPublisher:
     """Publishes persistent, mandatory messages over one connection, and waits for each message's confirm.
 
-    ``deadline`` limits each ``publish`` call, in seconds, because heartbeats take half a minute to detect a frozen
+    ``deadline`` limits each ``publish`` call, in seconds. Heartbeats alone would take half a minute to detect a frozen
     node. The publisher is thread-safe and handles one call at a time. It cannot be used after a fork (PB-028).
     """
 

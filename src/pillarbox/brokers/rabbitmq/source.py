@@ -13,7 +13,7 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.dead_letters import dead_letter_headers, dead_letter_name
 from pillarbox.brokers.loop_thread import ThreadedSource
-from pillarbox.brokers.rabbitmq.connection import Channel, Connection, connect, resolver
+from pillarbox.brokers.rabbitmq.connection import Channel, Connection, connect, make_resolver
 from pillarbox.brokers.rabbitmq.dead_letters import (
     DELAY_ARGUMENTS,
     QUORUM_ARGUMENTS,
@@ -76,7 +76,7 @@ class RabbitSource(ThreadedSource):
         connect_timeout: The timeout for connecting to each node, in seconds.
         dead_queue_arguments: The arguments of new dead-letter queues. Defaults to a quorum queue. ``{}`` uses the
             broker's defaults.
-        retry_queue_arguments: The same for new retry queues.
+        retry_queue_arguments: Like ``dead_queue_arguments``, for new retry queues.
         delay_queue_arguments: The arguments of the queues in which retries wait. Defaults to a quorum queue with
             at-least-once dead-lettering, which needs RabbitMQ 3.10.
     """
@@ -113,8 +113,8 @@ class RabbitSource(ThreadedSource):
             name: name for name in sources
         }
         self._consumer_queues = ConsumerQueues(self._url, consumer)
-        self._max_properties = MAX_PROPERTIES
-        self._accepted_queues: Mapping[str, str] = {}
+        self._max_properties_bytes = MAX_PROPERTIES
+        self._accepted_limits: Mapping[str, str] = {}
         self._generation = 0  # incremented for each channel, because delivery tags are only valid on their own channel
         self._connection: Connection | None = None
         self._channel: Channel | None = None
@@ -136,7 +136,7 @@ class RabbitSource(ThreadedSource):
         self._copy(self._dead_letter_queues[incoming.source], incoming, added, retry=False)
 
     def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Publish a confirmed copy to a delay queue, from which the broker moves it to the consumer's retry queue."""
+        """Publish a copy to a delay queue and wait for the confirm. The broker later moves it to the retry queue."""
         queue = delay_queue(self._retry_queues[incoming.source], seconds, self._delay_arguments)
         self._copy(
             queue, incoming, retry_headers(_delivery_of(incoming).original, seconds, reason, attempts), retry=True
@@ -144,7 +144,7 @@ class RabbitSource(ThreadedSource):
 
     def _copy(self, queue: Queue, incoming: IncomingMessage, added: list[tuple[str, str]], *, retry: bool) -> None:
         properties = copy_properties(
-            _delivery_of(incoming).properties, added, retry=retry, max_bytes=self._max_properties
+            _delivery_of(incoming).properties, added, retry=retry, max_bytes=self._max_properties_bytes
         )
         self.run_in_loop(self._consumer_queues.publish_copy(queue, incoming.body, properties, self.deadline))
 
@@ -161,13 +161,13 @@ class RabbitSource(ThreadedSource):
     async def subscribe(self) -> None:
         if self._generation == 0:
             await self._check_queues()
-        # Declare them now, so that a missing permission is reported at startup and not at the first failed message.
+        # Declare these queues now, so that a missing permission is reported at startup, before any message fails.
         consumer_queues = [*self._dead_letter_queues.values(), *self._retry_queues.values()]
         await self._consumer_queues.declare(consumer_queues)
         self._connection = self._connection or await self._connect()
-        self._max_properties = self._connection.raw.params.frame_max - PROPERTIES_OVERHEAD
-        self._accepted_queues = await refuse_delivery_limits(
-            self._connection, self._url, self._queues, accepted=self._accepted_queues
+        self._max_properties_bytes = self._connection.raw.params.frame_max - PROPERTIES_OVERHEAD
+        self._accepted_limits = await refuse_delivery_limits(
+            self._connection, self._url, self._queues, accepted=self._accepted_limits
         )
         self._channel = channel = await self._connection.channel()
         self._generation += 1
@@ -179,7 +179,8 @@ class RabbitSource(ThreadedSource):
     async def _consume(self, channel: Channel) -> None:
         """Start consuming all queues at once, and wait only for the last Basic.ConsumeOk.
 
-        If messages fill the buffer before that response is read, :meth:`deliver` treats them as the response.
+        If messages fill the buffer first, reading pauses and that response is not read. :meth:`deliver` then ends the
+        wait, because the messages show that consuming has started.
         """
         *others, last = self._queues
         callbacks = {
@@ -188,7 +189,7 @@ class RabbitSource(ThreadedSource):
         for queue in others:
             consume_nowait(channel.raw, queue, callbacks[queue])
         self._consume_ok = consume_ok = asyncio.get_running_loop().create_future()
-        channel.raw.basic_consume(last, callbacks[last], callback=resolver(consume_ok))
+        channel.raw.basic_consume(last, callbacks[last], callback=make_resolver(consume_ok))
         await self._await_queue_request(last, channel.wait_for(consume_ok))
 
     async def _check_queues(self) -> None:
@@ -259,7 +260,7 @@ class RabbitSource(ThreadedSource):
         super().deliver(incoming)
         if self._connection is None or self._consume_ok is None or not self._is_full():
             return
-        resolver(self._consume_ok)(None)
+        make_resolver(self._consume_ok)(None)
         if self._pause_task is None or self._pause_task.done():
             self._pause_task = asyncio.ensure_future(pause_reading(self._connection.raw, self._is_full))
 

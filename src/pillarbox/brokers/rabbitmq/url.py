@@ -68,7 +68,7 @@ class RabbitUrl(NamedTuple):
 
     Attributes:
         nodes: The nodes of one cluster, which are tried in turn.
-        redacted: The URL without credentials and options, for messages.
+        redacted: The URL without credentials and options, for errors and logs.
         declare: The type of queue that the publisher declares for a missing exchange, or None to declare nothing.
         management: The address of the management API, or None for the default address.
         allow_delivery_limit: The queues that a consumer may read although they have a delivery limit.
