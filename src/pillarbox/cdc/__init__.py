@@ -2,8 +2,16 @@
 
 Either one relay reads the log, or a Debezium connector replaces the relays (see :mod:`.debezium`).
 
+These terms are used throughout the package:
+
+* A *checkpoint* is the stored log position at which the next reader starts.
+* A *range* is a row of ``outbox_range``. It records a run of consecutive row IDs as published.
+* A *ready row* is a row of ``outbox_ready``, the table that relays poll. Most events from the log never get one.
+* A *recovery* runs when the log can no longer be read from the checkpoint. It inserts ready rows for all unpublished
+  events, and takes a new log position.
+
 ======================  ===========================================================================
-:mod:`.store`           The relay's store for the log, and the choice between it and polling.
+:mod:`.store`           The relay's store for the log, and the choice between the log and polling.
 :mod:`.reader`          Reads, verifies, buffers and checkpoints events.
 :mod:`.buffer`          The background thread that reads ahead, and the events waiting in memory.
 :mod:`.verification`    Checks the log against the event table, in both directions.

@@ -1,8 +1,8 @@
 """Hold events in memory on their way from the transaction log to the broker.
 
 :class:`Prefetcher` reads and decodes the log in a background thread. The relay's thread verifies those events and adds
-them to an :class:`EventBuffer`, where they stay until they are settled. Both have size limits. When they are full,
-reading stops and the server waits.
+them to an :class:`EventBuffer`, where they stay until the outcome of publishing them is known. Both classes have size
+limits. When the limits are reached, reading stops and the database server waits.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Prefetcher:
     therefore pauses after the first event, and :meth:`take` reads any later events itself.
 
     Args:
-        stream: The stream, which the prefetcher closes in the end.
+        stream: The stream to read. The prefetcher closes it when the thread stops.
         position: The log position at which the stream starts.
         wake: Called when events become available or the stream fails.
         scale: A factor for the size limits. It is below 1 if the process has little memory.
@@ -110,7 +110,7 @@ class Prefetcher:
         """Read one chunk. Return True if it contains the first events since the last :meth:`take`."""
         try:
             chunk = self.stream.read(timeout)
-        except Exception as error:  # noqa: BLE001 - take() raises it after the events that came before it
+        except Exception as error:  # noqa: BLE001 - take() raises it after returning the earlier events
             self._error = error
             return False
         size = _total_size(chunk.events)
@@ -123,7 +123,7 @@ class Prefetcher:
         return has_first_events
 
     def _pause_if_traffic_is_low(self) -> None:
-        """Wait briefly for :meth:`take`. During the pause, the thread that holds the lock may use the stream."""
+        """Wait briefly for :meth:`take`. During the pause, :meth:`take` may read the stream in the relay's thread."""
         with self._changed:
             self._paused = 0 < len(self._events) < _LOW_TRAFFIC_EVENTS
             self._changed.wait_for(lambda: not self._paused, _MAX_PAUSE_SECONDS)
@@ -132,17 +132,18 @@ class Prefetcher:
 
 @dataclass(slots=True)
 class _BufferedChunk:
-    unrecorded: dict[int, LoggedEvent]  # The events that have neither a range nor ready rows yet, by row ID.
+    unrecorded: dict[int, LoggedEvent]  # By row ID: the events that have no range or ready row in the database yet.
     count: int
     size: int
     checkpoint: Checkpoint | None
 
 
 class EventBuffer:
-    """The unsettled events from the log, by partition. It is the in-memory equivalent of ``outbox_ready``.
+    """The events from the log that wait to be published, by partition. It is the in-memory ``outbox_ready``.
 
     Partitions progress independently, but there is only one log position. The checkpoint therefore moves past a chunk
-    only when that chunk and all earlier ones have no pending events. Until then, the chunk counts towards the limits.
+    only when the chunk is *completed*: neither it nor an earlier chunk has pending events. Until then, all events of
+    the chunk count towards the size limits.
 
     Args:
         partitions: The number of partitions of the outbox.
@@ -175,7 +176,7 @@ class EventBuffer:
 
     @property
     def has_delayed(self) -> bool:
-        """True while the buffer contains chunks that it already contained at the last :meth:`mark_delayed`."""
+        """True while a chunk that was buffered before the last :meth:`mark_delayed` call is not completed."""
         return self._delayed_chunks > 0
 
     @property
@@ -221,7 +222,7 @@ class EventBuffer:
         """Prepare for a new stream that starts at ``checkpoint``. Pending events stay in the buffer."""
         self.checkpoint = checkpoint
         for chunk in self._chunks:
-            chunk.checkpoint = None  # It would be ahead of the new stream.
+            chunk.checkpoint = None  # This position would be ahead of the new stream.
 
     def read(self, partition_nos: Iterable[int], limit: int, max_bytes: int) -> ReadResult:
         """Return the oldest pending events of these partitions, without removing them."""
@@ -285,19 +286,22 @@ class EventBuffer:
         self._drop_completed_chunks()
 
     def pop_ranges(self, key_hashes: Iterable[int | None] | None = ()) -> list[Range]:
-        """Remove and return the published events of completed chunks. Their IDs have few gaps, so ranges are long.
+        """Remove and return the ranges of published events.
+
+        By default, only completed chunks are included. Their row IDs have few gaps, so a few ranges cover them.
 
         Args:
-            key_hashes: For these key hashes, also include published events of incomplete chunks. None means all hashes.
+            key_hashes: Also include published events of incomplete chunks if they have one of these key hashes. None
+                means all hashes.
         """
-        wanted = None if key_hashes is None else set(key_hashes)
-        if wanted is None or wanted:
+        wanted_hashes = None if key_hashes is None else set(key_hashes)
+        if wanted_hashes is None or wanted_hashes:
             for chunk in self._chunks:
                 events = chunk.unrecorded
                 published = [
                     row_id
                     for row_id, event in events.items()
-                    if row_id not in self._pending_ids and (wanted is None or event.key_hash in wanted)
+                    if row_id not in self._pending_ids and (wanted_hashes is None or event.key_hash in wanted_hashes)
                 ]
                 self._add_ranges({row_id: events.pop(row_id) for row_id in published})
         ranges, self._published = self._published, []

@@ -21,8 +21,8 @@ class LoggedEvent(NamedTuple):
 
     Attributes:
         id: The event's row ID.
-        key_hash: The hash of its ordering key. It is None if the writer also inserted ready rows, in which case the
-            event is published from those rows and not from the log.
+        key_hash: The hash of its ordering key. It is None if the application also inserted ready rows. The event is
+            then published from those rows and not from the log.
         message: The encoded event, with its first destination.
         more_destinations: Any further destinations as JSON, or None.
         xid: The ID of the transaction on PostgreSQL, and 0 on MySQL.
@@ -40,8 +40,8 @@ class Chunk(NamedTuple):
 
     Attributes:
         events: The events, in commit order.
-        position: A log position from which a new stream receives all later events. If the chunk ends in the middle of a
-            transaction, this is the start of that transaction.
+        position: A new stream that starts at this log position receives all later events. If the chunk ends in the
+            middle of a transaction, this is the start of that transaction.
         offset: How far the log has been read. It can be compared with :meth:`LogSource.end_offset`.
         size: The size of the events in bytes, or 0 if it has not been computed.
     """
@@ -68,7 +68,7 @@ class LogRetention(NamedTuple):
         room: The bytes that can still be written before the server invalidates the position. None means no limit.
         expires: The age in seconds at which the server deletes log files. None means never.
         failover: Why a failover could lose the position. Empty if it is safe.
-        withheld: Why the server currently sends no new changes. Empty if it does.
+        withheld: Why the server is not sending new changes at the moment. Empty if it is sending them.
     """
 
     lost: str = ""
@@ -113,7 +113,7 @@ class LogSource(Protocol):
         """Check that the server's settings and the user's privileges allow reading the log.
 
         Raises:
-            LogMisconfiguredError: They do not. The error lists the statements that fix the problems (PB-101).
+            LogMisconfiguredError: The log cannot be read. The error lists the statements that fix this (PB-101).
         """
         ...
 
@@ -146,7 +146,7 @@ class LogSource(Protocol):
         ...
 
     def require_durable_commit(self, connection: Connection) -> None:
-        """Make sure that a crash cannot undo the connection's open transaction after the slot has advanced past it."""
+        """Make the connection's open transaction survive a server crash, because the slot may advance past it."""
         ...
 
     def wait_for_commits(self, connection: Connection, events: Sequence[LoggedEvent]) -> None:

@@ -1,8 +1,8 @@
 """Read events from the transaction log into the buffer, and write checkpoints.
 
-An event that the broker confirms causes no database write of its own, because one range covers many events. Some events
-need more state: those that failed, are held, are suspected of crashing the relay, or have several destinations. The
-reader inserts ready rows for them, and from then on they are handled exactly as in polling mode.
+Most events do not need a database write of their own, because one range records many events as published. Some events
+need more state: those that failed, wait behind a failed event, are suspected of crashing the relay, or have several
+destinations. The reader inserts ready rows for them, and from then on they are handled exactly as in polling mode.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class _OpenStream(NamedTuple):
 
 
 class LogReader:
-    """Reads the transaction log for as long as one relay holds the same leases on all partitions.
+    """Reads the transaction log while one relay holds the leases on all partitions. New leases need a new reader.
 
     Use it only from the relay's main thread. Any method may raise StepDownError or DatabaseUnavailableError, and can be
     called again afterwards.
@@ -61,9 +61,10 @@ class LogReader:
     Attributes:
         buffer: The events that wait in memory.
         partitions_to_poll: The partitions that may have ready rows.
-        seen_id: Ready rows up to this row ID can be published without breaking the order of their key. Any earlier
-            event of that key was committed before this ID was allocated, so it has already been read from the log.
-        paused_until: Until this monotonic time, the log is not read while there are partitions to poll.
+        seen_id: The highest row ID read from the log. Ready rows up to this ID can be published without breaking the
+            order of their key. Any earlier event of that key was committed before this ID was allocated, so the reader
+            has already received it.
+        paused_until: A ``time.monotonic()`` value. Until then, the log is read only if no partition needs polling.
         newest_event: The newest event of the last chunk. If its row disappears, the database has lost commits.
     """
 
@@ -112,7 +113,7 @@ class LogReader:
         try:
             self._advance(timeout)
         except BaseException as error:
-            self.disconnect()  # The next stream delivers the events again that did not reach the buffer.
+            self.disconnect()  # The next stream repeats the events that did not reach the buffer.
             if isinstance(error, LogPositionLostError):
                 reason = error.message
                 self._write_checkpoint(None, lambda connection: state.record_lost_position(connection, reason))
@@ -134,22 +135,24 @@ class LogReader:
     def enqueue(self, events: Sequence[LoggedEvent]) -> None:
         """Insert ready rows for these events and remove them from the buffer.
 
-        Earlier events with the same key hash are moved too. After a crash, the relay polls the ready rows before the
-        log has delivered anything again, so those events would otherwise be overtaken.
+        Earlier events with the same key hash also get ready rows. After a crash, the relay polls the ready rows before
+        it reads the log again, so an earlier event that is only in the log would be published out of order.
         """
         if not events:
             return
-        max_ids = {event.key_hash: event.id for event in sorted(events, key=lambda event: event.id)}
-        moved = [*{event.id: event for event in (*self.buffer.get_by_key_hash(max_ids), *events)}.values()]
-        self.partitions_to_poll.update((key_hash or 0) % self._partitions for key_hash in max_ids)
-        self._write_checkpoint(max_ids, lambda connection: state.enqueue_events(connection, moved, self._partitions))
+        max_id_by_key_hash = {event.key_hash: event.id for event in sorted(events, key=lambda event: event.id)}
+        moved = [*{event.id: event for event in (*self.buffer.get_by_key_hash(max_id_by_key_hash), *events)}.values()]
+        self.partitions_to_poll.update((key_hash or 0) % self._partitions for key_hash in max_id_by_key_hash)
+        self._write_checkpoint(
+            max_id_by_key_hash, lambda connection: state.enqueue_events(connection, moved, self._partitions)
+        )
         faultpoints.reach("log.after-enqueue")
         self.buffer.remove(moved)
 
     def drop_deleted(self, result: ReadResult, partition_nos: Sequence[int]) -> bool:
         """If an event in ``result`` was deleted from the table, drop all deleted events of these partitions.
 
-        This queries the database only while the buffer has delayed events. Return True if any events were dropped.
+        Return True if any events were dropped. The table is checked only if events have had to wait for the broker.
         """
 
         def find_deleted(connection: Connection) -> list[LoggedEvent]:
@@ -177,12 +180,15 @@ class LogReader:
 
     @property
     def _may_have_failed_over(self) -> bool:
-        """True if the engine has lost a connection since the stream was opened, and may now reach another server."""
+        """True if the engine has lost a connection since the stream was opened. It may now use another server."""
         return self._pool_at_connect is not self._engine.pool
 
     @property
     def _needs_checkpoint(self) -> bool:
-        """True if events were read or published. A new position is not enough, because each checkpoint causes one."""
+        """True if events were read or published.
+
+        A new log position alone does not count, because writing a checkpoint itself advances the log.
+        """
         has_read = self.buffer.checkpoint.seen_id != self._stored_checkpoint.seen_id
         return has_read or self.buffer.has_ranges or bool(self._unwritten_ranges)
 
@@ -236,10 +242,10 @@ class LogReader:
         events: list[LoggedEvent] = []
         if chunk.events:
             events = self._database.read(lambda connection: commit_filter.select(connection, chunk.events))
-            if self._may_have_failed_over:  # The rows may have been counted on another server.
+            if self._may_have_failed_over:  # The filter may have checked the table on another server.
                 self.disconnect()
                 return
-            if len(events) < len(chunk.events):  # The other events may have ready rows.
+            if len(events) < len(chunk.events):  # The events that were filtered out may have ready rows.
                 self.partitions_to_poll.update(range(self._partitions))
             if self._running_audit is not None and self._running_audit.expected_ids:
                 self._running_audit.expected_ids.difference_update([event.id for event in chunk.events])
@@ -255,7 +261,7 @@ class LogReader:
     def _enqueue_unbufferable(self, events: list[LoggedEvent]) -> list[LoggedEvent]:
         """Insert ready rows for the events that need them, and return the other events.
 
-        An event with several destinations needs them, because a range cannot record a single destination.
+        An event with several destinations needs ready rows, because a range cannot record each destination separately.
         """
         key_hashes = {event.key_hash for event in events if event.more_destinations is not None or self._enqueue_all}
         if not key_hashes:
@@ -265,7 +271,8 @@ class LogReader:
 
     def _heartbeat(self, prefetcher: Prefetcher) -> None:
         self.partitions_to_poll.update(range(self._partitions))  # An operator may have replayed events.
-        # Without progress, chunks may stay incomplete for long, so record their published events now.
+        # Published events are normally recorded when their chunk is completed. If publishing is stalled, that may take
+        # long, so record them all now.
         is_stalled = self.buffer.confirmed_count == self._confirmed_at_heartbeat
         self._confirmed_at_heartbeat = self.buffer.confirmed_count
         self._write_checkpoint(None if is_stalled else ())
@@ -291,17 +298,18 @@ class LogReader:
             incidents.write(connection, incidents.LOG_INCOMPLETE, by=self.fence.owner, subject=count, ids=ids)
 
         self._write_checkpoint((), write_incident)
-        # An audit covers only some IDs, so older events may be missing too. A recovery queues all of them in order.
+        # An audit covers only some row IDs, so older events may be missing too. This error starts a recovery, which
+        # queues all unpublished events in order.
         raise LogPositionLostError(f"The log does not contain {count} events of rows {ids[0]} to {ids[1]}.")
 
     def _write_checkpoint(
-        self, key_hashes: Iterable[int | None] | None, also: Callable[[Connection], None] | None = None
+        self, key_hashes: Iterable[int | None] | None, extra_work: Callable[[Connection], None] | None = None
     ) -> None:
         """Commit the published ranges together with the position, and only then confirm the position to the server.
 
         Args:
             key_hashes: Selects the ranges to record; see :meth:`.EventBuffer.pop_ranges`.
-            also: Additional work for the same transaction.
+            extra_work: Additional work for the same transaction.
         """
         self._unwritten_ranges += self.buffer.pop_ranges(key_hashes)
 
@@ -310,9 +318,10 @@ class LogReader:
             self._source.require_durable_commit(connection)
             self._on_checkpoint(connection)
             state.write_ranges(connection, self.fence.owner, self._unwritten_ranges)
-            if also is not None:
-                also(connection)
-            if self._may_have_failed_over:  # Another server may have unread events before the buffer's position.
+            if extra_work is not None:
+                extra_work(connection)
+            # After a failover, the buffer's position could skip unread events on the new server. Keep the stored one.
+            if self._may_have_failed_over:
                 return state.read_checkpoint(connection)
             state.write_checkpoint(connection, self.buffer.checkpoint)
             return self.buffer.checkpoint

@@ -71,7 +71,7 @@ def inspect_checkpoint(connection: Connection) -> LogRetention:
     if log_state is None or not log_state.log_position:
         return LogRetention(state.SWITCH_UNFINISHED)
     retention = get_log_source(connection.engine).inspect(connection, log_state.slot, log_state.log_position)
-    # If the relay wrote a new checkpoint between the two queries, the server was right to discard the old position.
+    # A relay may have written a new checkpoint between the two queries. The old position is then no longer needed.
     if retention.lost and (state.read_log_state(connection) or log_state).log_position != log_state.log_position:
         return retention._replace(lost=log_state.lost)
     return retention._replace(lost=log_state.lost or retention.lost)
@@ -80,7 +80,7 @@ def inspect_checkpoint(connection: Connection) -> LogRetention:
 def read_log_facts(connection: Connection) -> LogFacts | None:
     """Return the status stored in the outbox's tables, which requires no replication privileges.
 
-    Return None if relays poll, or if Debezium reads the log and Kafka Connect therefore stores the position.
+    Return None if relays poll. Also return None if Debezium reads the log, because Kafka Connect stores its position.
     """
     if state.read_mode(connection) == modes.CDC or (log_state := state.read_log_state(connection)) is None:
         return None
@@ -99,14 +99,14 @@ def drop_slot_over(engine: Engine, max_bytes: int, *, dry_run: bool = False) -> 
     Returns:
         A sentence for the operator, or an empty string if the slot is within the limit.
     """
-    database = Transactions(engine)
-    facts = database.read(read_log_facts)
-    if facts is None or not facts.slot or (behind := database.read(inspect_checkpoint).behind) <= max_bytes:
+    transactions = Transactions(engine)
+    facts = transactions.read(read_log_facts)
+    if facts is None or not facts.slot or (behind := transactions.read(inspect_checkpoint).behind) <= max_bytes:
         return ""
     usage = f"The slot {facts.slot} retained {behind / 2**20:,.0f} MiB of WAL"
     if dry_run:
         return f"{usage}, and would be dropped."
     message = f"{usage}, and was dropped by `prune --drop-slot-over`."
-    database.write(lambda connection: state.record_lost_position(connection, message))
-    database.write(lambda connection: get_log_source(engine).remove(connection, facts.slot))
+    transactions.write(lambda connection: state.record_lost_position(connection, message))
+    transactions.write(lambda connection: get_log_source(engine).remove(connection, facts.slot))
     return message

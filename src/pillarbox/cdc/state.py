@@ -25,9 +25,9 @@ class LogState(NamedTuple):
 
     Attributes:
         slot: The name of the replication slot, or of the Debezium connector.
-        first_id: Events up to this row ID do not have to be looked for in the log.
+        first_id: The log is only needed for events after this row ID.
         seen_id: The highest row ID that was read up to the checkpoint.
-        log_position: The checkpointed log position. It is empty during a switch, and relays then publish nothing.
+        log_position: The checkpointed log position. It is empty during a change of mode, which stops publishing.
         lost: Why that position can no longer be used. Empty if it can.
         age: Seconds since the checkpoint was written.
     """
@@ -54,11 +54,12 @@ class Fence:
     @property
     def condition(self) -> str:
         """A SQL condition that is true while the leases are held. Its only parameter is the owner."""
-        nonce_sum = sum(lease.nonce for lease in self.leases)  # Nonces are random, so the sum identifies the leases.
+        # Each lease has a random number (its nonce), so the sum identifies this set of leases.
+        nonce_sum = sum(lease.nonce for lease in self.leases)
         return f"(SELECT SUM(nonce) FROM outbox_partition WHERE owner = %s) = {nonce_sum:d}"
 
     def check(self, connection: Connection) -> None:
-        """Raise StepDownError unless the leases are still held. If they are, they were held for all earlier reads."""
+        """Raise StepDownError if a lease was lost. A passed check also covers all earlier reads under these leases."""
         if not fetch(connection, f"SELECT {self.condition}", (self.owner,))[0][0]:
             raise StepDownError
 
@@ -83,7 +84,7 @@ def read_log_state(connection: Connection) -> LogState | None:
 
 
 def read_checkpoint(connection: Connection) -> Checkpoint:
-    """Return the stored checkpoint. It is replicated with the tables, so it matches this server's history."""
+    """Return the stored checkpoint. It is replicated with the tables, so it is valid on this server."""
     return Checkpoint(*fetch(connection, "SELECT log_position, seen_id FROM outbox_log WHERE singleton = 1")[0])
 
 
@@ -102,7 +103,7 @@ def write_heartbeat(connection: Connection) -> bool:
 
 
 def record_lost_position(connection: Connection, reason: str) -> None:
-    """Mark the position as lost. No relay reads the log until a recovery has queued the unpublished events."""
+    """Mark the position as lost. Relays do not read the log until a recovery has queued the unpublished events."""
     sql = "UPDATE outbox_log SET lost = %s WHERE singleton = 1 AND lost = ''"
     connection.exec_driver_sql(sql, (sanitize_error(reason),))
 
@@ -110,7 +111,8 @@ def record_lost_position(connection: Connection, reason: str) -> None:
 def write_ranges(connection: Connection, relay_id: str, ranges: Sequence[Range]) -> None:
     """Record ranges as published.
 
-    A range with the same last ID is overwritten. It exists if the reply to a commit was lost, or if IDs were reused.
+    An existing range with the same last ID is overwritten. This happens if a commit is retried after its reply was
+    lost, or if row IDs were reused.
     """
     dialect, columns = dialect_of(connection), ("first_id", "event_id", "sent_at", "relay")
     on_conflict = dialect.on_conflict_update("last_id", columns)
@@ -121,13 +123,13 @@ def write_ranges(connection: Connection, relay_id: str, ranges: Sequence[Range])
 
 
 def enqueue_events(connection: Connection, events: Sequence[LoggedEvent], partitions: int) -> None:
-    """Insert the ready rows that a writer would have inserted for these events in polling mode."""
+    """Insert the ready rows that the application would have inserted for these events in polling mode."""
     rows = [(event.id, event.key_hash or 0, event.more_destinations) for event in events]
     _insert_ready_rows(connection, rows, partitions)
 
 
 def enqueue_ids(connection: Connection, ids: Sequence[int], partitions: int) -> None:
-    """Insert ready rows for the events with these row IDs, which were written without any."""
+    """Insert ready rows for the events with these row IDs. The events must have been written without ready rows."""
     for part in chunked(ids, IDS_PER_STATEMENT):
         sql = f"SELECT id, log_key_hash, more_destinations FROM outbox_event WHERE id IN ({','.join(map(str, part))})"
         _insert_ready_rows(connection, fetch(connection, sql), partitions)

@@ -1,4 +1,4 @@
-"""The relay's store for the transaction log, and the store that chooses between it and polling.
+"""The relay's store for the transaction log, and the store that chooses between the log and polling.
 
 :class:`LogStore` and :class:`~pillarbox.relay.polling.store.PollingStore` are the two implementations of
 :class:`~pillarbox.relay.store.Store`, which documents the methods. A relay uses a :class:`ModeSwitchingStore`, which
@@ -49,46 +49,46 @@ _MODES_BY_SOURCE: Final = {
 }
 _CATCH_UP_TIMEOUT: Final = 3.0
 _PAUSE_AFTER_RECOVERY: Final = 5.0
-"""After a recovery, the events that it queued are published before the log is read, for at most this many seconds.
+"""After a recovery, the relay publishes the queued events for up to this many seconds before it reads the log again.
 
-If the cause persists, reading the log ends the leases immediately. Without the pause, no batch could be settled, and
-each recovery would publish the same events again."""
+If the cause of the lost position persists, reading the log fails immediately and ends the leases. Without the pause,
+the relay could not record any batch as published, and each recovery would publish the same events again."""
 
 
 class _SharedOperations:
-    """The operations that do not depend on the mode. Registrations, leases and parked rows are always in tables."""
+    """The operations that are the same in every mode. They use tables, so they are forwarded to the polling store."""
 
-    def __init__(self, tables: PollingStore) -> None:
-        self.relay_id = tables.relay_id
-        self._tables = tables
+    def __init__(self, polling_store: PollingStore) -> None:
+        self.relay_id = polling_store.relay_id
+        self._polling_store = polling_store
 
     def register(self, seconds: float) -> None:
-        self._tables.register(seconds)
+        self._polling_store.register(seconds)
 
     def renew(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
-        return self._tables.renew(seconds, leases)
+        return self._polling_store.renew(seconds, leases)
 
     def deregister(self) -> None:
-        self._tables.deregister()
+        self._polling_store.deregister()
 
     def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> ReadResult:
-        return self._tables.read_parked(ordering_key, limit, max_bytes)
+        return self._polling_store.read_parked(ordering_key, limit, max_bytes)
 
     def holds(self, partition_nos: Sequence[int], *, drain_only: bool) -> Sequence[Hold]:
-        return self._tables.holds(partition_nos, drain_only=drain_only)
+        return self._polling_store.holds(partition_nos, drain_only=drain_only)
 
     def find_stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
-        return self._tables.find_stragglers(spans)
+        return self._polling_store.find_stragglers(spans)
 
     def open_transactions(self) -> frozenset[str] | None:
-        return self._tables.open_transactions()
+        return self._polling_store.open_transactions()
 
 
 class ModeSwitchingStore(_SharedOperations):
     """A store that polls or reads the transaction log, depending on the outbox's mode.
 
-    Changing the mode ends all leases. The mode that is read while partitions are claimed therefore stays valid for as
-    long as those leases. This class also implements :class:`~pillarbox.relay.store.TransactionLog`.
+    The store reads the mode when it claims partitions. Changing the mode ends all leases, so the mode cannot change
+    while the relay holds them. This class also implements :class:`~pillarbox.relay.store.TransactionLog`.
 
     Args:
         engine: The relay's engine.
@@ -104,11 +104,11 @@ class ModeSwitchingStore(_SharedOperations):
 
     def __init__(self, engine: Engine, *, source: str = "auto", keep_sent: bool = True, **options: Any) -> None:
         super().__init__(PollingStore(engine, keep_sent=keep_sent, **options))
-        self.journal = self._tables.journal
-        self.broker_registry = self._tables.broker_registry
+        self.journal = self._polling_store.journal
+        self.broker_registry = self._polling_store.broker_registry
         self._source = source
-        self._log_store = LogStore(engine, self._tables, keep_sent=keep_sent)
-        self._current: Store = self._tables
+        self._log_store = LogStore(engine, self._polling_store, keep_sent=keep_sent)
+        self._current: Store = self._polling_store
         self._is_standby = False
 
     def is_active(self) -> bool:
@@ -128,8 +128,8 @@ class ModeSwitchingStore(_SharedOperations):
         return not self.is_active() or self._log_store.is_drained()
 
     def members(self) -> Members:
-        """Return the relays and partitions. While this relay owns no partition, also check whether the mode changed."""
-        members = self._log_store.read_all_members() if self.is_active() else self._tables.members()
+        """Return the relays and partitions. If this relay does not own any, also check whether the mode changed."""
+        members = self._log_store.read_all_members() if self.is_active() else self._polling_store.members()
         if not any(partition.owner == self.relay_id for partition in members.partitions):
             self._log_store.step_down()
             if self._update_standby():
@@ -139,7 +139,7 @@ class ModeSwitchingStore(_SharedOperations):
     def acquire(self, partition_nos: Sequence[int]) -> Sequence[Partition]:
         """Claim partitions, and read the mode in the same transaction."""
         self._log_store.discard_reader()
-        partitions = self._tables.acquire(partition_nos, on_claim=self._choose_store)
+        partitions = self._polling_store.acquire(partition_nos, on_claim=self._choose_store)
         return self._log_store.adopt(partitions) if self.is_active() else partitions
 
     def release(self, progress: Sequence[Progress]) -> None:
@@ -155,11 +155,11 @@ class ModeSwitchingStore(_SharedOperations):
         return self._current.has_work(spans)
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
-        """Make parked deliveries ready when they are due."""
+        """Move parked deliveries (retries and scheduled events) to the ready rows when they are due."""
         return self._current.move_due(leases, limit)
 
     def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
-        """Record that a suspect delivery is about to be published."""
+        """Record that a delivery that is suspected of crashing the relay is about to be published."""
         return self._lease_holder.increment_claims(lease, key, parked)
 
     def settle(self, settlement: Settlement) -> SettleResult:
@@ -188,22 +188,22 @@ class ModeSwitchingStore(_SharedOperations):
                 fix=f"Run `pillarbox init --source {source}`, or remove the relay's source setting so that it follows"
                 " the outbox's mode.",
             )
-        self._current = self._log_store if mode in modes.RELAY_READS_LOG else self._tables
+        self._current = self._log_store if mode in modes.RELAY_READS_LOG else self._polling_store
 
     def _update_standby(self) -> bool:
         """Read the mode. Return True if this relay was on standby and now takes part again.
 
-        A relay that rejects the mode goes on standby. Otherwise the other relays would leave partitions for it.
+        A relay goes on standby if its ``source`` does not allow the mode. Other relays then take its share.
         """
         try:
-            self._tables.database.read(self._choose_store)
+            self._polling_store.database.read(self._choose_store)
         except SourceMismatchError:
             self._is_standby = True
-            self._tables.set_standby(standby=True)
+            self._polling_store.set_standby(standby=True)
             raise
         if not self._is_standby:
             return False
-        self._tables.set_standby(standby=False)
+        self._polling_store.set_standby(standby=False)
         self._is_standby = False
         return True
 
@@ -216,18 +216,18 @@ class LogStore(_SharedOperations):
 
     Args:
         engine: The relay's engine.
-        tables: The polling store, which manages the leases and the events that have ready or parked rows.
+        polling_store: Manages the leases, and the events that have ready or parked rows.
         keep_sent: Keep events after they are published.
 
     Attributes:
         wake: Called from another thread when events arrive or a recovery ends.
     """
 
-    def __init__(self, engine: Engine, tables: PollingStore, *, keep_sent: bool) -> None:
-        super().__init__(tables)
+    def __init__(self, engine: Engine, polling_store: PollingStore, *, keep_sent: bool) -> None:
+        super().__init__(polling_store)
         self.wake: Callable[[], None] = lambda: None
         self._engine = engine
-        self._database = tables.database
+        self._database = polling_store.database
         self._keep_sent = keep_sent
         self._claimed: dict[int, Partition] = {}
         self._reader: LogReader | None = None
@@ -250,13 +250,16 @@ class LogStore(_SharedOperations):
     def read_all_members(self) -> Members:
         """Return all relays and partitions, as they are stored."""
         try:
-            return self._tables.members()
+            return self._polling_store.members()
         except DatabaseUnavailableError:
             self._disconnect()
             raise
 
     def as_single_relay(self, members: Members) -> Members:
-        """Hide the other relays. Show the partitions only if this relay owns the first or no other relay owns any."""
+        """Hide the other relays, and also hide the partitions unless this relay may claim all of them.
+
+        It may do so if it owns the first partition, or if no other relay owns a partition.
+        """
         is_leader = members.partitions[0].owner == self.relay_id or all(
             partition.free or partition.owner == self.relay_id for partition in members.partitions
         )
@@ -265,13 +268,13 @@ class LogStore(_SharedOperations):
     def acquire(self, partition_nos: Sequence[int]) -> Sequence[Partition]:
         """Claim partitions. Reading starts when the relay has all of them."""
         self.discard_reader()
-        return self.adopt(self._tables.acquire(partition_nos))
+        return self.adopt(self._polling_store.acquire(partition_nos))
 
     def discard_reader(self) -> None:
-        """Drop the previous reader and end its leases, so that its batches cannot be settled under a new reader."""
+        """Drop the previous reader and end its leases, so that a new reader cannot record the old reader's batches."""
         if self._reader is not None:
             self.step_down()
-            self._tables.end_leases()
+            self._polling_store.end_leases()
             self._reader, self._unwritten_progress = None, {}
 
     def adopt(self, partitions: Sequence[Partition]) -> Sequence[Partition]:
@@ -292,7 +295,7 @@ class LogStore(_SharedOperations):
             for partition_no, partition in self._claimed.items()
             if partition.lease not in leases
         }
-        self._tables.release(progress)
+        self._polling_store.release(progress)
 
     def step_down(self) -> None:
         """Forget the claimed partitions and stop reading the log."""
@@ -302,14 +305,14 @@ class LogStore(_SharedOperations):
     def close(self) -> None:
         """Close the log stream and the database connections."""
         self.step_down()
-        self._tables.close()
+        self._polling_store.close()
 
     # Deliveries
 
     def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> ReadResult:
         """Return the next deliveries from the buffer and the ready rows.
 
-        Buffered events need no further lease check. Like a batch in flight, they were read while the leases were held.
+        Buffered events do not need another lease check, because they were read while the leases were held.
         """
         with self._handle_reader_errors():
             if (reader := self._advance_reader()) is not None:
@@ -323,37 +326,39 @@ class LogStore(_SharedOperations):
     def has_work(self, spans: Sequence[Span]) -> PendingWork:
         """Check the tables and the buffer for work."""
         with self._handle_reader_errors():
-            work = self._tables.has_work(spans)
+            work = self._polling_store.has_work(spans)
             if (reader := self._advance_reader()) is not None:
                 if work.ready:
                     reader.partitions_to_poll.update(span.partition_no for span in spans)
                 else:
                     reader.paused_until = 0.0
                 return work._replace(ready=work.ready or len(reader.buffer) > 0, relays=1)
-        return work._replace(relays=0)  # An unexpected number of relays makes the relay call members().
+        return work._replace(
+            relays=0
+        )  # The relay calls members() when the number of relays differs from its own count.
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
-        """Make due deliveries ready. Also advance the reader, because the relay skips read() during a broker outage."""
+        """Make due deliveries ready. Also read the log, because read() is not called during a broker outage."""
         with self._handle_reader_errors():
             reader = self._advance_reader()
-            moved = self._tables.move_due(leases, limit)
+            moved = self._polling_store.move_due(leases, limit)
             if reader is not None:
                 reader.partitions_to_poll.update(moved)
             return moved
         return {}
 
     def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
-        """Record that a suspect delivery is about to be published. It first gets a ready row to hold the count."""
+        """Record that a suspect delivery is about to be published. The count needs a ready row, so insert one first."""
         with self._handle_reader_errors():
             if self._reader is not None:
                 self._reader.enqueue(self._reader.buffer.get([key]))
-        return self._tables.increment_claims(lease, key, parked)
+        return self._polling_store.increment_claims(lease, key, parked)
 
     def settle(self, settlement: Settlement) -> SettleResult:
-        """Record the outcomes of a batch. A fully confirmed batch from the log is written with the next checkpoint."""
+        """Record the outcomes of a batch. If the broker confirmed all its events, the next checkpoint records them."""
         reader, leases = self._reader, [entry.lease for entry in settlement.progress]
         if reader is None or reader.fence.leases.isdisjoint(leases):
-            return self._tables.settle(settlement)
+            return self._polling_store.settle(settlement)
         with self._handle_reader_errors():
             return self._settle_with_reader(reader, settlement)
         return SettleResult(0, 0, lost=leases)
@@ -374,18 +379,21 @@ class LogStore(_SharedOperations):
         return not self._database.read(estimate_log_backlog).events
 
     def _advance_reader(self) -> LogReader | None:
-        """Buffer new events and return the reader. Return None during a recovery, or without all partitions."""
-        if len(self._claimed) < self._tables.partition_count:
+        """Buffer new events and return the reader. Return None during a recovery, or if a partition is not claimed."""
+        if len(self._claimed) < self._polling_store.partition_count:
             return None
         reader = self._reader = self._reader or self._create_reader()
         if reader is None:
             return None
-        if self._must_catch_up:  # Crash recovery would take an empty read to mean that all suspects were published.
+        # Read the whole log first. After an empty read, crash recovery would assume that all suspects were published.
+        if self._must_catch_up:
             reader.catch_up(_CATCH_UP_TIMEOUT)
             self._must_catch_up = False
         reader.advance()
         if reader.newest_event is not None:
-            self._tables.rewind_detector.note_buffered(reader.newest_event.id, reader.newest_event.message.event_id)
+            self._polling_store.rewind_detector.note_buffered(
+                reader.newest_event.id, reader.newest_event.message.event_id
+            )
             reader.newest_event = None
         return reader
 
@@ -422,7 +430,7 @@ class LogStore(_SharedOperations):
     def _read_merged(self, reader: LogReader, partition_nos: list[int], limit: int, max_bytes: int) -> ReadResult:
         if to_poll := [partition_no for partition_no in partition_nos if partition_no in reader.partitions_to_poll]:
             spans = [Span(partition_no, 0, reader.seen_id) for partition_no in to_poll]
-            polled = self._tables.read(spans, limit, max_bytes, ())
+            polled = self._polling_store.read(spans, limit, max_bytes, ())
             self._database.read(reader.fence.check)  # Without the leases, the read is empty even if rows exist.
             if keys := [delivery.key for delivery in polled.deliveries] + [orphan.key for orphan in polled.orphans]:
                 reader.buffer.remove(reader.buffer.get(keys))
@@ -432,10 +440,10 @@ class LogStore(_SharedOperations):
 
     def _settle_with_reader(self, reader: LogReader, settlement: Settlement) -> SettleResult:
         buffer = reader.buffer
-        needs_rows = [parked.key for parked in settlement.parked]
+        keys_to_enqueue = [parked.key for parked in settlement.parked]
         if any(entry.crashes > 1 for entry in settlement.progress):  # Crash recovery must store each step durably.
-            needs_rows += [sent.key for sent in settlement.sent]
-        reader.enqueue(buffer.get(needs_rows))
+            keys_to_enqueue += [sent.key for sent in settlement.sent]
+        reader.enqueue(buffer.get(keys_to_enqueue))
         buffered_ids = group_ids_by_partition(settlement.sent)
         if buffered_ids and buffer.contains_all(buffered_ids) and not (settlement.parked or settlement.holds):
             self._unwritten_progress |= {entry.lease.partition_no: entry for entry in settlement.progress}
@@ -445,18 +453,18 @@ class LogStore(_SharedOperations):
                 self._unwritten_progress.pop(entry.lease.partition_no, None)
             buffered_ids = group_ids_by_partition([sent for sent in settlement.sent if buffer.contains(sent.key)])
             polled = [sent for sent in settlement.sent if not buffer.contains(sent.key)]
-            result = self._tables.settle(replace(settlement, sent=polled))
+            result = self._polling_store.settle(replace(settlement, sent=polled))
         newest_keys = [DeliveryKey(partition_no, max(ids), 0) for partition_no, ids in buffered_ids.items() if ids]
         for event in buffer.get(newest_keys):
-            self._tables.rewind_detector.note_published(event.id, event.message.event_id)
+            self._polling_store.rewind_detector.note_published(event.id, event.message.event_id)
         buffer.confirm(buffered_ids)
         return result._replace(sent=result.sent + sum(map(len, buffered_ids.values())))
 
     def _write_progress(self, connection: Connection) -> None:
-        """Write each progress entry only once. Writing renews its lease, and an abandoned lease has to expire."""
+        """Write each progress entry only once, because writing it renews a lease that may have to expire."""
         progress, self._unwritten_progress = sorted(self._unwritten_progress.values()), {}
         if progress:
-            self._tables.write_progress(connection, progress)
+            self._polling_store.write_progress(connection, progress)
 
     @contextmanager
     def _handle_reader_errors(self) -> Iterator[None]:
@@ -464,7 +472,7 @@ class LogStore(_SharedOperations):
         try:
             yield
         except StepDownError:
-            self._tables.end_leases()
+            self._polling_store.end_leases()
             self.step_down()
         except DatabaseUnavailableError:
             self._disconnect()
@@ -476,9 +484,10 @@ class LogStore(_SharedOperations):
 
 
 def _merge_by_id(polled: ReadResult, buffered: ReadResult, limit: int) -> ReadResult:
-    """Merge ready rows and buffered events by row ID, stopping where an unread ready row could be overtaken.
+    """Merge ready rows and buffered events by row ID.
 
-    The buffer is in commit order, so ``buffered`` must contain all pending events of the partitions.
+    If more ready rows exist, stop at the last one that was read, so that no later event is published before them.
+    ``buffered`` must contain all pending events of the partitions, because the buffer is not sorted by row ID.
     """
     polled_rows: list[Delivery | OrphanDelivery] = [*polled.deliveries, *polled.orphans]
     rows = sorted([*polled_rows, *buffered.deliveries], key=lambda row: row.key)

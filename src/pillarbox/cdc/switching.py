@@ -1,7 +1,7 @@
 """Switch an outbox between polling, the transaction log and Debezium, and recover from a lost log position.
 
-Applications and relays can keep running. Each step that changes what relays may read also ends all their leases, in the
-same transaction. If a switch is killed, no event is lost, and the next run continues from where it stopped. If two
+Applications and relays can keep running. A step that changes where relays read events also ends all their leases, in
+the same transaction. If a switch is killed, no event is lost, and the next run continues from where it stopped. If two
 switches run at the same time, the one that started later wins.
 """
 
@@ -48,12 +48,12 @@ MIN_RECOVERY_INTERVAL: Final = 5.0
 
 _PAGE_SIZE: Final = 10_000
 _RECOVERY_TIMEOUT: Final = 10.0  # Seconds until a recovering relay reports an open transaction.
-_LOCK_RETRY_PAUSE: Final = 1.0  # Seconds after a lock timeout, in which the sessions queued behind that lock can run.
-_TAKEN_OVER: Final = "Another `pillarbox init --source …` has taken over."
+_LOCK_RETRY_PAUSE: Final = 1.0  # Seconds to pause after a lock timeout, so that blocked sessions can run.
+_TAKEN_OVER_MESSAGE: Final = "Another `pillarbox init --source …` has taken over."
 
 
 def use_log(engine: Engine, *, deadline: float = 60.0) -> list[str]:
-    """Make relays read the transaction log. If they already do and the position is lost, recover from that.
+    """Make relays read the transaction log. If they already read it but their position is lost, run a recovery.
 
     Args:
         engine: An engine from :func:`~pillarbox.db.engines.relay_engine`, with at least two connections.
@@ -79,8 +79,8 @@ def use_polling(engine: Engine, *, deadline: float = 60.0) -> list[str]:
     Raises:
         MigrationLockedError: A transaction stayed open for too long, or another switch took over (PB-009).
     """
-    database = Transactions(engine)
-    if database.read(state.read_mode) == modes.POLLING and database.read(state.read_log_state) is None:
+    transactions = Transactions(engine)
+    if transactions.read(state.read_mode) == modes.POLLING and transactions.read(state.read_log_state) is None:
         return ["Relays poll the outbox."]
     with _open_switch(engine, deadline) as switch:
         return switch.to_polling()
@@ -103,16 +103,19 @@ class BackgroundRecovery:
         self._engine = engine
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None
-        self._not_before = 0.0
+        self._next_start_at = 0.0
 
     def start(self, fence: Fence, wake: Callable[[], None]) -> None:
         """Start a recovery, unless the last one was too recent. ``wake`` is called when it ends."""
-        if time.monotonic() >= self._not_before:
+        if time.monotonic() >= self._next_start_at:
             self._thread = threading.Thread(target=self._run, args=(fence, wake), name="pillarbox-recover", daemon=True)
             self._thread.start()
 
     def is_running(self, timeout: float = 0.0) -> bool:
-        """Wait up to ``timeout`` seconds for the current recovery. If it has failed, raise its error, but only once."""
+        """Return True if a recovery is still running after waiting up to ``timeout`` seconds for it.
+
+        If the recovery has failed, raise its error. Each error is raised only once.
+        """
         if self._thread is not None:
             self._thread.join(timeout)
             if self._thread.is_alive():
@@ -136,7 +139,7 @@ class BackgroundRecovery:
         except Exception as error:  # noqa: BLE001 - is_running() raises it in the relay's thread
             self._error = error
         finally:
-            self._not_before = time.monotonic() + MIN_RECOVERY_INTERVAL
+            self._next_start_at = time.monotonic() + MIN_RECOVERY_INTERVAL
             wake()
 
 
@@ -152,8 +155,8 @@ def _open_switch(engine: Engine, timeout: float, fence: Fence | None = None) -> 
 class _Switch:
     """One switch or recovery, carried out as a series of transactions called steps.
 
-    Each step first checks that it may still proceed. For a recovery in a relay, it checks the relay's leases. Otherwise
-    it checks that ``outbox_log.epoch`` still has the random number that this switch wrote when it started.
+    Each step first checks that it may still proceed. A recovery in a relay checks the relay's leases. A switch writes a
+    random number to ``outbox_log.epoch`` when it starts, and checks that no later switch has replaced that number.
     """
 
     def __init__(self, engine: Engine, database: PersistentConnection, timeout: float, fence: Fence | None) -> None:
@@ -167,53 +170,53 @@ class _Switch:
 
     def to_log(self) -> list[str]:
         self._read(self._source.check)
-        old_mode, log_state = self._write(self._claim)
+        old_mode, log_state = self._write(self._take_over)
         if old_mode == modes.CDC:
             raise SourceMismatchError("Debezium publishes this outbox.", fix="Run `pillarbox cdc remove` first.")
         if old_mode not in modes.RELAY_READS_LOG:
             try:
                 position = self._take_new_position(log_state)
             except (LogMisconfiguredError, MigrationLockedError):  # No slot was created, so polling just continues.
-                self._step(_delete_log_state)
+                self._run_step(_delete_log_state)
                 raise
-            self._step(lambda connection: _start_log(connection, Checkpoint(position, read_highest_id(connection))))
+            self._run_step(lambda connection: _start_log(connection, Checkpoint(position, read_highest_id(connection))))
             return ["Relays read the log from now on; running applications follow within a minute."]
         if not (lost_reason := self._read(inspect_checkpoint).lost):
             if old_mode != modes.LOG:
-                self._step(partial(_set_mode, mode=modes.LOG))
+                self._run_step(partial(_set_mode, mode=modes.LOG))
             return ["Relays read the log."]
-        self._step(_halt_relays)
+        self._run_step(_halt_relays)
         position = self._take_new_position(log_state)
         queued, highest_id = self._enqueue_unpublished()
-        self._step(partial(_start_log, checkpoint=Checkpoint(position, highest_id)))
+        self._run_step(partial(_start_log, checkpoint=Checkpoint(position, highest_id)))
         return [lost_reason, f"Queued {queued:,} unpublished events from the table; relays read the log again."]
 
     def to_polling(self) -> list[str]:
-        old_mode, log_state = self._write(self._claim)
+        old_mode, log_state = self._write(self._take_over)
         queued = 0
         if old_mode != modes.POLLING:
-            self._step(partial(_write_mode, mode=modes.LEAVING))
+            self._run_step(partial(_write_mode, mode=modes.LEAVING))
             time.sleep(modes.CACHE_SECONDS * 1.1)  # Writers may use the mode that they have cached for this long.
             self._wait_for_writers()
-            self._step(_halt_relays)
+            self._run_step(_halt_relays)
             queued, highest_id = self._enqueue_unpublished()
-            queued += self._step(partial(_start_polling, after=highest_id))
+            queued += self._run_step(partial(_start_polling, after=highest_id))
         self._remove_slot(log_state.slot)
-        self._step(_delete_log_state)
+        self._run_step(_delete_log_state)
         return [f"Queued {queued:,} unpublished events from the table; relays poll from now on."]
 
     def to_connector(self, name: str) -> None:
         def start_connector_mode(connection: Connection) -> None:
             connection.exec_driver_sql("UPDATE outbox_log SET slot = %s, first_id = 0, log_position = ''", (name,))
-            incidents.remove(connection, incidents.CDC_SKIPPED)  # It would be about an earlier connector.
+            incidents.remove(connection, incidents.CDC_SKIPPED)  # Such an incident belongs to an earlier connector.
             _set_mode(connection, modes.CDC)
 
-        old_mode, log_state = self._write(self._claim)
+        old_mode, log_state = self._write(self._take_over)
         if old_mode in modes.RELAY_READS_LOG:
-            raise MigrationLockedError(_TAKEN_OVER)
+            raise MigrationLockedError(_TAKEN_OVER_MESSAGE)
         if old_mode != modes.CDC:
             self._remove_slot(log_state.slot)  # A killed switch to the log may have left one behind.
-            self._step(start_connector_mode)
+            self._run_step(start_connector_mode)
 
     def recover(self, relay_id: str) -> None:
         """Take a new log position and queue all unpublished events, on behalf of a relay.
@@ -226,7 +229,7 @@ class _Switch:
             MigrationLockedError: A transaction stayed open for too long (PB-009).
         """
         self._read(self._source.check)
-        log_state = self._step(state.read_log_state)
+        log_state = self._run_step(state.read_log_state)
         if log_state is None or not log_state.lost:
             return
         if self._read(self._source.slot_name) != log_state.slot:
@@ -244,7 +247,7 @@ class _Switch:
         try:
             position = self._take_new_position(log_state)
             queued, highest_id = self._enqueue_unpublished()
-            self._step(finish)
+            self._run_step(finish)
         except StepDownError:
             # A concurrent switch to polling may have dropped the slot before this recovery created it again.
             if self._read(state.read_mode) not in modes.RELAY_READS_LOG:
@@ -252,7 +255,7 @@ class _Switch:
             raise
         log.warning("recovered the log position, and queued %d unpublished events from the table", queued)
 
-    def _claim(self, connection: Connection) -> tuple[str, LogState]:
+    def _take_over(self, connection: Connection) -> tuple[str, LogState]:
         """Write this switch's epoch, and return the current mode and state.
 
         The slot's name is stored before the slot is created, so a killed switch cannot leave an unknown slot behind.
@@ -271,14 +274,14 @@ class _Switch:
         assert log_state is not None
         return mode, log_state
 
-    def _step(self, work: Callable[[Connection], T]) -> T:
+    def _run_step(self, work: Callable[[Connection], T]) -> T:
         def check_and_work(connection: Connection) -> T:
             if self._fence is not None:
                 self._fence.lock(connection)
             else:
                 _lock_partitions(connection)
                 if not fetch(connection, f"SELECT 1 FROM outbox_log WHERE epoch = {self._epoch:d} FOR UPDATE"):
-                    raise MigrationLockedError(_TAKEN_OVER)
+                    raise MigrationLockedError(_TAKEN_OVER_MESSAGE)
             return work(connection)
 
         return self._write(check_and_work)
@@ -309,7 +312,7 @@ class _Switch:
         slot = self._read(self._source.slot_name)
         if slot != log_state.slot:  # The database was renamed or copied.
             self._remove_slot(log_state.slot)
-            self._step(lambda connection: connection.exec_driver_sql("UPDATE outbox_log SET slot = %s", (slot,)))
+            self._run_step(lambda connection: connection.exec_driver_sql("UPDATE outbox_log SET slot = %s", (slot,)))
         return self._read(lambda connection: self._source.prepare(connection, slot, self._timeout))
 
     def _remove_slot(self, slot: str) -> None:
@@ -319,16 +322,16 @@ class _Switch:
         self._read(lambda connection: self._source.wait_for_writers(connection, self._timeout))
 
     def _enqueue_unpublished(self) -> tuple[int, int]:
-        """Insert ready rows for all unpublished events that have none. Return their number and the highest row ID."""
-        after = self._step(_validate_first_id)
-        self._wait_for_writers()  # A commit may be in the log before the new position, but not visible yet.
+        """Queue each unpublished event that has no ready row. Return the number of events and the highest row ID."""
+        after = self._run_step(_validate_first_id)
+        self._wait_for_writers()  # A commit before the new log position may not be visible in the table yet.
         highest_id = self._read(read_highest_id)
-        self._wait_for_writers()  # Open transactions may have lower IDs.
+        self._wait_for_writers()  # An open transaction may still commit a row ID below highest_id.
         queued = 0
         while after < highest_id:
-            count, after = self._step(partial(_enqueue_page, after=after, highest_id=highest_id))
+            count, after = self._run_step(partial(_enqueue_page, after=after, highest_id=highest_id))
             queued += count
-        self._step(partial(delete_stale_ranges, after=after, to=MAX_ROW_ID))
+        self._run_step(partial(delete_stale_ranges, after=after, to=MAX_ROW_ID))
         return queued, highest_id
 
 
@@ -346,8 +349,8 @@ def _enqueue_page(connection: Connection, after: int, highest_id: int) -> tuple[
 def _validate_first_id(connection: Connection) -> int:
     """Return the row ID up to which all events were written with ready rows, so that the scan can skip them.
 
-    The stored value is reset to 0 if IDs may have been reused: if the position was lost, or if the event with that ID
-    is gone or was written without ready rows.
+    The stored value is reset to 0 if row IDs may have been reused. The signs are a lost position, or that the event
+    with this ID is gone or was written without ready rows.
     """
     sql = "SELECT e.id FROM outbox_log l JOIN outbox_event e ON e.id = l.first_id"
     rows = fetch(connection, f"{sql} WHERE e.log_key_hash IS NULL AND l.lost = ''")
@@ -359,7 +362,8 @@ def _validate_first_id(connection: Connection) -> int:
 def _start_polling(connection: Connection, after: int) -> int:
     """Set the polling mode, and queue the events that writers have added without ready rows since the scan.
 
-    Such writers had locked the previous mode; see :mod:`pillarbox.outbox.sql.writer`. Return the number of events.
+    Those writers had read and locked the previous mode (see :mod:`pillarbox.outbox.sql.writer`). Return the number of
+    queued events.
     """
     _set_mode(connection, modes.POLLING)
     queued, highest_id = 0, read_highest_id(connection)
@@ -380,7 +384,7 @@ def _reset_position(connection: Connection, checkpoint: Checkpoint) -> None:
 
 
 def _halt_relays(connection: Connection) -> None:
-    """Clear the position, so that relays publish nothing. A later event could overtake one that is not queued yet."""
+    """Stop publishing by clearing the position. Otherwise a later event could overtake one that is not queued yet."""
     connection.exec_driver_sql("UPDATE outbox_log SET log_position = '' WHERE singleton = 1")
     _end_leases(connection)
 

@@ -1,7 +1,8 @@
 """Check the transaction log against the event table.
 
-:class:`CommitFilter` drops events that are in the log but not in the table, which prevents ghost messages.
-:class:`Auditor` detects events that are in the table but not in the log, which prevents lost messages.
+:class:`CommitFilter` drops events that are in the log but not in the table. This prevents ghost messages: messages for
+transactions that did not commit. :class:`Auditor` detects events that are in the table but not in the log. This
+prevents lost messages.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ _AUDIT_RANGES: Final = 1_000
 class CommitFilter:
     """Selects the events of one log stream that are visible in the table and have not been handled yet.
 
-    The log is ahead of the table. It contains a commit before a synchronous replica has confirmed it. MySQL's log also
-    contains transactions that are only prepared, and rows that were rolled back to a savepoint. Publishing any of these
-    could create a ghost message. One statement per chunk counts the events' rows to rule that out.
+    The log is ahead of the table: it contains a commit before a synchronous replica has confirmed the commit. MySQL's
+    log also contains transactions that are only prepared, and rows that were rolled back to a savepoint. Publishing any
+    of these could create a ghost message. To rule that out, one query per chunk counts the events' rows in the table.
 
     Args:
         connection: A connection to the outbox's database.
@@ -49,7 +50,7 @@ class CommitFilter:
         self._source = source
         self._fence = fence
         self._buffered_ids = buffered_ids
-        self._max_old_id = read_highest_id(connection)  # No earlier stream can have read a higher ID.
+        self._highest_id_at_start = read_highest_id(connection)  # No earlier stream can have read a higher ID.
 
     def select(self, connection: Connection, events: Sequence[LoggedEvent]) -> list[LoggedEvent]:
         """Return the events to publish. This waits until each of ``events`` is either committed or rolled back.
@@ -61,7 +62,7 @@ class CommitFilter:
         ids = {event.id for event in events}
         sorted_ids = sorted(ids)
         handled = self._buffered_ids & ids
-        if old_ids := sorted_ids[: bisect(sorted_ids, self._max_old_id)]:
+        if old_ids := sorted_ids[: bisect(sorted_ids, self._highest_id_at_start)]:
             handled |= set(old_ids).difference(filter_untracked(connection, old_ids, len(self._fence.leases)))
         if handled:
             selected = [event for event in selected if event.id not in handled]
@@ -77,7 +78,7 @@ class CommitFilter:
     def _are_all_visible(self, connection: Connection, events: Sequence[LoggedEvent], ids: Sequence[int]) -> bool:
         """Return True if every event has its row and the relay still holds its leases.
 
-        Without the leases, another relay could have parked an earlier event that these events must not overtake.
+        The leases matter because a new owner could have parked (set aside) an earlier event with the same key.
 
         After a restore, the row IDs may belong to different events. In that case an ID appears twice, or the event ID
         of the first or last row differs.
@@ -150,7 +151,7 @@ class Auditor:
         self._source = source
         self._partitions = partitions
         self._first_id = first_id
-        self._after = start_id
+        self._cycle_last_id = start_id
 
     def start(self, connection: Connection, buffered_ids: set[int]) -> Audit:
         """Start an audit. ``buffered_ids`` have already arrived from the log, but are not recorded in the database."""
@@ -159,18 +160,18 @@ class Auditor:
         older_ids, last_id = self._next_uncovered_ids(connection, highest_id)
         expected.update(filter_untracked(connection, filter_log_only(connection, older_ids), self._partitions))
         audit = Audit(self._source.end_offset(connection), highest_id, expected - buffered_ids)
-        self._after = self._first_id if last_id >= highest_id else last_id
+        self._cycle_last_id = self._first_id if last_id >= highest_id else last_id
         return audit
 
     def find_missed(self, connection: Connection, audit: Audit) -> list[int]:
         """Return the row IDs that the log has left out. Call this when the stream has reached ``audit.end_offset``."""
         untracked = filter_untracked(connection, sorted(audit.expected_ids), self._partitions)
-        # The event table is read last, because an event also looks untracked right after it was pruned.
+        # Check the event table last. An event that was just pruned has no range either, and must not be reported.
         return filter_log_only(connection, untracked)
 
     def _next_uncovered_ids(self, connection: Connection, highest_id: int) -> tuple[list[int], int]:
-        """Return the next row IDs that lie between ranges, and the last ID that was examined."""
-        next_id = fetch(connection, f"SELECT MIN(id) FROM outbox_event WHERE id > {self._after:d}")[0][0]
+        """Return the next row IDs that no range covers, and the last row ID that was examined."""
+        next_id = fetch(connection, f"SELECT MIN(id) FROM outbox_event WHERE id > {self._cycle_last_id:d}")[0][0]
         examined_id = (next_id or highest_id + 1) - 1
         sql = f"SELECT first_id, last_id FROM outbox_range WHERE last_id > {examined_id:d} ORDER BY last_id"
         # The empty range at the end makes the loop include the IDs after the last real range.

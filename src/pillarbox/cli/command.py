@@ -71,8 +71,8 @@ class Result(NamedTuple):
 
     Attributes:
         data: The value to print with `--json`.
-        render: Returns the output to print without `--json`, in a form that `print_lines` accepts. None if the
-            command has already printed or logged its output.
+        render: A function that returns the output for `print_lines`. It is not called with `--json`. None means that
+            the command has already printed or logged its output.
         code: The exit code.
         note: A message for stderr. It is not printed with `--json`.
     """
@@ -112,8 +112,10 @@ class CommandContext:
 
         if self.outbox is not None and (self.database, self.values["table_prefix"]) != (None, None):
             raise typer.BadParameter("cannot be used with --database or --table-prefix", param_hint="--outbox")
-        not_settings = ("outbox", "config", "json")
-        flags = {name.replace("__", "."): value for name, value in self.values.items() if name not in not_settings}
+        non_setting_options = ("outbox", "config", "json")
+        flags = {
+            name.replace("__", "."): value for name, value in self.values.items() if name not in non_setting_options
+        }
         application_settings = self.application.settings if self.application else None
         loaded = load(flags, os.environ, file=self.values["config"], application=application_settings)
         configure_logging(loaded.config.log, keep_handlers=self.application is not None)
@@ -125,7 +127,7 @@ class CommandContext:
         """Return the settings of the outbox that the options select, or of the only configured outbox.
 
         Args:
-            require_outbox: If false, return the top-level settings when `--outbox` was not given.
+            require_outbox: If False and `--outbox` was not given, return the top-level settings.
 
         Raises:
             ConfigError: Several outboxes are configured and the options do not select one (PB-001).
@@ -218,7 +220,7 @@ def _print_and_exit(result: Result, *, as_json: bool) -> None:
 
 
 def confirm(context: CommandContext, question: str, usage_error: str) -> None:
-    """Ask for confirmation, and exit if the user declines. Without a terminal, or with `--json`, fail instead."""
+    """Ask for confirmation, and exit if the user declines. Without a terminal or with `--json`, raise `usage_error`."""
     if context.json or not sys.stdin.isatty():
         raise typer.BadParameter(usage_error)
     if not typer.confirm(question, err=True):

@@ -36,7 +36,7 @@ class ExitCode(IntEnum):
 
 
 # The first match wins, so subclasses must come before their base classes.
-_BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
+_EXIT_CODE_BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
     errors.ConfigError: ExitCode.CONFIG,
     errors.InvalidUrlError: ExitCode.CONFIG,
     errors.MissingDependencyError: ExitCode.CONFIG,
@@ -67,7 +67,9 @@ _BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
 
 def exit_code(error: errors.PillarboxError) -> ExitCode:
     """Return the exit code for an error."""
-    return next((code for error_class, code in _BY_ERROR.items() if isinstance(error, error_class)), ExitCode.FAILED)
+    return next(
+        (code for error_class, code in _EXIT_CODE_BY_ERROR.items() if isinstance(error, error_class)), ExitCode.FAILED
+    )
 
 
 def report_error(error: errors.PillarboxError, *, as_json: bool) -> ExitCode:

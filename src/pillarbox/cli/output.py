@@ -1,7 +1,7 @@
 """Printing results as text, tables or JSON, and showing progress.
 
-Stdout may be closed, may be on a full disk, or may use an encoding that lacks most characters. None of these cases
-may cause a traceback.
+Stdout may be closed, may be on a full disk, or may use a limited encoding such as ASCII. Commands must handle these
+cases without a traceback.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Styled(str):
 def print_lines(output: object, *, stderr: bool = False) -> None:
     """Print a string, a Rich renderable, or a list or Rich `Group` of them.
 
-    A string is always printed as one line, with control characters escaped, because it may quote an event.
+    A string is always printed as one line. Its control characters are escaped, because it may contain event data.
     """
     if isinstance(output, str):
         print(output if isinstance(output, Styled) else printable(output), file=sys.stderr if stderr else sys.stdout)

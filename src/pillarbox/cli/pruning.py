@@ -70,8 +70,8 @@ def run_pruner(pruner: Pruner | InboxPruner, *, once: bool = False) -> bool:
 class BackgroundPruner:
     """Prunes an outbox in a separate thread, with its own connections, if `retention.by_relay` is set.
 
-    Every relay process runs one, and a database lock lets only one of them work at a time. An error does not affect
-    the relay: it is logged, and pruning is retried after `retention.interval`.
+    Every relay process runs a pruner, and a database lock lets only one of them work at a time. A pruning error does
+    not affect the relay. The error is logged, and pruning is retried after `retention.interval`.
     """
 
     def __init__(self, config: Config) -> None:

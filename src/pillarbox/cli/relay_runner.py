@@ -79,7 +79,7 @@ def plan_relays(config: Config, *, ignore_outboxes: bool = False) -> list[Planne
 def _validate(outbox: str, config: Config) -> Config:
     """Validate the settings of one outbox and return them.
 
-    `relay.listen` applies to all of `[outboxes]`, so it is turned off for those that are not on PostgreSQL.
+    `relay.listen` requires PostgreSQL. It is shared by all `[outboxes]`, so it is turned off for other databases.
     """
     dialect = dialect_name(resolve_database(config))
     broker_url(config)
@@ -165,7 +165,7 @@ class RelayRunner:
     def snapshot(self) -> RelaySnapshot:
         """Return the relay's current counters and health."""
         relay = self._relay
-        # Between restarts, the relay is live but not ready: restarting the whole process would not help.
+        # Between restarts, report live but not ready, because restarting the whole process would not help.
         health = Health(True, False, (self._not_running_reason,)) if relay is None else relay.health()
         return RelaySnapshot(self.plan.outbox, self.plan.relay_id, self.counters(), health)
 
@@ -182,8 +182,8 @@ class RelayRunner:
 
     def count_remaining(self) -> int:
         """Count the deliveries that are still waiting to be published."""
-        with open_tables(self.plan.config) as tables:
-            states = tables.read(read_backlog).states
+        with open_tables(self.plan.config) as transactions:
+            states = transactions.read(read_backlog).states
         return sum(count for state, count in states.items() if state not in ("DEAD", "DISCARDED"))
 
     def _run_once(self, until_empty: bool, broker_timeout: float | None) -> None:

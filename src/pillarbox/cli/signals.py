@@ -34,9 +34,9 @@ class _ReceivedSignal(NamedTuple):
 def run_until_signaled(work: Callable[[], object], stop: Callable[[], None], timeout: float) -> None:
     """Run `work` until it returns, and call `stop` on the first SIGTERM or SIGINT.
 
-    The process exits immediately on a second signal, or if `work` is still running `timeout` seconds after the first.
-    Events that are in flight at that point are published again when their lease expires, so a forced exit can cause
-    duplicates but loses nothing. An exception from `work` is raised in the calling thread.
+    The process exits immediately on a second signal, or if `work` is still running `timeout` seconds after the first
+    signal. Events that are being published at that point are published again when the relay's lease expires. A forced
+    exit can therefore cause duplicates, but does not lose events. An exception from `work` is raised in the caller.
 
     `work` runs in a separate thread, while the calling thread polls for signals. Calling `stop` from the signal handler
     is not safe: setting an `Event` there can deadlock if the interrupted thread is waiting on the same `Event`.
@@ -79,9 +79,9 @@ def _wait_for_thread(
 def _record_signals() -> Iterator[list[_ReceivedSignal]]:
     """Yield a list to which each SIGTERM and SIGINT is appended.
 
-    The previous handlers are restored only if no signal arrived. Otherwise the process is shutting down, and a late
-    duplicate of the signal must not interrupt that, so both signals are ignored from then on. A no-op handler would
-    not be enough, because Python removes its handlers during interpreter shutdown.
+    The previous handlers are restored only if no signal arrived. After a signal, the process is shutting down, and a
+    late duplicate must not interrupt the shutdown. Both signals are therefore set to `SIG_IGN`. A handler that does
+    nothing would not be enough, because Python removes its handlers during interpreter shutdown.
     """
     signals: list[_ReceivedSignal] = []
 

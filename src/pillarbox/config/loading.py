@@ -28,8 +28,8 @@ _FILE_NAME: Final = "pillarbox.toml"
 _FILE_VARIABLE: Final = "PILLARBOX_CONFIG"
 _APPLICATION_SOURCE: Final = "the application's settings"
 
-# Prefixes of environment variables that other parts of Pillarbox read. They are not settings, but cause no warning.
-_OTHER_VARIABLES: Final = (
+# Prefixes of environment variables that other parts of Pillarbox read. Do not warn about them as unknown settings.
+_NON_SETTING_PREFIXES: Final = (
     _FILE_VARIABLE,
     "PILLARBOX_APP",
     "PILLARBOX_RUN_RELAY",
@@ -60,7 +60,7 @@ class LoadedConfig:
 
     Attributes:
         config: The validated settings.
-        sources: The source of each setting that does not have its default, by dotted key.
+        sources: Where each setting came from, by dotted key. Settings that use their default are not listed.
         warnings: Messages about unknown environment variables.
         file: The configuration file that was read, if any.
     """
@@ -203,7 +203,7 @@ def _is_outbox_variable(name: str) -> bool:
 
 def _warn_about_unknown_variables(environ: Mapping[str, str]) -> Iterator[str]:
     known = [environment_variable(key) for key in setting_keys()]
-    ignored_prefixes = (*_OTHER_VARIABLES, *_kubernetes_service_prefixes(environ))
+    ignored_prefixes = (*_NON_SETTING_PREFIXES, *_kubernetes_service_prefixes(environ))
     for name in sorted(environ):
         is_known = name in known or name.startswith(ignored_prefixes) or _is_outbox_variable(name)
         if name.startswith(ENV_PREFIX) and not is_known:
@@ -244,7 +244,7 @@ def _read_file(path: Path) -> dict[str, Any]:
 
 
 def _check_keys(values: Mapping[str, Any], model: type[BaseModel], source: Path | str, prefix: str = "") -> None:
-    """Raise `ConfigError` for a key that `model` does not define, and for a value in place of a table."""
+    """Raise `ConfigError` if `model` does not define a key, or if a key that must be a TOML table is not one."""
     for name, value in values.items():
         key = prefix + name
         if name not in model.model_fields:
@@ -267,7 +267,7 @@ def _check_table(value: object, model: type[BaseModel], source: Path | str, key:
 
 
 def _check_owner(path: Path) -> None:
-    """Reject a file that a user other than the current user or root can change.
+    """Reject a file that anyone except the current user and root can change.
 
     Even without running code, such a file could send events, or the contents of a password file, to another server.
     """

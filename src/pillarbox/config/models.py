@@ -214,7 +214,7 @@ def config_by_outbox(config: Config) -> dict[str, Config]:
 
 
 def restrict_to_outbox(config: Config, name: str) -> Config:
-    """Remove all other outboxes from `[outboxes]`. Unlike `config_for_outbox`, this keeps the outbox's name."""
+    """Remove all other outboxes from `[outboxes]`. Unlike `config_for_outbox`, keep this outbox in that section."""
     return config.model_copy(update={"outboxes": {name: _get_outbox(config, name)}})
 
 

@@ -58,7 +58,7 @@ def test_deleting_the_newest_events_counts_as_a_restore_only_if_one_was_publishe
         wait_until(lambda: harness.count("outbox_range"))
         harness.broker.down = True
         harness.add(2)
-        detector = relay._store._tables.rewind_detector
+        detector = relay._store._polling_store.rewind_detector
         wait_until(lambda: detector.newest.row_id == 3)
         harness.sql(f"DELETE FROM outbox_event WHERE id >= {first_deleted}")
         wait_until(lambda: detector.newest.row_id != 3)

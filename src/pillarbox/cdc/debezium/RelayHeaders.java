@@ -45,7 +45,7 @@ public final class RelayHeaders<R extends ConnectRecord<R>> implements Transform
                 default -> headers.add(header);
             }
         }
-        // Let the producer set the timestamp. Retention is based on it, and an old event must not expire on arrival.
+        // Let the producer set the timestamp. Kafka's retention uses it, and an old event must not expire on arrival.
         return record.newRecord(record.topic(), record.kafkaPartition(), record.keySchema(), record.key(),
                 record.valueSchema(), record.value(), null, headers);
     }

@@ -17,8 +17,8 @@ _FAR_BEHIND_BYTES: Final = 2**30
 OVERDUE_SECONDS: Final = 10.0
 """Seconds after which `cdc check` expects an event to be in Kafka."""
 
-_REGISTER: Final = "Run `pillarbox cdc register`."
-_SNAPSHOT: Final = (
+_REGISTER_FIX: Final = "Run `pillarbox cdc register`."
+_SNAPSHOT_FIX: Final = (
     "Run `pillarbox cdc register --snapshot`. It publishes every event without a receipt, which may cause duplicates."
 )
 _SKIP_CAUSES: Final = (
@@ -26,10 +26,10 @@ _SKIP_CAUSES: Final = (
     " events that were written while a PostgreSQL publication lacked the table or had a row filter."
 )
 _FIXES_BY_ERROR_TEXT: Final = {
-    "no longer available on the server": _SNAPSHOT,
-    "history topic is missing": _SNAPSHOT,
+    "no longer available on the server": _SNAPSHOT_FIX,
+    "history topic is missing": _SNAPSHOT_FIX,
     "same server_uuid/server_id": "Another replica has the same ID. Register with --set database.server.id=NUMBER.",
-    "RecordTooLargeException": f"A large event blocks all others. Raise its topic's max.message.bytes. {_REGISTER}",
+    "RecordTooLargeException": f"A large event blocks all others. Raise its topic's max.message.bytes. {_REGISTER_FIX}",
 }
 
 
@@ -43,11 +43,11 @@ class ConnectorStatus:
         state: The connector's state, or None if it does not exist in Kafka Connect.
         offset: The connector's stored offset, or None if it has none yet.
         log: The server's view of the connector's log position.
-        unsettled: The approximate number of events without a receipt.
-        changed_settings: The correct values of the required settings that currently have other values.
+        unsettled: The approximate number of events without a receipt (the record that an event was published).
+        changed_settings: The required settings that someone has changed, each with the value that it should have.
         needs_relay: Whether there are deliveries that only a relay can publish.
         misconfiguration: Why the database server's log cannot be read. Empty if it can.
-        skipped: The events that the last settlement did not find in Kafka.
+        skipped: The events that the last `pillarbox cdc settle` did not find in Kafka.
         counts_as_standby: Whether PostgreSQL may count the connector as a synchronous standby.
     """
 
@@ -92,7 +92,7 @@ def find_problems(status: ConnectorStatus) -> list[Problem]:
 
 
 def describe_skipped(skipped: SkippedEvents) -> Problem:
-    """Describe events that the connector has passed without publishing them."""
+    """Describe events that the connector has moved past in the log without publishing them."""
     return Problem(
         "events-skipped",
         f"The connector has passed {counted(skipped.events, 'event')} that Kafka does not have (rows {skipped.first_id}"
@@ -115,11 +115,11 @@ def describe_overdue(event_ids: Sequence[str]) -> Problem:
 
 def _find_database_problems(status: ConnectorStatus) -> Iterator[Problem]:
     if status.misconfiguration:
-        yield Problem("server-misconfigured", status.misconfiguration, f"Correct the configuration. {_SNAPSHOT}")
+        yield Problem("server-misconfigured", status.misconfiguration, f"Correct the configuration. {_SNAPSHOT_FIX}")
     if status.counts_as_standby:
         yield SYNCHRONOUS_STANDBY
     if status.log.lost:
-        yield Problem("position-lost", status.log.lost, _SNAPSHOT)
+        yield Problem("position-lost", status.log.lost, _SNAPSHOT_FIX)
     if (behind := status.log.behind or 0) > _FAR_BEHIND_BYTES:
         fix = "Make sure that it is running and catches up before the disk is full or the log expires."
         yield Problem("far-behind", f"The connector still needs {behind / 2**30:.1f} GiB of log.", fix, fatal=False)
@@ -133,20 +133,20 @@ def _find_database_problems(status: ConnectorStatus) -> Iterator[Problem]:
 def _find_connector_problems(status: ConnectorStatus) -> Iterator[Problem]:
     state = status.state
     if state is None:
-        yield Problem("not-registered", f"Kafka Connect has no connector named {status.name}.", _REGISTER)
+        yield Problem("not-registered", f"Kafka Connect has no connector named {status.name}.", _REGISTER_FIX)
         return
     if state.failure:
         fixes = (fix for text, fix in _FIXES_BY_ERROR_TEXT.items() if text in state.failure)
-        yield Problem("task-failed", state.failure, next(fixes, f"Remove the cause. {_REGISTER}"))
+        yield Problem("task-failed", state.failure, next(fixes, f"Remove the cause. {_REGISTER_FIX}"))
     elif state.task != "RUNNING":
         message = f"The connector is {state.connector}, and its task is {state.task or 'missing'}."
-        yield Problem("not-running", message, _REGISTER)
+        yield Problem("not-running", message, _REGISTER_FIX)
     elif status.log.is_slot_active is False:
         fix = "This is normal during a snapshot. Otherwise, check the worker's log."
         yield Problem("not-reading", "The task is RUNNING, but its replication slot is not in use.", fix, fatal=False)
     if status.changed_settings:
         differences = "; ".join(f"{key} should be {value[:80]}" for key, value in status.changed_settings.items())
-        yield Problem("settings-changed", f"Records may differ or be missing: {differences}.", _SNAPSHOT)
+        yield Problem("settings-changed", f"Records may differ or be missing: {differences}.", _SNAPSHOT_FIX)
     if status.mode != modes.CDC:
         message = f"The outbox is in mode {status.mode!r}, so both a relay and the connector would publish each event."
         yield Problem("two-publishers", message, "Run `pillarbox cdc register` or `pillarbox cdc remove`.")

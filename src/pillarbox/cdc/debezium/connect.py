@@ -1,4 +1,4 @@
-"""A client for the REST API of Kafka Connect 3.7 and later, and the build of Pillarbox's plugin for its workers."""
+"""Call the REST API of Kafka Connect 3.7 and later, and compile Pillarbox's plugin for Kafka Connect workers."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ class ConnectClient:
 
 
 def _is_rebalancing(status: int, text: bytes) -> bool:
-    """Detect the rebalance that follows adding or removing any connector. Some requests report it as error 500."""
+    """Return True if the response reports a rebalance, which follows the creation or removal of any connector."""
     return status == HTTPStatus.CONFLICT or (status == HTTPStatus.INTERNAL_SERVER_ERROR and b"a rebalance is" in text)
 
 
@@ -173,7 +173,7 @@ class Connector:
         return ConnectorState(connector["state"], task.get("state"), (task or connector)["worker_id"], failure)
 
     def offset(self) -> dict[str, Any] | None:
-        """Return the offset at which it would resume after a crash. Workers store it every offset.flush.interval.ms."""
+        """Return the offset for resuming after a crash. Workers store it every ``offset.flush.interval.ms``."""
         response = self._call("GET", "/offsets")
         return response["offsets"][0]["offset"] if response and response["offsets"] else None
 
@@ -200,7 +200,7 @@ class Connector:
         return state is not None and state.task == "RUNNING"
 
     def stop(self) -> None:
-        """Stop the connector and wait until its task has ended, which stores its offset."""
+        """Stop the connector and wait until its task has ended. The task stores its offset when it ends."""
         self._call("PUT", "/stop")
         self._wait_until(self._is_stopped, "stop")
 
@@ -209,7 +209,7 @@ class Connector:
         self._call("DELETE", "/offsets")
 
     def delete(self) -> None:
-        """Delete the connector and its offset. A later connector with the same name would otherwise inherit it."""
+        """Delete the connector and its offset, so that a later connector with the same name does not inherit it."""
         self.stop()
         self.reset_offset()
         self._call("DELETE", "")
@@ -233,8 +233,8 @@ def build_plugin(libs: Path, directory: Path) -> Path:
     """Compile the transform that gives Debezium's records the relay's headers, and return the path of its jar.
 
     Args:
-        libs: The directory with the workers' Kafka jars, against which the transform is compiled.
-        directory: The directory to which ``pillarbox.jar`` is written.
+        libs: The directory with the Kafka jars that the workers use. The compiler needs them.
+        directory: The output directory for ``pillarbox.jar``.
 
     Raises:
         ConfigError: The transform cannot be compiled, or the jar cannot be written (PB-001).

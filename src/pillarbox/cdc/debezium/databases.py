@@ -53,8 +53,8 @@ class ConnectorLog:
 
     Attributes:
         lost: Why the connector cannot continue from its offset. Empty if it can.
-        behind: The bytes of log that it still needs, or None if that is unknown.
-        is_slot_active: Whether its replication slot is in use, or None if it has no slot.
+        behind: The bytes of log that the connector still needs, or None if that is unknown.
+        is_slot_active: Whether the connector's replication slot is in use, or None if there is no slot.
     """
 
     lost: str = ""
@@ -92,7 +92,7 @@ class DatabaseKind(ABC):
         """Check the connector's position on the server. Kafka Connect reports RUNNING even if the slot is lost."""
 
     def counts_as_standby(self, connection: Connection) -> bool:
-        """Return True if the server may count the connector as a synchronous standby. MySQL does so only on request."""
+        """Return True if the server may count the connector as a synchronous standby. On MySQL, replicas opt in."""
         return False
 
 
@@ -111,7 +111,8 @@ class _Postgres(DatabaseKind):
             "plugin.name": "pgoutput",
             "publication.autocreate.mode": "filtered",
             "publish.via.partition.root": "true",
-            # A slot advances only with changes in its own database. An idle slot would retain the whole server's WAL.
+            # A slot advances only when its own database changes. Without heartbeats, the slot of an idle database
+            # would retain the WAL of the whole server.
             "heartbeat.action.query": "SELECT pg_logical_emit_message(true, 'debezium-heartbeat', '')",
             "message.prefix.exclude.list": ".*",
         }
@@ -162,8 +163,8 @@ class _Mysql(DatabaseKind):
             "database.include.list": re.escape(table.database),
             # The server treats the connector as a replica. Replicas with the same ID disconnect each other.
             "database.server.id": str(2**30 + zlib.crc32(name.encode()) % 2**30),
-            # The snapshot matches the log position only under this lock. Without it, at REPEATABLE READ, MySQL's
-            # snapshot is seconds older than the position, and the events in between are never published.
+            # This lock makes the snapshot match the log position. Without the lock, MySQL's snapshot at REPEATABLE READ
+            # is seconds older than the position, and the events in between are never published.
             "snapshot.locking.mode": "minimal",
             "database.initial.statements": "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
             "include.schema.changes": "false",
@@ -213,7 +214,10 @@ def locate_table(connection: Connection) -> CapturedTable:
 
 
 def parse_offset(offset: Offset | None) -> int | None:
-    """Return the log offset before which the connector has passed every commit, or None until its snapshot is over."""
+    """Return how far the connector has read the log, or None if it has not finished its snapshot.
+
+    The connector has processed every commit before the returned log offset.
+    """
     if offset is None or offset.get("snapshot"):
         return None
     return to_offset(offset["file"], offset["pos"]) if "file" in offset else offset.get("lsn_commit")

@@ -1,4 +1,7 @@
-"""Register, check, settle and remove the Debezium connector of an outbox. This implements `pillarbox cdc`."""
+"""Register, check, settle and remove the Debezium connector of an outbox. This implements `pillarbox cdc`.
+
+To *settle* is to look up events in Kafka and write a *receipt* for each, which records the event as published.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ from pillarbox.errors import (
 
 
 def identify_connector(connection: Connection, name: str | None) -> tuple[CapturedTable, str]:
-    """Return the event table and the connector's name: the registered name, or ``name``, or a generated one."""
+    """Return the event table and the connector's name. A registered connector keeps its name."""
     table = locate_table(connection)
     if read_mode(connection) == modes.CDC and (log_state := read_log_state(connection)) is not None:
         if name not in (None, log_state.slot):
@@ -51,19 +54,19 @@ class ConnectorManager:
     Args:
         engine: An engine from :func:`~pillarbox.db.engines.relay_engine`.
         connect: The Kafka Connect cluster.
-        name: The connector's name. Defaults to the registered name, or to one derived from the table.
+        name: The connector's name. Defaults to the registered name, or to a name derived from the table.
     """
 
     def __init__(self, engine: Engine, connect: ConnectClient, name: str | None = None) -> None:
         self._engine = engine
-        self._database = Transactions(engine)
+        self._transactions = Transactions(engine)
         self._run_in_autocommit = Transactions(engine.execution_options(isolation_level="AUTOCOMMIT")).read
-        self.table, self.name = self._database.read(partial(identify_connector, name=name))
+        self.table, self.name = self._transactions.read(partial(identify_connector, name=name))
         self._source = get_log_source(engine)
         self.connector = Connector(connect, self.name)
 
     def register(self, broker: str, options: ConnectorOptions, *, snapshot: bool = False) -> None:
-        """Start or restart the connector. Once it runs, relays stand by and writers stop inserting ready rows.
+        """Start or restart the connector. Once it runs, relays stand by and applications stop inserting ready rows.
 
         The errors below are raised before anything is changed.
 
@@ -125,13 +128,13 @@ class ConnectorManager:
         """Return the problems, fatal ones first. If none is fatal, also look for the newest events in Kafka."""
         problems = checks.find_problems(self.status())
         if not any(problem.fatal for problem in problems):
-            sample = self._database.read(partial(receipts.sample_overdue_events, seconds=checks.OVERDUE_SECONDS))
+            sample = self._transactions.read(partial(receipts.sample_overdue_events, seconds=checks.OVERDUE_SECONDS))
             if missing := receipts.find_missing_in_kafka(reader, sample):
                 problems.append(checks.describe_overdue(missing))
         return problems
 
     def settle(self, reader: TopicReader, timeout: float) -> int:
-        """Wait for the connector to pass all events committed so far, and write receipts for those that are in Kafka.
+        """Wait until the connector has read all events committed so far, and write receipts for those in Kafka.
 
         Returns:
             The number of new receipts.
@@ -140,11 +143,11 @@ class ConnectorManager:
             EventsSkippedError: Some events are not in Kafka. The other events have their receipts (PB-135).
         """
         self._read_trusted_offset()
-        highest_id = self._database.read(read_highest_id)
-        # Open transactions may have lower row IDs.
+        highest_id = self._transactions.read(read_highest_id)
+        # An open transaction may still commit an event with a row ID below highest_id.
         self._run_in_autocommit(lambda connection: self._source.wait_for_writers(connection, timeout))
         self._wait_for_offset(self._read_end_offset(), timeout)
-        written, skipped = receipts.write_receipts(self._database, reader, highest_id)
+        written, skipped = receipts.write_receipts(self._transactions, reader, highest_id)
         if skipped:
             problem = checks.describe_skipped(skipped)
             raise EventsSkippedError(problem.message, fix=problem.fix)
@@ -161,14 +164,14 @@ class ConnectorManager:
             self.connector.delete()
             messages.append(f"Removed the connector {self.name}.")
         self._drop_slot()
-        if self._database.read(read_mode) != modes.LOG:
+        if self._transactions.read(read_mode) != modes.LOG:
             messages += use_polling(self._engine)
         return messages
 
     def _wait_for_offset(self, target: int, timeout: float) -> None:
         """Wait until the connector's stored offset reaches ``target``. Kafka has then acknowledged all earlier records.
 
-        An offset beyond the end of the log does not count, because it comes from another server.
+        An offset beyond the end of the log is ignored, because it was stored for another database server.
         """
         deadline = time.monotonic() + timeout
         while not target <= (parse_offset(self._read_trusted_offset()) or -1) <= self._read_end_offset():
@@ -177,8 +180,8 @@ class ConnectorManager:
                     f"The connector {self.name} has not caught up within {timeout:g} s; nothing was settled.",
                     fix="Increase --timeout. If the offset does not move, check Kafka and the worker's log.",
                 )
-            # On an idle MySQL server, the offset stays before the last transaction until another one follows.
-            self._database.write(write_heartbeat)
+            # On an idle MySQL server, the offset moves past the last transaction only when a new transaction follows.
+            self._transactions.write(write_heartbeat)
             time.sleep(1.0)
 
     def _read_end_offset(self) -> int:
@@ -187,7 +190,8 @@ class ConnectorManager:
     def _read_trusted_offset(self) -> Offset | None:
         """Return the connector's offset, or raise ConnectorFailedError if the connector has a fatal problem."""
         status = self.status()
-        for problem in checks.find_problems(replace(status, skipped=None)):  # Settling is what clears skipped events.
+        # Ignore events that were skipped earlier. Otherwise `settle` could never run to clear that problem.
+        for problem in checks.find_problems(replace(status, skipped=None)):
             if problem.fatal:
                 raise ConnectorFailedError(problem.message, fix=problem.fix)
         return status.offset
@@ -204,7 +208,7 @@ class ConnectorManager:
 
 
 def _needs_relay(connection: Connection, settled_id: int) -> bool:
-    """Return True if there are deliveries that Debezium will not publish: parked, replayed or second destinations."""
+    """Return True if some deliveries need a relay: parked ones (such as retries), replays or second destinations."""
     parked = "SELECT 1 FROM outbox_parked WHERE state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD') LIMIT 1"
     ready = f"SELECT 1 FROM outbox_ready WHERE destination_no > 0 OR id <= {settled_id:d} LIMIT 1"
     return bool(fetch(connection, parked) or fetch(connection, ready))

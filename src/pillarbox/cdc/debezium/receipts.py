@@ -1,8 +1,8 @@
 """Write receipts for the events that Debezium has published, so that they count as sent and can be pruned.
 
-An event gets its receipt only after its record has been read from its topic. The connector's offset proves only that
-Debezium has passed a position in the log. It also passes, without reporting an error, events that the log leaves out or
-that it cannot decode.
+A receipt is a row of ``outbox_receipt``, and an event without one is *unsettled*. An event gets its receipt only after
+Pillarbox has found its record in Kafka. The connector's offset is not enough proof: Debezium silently moves past events
+that are missing from the log or that it cannot decode.
 
 While Debezium publishes an outbox, ``outbox_log.slot`` holds the connector's name, and ``outbox_log.first_id`` holds
 the row ID up to which all events are settled.
@@ -32,7 +32,7 @@ IS_UNSETTLED: Final = (
     " AND NOT EXISTS (SELECT 1 FROM outbox_parked p"
     " WHERE p.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'DISCARDED') AND p.id = e.id)"
 )
-"""The SQL condition that the event ``e`` has no receipt, range or parked row."""
+"""The SQL condition that the event ``e`` has no receipt, is not in a published range, and is not parked."""
 
 CLOCK_SKEW: Final = timedelta(minutes=2)
 """Topics are searched by time. The clock of a Kafka Connect worker may be behind the database's clock by this much."""
@@ -52,28 +52,30 @@ class UnsettledEvent(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SkippedEvents:
-    """The number of events that the connector has passed but that are not in Kafka, and the range of their row IDs."""
+    """The events that the connector has moved past but that are not in Kafka: their count and first and last row ID."""
 
     events: int
     first_id: int
     last_id: int
 
 
-def write_receipts(database: Transactions, reader: TopicReader, highest_id: int) -> tuple[int, SkippedEvents | None]:
-    """Write receipts for the events up to ``highest_id`` that are in Kafka. The connector must have passed them.
+def write_receipts(
+    transactions: Transactions, reader: TopicReader, highest_id: int
+) -> tuple[int, SkippedEvents | None]:
+    """Write receipts for the events up to ``highest_id`` that are in Kafka. Wait for the connector before this call.
 
     Returns:
         The number of new receipts, and the events that are not in Kafka. Those are also recorded in the database, where
         `pillarbox status` and `pillarbox cdc check` find them.
     """
     written = 0
-    for topic, records in _read_topics(reader, _iterate_unsettled(database, highest_id)):
-        written += database.write(partial(_insert_receipts, topic=topic, records=records, highest_id=highest_id))
+    for topic, records in _read_topics(reader, _iterate_unsettled(transactions, highest_id)):
+        written += transactions.write(partial(_insert_receipts, topic=topic, records=records, highest_id=highest_id))
     skipped = None
-    for event in _iterate_unsettled(database, highest_id):
+    for event in _iterate_unsettled(transactions, highest_id):
         count, first_id = (skipped.events, skipped.first_id) if skipped else (0, event.id)
         skipped = SkippedEvents(count + 1, first_id, event.id)
-    database.write(partial(_write_progress, highest_id=highest_id, skipped=skipped))
+    transactions.write(partial(_write_progress, highest_id=highest_id, skipped=skipped))
     return written, skipped
 
 
@@ -103,22 +105,25 @@ def read_settled_id(connection: Connection) -> int | None:
 
 
 def read_skipped(connection: Connection) -> SkippedEvents | None:
-    """Return the events that the last settlement did not find in Kafka."""
+    """Return the events that the last `pillarbox cdc settle` did not find in Kafka."""
     rows = incidents.newest(connection, incidents.CDC_SKIPPED, 1)
     return SkippedEvents(int(rows[0].subject), rows[0].first_id, rows[0].last_id) if rows else None
 
 
-def _iterate_unsettled(database: Transactions, highest_id: int) -> Iterator[UnsettledEvent]:
+def _iterate_unsettled(transactions: Transactions, highest_id: int) -> Iterator[UnsettledEvent]:
     after: int | None = 0
     while after is not None:
-        events, after = database.read(partial(_read_unsettled_page, after=after, highest_id=highest_id))
+        events, after = transactions.read(partial(_read_unsettled_page, after=after, highest_id=highest_id))
         yield from events
 
 
 def _read_unsettled_page(
     connection: Connection, after: int, highest_id: int
 ) -> tuple[list[UnsettledEvent], int | None]:
-    """Return the unsettled events on the next page of rows, and the ``after`` for the next page, or None at the end."""
+    """Return the unsettled events on the page of rows that follows the row ID ``after``.
+
+    The second result is the last row ID of that page, or None if there are no more rows.
+    """
     after = max(after, _require_settled_id(connection))
     page = f"SELECT id FROM outbox_event WHERE id > {after:d} AND id <= {highest_id:d} ORDER BY id LIMIT {_PAGE_SIZE}"
     ((last,),) = fetch(connection, f"SELECT MAX(id) FROM ({page}) p")
@@ -151,7 +156,7 @@ def _read_topics(reader: TopicReader, events: Iterable[UnsettledEvent]) -> Itera
 def _insert_receipts(connection: Connection, topic: str, records: Sequence[StoredRecord], highest_id: int) -> int:
     """Insert a receipt for each unsettled event up to ``highest_id`` that is in ``records``. Return their number."""
     _lock_log_state(connection)
-    # Other producers may write to the topic, with IDs that the database cannot compare with its ASCII column.
+    # Skip invalid IDs, which other producers may have written. The database cannot compare them with its ASCII column.
     by_id = {record.event_id: record for record in reversed(records) if _VALID_EVENT_ID.fullmatch(record.event_id)}
     if not by_id:
         return 0
@@ -185,7 +190,7 @@ def _insert_receipts(connection: Connection, topic: str, records: Sequence[Store
 
 
 def _write_progress(connection: Connection, highest_id: int, skipped: SkippedEvents | None) -> None:
-    """Record the result of a settlement. ``first_id`` stays below skipped events, so they remain PENDING."""
+    """Record how far events are settled. ``first_id`` stays below any skipped event, so that the event is PENDING."""
     _lock_log_state(connection)
     settled_id = skipped.first_id - 1 if skipped else highest_id
     connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {settled_id:d} WHERE first_id < {settled_id:d}")

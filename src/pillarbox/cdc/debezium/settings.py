@@ -1,4 +1,4 @@
-"""Build the connector configuration with which Debezium 3.6 publishes the same records as a relay."""
+"""Build the configuration of a Debezium 3.6 connector. It makes Debezium publish the same records as a relay."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _HEADERS: Final = {
     "aggregate_id": message.AGGREGATE_ID,
     "headers": message.PACKED,
 }
-"""The header for each column, in the order in which a relay writes them. Debezium's event router puts ``id`` first."""
+"""The header for each column, in the relay's order. ``id`` is not listed, because Debezium's event router adds it."""
 
 _STRING_CONVERTER: Final = "org.apache.kafka.connect.storage.StringConverter"
 
@@ -50,8 +50,8 @@ RECORD_FORMAT: Final = {
 """The settings that determine the format of a record."""
 
 NO_LOSS: Final = {
-    # Without an offset, the connector reads the table. If the log no longer has its offset, it fails. `no_data` would
-    # skip the missing events, and `when_needed` would hide that there was a gap.
+    # A connector without an offset reads the table. A connector fails if its offset is no longer in the database log.
+    # The mode `no_data` would skip the missing events, and `when_needed` would hide that there was a gap.
     "snapshot.mode": "initial",
     "errors.tolerance": "none",
     "producer.override.acks": "all",
@@ -70,10 +70,10 @@ TUNED: Final = {
 NO_LOCK: Final = {"snapshot.locking.mode": "none"}
 """Avoids the snapshot's global lock on a shared MySQL server. This is safe only while the outbox is idle."""
 
-_OPERATION: Final = {
+_RUNTIME_SETTINGS: Final = {
     "tasks.max": "1",
     "heartbeat.interval.ms": "10000",
-    # The heartbeat topic must exist, or it blocks all later records. -1 selects the broker's default.
+    # A missing heartbeat topic blocks all later records, so let Kafka Connect create it. -1 is the broker's default.
     "topic.creation.default.partitions": "-1",
     "topic.creation.default.replication.factor": "-1",
     # Leave the size limit to each topic's configuration. The producer's own default is 1 MiB.
@@ -84,14 +84,14 @@ _KAFKA_URL: Final = re.compile(r"kafka://(?:[^/?]*@)?([^/?@#]+)/?(?:\?[^=@]*=|\?
 _VALID_NAME: Final = re.compile(r"[a-z0-9_]{1,63}")
 _SECRET_REFERENCE: Final = re.compile(r"\$\{[^{}]+\}")
 
-# `cdc config` prints the values of these settings only. Any other name given with --set may hold a secret.
+# `cdc config` prints the values of these settings only. Any other setting given with --set may contain a secret.
 _SAFE_SETTINGS: Final = frozenset(
     {
         *RECORD_FORMAT,
         *NO_LOSS,
         *TUNED,
         *NO_LOCK,
-        *_OPERATION,
+        *_RUNTIME_SETTINGS,
         *("connector.class", "topic.prefix", "slot.name", "publication.name", "transforms", "transforms.headers.type"),
         *("database.hostname", "database.port", "database.user", "database.dbname", "database.server.id"),
         *("database.sslmode", "database.ssl.mode", "database.sslfactory", "database.sslrootcert", "database.sslcert"),
@@ -120,7 +120,7 @@ class ConnectorOptions:
 
 
 def connector_name(table: CapturedTable, url: URL, name: str | None = None) -> str:
-    """Validate ``name``, or derive a name from the table. It must also be valid for a slot and a publication.
+    """Validate ``name``, or derive a name from the table. The slot and the publication use the same name.
 
     Raises:
         ConfigError: The name is invalid (PB-001).
@@ -162,7 +162,7 @@ def connector_settings(
         **table.kind.tls_settings(table.tls, broker, overrides),
         **transforms,
         **required,
-        **_OPERATION,
+        **_RUNTIME_SETTINGS,
         **(TUNED if options.tuned else {}),
         **overrides,
     }

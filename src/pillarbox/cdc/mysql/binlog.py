@@ -1,4 +1,7 @@
-"""Decode binary log events, keeping only the inserts into the event table. This module does no I/O."""
+"""Decode the binary log, keeping only the inserts into the event table. This module does no I/O.
+
+MySQL calls each entry of its log a *binary log event*. One such entry can contain several outbox events.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ class Decoder:
         file_created_at: The Unix time at which that file was created, or 0 until its first event has been read.
         offset: How far the file has been read.
         boundary: The last offset between two transactions. A new stream can start there.
-        altered: True after an ALTER TABLE. The caller must verify ``column_indexes`` and reset this.
+        altered: True after an ALTER TABLE. The caller must verify ``column_indexes`` and then reset this flag.
         missing_bytes: The bytes of a large event that still have to be passed to :meth:`resume`.
     """
 
@@ -60,14 +63,14 @@ class Decoder:
         self._table_id = self._column_metadata = b""
         self._layout: TableLayout | None = None
         self._parts: list[bytes] = []
-        self._keeps_parts = False
+        self._must_keep_parts = False
         self._compressed: _CompressedTransaction | None = None
 
     def decode(self, data: bytes, *, is_resumed: bool = False) -> Sequence[LoggedEvent]:
         """Return the outbox events in one binary log event. For a large event, ``data`` may be just its beginning.
 
         Raises:
-            LogPositionLostError: The event cannot be read, or may hide outbox events (PB-102).
+            LogPositionLostError: The entry cannot be read, or may contain outbox events that cannot be read (PB-102).
         """
         try:
             timestamp, event_type, size, end = _unpack_header(data)
@@ -99,9 +102,9 @@ class Decoder:
         return ()
 
     def resume(self, data: bytes) -> Sequence[LoggedEvent]:
-        """Process the next part of a large event. Only events of the outbox table are kept in memory."""
+        """Process the next part of a large binary log event. Parts that belong to other tables are discarded."""
         self.missing_bytes -= len(data)
-        if self._keeps_parts:
+        if self._must_keep_parts:
             self._parts.append(data)
         elif self._compressed is not None:
             self._compressed.feed(data)
@@ -117,12 +120,12 @@ class Decoder:
             raise ValueError("length")
         self.missing_bytes, self._parts = size - len(data), [data]
         if event_type == _TABLE_MAP:
-            self._keeps_parts = data.startswith(self._encoded_names, _HEADER_BYTES + 8)
+            self._must_keep_parts = data.startswith(self._encoded_names, _HEADER_BYTES + 8)
         else:
-            self._keeps_parts = event_type in _INSERTS and data[_HEADER_BYTES : _HEADER_BYTES + 6] == self._table_id
+            self._must_keep_parts = event_type in _INSERTS and data[_HEADER_BYTES : _HEADER_BYTES + 6] == self._table_id
 
     def _start_search(self, data: bytes) -> _CompressedTransaction:
-        """Search a compressed transaction for the table's name. It has a table map for each table that it changes."""
+        """Search a compressed transaction for the table's name, which appears in it if it has changed the table."""
         try:
             return _CompressedTransaction(data[_HEADER_BYTES:], self._encoded_names)
         except ImportError as error:
@@ -156,8 +159,8 @@ class Decoder:
     def _decode_rows(self, event_type: int, data: bytes) -> list[LoggedEvent]:
         if event_type in _COMPRESSED_ROWS or self._layout is None:
             raise LogPositionLostError(f"Events before {self._location} are compressed. Turn log_bin_compress off.")
-        extra = data[_HEADER_BYTES + 8] + (data[_HEADER_BYTES + 9] << 8) if event_type == _ROWS else 0
-        return self._layout.decode_rows(self._verify_checksum(data, _HEADER_BYTES + 8 + extra))
+        extra_bytes = data[_HEADER_BYTES + 8] + (data[_HEADER_BYTES + 9] << 8) if event_type == _ROWS else 0
+        return self._layout.decode_rows(self._verify_checksum(data, _HEADER_BYTES + 8 + extra_bytes))
 
     def _check_statement(self, data: bytes) -> None:
         name_length, variables_length = _unpack_query_header(data, _HEADER_BYTES)

@@ -1,4 +1,7 @@
-"""Positions in the binary log. A file and offset are valid on one server; GTIDs are also valid after a failover."""
+"""Positions in the binary log.
+
+A file name and offset are valid on one server only. GTIDs (global transaction IDs) are also valid after a failover.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +21,10 @@ class Position(NamedTuple):
     Attributes:
         server: The server's UUID on MySQL, or its ID on MariaDB.
         file: The name of the binary log file.
-        file_created_at: The Unix time at which the file was created, or 0 if it is unknown. It distinguishes the file
-            from one with the same name after a RESET.
+        file_created_at: The Unix time at which the file was created, or 0 if it is unknown. A RESET reuses file names,
+            and this time distinguishes the old file from the new one.
         offset: The offset in the file.
-        gtids: A GTID set of transactions before the offset. It may lag behind the offset, and is empty without GTIDs.
+        gtids: The GTIDs of transactions before the offset. The newest may be missing. Empty if GTIDs are off.
     """
 
     server: str

@@ -30,7 +30,7 @@ _VERSION, _MORE_DESTINATIONS, _PAYLOAD, _OCCURRED_AT, _KEY_HASH = map(
     COLUMNS.index, ("schema_version", "more_destinations", *COLUMNS[-3:])
 )
 _ONE_SECOND: Final = (1_000_000).to_bytes(3)
-_FAST_PATH_BYTES: Final = 1 << 16  # Servers split rows events at 8 KiB, unless a single row is larger.
+_FAST_PATH_BYTES: Final = 1 << 16  # A binary log event with rows has at most 8 KiB, unless a single row is larger.
 
 _int4, _int8 = struct.Struct("<i").unpack, struct.Struct("<q").unpack
 _length, _row_id = struct.Struct("<I").unpack_from, struct.Struct("<q").unpack_from
@@ -42,8 +42,8 @@ Column = tuple[int, int]
 RowDecoder = Callable[[bytes, str, int, list[LoggedEvent]], int]
 """Decodes one row, and possibly the following rows that have the same NULL columns.
 
-The arguments are the rows' bytes, the beginning of those bytes as Latin-1 text, the offset of the row's first value,
-and the list to which events are appended. The result is the offset after the last decoded row."""
+The arguments are: the bytes of the rows, the beginning of those bytes as Latin-1 text, the offset of the row's first
+value, and the output list for the events. The result is the offset after the last decoded row."""
 
 
 class TableLayout:
@@ -77,18 +77,18 @@ class TableLayout:
                 )
             )
         self._header: bytes | tuple[()] = ()  # The column count and bitmap of the last rows event. () matches nothing.
-        self._present: list[Column] = []
+        self._present_columns: list[Column] = []
         self._decoders: dict[bytes, RowDecoder] = {}  # By NULL bitmap.
 
     def decode_rows(self, data: bytes) -> list[LoggedEvent]:
-        """Return the outbox events in a rows event. ``data`` starts at its column count."""
+        """Return the outbox events in a binary log event with inserted rows. ``data`` starts at its column count."""
         if not data.startswith(self._header):
             self._read_header(data)
         events: list[LoggedEvent] = []
         text, offset, width = (
             data[:_FAST_PATH_BYTES].decode("latin-1"),
             len(self._header),
-            (len(self._present) + 7) // 8,
+            (len(self._present_columns) + 7) // 8,
         )
         while offset < len(data):
             null_bitmap = data[offset : offset + width]
@@ -106,10 +106,12 @@ class TableLayout:
         present = [column for index, column in enumerate(self._columns) if _get_bit(header[start:], index)]
         if count != len(self._columns) or not present:
             raise ValueError("columns")
-        self._header, self._present, self._decoders = header, present, {}
+        self._header, self._present_columns, self._decoders = header, present, {}
 
     def _create_decoder(self, null_bitmap: bytes) -> RowDecoder:
-        columns = tuple(column for index, column in enumerate(self._present) if not _get_bit(null_bitmap, index))
+        columns = tuple(
+            column for index, column in enumerate(self._present_columns) if not _get_bit(null_bitmap, index)
+        )
         decode = self._decoders[null_bitmap] = _create_fast_decoder(columns, null_bitmap) or partial(
             _decode_any_row, columns
         )
@@ -201,7 +203,7 @@ def _decode_any_row(columns: Sequence[Column], data: bytes, _text: str, offset: 
 
 def _to_event(values: list[Any]) -> LoggedEvent:
     row_id, event_id, event_type, version, aggregate_type, aggregate_id, key, destination = values[:8]
-    routing_key, more, headers, content_type, payload, occurred_at, key_hash, _ = values[8:]
+    routing_key, more_destinations, headers, content_type, payload, occurred_at, key_hash, _ = values[8:]
     message = (
         event_id.decode(),
         event_type.decode(),
@@ -216,13 +218,21 @@ def _to_event(values: list[Any]) -> LoggedEvent:
         destination.decode(),
         None if routing_key is None else routing_key.decode(),
     )
-    key_hash, more = None if key_hash is None else _int8(key_hash)[0], None if more is None else more.decode()
-    event: LoggedEvent = _new_tuple(LoggedEvent, (_int8(row_id)[0], key_hash, _new_tuple(Message, message), more, 0))
+    key_hash, more_destinations = (
+        None if key_hash is None else _int8(key_hash)[0],
+        None if more_destinations is None else more_destinations.decode(),
+    )
+    event: LoggedEvent = _new_tuple(
+        LoggedEvent, (_int8(row_id)[0], key_hash, _new_tuple(Message, message), more_destinations, 0)
+    )
     return event
 
 
 def _decode_datetime(second: bytes, fraction: bytes) -> datetime:
-    """Decode a DATETIME(6). Its fraction has the format of a pickled datetime, which loads three times as fast."""
+    """Decode a DATETIME(6) through the pickle format of ``datetime``, which is three times as fast as its fields.
+
+    MySQL already stores the fraction in that format, so only the whole seconds have to be converted.
+    """
     if len(fraction) != 3 or fraction >= _ONE_SECOND:
         raise ValueError("fraction")
     return datetime(_to_pickle_format(second) + fraction, UTC)  # type: ignore[call-arg, arg-type]  # noqa: DTZ001

@@ -144,7 +144,7 @@ class MysqlSource:
                 )
 
     def wait_for_writers(self, connection: Connection, timeout: float) -> None:
-        """Wait by locking, page by page, all rows that were added since the switch to the log."""
+        """Wait by locking, page by page, all rows that were added since the outbox was switched to the log."""
         deadline = time.monotonic() + timeout
         after = fetch(connection, "SELECT first_id FROM outbox_log")[0][0]
         connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")  # Only for the next statement.
@@ -195,7 +195,7 @@ def _try_locking_read(connection: Connection, sql: str) -> Sequence[tuple[int, .
 def _read_column_indexes(connection: Connection) -> list[int]:
     """Return the position in the table of each column in COLUMNS.
 
-    Rows in the log may have been written before a change to the table, so only the original column order is accepted.
+    Only the original column order is accepted, because the log may contain rows from before a change to the table.
     """
     names = [row[0] for row in fetch(connection, "SHOW COLUMNS FROM outbox_event")]
     *leading, last = COLUMNS
@@ -256,8 +256,9 @@ def _check_database_is_logged(connection: Connection) -> None:
 def _check_write_is_logged(connection: Connection) -> None:
     """Reject ``binlog-do-db=a,b``, which MySQL interprets as the name of a single database.
 
-    The server reports it exactly like two separate options, so only a write shows the difference. A concurrent write to
-    a logged database hides the fault; the reader's audit then finds the missing events.
+    The server reports this value exactly like two separate options, so only a test write shows the difference. A
+    concurrent write to another database can make the test pass wrongly. The reader's audit then finds the missing
+    events.
 
     Args:
         connection: An autocommit connection to the outbox's database. ``outbox_log`` must have its row.
@@ -278,7 +279,7 @@ def _check_write_is_logged(connection: Connection) -> None:
 
 
 def as_pymysql_engine(engine: Engine) -> Engine:
-    """Return a PyMySQL engine that logs in like ``engine``. The log is read with PyMySQL even if it uses mysqlclient.
+    """Return a PyMySQL engine that logs in like ``engine``. Only PyMySQL can read the log, not mysqlclient.
 
     Copying the URL is not enough, because it may not contain the password. That is the case with Django.
     """

@@ -38,7 +38,7 @@ class PacketSplitter:
         self._missing_bytes = 0  # The bytes of a large packet that have not arrived yet.
 
     def feed(self, received: bytes) -> list[bytes]:
-        """Return complete packets. A large packet is returned in parts, of which the first exceeds PREFIX_BYTES."""
+        """Return complete packets. A large packet is returned in parts, and its first part exceeds PREFIX_BYTES."""
         data, offset, parts = self._remainder + received, 0, []
         size = len(data)
         if self._missing_bytes and size:
@@ -63,7 +63,7 @@ class MysqlStream:
     The constructor returns after it has read the header of the first file.
 
     Args:
-        driver: A PyMySQL connection, which the stream closes in the end.
+        driver: A PyMySQL connection. The stream closes it in :meth:`close`.
         end: The current end of that server's log.
         start: The position to read from.
         decoder: A new decoder.
@@ -85,7 +85,7 @@ class MysqlStream:
         self._read_column_indexes = read_column_indexes
         self._packets = PacketSplitter()
         self._events: list[LoggedEvent] = []
-        # The GTIDs of this sample become part of the stream's position when the stream reaches its offset.
+        # A recent end of the log, with its GTIDs. The stream adopts these GTIDs once it has read up to that offset.
         self._gtid_sample: Position | None = end
         self._received_at = time.monotonic()
         try:
@@ -174,7 +174,7 @@ class MysqlStream:
             if time.monotonic() - self._received_at > _SILENCE_TIMEOUT:
                 raise TimeoutError(f"the server has sent no log data for {_SILENCE_TIMEOUT:g} s") from None
         except OSError:
-            if not data:  # Otherwise return the data, which may contain an error packet. The next call fails again.
+            if not data:  # Received data may contain an error packet, so return it first. The next call fails again.
                 raise
         return bytes(data)
 

@@ -127,7 +127,7 @@ class Decoder:
         if self._column_indexes is not None:
             values = [values[index] for index in self._column_indexes]
         row_id, event_id, event_type, version, aggregate_type, aggregate_id, key, destination = values[:8]
-        routing_key, more, headers, content_type, payload, occurred_at, key_hash = values[8:]
+        routing_key, more_destinations, headers, content_type, payload, occurred_at, key_hash = values[8:]
         message = (
             event_id.decode(),
             event_type.decode(),
@@ -142,9 +142,12 @@ class Decoder:
             destination.decode(),
             None if routing_key is None else routing_key.decode(),
         )
-        key_hash, more = None if key_hash is None else _int8(key_hash)[0], None if more is None else more.decode()
+        key_hash, more_destinations = (
+            None if key_hash is None else _int8(key_hash)[0],
+            None if more_destinations is None else more_destinations.decode(),
+        )
         event: LoggedEvent = _new_tuple(
-            LoggedEvent, (_int8(row_id)[0], key_hash, _new_tuple(Message, message), more, self.xid)
+            LoggedEvent, (_int8(row_id)[0], key_hash, _new_tuple(Message, message), more_destinations, self.xid)
         )
         return event
 
@@ -180,7 +183,7 @@ def _fast_path_pattern() -> re.Pattern[str]:
 
 
 def _split_values(data: bytes, count: int) -> list[Any]:
-    """Split an insert into column values. A corrupt length makes the row end before or after the message."""
+    """Split an insert into column values. Raise ValueError if their lengths do not add up to the message's length."""
     values: list[bytes | None] = []
     offset = 8
     for _ in range(count):

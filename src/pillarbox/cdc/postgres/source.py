@@ -47,8 +47,8 @@ _PUBLISHES_INSERTS: Final = (
     "SELECT 1 FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid WHERE p.pubname = %s"
     " AND p.pubinsert AND p.pubviaroot AND r.prrelid = 'outbox_event'::regclass AND to_jsonb(r) ->> 'prqual' IS NULL"
 )
-# Allocating an ID locks the sequence until the transaction ends. PREPARE changes the virtual transaction ID, so the
-# real ID is preferred.
+# Allocating a row ID locks the sequence until the transaction ends, so this lock identifies the writers. The query
+# prefers the real transaction ID, because PREPARE TRANSACTION changes the virtual one.
 _EVENT_WRITERS: Final = (
     "WITH l AS MATERIALIZED (SELECT * FROM pg_locks) SELECT COALESCE(CAST(transactionid AS text), virtualtransaction)"
     " FROM l WHERE mode = 'ExclusiveLock' AND virtualtransaction IN (SELECT virtualtransaction FROM l"
@@ -68,7 +68,9 @@ _DESCRIBE_TRANSACTIONS: Final = (
     " WHERE l.mode = 'ExclusiveLock' AND COALESCE(CAST(l.transactionid AS text), l.virtualtransaction) = ANY(%s)"
     " AND (l.pid IS NOT NULL OR x.gid IS NOT NULL) ORDER BY seconds DESC NULLS LAST"
 )
-_BLOCKS_SLOT: Final = "PostgreSQL cannot create the replication slot while an earlier write transaction is open"
+_SLOT_BLOCKED_MESSAGE: Final = (
+    "PostgreSQL cannot create the replication slot while an earlier write transaction is open"
+)
 
 
 class PostgresSource:
@@ -104,7 +106,7 @@ class PostgresSource:
     def prepare(self, connection: Connection, slot: str, timeout: float) -> str:
         """Create the publication and then the slot. A slot cannot decode changes older than its publication."""
         self.drop_slot(connection, slot)
-        _wait_for_transactions(connection, _ALL_WRITERS, timeout, _BLOCKS_SLOT)
+        _wait_for_transactions(connection, _ALL_WRITERS, timeout, _SLOT_BLOCKED_MESSAGE)
         if not _is_published(connection, slot):
             _create_publication(connection, slot)
             # A connection that the application has created is inside a transaction, which has to be committed.
@@ -118,7 +120,7 @@ class PostgresSource:
         failover = ", failover => true" if _major_version(connection) >= 17 else ""
         create = f"pg_create_logical_replication_slot(%s, 'pgoutput'{failover})"
         try:
-            # This may still have to wait for newer transactions, but it does not block any.
+            # Creating the slot may still have to wait for newer transactions, but it does not block them.
             sql = f"SELECT CAST(({create}).lsn AS text) FROM set_config('lock_timeout', %s, true)"
             return str(fetch(connection, sql, (slot, f"{max(timeout, 0.001) * 1000:.0f}"))[0][0])
         except exc.DBAPIError as error:
@@ -126,21 +128,23 @@ class PostgresSource:
             if code in _TIMEOUT_CODES:
                 if setup := transaction_setup_sql(connection):
                     connection.exec_driver_sql(f"ROLLBACK; BEGIN; {setup}")
-                raise _timeout_error(connection, set(fetch(connection, _ALL_WRITERS)), timeout, _BLOCKS_SLOT) from error
+                raise _timeout_error(
+                    connection, set(fetch(connection, _ALL_WRITERS)), timeout, _SLOT_BLOCKED_MESSAGE
+                ) from error
             if code != _NO_SLOT_LEFT_CODE:
                 raise
             fix = "drop an unused slot, or raise max_replication_slots and restart the server."
             raise LogMisconfiguredError.from_problems({"all replication slots are in use": fix}) from error
 
     def remove(self, connection: Connection, slot: str) -> None:
-        """Drop the slot and the publication. A publication that another role owns is kept, which has no cost."""
+        """Drop the slot and the publication. A publication that another role owns is kept; it is harmless."""
         self.drop_slot(connection, slot)
         own_publication = "SELECT 1 FROM pg_publication WHERE pubname = %s AND pg_has_role(pubowner, 'usage')"
         if fetch(connection, own_publication, (slot,)):
             connection.exec_driver_sql(f"DROP PUBLICATION {slot}")
 
     def drop_slot(self, connection: Connection, slot: str) -> None:
-        """Drop the slot, unless it belongs to another database. This database may be a copy of that one."""
+        """Drop the slot, unless it belongs to another database. A copied database has the original's slot name."""
         _terminate_old_reader(connection, slot)
         own_slot = "FROM pg_replication_slots WHERE slot_name = %s AND database = current_database()"
         fetch(connection, f"SELECT pg_drop_replication_slot(slot_name) {own_slot}", (slot,))
@@ -176,8 +180,8 @@ class PostgresSource:
     def end_offset(self, connection: Connection) -> int:
         """Write a logical message and return its LSN.
 
-        The server's flush position would not do, because a commit can be visible before it is flushed. The message is
-        transactional, so that it is flushed soon.
+        The server's flush position cannot be used, because a commit can be visible before it is flushed. The message is
+        transactional, so that the server flushes it soon.
         """
         return parse_lsn(fetch(connection, "SELECT CAST(pg_logical_emit_message(true, 'pillarbox', '') AS text)")[0][0])
 
@@ -190,7 +194,7 @@ class PostgresSource:
         fetch(connection, f"SELECT set_config('synchronous_commit', 'local', true) WHERE {is_off}")
 
     def wait_for_commits(self, connection: Connection, events: Sequence[LoggedEvent]) -> None:
-        """Wait for the events' transactions. A commit is in the log before a synchronous standby has confirmed it."""
+        """Wait for the events' transactions. A commit appears in the log before a synchronous standby confirms it."""
         sql = "SELECT 1 FROM pg_locks WHERE mode = 'ExclusiveLock' AND transactionid::text::bigint = ANY(%s::bigint[])"
         xids = (array_literal({event.xid for event in events}),)
         if not _wait_until(lambda: not fetch(connection, sql, xids), _WAIT_TIMEOUT):
@@ -266,7 +270,7 @@ def _explain_failover_risk(slot: dict[str, Any], synchronized_slots: str | None)
 
 
 def _explain_withheld_changes(connection: Connection, synchronized_slots: str) -> str:
-    """Detect that the server waits for a disconnected standby. To the reader, the log would just appear idle."""
+    """Explain that the server waits for a disconnected standby, if it does. The reader only sees an idle log."""
     active_slots = fetch(
         connection, "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'physical' AND active"
     )
@@ -304,7 +308,8 @@ def _terminate_old_reader(connection: Connection, slot: str) -> None:
         "SELECT pid, application_name FROM pg_replication_slots JOIN pg_stat_activity ON pid = active_pid"
         " WHERE slot_name = %s AND database = current_database()"
     )
-    # This is repeated. If its socket is full, the process blocks while sending its final error, until the next signal.
+    # The statement runs repeatedly. If the server process has a full socket buffer, it blocks while sending its last
+    # error message, and only exits on the next signal.
     terminate = f"SELECT pg_terminate_backend(pid) FROM ({holder} AND application_name = '{APPLICATION_NAME}') h"
     for pid, name in fetch(connection, holder, (slot,)):
         if name != APPLICATION_NAME or not _wait_until(

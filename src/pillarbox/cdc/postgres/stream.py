@@ -1,10 +1,11 @@
 """The replication connection to PostgreSQL. psycopg has no replication cursor, so this uses libpq's COPY BOTH.
 
-PostgreSQL treats every replication client as a synchronous standby if ``synchronous_standby_names`` matches its name
-(``*`` matches all names) and its last status message had a flush position. The reader must never be one, so its status
-messages have no flush position. A slot only advances with a flush position, however. There are two ways to provide it:
+PostgreSQL treats a replication client as a synchronous standby if ``synchronous_standby_names`` matches the client's
+name (``*`` matches all names) and the client's last status message had a flush position. The reader must never become a
+synchronous standby, so its status messages normally have no flush position. But the slot must still advance:
 
-* After a query has shown that the setting does not match, the reader sends one and withdraws it immediately.
+* If a query has shown that the setting does not match, the reader sends a flush position. It immediately follows that
+  with a status message without a flush position.
 * While the setting matches, the reader reconnects periodically and calls ``pg_replication_slot_advance`` before it
   starts streaming. That function cannot be used while the slot is being streamed.
 """
@@ -47,7 +48,7 @@ _STATUS_MESSAGE: Final = struct.Struct(">cQQQq?")
 _POSTGRES_EPOCH: Final = 946_684_800  # 2000-01-01 as a Unix time.
 # The slot or publication does not exist, the slot was invalidated, or a WAL segment was removed.
 _POSITION_LOST_CODES: Final = ("42704", "55000", "58P01")
-_SERVER_PROCESS: Final = (
+_SERVER_PROCESS_STATUS: Final = (
     "SELECT wait_event_type IN ('Client', 'Activity'), current_setting('synchronous_standby_names'),"
     " EXISTS (SELECT 1 FROM pg_replication_slots WHERE slot_name = %s AND active_pid = pid)"
     f" FROM pg_stat_activity WHERE pid = %s AND application_name = '{APPLICATION_NAME}'"
@@ -91,7 +92,7 @@ class PostgresStream:
         self._slot = slot
         self._decoder = decoder
         self._start = self._offset = self._checkpointed = parse_lsn(position)
-        self._to_acknowledge = self._acknowledged = 0
+        self._approved_lsn = self._acknowledged_lsn = 0
         self._is_streaming = False
         self._silent_since: float | None = None
         self._status_sent_at = 0.0
@@ -106,7 +107,7 @@ class PostgresStream:
                 self._libpq.send_query(f"SELECT pg_replication_slot_advance('{slot}', '{position}')".encode())
                 self._libpq.flush()
             else:
-                self._to_acknowledge = self._start
+                self._approved_lsn = self._start
                 self._start_streaming()
         except BaseException:
             self.close()
@@ -130,41 +131,45 @@ class PostgresStream:
             self._silent_since = time.monotonic()
         self._offset = max(self._offset, self._decoder.committed_lsn)
         if self._offset > self._start and self._reconnect_at == float("inf"):
-            # Each connection decodes the WAL of all open transactions again. Spend at most a tenth of the time on it.
+            # Each reconnection decodes the WAL of all open transactions again. Limit that to a tenth of the time.
             self._reconnect_at = self._opened_at + max(_RECONNECT_AFTER, 10 * (time.monotonic() - self._opened_at))
         return Chunk(events, format_lsn(self._offset), self._offset)
 
     def confirm(self, position: str) -> None:
-        """Send a status message if one is due. It includes a position only after :meth:`check` has found that safe."""
-        self._checkpointed, flushed, now = parse_lsn(position), self._to_acknowledge, time.monotonic()
-        if not self._is_streaming or (flushed == self._acknowledged and now - self._status_sent_at < _STATUS_INTERVAL):
+        """Send a status message if one is due. A flush position is sent only after :meth:`check` has approved it."""
+        self._checkpointed, flushed, now = parse_lsn(position), self._approved_lsn, time.monotonic()
+        if not self._is_streaming or (
+            flushed == self._acknowledged_lsn and now - self._status_sent_at < _STATUS_INTERVAL
+        ):
             return
         timestamp = int((time.time() - _POSTGRES_EPOCH) * 1e6)
-        if flushed != self._acknowledged:
+        if flushed != self._acknowledged_lsn:
             self._libpq.put_copy_data(_STATUS_MESSAGE.pack(b"r", 0, flushed, 0, timestamp, False))
         # The server answers with the position up to which it has read.
         self._libpq.put_copy_data(_STATUS_MESSAGE.pack(b"r", self._offset, 0, 0, timestamp, True))
         self._libpq.flush()
-        self._acknowledged, self._status_sent_at = flushed, now
+        self._acknowledged_lsn, self._status_sent_at = flushed, now
 
     def check(self, connection: Connection) -> bool:
         """Return False if the server process is gone or silent, or if a reconnection has to advance the slot."""
-        checkpointed, was_streaming = self._checkpointed, self._is_streaming  # The query must be newer than both.
-        rows = fetch(connection, _SERVER_PROCESS, (self._slot, self._pid))
+        # Read both values before the query, so that its result is not older than they are.
+        checkpointed, was_streaming = self._checkpointed, self._is_streaming
+        rows = fetch(connection, _SERVER_PROCESS_STATUS, (self._slot, self._pid))
         if not rows:
             return False
         ((is_idle, standby_names, has_slot),) = rows
         if was_streaming and not has_slot:
             return False
         now, silent_since = time.monotonic(), self._silent_since
-        if not is_idle:  # It may send nothing while it decodes a large transaction. A restart would repeat that work.
+        # The server process may send nothing while it decodes a large transaction. Reconnecting would repeat that work.
+        if not is_idle:
             self._silent_since = None
         elif silent_since is not None and now - silent_since > _SILENCE_TIMEOUT:
             log.warning("the replication connection has sent nothing for %.0f s; reconnecting", now - silent_since)
             return False
         if can_be_synchronous(standby_names, APPLICATION_NAME):
             return checkpointed == self._start or now < self._reconnect_at
-        self._to_acknowledge = checkpointed
+        self._approved_lsn = checkpointed
         return True
 
     def close(self) -> None:
@@ -189,7 +194,7 @@ class PostgresStream:
                 if (event := decode(data[25:].tobytes())) is not None:
                     events.append(event)
             elif data[0] == _KEEPALIVE and not self._decoder.xid:
-                # No events were committed up to this LSN. Advancing to it keeps an idle outbox from retaining WAL.
+                # No unread event was committed before this LSN. Advance to it, so an idle outbox does not retain WAL.
                 self._offset = max(self._offset, int.from_bytes(data[1:9]))
         return total_bytes
 

@@ -68,10 +68,10 @@ def print_config(
 
     options, config = _connector_options(no_tuning, no_plugin, overrides), context.settings()
     with open_checked_engine(config) as engine, engine.connect() as connection:
-        events, name = identify_connector(connection, name)
+        event_table, name = identify_connector(connection, name)
     data = {
         "name": name,
-        "config": mask_settings(connector_settings(name, events, engine.url, broker_url(config), options)),
+        "config": mask_settings(connector_settings(name, event_table, engine.url, broker_url(config), options)),
     }
     return Result(data, json.dumps(data, indent=2).splitlines)
 
@@ -96,18 +96,18 @@ def register(
     from pillarbox.relay_factory import broker_url
 
     options = _connector_options(no_tuning, no_plugin, overrides)
-    with _open_connector(context, connect, name) as connector:
-        connector.register(broker_url(context.settings()), options, snapshot=snapshot)
-    message = f"The connector {connector.name} is running. Running applications switch to it within a minute."
-    return Result({"name": connector.name}, lambda: message)
+    with _open_connector(context, connect, name) as manager:
+        manager.register(broker_url(context.settings()), options, snapshot=snapshot)
+    message = f"The connector {manager.name} is running. Running applications switch to it within a minute."
+    return Result({"name": manager.name}, lambda: message)
 
 
 @app.command("status")
 @command(*OUTBOX_OPTIONS)
 def show_status(context: CommandContext, connect: ConnectUrl, name: Name = None) -> Result:
     """Show the connector's state, offset and lag."""
-    with _open_connector(context, connect, name) as connector:
-        status = connector.status()
+    with _open_connector(context, connect, name) as manager:
+        status = manager.status()
     state = status.state
     rows = {
         "connector": status.name,
@@ -127,8 +127,8 @@ def check(context: CommandContext, connect: ConnectUrl, name: Name = None) -> Re
 
     The exit code is 1 if events are not being published, and 7 if there are only warnings.
     """
-    with _open_connector(context, connect, name) as connector, closing(_open_topic_reader(context)) as reader:
-        problems = connector.check(reader)
+    with _open_connector(context, connect, name) as manager, closing(_open_topic_reader(context)) as reader:
+        problems = manager.check(reader)
     lines = [line for problem in problems for line in (f"{problem.cause}: {problem.message}", f"  fix: {problem.fix}")]
     code = ExitCode.OK if not problems else ExitCode.FAILED if problems[0].fatal else ExitCode.WARNED
     return Result({"problems": [*map(asdict, problems)]}, lambda: lines or "No problems found.", code)
@@ -147,8 +147,8 @@ def settle(
 
     Only events with a receipt can be pruned. The exit code is 1 if an event is missing from Kafka.
     """
-    with _open_connector(context, connect) as connector, closing(_open_topic_reader(context)) as reader:
-        settled = connector.settle(reader, timeout)
+    with _open_connector(context, connect) as manager, closing(_open_topic_reader(context)) as reader:
+        settled = manager.settle(reader, timeout)
     return Result({"settled": settled}, lambda: f"Settled {counted(settled, 'event')}.")
 
 
@@ -159,8 +159,8 @@ def remove(context: CommandContext, connect: ConnectUrl, name: Name = None) -> R
 
     The connector's offset and replication slot are deleted too. Relays publish events without a receipt again.
     """
-    with _open_connector(context, connect, name) as connector:
-        actions = connector.remove()
+    with _open_connector(context, connect, name) as manager:
+        actions = manager.remove()
     return Result({"done": actions}, lambda: list(actions))
 
 

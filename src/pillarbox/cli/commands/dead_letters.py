@@ -1,7 +1,7 @@
 """`pillarbox dead-letters`: list, show, replay and discard dead letters.
 
-There are two kinds. Events that a relay could not publish stay in the outbox's tables. Messages that a consumer could
-not process are in its dead-letter topic or queue, and `--consumer` selects those.
+There are two kinds of dead letters. Events that a relay could not publish stay in the outbox's tables. Messages that a
+consumer could not process are in the consumer's dead-letter topic or queue. `--consumer` selects the second kind.
 """
 
 from __future__ import annotations
@@ -102,13 +102,13 @@ def list_dead_letters(
     from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 
     filters = RelayDeadLetterFilter(event_type, destination, error, key)
-    with context.open_outbox() as tables:
+    with context.open_outbox() as transactions:
         if group_by:
-            reasons = tables.read(lambda connection: group_by_reason(connection, filters, timeout=_COUNT_TIMEOUT))
-            return Result(asdict(reasons), lambda: _render_reasons(reasons, limit))
-        listing = tables.read(lambda connection: read_page(connection, filters, limit=limit, after=after))
-    data = {"dead_letters": [letter._asdict() for letter in listing.letters], "next": listing.next}
-    return Result(data, lambda: _render_page(listing))
+            groups = transactions.read(lambda connection: group_by_reason(connection, filters, timeout=_COUNT_TIMEOUT))
+            return Result(asdict(groups), lambda: _render_reasons(groups, limit))
+        page = transactions.read(lambda connection: read_page(connection, filters, limit=limit, after=after))
+    data = {"dead_letters": [letter._asdict() for letter in page.letters], "next": page.next}
+    return Result(data, lambda: _render_page(page))
 
 
 @app.command("show")
@@ -121,8 +121,8 @@ def show_dead_letter(
     """Show a dead letter's error, payload and replay history."""
     from pillarbox.ops.dead_letters import get_dead_letter
 
-    with context.open_outbox() as tables:
-        event = tables.read(lambda connection: get_dead_letter(connection, event_id))
+    with context.open_outbox() as transactions:
+        event = transactions.read(lambda connection: get_dead_letter(connection, event_id))
     size = len(event.message.payload)
     payload = event.message.payload[: None if full else _PAYLOAD_PREVIEW_BYTES]
     truncated = len(payload) < size
@@ -175,14 +175,16 @@ def replay_dead_letters(
             "select dead letters in exactly one way: event IDs, --file, --all,"
             " or the filters --type, --destination, --error and --key"
         )
-    ask = not (yes or event_ids)
+    must_confirm = not (yes or event_ids)
     if consumer is not None:
         outbox_only = {"--destination": destination, "--key": key, "--file": file, "--failed-before": failed_before}
         reject_options({**outbox_only, "--canary": canary, "--rate": rate}, "cannot be used with --consumer")
         from pillarbox.brokers.dead_letters import DeadLetterFilter
 
         filters = DeadLetterFilter(frozenset(event_ids or ()), event_type, error, limit)
-        return _replay_for_consumer(context, consumer, source, filters, by=by, reason=reason, dry_run=dry_run, ask=ask)
+        return _replay_for_consumer(
+            context, consumer, source, filters, by=by, reason=reason, dry_run=dry_run, must_confirm=must_confirm
+        )
     reject_options({"--source": source, "--limit": limit}, "requires --consumer")
     from pillarbox.ops import dead_letters, requeue
     from pillarbox.ops.dead_letters import look_up_names
@@ -191,8 +193,8 @@ def replay_dead_letters(
     from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 
     ids = _normalize_ids(event_ids)
-    with context.open_outbox() as tables:
-        lookup = tables.read(lambda connection: look_up_names(connection, ids))
+    with context.open_outbox() as transactions:
+        lookup = transactions.read(lambda connection: look_up_names(connection, ids))
         selection: list[str] | RelayDeadLetterFilter = RelayDeadLetterFilter(event_type, destination, error, key)
         if ids:
             selection = [event_id for event_id in ids if event_id not in lookup.without_event]
@@ -200,21 +202,29 @@ def replay_dead_letters(
             selection = _normalize_ids(
                 [entry.event_id for entry in read_file(file) if entry.kind is DiscrepancyKind.DEAD]
             )
-        cutoff = None if failed_before is None else resolve_time(tables, parse_time(failed_before, "--failed-before"))
-        letters = tables.read(lambda connection: dead_letters.take_snapshot(connection, selection, failed_by=cutoff))
+        cutoff = (
+            None if failed_before is None else resolve_time(transactions, parse_time(failed_before, "--failed-before"))
+        )
+        letters = transactions.read(
+            lambda connection: dead_letters.take_snapshot(connection, selection, failed_by=cutoff)
+        )
         orphans = [
-            *requeue.find_listed(tables, [Discrepancy(DiscrepancyKind.ORPHAN, event_id) for event_id in lookup.orphans])
+            *requeue.find_listed(
+                transactions, [Discrepancy(DiscrepancyKind.ORPHAN, event_id) for event_id in lookup.orphans]
+            )
         ]
         matched, replayed, canary_error = len(letters) + sum(map(len, orphans)), 0, None
         if not context.json:
             _print_replay_hints(letters)
         if matched and not dry_run:
-            if ask:
+            if must_confirm:
                 _confirm_action(context, "replay", matched)
             timeout = canary_timeout if canary else None
-            replayed, canary_error = _replay(tables, letters, timeout, by, reason, 500.0 if rate is None else rate)
+            replayed, canary_error = _replay(
+                transactions, letters, timeout, by, reason, 500.0 if rate is None else rate
+            )
             if not canary_error:
-                replayed += requeue.requeue(tables, orphans, by=by, reason=reason).requeued
+                replayed += requeue.requeue(transactions, orphans, by=by, reason=reason).requeued
     data = {
         "matched": matched,
         "replayed": replayed,
@@ -253,17 +263,17 @@ def discard_dead_letters(
 
     ids = _normalize_ids(event_ids)
     selection = ids or RelayDeadLetterFilter(key=key, without_event=without_event)
-    with context.open_outbox() as tables:
-        lookup = tables.read(lambda connection: look_up_names(connection, ids))
-        letters = tables.read(lambda connection: dead_letters.take_snapshot(connection, selection))
+    with context.open_outbox() as transactions:
+        lookup = transactions.read(lambda connection: look_up_names(connection, ids))
+        letters = transactions.read(lambda connection: dead_letters.take_snapshot(connection, selection))
         if dry_run:
             matched = len(letters) + len(lookup.orphans)
             data = {"matched": matched, "discarded": 0, "not_dead": [*lookup.not_dead]}
             return _action_result(data, _describe_dry_run(matched), matched, lookup.not_dead)
         if letters and not (yes or ids):
             _confirm_action(context, "discard", len(letters))
-        discarded = dead_letters.discard(tables, letters, by=by, reason=reason)
-        discarded += discard_by_name(tables, lookup.orphans, by=by, reason=reason)
+        discarded = dead_letters.discard(transactions, letters, by=by, reason=reason)
+        discarded += discard_by_name(transactions, lookup.orphans, by=by, reason=reason)
     message = f"Discarded {counted(discarded, 'dead letter')}." if discarded else _NO_MATCH
     return _action_result({"discarded": discarded, "not_dead": [*lookup.not_dead]}, message, discarded, lookup.not_dead)
 
@@ -272,22 +282,30 @@ def discard_dead_letters(
 
 
 def _replay(
-    tables: Transactions, letters: DeadLetterSnapshot, canary_timeout: float | None, by: str, reason: str, rate: float
+    transactions: Transactions,
+    letters: DeadLetterSnapshot,
+    canary_timeout: float | None,
+    by: str,
+    reason: str,
+    rate: float,
 ) -> tuple[int, str | None]:
-    """Replay dead letters. Return how many were replayed, and an error message if the canary was not published."""
+    """Replay dead letters. Return how many were replayed, and an error message if the canary was not published.
+
+    With `canary_timeout`, the first event (the canary) is replayed alone, and the others only if it is published.
+    """
     from pillarbox.ops.dead_letters import replay, wait_for_first
 
     replayed, remaining = 0, letters
     with progress("replaying") as update_progress:
         if canary_timeout is not None and letters:
-            replayed, remaining = sum(replay(tables, letters[:1], by=by, reason=reason, rate=0)), letters[1:]
-            if canary := wait_for_first(tables, letters, canary_timeout):
+            replayed, remaining = sum(replay(transactions, letters[:1], by=by, reason=reason, rate=0)), letters[1:]
+            if canary := wait_for_first(transactions, letters, canary_timeout):
                 pending = f"is still {canary.state} after {canary_timeout:g} s"
                 outcome = "failed again" if canary.state == "DEAD" else pending
                 outcome += f" (last error: {canary.error})" if canary.error else ""
                 message = f"The first event, {canary.event.event_id}, {outcome}; {len(remaining):,} more not replayed."
                 return replayed, message
-        for count in replay(tables, remaining, by=by, reason=reason, rate=rate):
+        for count in replay(transactions, remaining, by=by, reason=reason, rate=rate):
             replayed += count
             update_progress(replayed, len(letters))
     return replayed, None
@@ -338,19 +356,19 @@ def _action_result(
     return Result(data, lambda: message, ExitCode.OK if count and not notes else ExitCode.FAILED, notes)
 
 
-def _render_reasons(summary: DeadLetterGroups, limit: int) -> list[Table | str]:
-    if not summary.reasons:
+def _render_reasons(groups: DeadLetterGroups, limit: int) -> list[Table | str]:
+    if not groups.reasons:
         return ["No dead letters."]
     columns = ("count", "type", "destination", "first", "last", "example", "error")
     rows = [
         (row.count, row.event_type or "(deleted)", row.destination, row.first_at, row.last_at, row.event_id, row.error)
-        for row in summary.reasons
+        for row in groups.reasons
     ]
     parts: list[Table | str] = [table(columns, rows[:limit])]
     if len(rows) > limit:
         parts.append(f" and {counted(len(rows) - limit, 'more reason')}")
-    if not summary.complete:
-        parts.append(f" These are the oldest {summary.counted:,} dead letters; there are more.")
+    if not groups.complete:
+        parts.append(f" These are the oldest {groups.counted:,} dead letters; there are more.")
     return parts
 
 
@@ -449,12 +467,12 @@ def _replay_for_consumer(
     by: str,
     reason: str,
     dry_run: bool,
-    ask: bool,
+    must_confirm: bool,
 ) -> Result:
     from pillarbox.brokers.dead_letters import ReplayRequest, replay
 
     with _open_queue(context, consumer, source) as queue:
-        if ask and not dry_run:
+        if must_confirm and not dry_run:
             question = f"Replay the dead letters of {consumer} on {source}?"
             confirm(context, question, "pass --yes to replay them, or --dry-run to count")
         report = replay(queue, filters, ReplayRequest(by, reason, datetime.now(UTC)), dry_run=dry_run)

@@ -21,31 +21,40 @@ if TYPE_CHECKING:
     from pillarbox.doctor import Evidence, Report
     from pillarbox.doctor import Result as CheckResult
 
-Values = list[str] | None
+RepeatedValues = list[str] | None
 
 # The keys are the values of `Verdict`, from worst to best.
-_STYLES: Final = {"fail": "bold red", "warn": "bold yellow", "unknown": "cyan", "pass": "green", "built_in": "green"}
-_PROBLEMS: Final = ("fail", "warn")
-_SUCCESSES: Final = ("pass", "built_in")
+_VERDICT_STYLES: Final = {
+    "fail": "bold red",
+    "warn": "bold yellow",
+    "unknown": "cyan",
+    "pass": "green",
+    "built_in": "green",
+}
+_PROBLEM_VERDICTS: Final = ("fail", "warn")
+_SUCCESS_VERDICTS: Final = ("pass", "built_in")
 
 
 @command(*OUTBOX_OPTIONS, "broker")
 def doctor(
     context: CommandContext,
-    only: Annotated[Values, option("--only CHECK", "Run only this check. Repeatable.")] = None,
+    only: Annotated[RepeatedValues, option("--only CHECK", "Run only this check. Repeatable.")] = None,
     inbox: Annotated[str | None, option("--inbox URL", "The consumers' database (default: the outbox's).")] = None,
     inbox_days: Annotated[
         int, option("--inbox-days N", "How many days you keep inbox records.", min=1, max=36_600)
     ] = 30,
     destination: Annotated[
-        Values, option("--destination NAME", "A topic or exchange to check (default: those of the newest events).")
+        RepeatedValues,
+        option("--destination NAME", "A topic or exchange to check (default: those of the newest events)."),
     ] = None,
-    table: Annotated[Values, option("--table TYPE=TABLE", "PostgreSQL: the table of an aggregate type.")] = None,
+    table: Annotated[
+        RepeatedValues, option("--table TYPE=TABLE", "PostgreSQL: the table of an aggregate type.")
+    ] = None,
     binlog_from: Annotated[
         str | None, option("--binlog-from FILE:POSITION", "MySQL: read the binary log from this position.")
     ] = None,
     role: Annotated[
-        Values, option("--role ROLE=USER", "The database user of a role: writer, relay, consumer or reader.")
+        RepeatedValues, option("--role ROLE=USER", "The database user of a role: writer, relay, consumer or reader.")
     ] = None,
     prometheus: Annotated[str | None, option("--prometheus URL", "Check this server for metrics and alerts.")] = None,
     lab_report: Annotated[Path | None, option("--lab-report DIR", "The directory of your last `lab run`.")] = None,
@@ -85,7 +94,7 @@ def doctor(
     return Result(asdict(report) | {"errors": errors}, None, _exit_code(report))
 
 
-def _parse_pairs(values: Values, option_name: str) -> dict[str, str]:
+def _parse_pairs(values: RepeatedValues, option_name: str) -> dict[str, str]:
     pairs: dict[str, str] = {}
     for pair in values or ():
         name, _, value = pair.partition("=")
@@ -110,10 +119,10 @@ def _render_report(report: Report) -> Iterator[Text]:
 
     from pillarbox.doctor import Verdict
 
-    yield _line("database", report.database)
-    yield _line("broker", report.broker or "-")
+    yield _labeled_line("database", report.database)
+    yield _labeled_line("broker", report.broker or "-")
     for skipped in report.skipped:
-        yield _line("skipped", f"{skipped.name}: {skipped.reason}")
+        yield _labeled_line("skipped", f"{skipped.name}: {skipped.reason}")
     yield Text()
     # An error that affects several checks is printed only once, after all results.
     errors = {f"[{error.code}] {error.message}": error for error in report.errors}
@@ -121,43 +130,48 @@ def _render_report(report: Report) -> Iterator[Text]:
         for result in report.with_verdict(verdict):
             evidence = [item for item in result.evidence if item.text not in errors]
             if evidence and evidence[0].verdict is verdict:
-                yield from [] if verdict in _SUCCESSES else [Text()]
+                yield from [] if verdict in _SUCCESS_VERDICTS else [Text()]
                 yield from _render_result(result, evidence)
     for text, error in errors.items():
         affected = [result.name for result in report.results if any(item.text == text for item in result.evidence)]
         yield Text()
-        yield _line("ERROR", text, "bold red")
-        yield _line("not checked", ", ".join(affected))
-        yield _line("fix", error.how_to_fix)
+        yield _labeled_line("ERROR", text, "bold red")
+        yield _labeled_line("not checked", ", ".join(affected))
+        yield _labeled_line("fix", error.how_to_fix)
     yield Text()
     counts = {verdict: len(report.with_verdict(verdict)) for verdict in Verdict}
     totals = [
-        Text(f"{count} {_label(verdict)}", _STYLES[verdict] if count else "") for verdict, count in counts.items()
+        Text(f"{count} {_label(verdict)}", _VERDICT_STYLES[verdict] if count else "")
+        for verdict, count in counts.items()
     ]
     yield Text(", ").join(totals).append(f" ({report.seconds:.1f} s).{' The report is partial.' if errors else ''}")
 
 
 def _render_result(result: CheckResult, evidence: list[Evidence]) -> Iterator[Text]:
     verdict = result.verdict
-    heading = _line(verdict.upper() if verdict in _PROBLEMS else _label(verdict), "", _STYLES[verdict])
+    heading = _labeled_line(
+        verdict.upper() if verdict in _PROBLEM_VERDICTS else _label(verdict), "", _VERDICT_STYLES[verdict]
+    )
     yield heading.append(f"{result.name}: ", "dim").append(result.title, "bold")
     for item in evidence:
-        is_problem = item.verdict in _PROBLEMS
-        if verdict in _SUCCESSES:
-            yield _line("", f"  {item.text}")
+        is_problem = item.verdict in _PROBLEM_VERDICTS
+        if verdict in _SUCCESS_VERDICTS:
+            yield _labeled_line("", f"  {item.text}")
         else:
-            yield _line("found" if is_problem else "ok" if item.verdict in _SUCCESSES else "not checked", item.text)
+            yield _labeled_line(
+                "found" if is_problem else "ok" if item.verdict in _SUCCESS_VERDICTS else "not checked", item.text
+            )
         for index, fix in enumerate(item.fix.splitlines()):
-            yield _line("" if index else "fix" if is_problem else "to check", fix)
-    if verdict in _PROBLEMS:
-        yield _line("why", result.why)
+            yield _labeled_line("" if index else "fix" if is_problem else "to check", fix)
+    if verdict in _PROBLEM_VERDICTS:
+        yield _labeled_line("why", result.why)
 
 
 def _label(verdict: str) -> str:
     return verdict.replace("_", " ")
 
 
-def _line(label: str, text: str, style: str = "dim") -> Text:
+def _labeled_line(label: str, text: str, style: str = "dim") -> Text:
     from rich.text import Text
 
     return Text.assemble((f"{label:>11}", style), "  ", printable(text))

@@ -29,10 +29,12 @@ def list_holds(context: CommandContext, destination: Destination = None, key: Ke
     """List held keys and destinations, oldest first."""
     from pillarbox.ops.holds import list_holds
 
-    with context.open_outbox() as tables:
-        holds = tables.read(lambda connection: list_holds(connection, destination=destination, limit=limit, key=key))
-    data = {"holds": [hold._asdict() for hold in holds.keys], "total": holds.total}
-    return Result(data, lambda: _render_holds(holds))
+    with context.open_outbox() as transactions:
+        page = transactions.read(
+            lambda connection: list_holds(connection, destination=destination, limit=limit, key=key)
+        )
+    data = {"holds": [hold._asdict() for hold in page.keys], "total": page.total}
+    return Result(data, lambda: _render_holds(page))
 
 
 @app.command("release")
@@ -51,10 +53,10 @@ def release_holds(
         raise typer.BadParameter("specify either a key, or --all together with --destination")
     from pillarbox.ops.holds import release_destination, release_key
 
-    with context.open_outbox() as tables:
+    with context.open_outbox() as transactions:
         if key is None:
-            return _action_result(release_destination(tables, destination or ""), "released")
-        return _action_result(release_key(tables, key, destination), "released")
+            return _action_result(release_destination(transactions, destination or ""), "released")
+        return _action_result(release_key(transactions, key, destination), "released")
 
 
 @app.command("skip")
@@ -69,8 +71,8 @@ def skip_hold(
     """Discard the event that blocks a key, and publish the rest."""
     from pillarbox.ops.holds import skip
 
-    with context.open_outbox() as tables:
-        return _action_result(skip(tables, key, destination, by=by, reason=reason), "skipped")
+    with context.open_outbox() as transactions:
+        return _action_result(skip(transactions, key, destination, by=by, reason=reason), "skipped")
 
 
 def _action_result(count: int, verb: str) -> Result:

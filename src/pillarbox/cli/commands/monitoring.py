@@ -88,7 +88,7 @@ def metrics(
 
 
 class _Exporter:
-    """Refreshes the backlogs between scrapes, and logs each finding when it appears and when it is resolved."""
+    """Refreshes the backlog metrics between scrapes, and logs each finding (detected problem) and its resolution."""
 
     def __init__(self, caches: Mapping[str, BacklogCache]) -> None:
         self._caches = caches

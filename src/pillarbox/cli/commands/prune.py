@@ -150,7 +150,8 @@ def _prune_inbox(
     from pillarbox.config import Duration, Rate
     from pillarbox.retention.inbox_pruner import InboxPruner, InboxPruneSettings
 
-    # The [retention] settings apply to the outbox only, so take these options out before the settings are loaded.
+    # These options normally override [retention], which configures only the outbox. Remove them from the context, so
+    # that they are not loaded as outbox settings.
     keep, batch, rate = (context.values.pop(f"retention__{name}") for name in ("keep", "batch", "rate"))
     rules = InboxPruneSettings(
         _parse_option(Duration, keep or "30d", "--keep"),

@@ -116,7 +116,7 @@ def reconcile(
 
 
 def _outboxes_to_read(context: CommandContext) -> dict[str, Config]:
-    """Return the selected outbox first. The others follow, so that their events are not reported as ghost messages."""
+    """Return all outboxes, the selected one first. Without the others, their events would look like ghost messages."""
     from pillarbox.config import config_by_outbox
 
     selected = context.settings()
@@ -188,18 +188,20 @@ def requeue(
         DiscrepancyKind.LOST,
         *([DiscrepancyKind.NOT_APPLIED, DiscrepancyKind.BEHIND] if unapplied else []),
     }
-    with context.open_outbox() as tables, progress("searching") as update_progress:
+    with context.open_outbox() as transactions, progress("searching") as update_progress:
         batches: ops.Batches
         if file is not None:
-            batches = ops.find_listed(tables, (entry for entry in read_validated_file(file) if entry.kind in kinds))
+            batches = ops.find_listed(
+                transactions, (entry for entry in read_validated_file(file) if entry.kind in kinds)
+            )
         elif event_ids:
             batches = ops.find_listed(
-                tables, [Discrepancy(DiscrepancyKind.ORPHAN, parse_event_id(value)) for value in event_ids]
+                transactions, [Discrepancy(DiscrepancyKind.ORPHAN, parse_event_id(value)) for value in event_ids]
             )
         else:
-            start = None if since is None else resolve_time(tables, parse_time(since, "--since"))
-            batches = ops.find_orphans(tables, start, update_progress)
-        result = ops.requeue(tables, batches, by=by, reason=reason, dry_run=dry_run)
+            start = None if since is None else resolve_time(transactions, parse_time(since, "--since"))
+            batches = ops.find_orphans(transactions, start, update_progress)
+        result = ops.requeue(transactions, batches, by=by, reason=reason, dry_run=dry_run)
     examples = [*map(delivery_to_json, result.examples)]
     data = {"matched": result.matched, "requeued": result.requeued, "dry_run": dry_run, "examples": examples}
     return Result(data, lambda: _render_requeued(result, dry_run), ExitCode.OK if result.matched else ExitCode.FAILED)

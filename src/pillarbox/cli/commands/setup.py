@@ -115,11 +115,11 @@ def switch_broker(context: CommandContext, reason: Reason, by: By = "") -> Resul
     from pillarbox.relay_factory import open_tables, publisher_for, relay_settings, resolve_broker
 
     config = context.settings()
-    with open_tables(config) as tables:
+    with open_tables(config) as transactions:
         with closing(publisher_for(resolve_broker(config), relay_settings(config.relay))) as publisher:
             publisher.open()
             broker = identify_broker(publisher)
-        previous = tables.write(
+        previous = transactions.write(
             lambda connection: broker_registry.switch_broker(connection, broker, by=by, reason=reason)
         )
     return Result(

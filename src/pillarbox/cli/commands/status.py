@@ -44,10 +44,10 @@ def status(
     from pillarbox.relay_factory import open_monitor
 
     with open_monitor(context.settings(), inbox or ()) as monitor:
-        current = monitor.status()
+        outbox_status = monitor.status()
         if watch is not None:
             _watch(monitor, watch, as_json=context.json)
-    return Result(_to_json(current), lambda: list(_render_status(current)))
+    return Result(_to_json(outbox_status), lambda: list(_render_status(outbox_status)))
 
 
 @command()
@@ -84,8 +84,8 @@ def ack(
     """
     from pillarbox.ops.status import acknowledge
 
-    with context.open_outbox() as tables:
-        tables.write(lambda connection: acknowledge(connection, cause, by=by, reason=reason, resolved=resolved))
+    with context.open_outbox() as transactions:
+        transactions.write(lambda connection: acknowledge(connection, cause, by=by, reason=reason, resolved=resolved))
     message = f"{cause} is resolved." if resolved else f"{by} has acknowledged {cause}."
     return Result({"cause": cause, "by": by, "resolved": resolved}, lambda: message)
 
@@ -94,8 +94,8 @@ def _watch(monitor: Monitor, interval: float, *, as_json: bool) -> NoReturn:
     """Print the status repeatedly. A database outage is shown, but does not end the command."""
     while True:
         try:
-            current = monitor.status()
-            data, lines = _to_json(current), list(_render_status(current))
+            outbox_status = monitor.status()
+            data, lines = _to_json(outbox_status), list(_render_status(outbox_status))
         except DatabaseUnavailableError as error:
             data, lines = {"error": str(error)}, [str(error)]
         if as_json:
@@ -108,38 +108,38 @@ def _watch(monitor: Monitor, interval: float, *, as_json: bool) -> NoReturn:
         time.sleep(interval)
 
 
-def _to_json(current: Status) -> dict[str, object]:
-    facts = current.facts
+def _to_json(outbox_status: Status) -> dict[str, object]:
+    facts = outbox_status.facts
     return {
         "findings": [
             asdict(finding) | {"ack": finding.ack and finding.ack._asdict(), "runbook": finding.cause}
-            for finding in current.findings
+            for finding in outbox_status.findings
         ],
-        "counts": current.counts,
-        "estimated": sorted(current.estimated),
-        "waiting": current.waiting if current.counts else None,
-        "oldest_age_seconds": current.oldest_age,
+        "counts": outbox_status.counts,
+        "estimated": sorted(outbox_status.estimated),
+        "waiting": outbox_status.waiting if outbox_status.counts else None,
+        "oldest_age_seconds": outbox_status.oldest_age,
         "destinations": [destination._asdict() for destination in facts.backlog.destinations] if facts.backlog else [],
         "relays": [relay._asdict() for relay in facts.relays if relay.alive_until > facts.now],
     }
 
 
-def _render_status(current: Status) -> Iterator[str]:
+def _render_status(outbox_status: Status) -> Iterator[str]:
     from pillarbox.ops.status import STATE_DESCRIPTIONS
 
-    facts = current.facts
-    for finding in current.findings:
+    facts = outbox_status.facts
+    for finding in outbox_status.findings:
         yield from (*_render_finding(finding, facts), "")
     if facts.mode == "cdc":
         yield from ("Debezium publishes this outbox. Run `pillarbox cdc check` to check the connector.", "")
-    elif not current.findings:
+    elif not outbox_status.findings:
         relays = sum(relay.alive_until > facts.now for relay in facts.relays)
         yield from (_colorize(f"Healthy: {counted(relays, 'relay')}, no delayed events.", "green"), "")
-    for state, count in current.counts.items():
-        number = f"{'about ' if state in current.estimated else ''}{count:,}"
+    for state, count in outbox_status.counts.items():
+        number = f"{'about ' if state in outbox_status.estimated else ''}{count:,}"
         yield f" {state:<10} {number:>16}  {STATE_DESCRIPTIONS.get(state, '') if count else ''}".rstrip()
-    if current.counts:
-        yield f" oldest unconfirmed: {age(current.oldest_age)}"
+    if outbox_status.counts:
+        yield f" oldest unconfirmed: {age(outbox_status.oldest_age)}"
 
 
 def _render_finding(finding: Finding, facts: Facts) -> Iterator[str]:

@@ -64,10 +64,10 @@ def find(
         raise typer.BadParameter("requires --outbox when several outboxes are configured", param_hint="--before")
     for name, settings in outboxes.items():
         try:
-            with open_tables(settings) as tables:
-                timestamps = (None if time is None else ops.resolve_time(tables, time) for time in times)
+            with open_tables(settings) as transactions:
+                timestamps = (None if time is None else ops.resolve_time(transactions, time) for time in times)
                 query = EventFilter(event_id, aggregate_type, aggregate, key, event_type, error, *timestamps)
-                searches[name] = ops.find(tables, query, limit=limit, before=before, timeout=timeout)
+                searches[name] = ops.find(transactions, query, limit=limit, before=before, timeout=timeout)
         except DatabaseUnavailableError as outage:
             if len(outboxes) == 1:
                 raise
@@ -189,7 +189,7 @@ def parse_consumers(values: Sequence[str] | None) -> dict[str, tuple[str, ...]]:
 
 
 def exit_code_with_gaps(gaps: Sequence[Gap], *, ok: bool) -> ExitCode:
-    """Return the exit code for a result. It is never OK if a database or broker failed to respond."""
+    """Return the exit code for a result. A gap is a server that was not checked; a failed one gives UNAVAILABLE."""
     if any(gap.failed for gap in gaps):
         return ExitCode.UNAVAILABLE
     return ExitCode.OK if ok else ExitCode.FAILED
