@@ -88,7 +88,7 @@ def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs
         The message's ID.
 
     Raises:
-        InvalidEventError: ``actor`` has another type (PB-010).
+        InvalidEventError: ``actor`` is not an actor, a message or a pipeline (PB-010).
         SerializationError: Dramatiq cannot encode the arguments.
         InvalidConsumerError: ``configure()`` has not been called (PB-041).
         PillarboxError: The other errors of ``Outbox.add()``.
@@ -198,7 +198,7 @@ def _check_result_is_not_piped(message: dramatiq.Message[Any]) -> None:
 
 
 def _implements_actor(function: Function, actor_name: str) -> bool:
-    """Return whether the function belongs to this actor. If a decorator hides its actor, assume that it does."""
+    """Return whether the function belongs to this actor. If a decorator hides the function, assume that it does."""
     names = [name for name, actor in dramatiq.get_broker().actors.items() if unwrap(actor.fn) is unwrap(function)]
     return not names or actor_name in names
 
@@ -246,7 +246,7 @@ class DramatiqPublisher:
         """Enqueue the messages one at a time, and return an outcome for each.
 
         Args:
-            messages: The messages, in the order in which to publish them.
+            messages: The messages, in publishing order.
             unordered: The indexes of the messages that do not have to wait for others with the same key.
 
         Returns:
@@ -261,6 +261,6 @@ class DramatiqPublisher:
             return Rejected("the event is not a Dramatiq message; other events need a separate outbox", permanent=True)
         try:
             self._broker.enqueue(decoded)
-        except MiddlewareError as error:  # specific to this message; reporting an outage would stop all others too
+        except MiddlewareError as error:  # only this message failed; reporting an outage would stop all others too
             return Rejected(f"a middleware refused it: {type(error).__name__}: {error}", permanent=False)
         return Confirmed()

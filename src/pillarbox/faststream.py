@@ -109,7 +109,7 @@ class BrokerOutbox:
                 the call.
             key: The ordering key. Defaults to the key of the ``Event``, if any.
             headers: Additional message headers. Defaults to none.
-            correlation_id: Defaults to that of the message that is being handled, or to a new UUID.
+            correlation_id: Defaults to the correlation ID of the message that is being handled, or to a new UUID.
             available_at: Do not publish before this timezone-aware time. Defaults to publishing immediately.
 
         Returns:
@@ -184,8 +184,8 @@ def once(
 
     Args:
         consumer: The name under which event IDs are recorded in the inbox.
-        sessions: A sessionmaker or async_sessionmaker. A parameter named ``session`` receives its session. If this is
-            omitted, the function must get its ``session`` parameter from ``Depends``.
+        sessions: A sessionmaker or async_sessionmaker. The function's ``session`` parameter receives a new session. If
+            this is omitted, the function must get its ``session`` parameter from ``Depends``.
         retry_delay: Return a failed message to the broker after this many seconds. Defaults to 1. With None, the
             subscriber's ``ack_policy`` decides.
 
@@ -193,7 +193,7 @@ def once(
         A decorator for the subscriber's function.
 
     Raises:
-        InvalidHandlerError: The function would get no session, or two sessions (PB-040).
+        InvalidHandlerError: Both ``sessions`` and ``Depends`` provide a session, or neither does (PB-040).
         InvalidConsumerError: Raised when the broker starts, if the subscriber uses ``AckPolicy.ACK_FIRST`` (PB-041).
 
     Example:
@@ -216,7 +216,7 @@ def once(
                 raise _session_count_error(function, "two sessions")
             return handler.open_session(sessions)
 
-        # AckMessage means success, so it is held back until the transaction has committed.
+        # A subscriber raises AckMessage to report success. Catch it, commit, and then raise it again.
         def run(*args: Any, **kwargs: Any) -> Any:
             ids = _take_event_ids()
             with open_session(kwargs) as session, handler.transaction(session, ids) as new_ids, suppress(AckMessage):
@@ -236,9 +236,9 @@ def once(
 
 
 class _OnceCallWrapper(HandlerCallWrapper[..., Any]):
-    """Extends the class in which FastStream wraps each handler.
+    """Extends the private class that FastStream uses to wrap each handler.
 
-    No public hook can inspect a handler's subscribers before the first message is consumed.
+    This is necessary because no public hook can inspect a handler's subscribers before the first message is consumed.
     """
 
     def __init__(self, function: Function, retry_delay: float | None) -> None:
@@ -248,9 +248,9 @@ class _OnceCallWrapper(HandlerCallWrapper[..., Any]):
 
     @property
     def __signature__(self) -> inspect.Signature:
-        """Reject a decorator between this wrapper and the subscriber, which is the only case where this is read.
+        """Raise an error, because the signature is read only if another decorator is placed directly above ``@once``.
 
-        FastStream would call that decorator's function, and this wrapper would never receive the message.
+        FastStream would then call that decorator's function, and this wrapper would never receive the message.
         """
         raise self._no_subscriber_error()
 
@@ -267,7 +267,7 @@ class _OnceCallWrapper(HandlerCallWrapper[..., Any]):
 
     def set_wrapped(self, **options: Any) -> Any:
         for subscriber in self._subscribers:
-            self._recorder._outer_config = subscriber._outer_config  # test brokers need its codec to compare bodies
+            self._recorder._outer_config = subscriber._outer_config  # test brokers compare bodies with its codec
             if subscriber.ack_policy is AckPolicy.ACK_FIRST:
                 raise InvalidConsumerError(
                     f"{self._name} would acknowledge before it commits: its policy is ACK_FIRST, the default on Kafka.",
@@ -325,7 +325,7 @@ def _read_event_id(headers: Mapping[str, Any]) -> str:
 
 
 def _take_event_ids() -> list[str]:
-    """Return the current message's IDs and clear them, so that a handler that is called directly gets none."""
+    """Return the current message's IDs and clear them, so that a nested direct call of a handler does not see them."""
     ids = _current_event_ids.get([])
     _current_event_ids.set([])
     return ids

@@ -88,11 +88,11 @@ class _SendTaskInterceptor:
             return self._send_task(*args, **options)
         event_id = self._ids.new()
         available_at = self._available_at(options.pop("countdown", None), options.pop("eta", None))
-        # A caller's task ID cannot be the event ID, because it may be repeated or may not be a UUID.
+        # Generate the event ID: a task ID chosen by the caller may be repeated, or may not be a UUID.
         options["task_id"] = options.get("task_id") or str(event_id)
         headers = {"eta": available_at and available_at.isoformat(), "ignore_result": options.get("ignore_result")}
         options["headers"] = headers | (options.get("headers") or {})
-        # Do not contact the result backend now, because it may be unavailable. Workers use the header set above.
+        # The result backend may be unavailable, so do not contact it now. Workers read the real value from the header.
         # The RPC backend is the exception: it must declare its reply queue before the task is sent.
         if not isinstance(self._app.backend, RPCBackend):
             options["ignore_result"] = True
@@ -121,7 +121,7 @@ class _CapturingProducer:
 
     def publish(self, body: object, *, headers: dict[str, Any], exchange: Any, **options: Any) -> None:
         if "task" not in headers:
-            return  # a "task-sent" monitoring event, although the task has not been sent yet
+            return  # drop Celery's "task-sent" monitoring event, because the task has not been sent yet
         try:
             content_type, encoding, serialized = serialization.dumps(body, options["serializer"])
             payload = serialized.encode(encoding) if isinstance(serialized, str) else serialized
@@ -246,8 +246,13 @@ class CeleryPublisher:
     def _connect(self) -> None:
         if self._connection is not None:
             return
-        timeouts = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")  # for Redis and AMQP
-        options = {"confirm_publish": True, "max_retries": 0, **dict.fromkeys(timeouts, self._timeout)}
+        timeout_options = (
+            "socket_timeout",
+            "socket_connect_timeout",
+            "read_timeout",
+            "write_timeout",
+        )  # for Redis and AMQP
+        options = {"confirm_publish": True, "max_retries": 0, **dict.fromkeys(timeout_options, self._timeout)}
         connection = self._app.connection_for_write(connect_timeout=self._timeout, transport_options=options)
         try:
             self._connection = connection.ensure_connection(max_retries=0)

@@ -38,8 +38,8 @@ DATABASE_RETRY_SECONDS: Final = 3
 _USE_A_PLAIN_TASK: Final = "Send a plain task through the outbox, and let it call this task's delay() in the worker."
 
 _current_task_id: ContextVar[str | None] = ContextVar("pillarbox.celery.task_id", default=None)
-"""The ID of the task that is running under ``@once``. A task that it calls with ``other.run()`` has the same request,
-and must not be treated as a duplicate."""
+"""The ID of the task that is running under ``@once``. If that task calls another task with ``other.run()``, both have
+the same request ID. The inner call must not be treated as a duplicate."""
 
 InboxTransaction = Callable[[list[str]], AbstractContextManager[list[str]]]
 """Records IDs in the inbox, yields the new ones, and commits at the end of the block."""
@@ -114,7 +114,7 @@ def delay(session: Target | AsyncTarget, task: Task | Signature, /, *args: Any, 
         if isinstance(sync_session, scoped_session):
             sync_session = sync_session()
         if isinstance(sync_session, Session) and not sync_session.in_transaction():
-            sync_session.begin()  # an eager task needs a commit to wait for
+            sync_session.begin()  # an eager task runs after the commit, so there must be a transaction
         return submit(
             signature,
             lambda outgoing: outbox.add(sync_session, outgoing.event, outgoing.to, available_at=outgoing.available_at),
@@ -167,8 +167,8 @@ def submit(
 def _check_task_class(signature: Signature) -> None:
     """Reject a task class with its own ``apply_async``, whose side effects a rollback would not undo.
 
-    celery-singleton and celery-once take a lock there, which only the worker releases. After a rollback the task never
-    runs, so the lock stays and later calls are dropped as duplicates.
+    celery-singleton and celery-once take a lock in ``apply_async``, and only the worker releases it. After a rollback
+    the task never runs, so the lock stays and later calls are dropped as duplicates.
     """
     task = signature.app.tasks.get(signature.task)
     if task is None or getattr(task, "pillarbox_rollback_safe", False):
@@ -254,8 +254,8 @@ def run_once(consumer: str, transaction: InboxTransaction, work: Callable[[], An
     except Exception as error:
         if error in task_errors or task.request.is_eager or not _is_transient(task, error):
             raise
-        # The task cannot catch an error from the inbox record or the commit, and Celery discards a failed task.
-        # Send it again, without counting a retry.
+        # The inbox insert or the commit failed, outside the task's code. Celery would discard the failed task, so
+        # send it again, without counting a retry.
         task.signature_from_request(countdown=DATABASE_RETRY_SECONDS, retries=task.request.retries).apply_async()
         raise Retry(exc=error, when=DATABASE_RETRY_SECONDS) from error
 
@@ -285,17 +285,17 @@ def _run_unless_duplicate(task: Task, consumer: str, transaction: InboxTransacti
 
 
 def _back_up_result(task: Task, backup_id: str, result: Any) -> None:
-    """Store the result before the commit, in case the worker crashes before Celery has passed it on."""
+    """Store the result before the commit, in case the worker crashes before Celery gives it to the next task."""
     request = task.request
     if result is None or request.is_eager:
         return
     follow_ups = [*(request.chain or ())[-1:], *(request.callbacks or ()), request.chord]
-    is_passed_on = any(follow_up and not follow_up.get("immutable") for follow_up in follow_ups)
+    next_task_needs_result = any(follow_up and not follow_up.get("immutable") for follow_up in follow_ups)
     if _backend_stores_results(task):
-        if is_passed_on or not request.ignore_result:
+        if next_task_needs_result or not request.ignore_result:
             data = result.model_dump(mode="json") if hasattr(result, "model_dump") else result  # pydantic=True
             task.backend.store_result(backup_id, data, states.SUCCESS)
-    elif is_passed_on:
+    elif next_task_needs_result:
         raise InvalidConsumerError(
             f"{task.name} passes its result to another task, but the result would be lost in a crash.",
             fix="Set a result_backend other than rpc://, or use .si() so that the next task ignores the result.",

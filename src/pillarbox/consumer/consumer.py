@@ -54,8 +54,8 @@ class Consumer:
     """Read events from a broker and apply each one to a database exactly once.
 
     The consumer runs an event's handlers in the transaction that also records the event in the inbox table. If the
-    broker delivers the event again, the inbox record identifies it as a duplicate. Creating a consumer does not
-    connect to anything or import a broker client.
+    broker delivers the event again, the inbox record identifies it as a duplicate. Creating a consumer neither opens
+    a connection nor imports a broker client.
 
     Args:
         name: The consumer's identity: 1 to 100 characters from ``A-Z a-z 0-9 . _ -``. Inbox records, the consumer
@@ -152,7 +152,7 @@ class Consumer:
         """Register the decorated function as a handler for a list of events of one type.
 
         The function takes ``list[Received[T]]`` with up to ``settings.batch`` events, which share one transaction.
-        Events with the same key are in order. If the call fails, the function is called again for each event alone.
+        Events with the same key are in order. If the call fails, the function is called again with one event at a time.
 
         Args:
             event_type: An ``@event_type`` class, or the name of the type.
@@ -192,8 +192,9 @@ class Consumer:
         On shutdown, the events in progress are finished and acknowledged. A handler that is still running after
         ``shutdown_timeout`` is interrupted and rolled back, and the broker delivers its event again.
 
-        The consumer waits, at startup too, for an unavailable database or broker and for accounts, tables and
-        sources that do not exist yet. It logs what is missing. After an unexpected error it logs and reconnects.
+        The consumer waits while the database or the broker is unavailable, also at startup. It also waits for accounts,
+        tables and sources that do not exist yet, and logs what is missing. After an unexpected error, it logs the
+        error and reconnects.
 
         Raises:
             InvalidConsumerError: The consumer has no handlers, is already running, or is misconfigured (PB-041).

@@ -27,14 +27,14 @@ class Received(Generic[T]):
     Attributes:
         id: The event's ID, which is the same in every delivery. Use it as an idempotency key for other services.
         type: The name of the event type.
-        version: The schema version with which the event was published.
+        version: The schema version that the producer used.
         aggregate: The type and ID of the entity that the event is about, if the producer set them.
         key: The ordering key, if there is one.
         occurred_at: When the event happened, according to the producer.
         headers: The custom headers that the producer added.
         payload: The decoded body.
         content_type: The media type of the body.
-        source: The topic or queue from which the event was read.
+        source: The topic or queue that delivered the event.
         redelivered: Whether the broker flagged this message as a redelivery. This is only a hint.
 
     Example:

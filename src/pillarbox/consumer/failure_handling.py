@@ -32,7 +32,7 @@ MAX_REASON_LENGTH: Final = 2_000
 _DEFAULT_ACTIONS: Final[Mapping[type[Exception], ErrorAction]] = MappingProxyType(
     {EffectInDoubtError: "dead_letter", EffectRefusedError: "dead_letter", EffectPendingError: "retry"}
 )
-"""A retry cannot help with an external effect that needs an operator's decision or that was permanently refused."""
+"""A retry cannot help if an external effect (see ``inbox/effects.py``) needs an operator or was permanently refused."""
 
 
 class Acknowledge(NamedTuple):
@@ -47,7 +47,7 @@ class RetryLater(NamedTuple):
 
 
 class MoveToRetryQueue(NamedTuple):
-    """Send the message to the retry topic or queue, which delivers it after ``seconds``. Its key continues."""
+    """Send the message to the retry topic or queue for ``seconds``. Later messages with the same key do not wait."""
 
     seconds: float
     reason: str
@@ -57,7 +57,7 @@ class MoveToRetryQueue(NamedTuple):
 class MoveToDeadLetters(NamedTuple):
     """Send the message to the dead-letter destination.
 
-    ``already_logged`` is true if a single log line covers all messages of this kind.
+    ``already_logged`` is true if the reason was logged once for the whole event type, and must not be logged again.
     """
 
     reason: str
@@ -139,7 +139,7 @@ def decide_after_failure(
         return Drop(format_reason(error))
     if final or action == "dead_letter" or policy.exhausted(attempts):
         return MoveToDeadLetters(format_reason(error), attempts)
-    # Retrying before the outcome of a pending effect can be known would only waste attempts.
+    # A pending effect may still be running. A retry before its timeout has expired would only waste an attempt.
     min_delay = error.seconds if isinstance(error, EffectPendingError) else 0.0
     return RetryLater(max(min_delay, policy.delay(attempts, jitter)), attempts)
 
@@ -160,7 +160,7 @@ def record_failed_attempt(
 ) -> int:
     """Store a failed attempt and return the total, including the attempts of earlier processes.
 
-    The stored count is read only here, so events that succeed cost no extra query.
+    The stored count is read only after a failure, so events that succeed do not need an extra query.
     """
     attempts = job.failures + 1
     key = make_effect_key(consumer, event.event_id, counter_name(f"{INTERNAL_PREFIX}attempts", job), internal=True)
@@ -188,7 +188,7 @@ def record_dead_letter(inbox: InboxConnection, consumer: str, job: Job, step: Mo
 
 
 def message_key(consumer: str, job: Job, step: str) -> EffectKey:
-    """Return the row key for a message that may be malformed. All messages without an ID share one key."""
+    """Return the key of a message's row in ``inbox_effect``. All malformed messages without an ID share one key."""
     event_id = read_event_id(job.incoming.headers)
     return EffectKey(idempotency_key(consumer, event_id, step), consumer, event_id, step)
 

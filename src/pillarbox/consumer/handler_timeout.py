@@ -129,8 +129,8 @@ class _HandlerCall:
     def interrupt(self, error: BaseException, *, repeat: bool = False) -> None:
         """Interrupt the handler if it is still running. The call will raise the first ``error`` that was passed.
 
-        With ``repeat``, interrupt it even if that was done before. Python ignores an exception that happens to be
-        raised inside a finalizer.
+        With ``repeat``, interrupt the handler again. The first interrupt can get lost, because Python ignores an
+        exception that is raised inside a finalizer.
         """
         with self._lock:
             if self._running and (repeat or self._error is None):
@@ -138,7 +138,7 @@ class _HandlerCall:
                 self.interrupter.interrupt()
 
     def finish(self) -> BaseException | None:
-        """Mark the call as finished, and return the error for which it was interrupted, if any."""
+        """Mark the call as finished. If it was interrupted, return the error that the call must raise."""
         with self._lock:
             self._running = False
             if self._error is not None:

@@ -164,7 +164,7 @@ class HandlerRegistry:
             )
 
     def for_type(self, event_type: str) -> tuple[Handler, ...]:
-        """Return the handlers of an event type, which may be none."""
+        """Return the handlers of an event type, or an empty tuple."""
         return self._by_type.get(event_type, ())
 
     def log_unknown_type(self, event_type: str, consumer: str, action: MessageAction) -> None:
@@ -267,7 +267,7 @@ def make_handler(
     local_names: Mapping[str, Any],
     kind: HandlerKind = HandlerKind(),
 ) -> Handler:
-    """Check a function and create its ``Handler``. ``local_names`` are the variables in scope at its definition.
+    """Check a function and create its ``Handler``. ``local_names`` are the local variables where it was defined.
 
     Raises:
         InvalidHandlerError: A parameter cannot be supplied, or the payload class has another event type (PB-040).
@@ -420,7 +420,7 @@ class _SignatureReader:
         )
 
     def _check_session_class(self, session_class: Any) -> type[Any]:
-        """Check that a custom session class writes through the connection that it is bound to."""
+        """Check that a custom session class uses the consumer's connection, and does not choose another one."""
         fix = "Annotate the parameter with sqlalchemy.orm.Session."
         try:
             session = session_class(close_resets_only=False)

@@ -43,7 +43,7 @@ Handlers that call other services normally get a response much sooner."""
 
 
 class InboxConnection:
-    """Keeps one connection open for as long as it works, so that the isolation level is not set for each event.
+    """Keeps one connection open until it breaks, so that the isolation level does not have to be set for each event.
 
     The level is READ COMMITTED. With MySQL's default, REPEATABLE READ, inbox records would take gap locks and
     consumers would block each other.
@@ -85,7 +85,7 @@ class InboxConnection:
         return self.lost or rejects_all_writes(error) or self._is_stuck()
 
     def _is_stuck(self) -> bool:
-        """Detect a connection that broke while psycopg was sending, which libpq may report as busy, not closed."""
+        """Detect a connection that broke while psycopg was sending. libpq may report it as busy instead of closed."""
         connection = self._connection
         if connection is None or connection.closed or connection.invalidated:
             return False
@@ -200,7 +200,7 @@ class InboxConnection:
             _log.debug("closing a database connection failed: %s", error)
 
     def _connect(self) -> Connection:
-        # The server's idle timeout or a load balancer may have silently closed a connection that was unused for long.
+        # Do not reuse a connection that was idle for long: the server or a load balancer may have closed it silently.
         recently_used = time.monotonic() - self._last_used_at <= IDLE_TIMEOUT_SECONDS / 2
         connection = self._connection
         if recently_used and connection is not None and not connection.closed and not connection.invalidated:
@@ -209,7 +209,7 @@ class InboxConnection:
         connection = self.engine.connect()
         try:
             disable_prepare_behind_pooler(connection)
-            if self._idle_timeout_sql:  # PostgreSQL sets its timeout with each inbox record instead
+            if self._idle_timeout_sql:  # PostgreSQL sets the timeout in each inbox insert instead
                 connection.exec_driver_sql(self._idle_timeout_sql)
             connection.rollback()
             if self.dialect.has_row_locks:  # SQLite has only one isolation level
@@ -255,10 +255,10 @@ class AsyncInboxConnection(InboxConnection):
 class TransactionGuard:
     """Stops handlers from committing the consumer's transaction, and detects when they have ended it anyway.
 
-    A commit is rejected before it reaches the server. So is a statement that would end the transaction, such as DDL on
-    MySQL or a textual COMMIT. A statement that ends it indirectly is detected afterwards if the driver reports the
-    transaction's state. A rollback cannot be rejected, because a failed flush also rolls back, so it is reported when
-    the handler returns. Savepoints are allowed.
+    The guard rejects a commit before it reaches the server. It also rejects statements that would end the transaction,
+    such as DDL on MySQL or the SQL text COMMIT. If a statement ends the transaction indirectly, the guard detects that
+    afterwards, provided that the driver reports the transaction's state. A rollback cannot be rejected, because a
+    failed flush also rolls back. It is reported when the handler returns. Savepoints are allowed.
 
     Attributes:
         left_open: SQLAlchemy considers the transaction finished, but it is still open on the server.
@@ -273,7 +273,7 @@ class TransactionGuard:
         self.ended_on_server = False
         self._unfinished_statements = 0  # running or failed
         self._connection = connection
-        self._in_transaction = driver_of(connection).in_transaction
+        self._is_in_transaction = driver_of(connection).in_transaction
         self._transaction_failed = driver_of(connection).failed
         event.listen(connection, "commit", self._on_commit)
         event.listen(connection, "rollback", self._on_rollback)
@@ -323,7 +323,7 @@ class TransactionGuard:
     def _is_open(self) -> bool:
         if self._connection.closed or self._connection.invalidated:
             return True  # the commit will report the real problem
-        return self._in_transaction(self._connection) is not False
+        return self._is_in_transaction(self._connection) is not False
 
     def _on_session_commit(self, session: Session) -> None:
         if not session.in_nested_transaction():
@@ -348,7 +348,7 @@ class TransactionGuard:
 
     def _after_statement(self, connection: Connection, _cursor: Any, statement: str, *_args: Any) -> None:
         self._unfinished_statements -= 1
-        if self._active and self._in_transaction(connection) is False:
+        if self._active and self._is_in_transaction(connection) is False:
             self.ended_on_server = True
             self._violation = (
                 f"ended the transaction with {_first_words(statement)!r}; its earlier writes may have been committed"

@@ -45,7 +45,7 @@ class DatabaseFailure(NamedTuple):
     Attributes:
         in_handler: The inbox record was written, and then a handler lost the connection or found the database
             read-only.
-        lock_holder: If another transaction has locked the inbox record, a description of that transaction.
+        lock_holder: A description of the other transaction that has locked the inbox record, or "" if there is none.
     """
 
     error: Exception
@@ -82,7 +82,7 @@ def apply_events(inbox: InboxConnection, consumer: str, events: Sequence[Decoded
 
 
 def _session_class(events: Sequence[DecodedEvent]) -> type[Any] | None:
-    """Return the most derived session class that a handler requires. Registration ensures that it suits all."""
+    """Return the most specific session class that any handler requires. Registration checks that it fits all."""
     classes = {handler.signature.session_class for event in events for handler, _ in event.calls} - {None}
     return max(classes, key=lambda cls: len(cls.__mro__)) if classes else None  # type: ignore[union-attr]
 
@@ -95,7 +95,7 @@ def _apply_in_session(
     try:
         new_ids = insert_records_nowait(session.connection(), consumer, event_ids, inbox.idle_timeout)
     except SQLAlchemyError as error:
-        # No handler has run, so the cause is a lost connection, a lock held for a duplicate, or a missing table.
+        # No handler has run yet. The connection was lost, a table is missing, or another worker has locked the record.
         return _database_failure(inbox, error)._replace(lock_holder=_describe_lock_holder(inbox, session, error))
     results: dict[int, Result] = {}
     new_indexes: list[int] = []
@@ -109,17 +109,19 @@ def _apply_in_session(
         return results
 
     # 2. Run the handlers.
-    groups, completed = _plan_groups(events, new_indexes), 0
+    groups, completed_groups = _plan_groups(events, new_indexes), 0
     try:
         with inbox.guard.protect(session):
             for group in groups:
                 _run_handlers(inbox, session, [events[index] for index in group])
-                completed += 1
+                completed_groups += 1
             if inbox.guard.statement_failed:
                 check_transaction_survived(session, consumer, event_ids[new_indexes[0]])
     except Exception as error:  # noqa: BLE001 - any exception from the user's code fails the events
         if inbox.guard.ended_on_server:
-            return _recover_from_early_commit(inbox, session, consumer, event_ids, results, groups, completed, error)
+            return _recover_from_early_commit(
+                inbox, session, consumer, event_ids, results, groups, completed_groups, error
+            )
         if inbox.is_outage(error) and not isinstance(error, HandlerTimeoutError):
             return _database_failure(inbox, error)._replace(in_handler=True)
         return Failed(error)
@@ -193,7 +195,7 @@ def _run_handlers(inbox: InboxConnection, session: Session, events: Sequence[Dec
 def _run_handler(inbox: InboxConnection, session: Session, handler: Handler, events: Sequence[Received[Any]]) -> None:
     inbox.call(handler, events, session)
     inbox.guard.check(handler.name)
-    session.flush()  # attributes a constraint violation to this handler, and shows its rows to the next handler
+    session.flush()  # a constraint violation then fails this handler, and the next handler sees the new rows
 
 
 # Errors
@@ -236,24 +238,24 @@ def _recover_from_early_commit(
     event_ids: Sequence[str],
     duplicates: dict[int, Result],
     groups: Sequence[Sequence[int]],
-    completed: int,
+    completed_groups: int,
     error: Exception,
 ) -> BatchResult:
     """Correct the inbox after a handler has ended the transaction on the server.
 
-    If that was a commit, the first ``completed`` groups are fully applied. The current group may be partly applied and
-    must not be retried, and later groups were not attempted. The inbox records of the current and later groups are
-    deleted, because those events would otherwise count as applied.
+    If the handler committed, the first ``completed_groups`` groups are fully applied. The current group may be partly
+    applied and must not be retried. Later groups were not attempted. The commit included all inbox records, so delete
+    those of the current and later groups, or their events would count as applied.
     """
     try:
         session.close()
         with inbox.engine.begin() as connection:
             if not all(record_exists(connection, consumer, event_ids[index]) for group in groups for index in group):
                 return Failed(error)  # it was a rollback, for example after a deadlock
-            for group in groups[completed:]:
+            for group in groups[completed_groups:]:
                 for index in group:
                     delete_record(connection, consumer, event_ids[index])
     except SQLAlchemyError as database_error:
         return _database_failure(inbox, database_error)
-    applied = {index: Applied() for group in groups[:completed] for index in group}
-    return duplicates | applied | {index: Failed(error, final=True) for index in groups[completed]}
+    applied = {index: Applied() for group in groups[:completed_groups] for index in group}
+    return duplicates | applied | {index: Failed(error, final=True) for index in groups[completed_groups]}

@@ -28,15 +28,12 @@ class Flag:
         self._value = False
 
     def set(self) -> None:
-        """Set the flag."""
         self._value = True
 
     def clear(self) -> None:
-        """Reset the flag."""
         self._value = False
 
     def is_set(self) -> bool:
-        """Return whether the flag is set."""
         return self._value
 
 
@@ -150,7 +147,7 @@ class RunningConsumer:
         try:
             run(self._ready.set)
         except BaseException as error:  # noqa: BLE001 - raised again in the thread that waits for this one
-            # Log the error unless start() or stop() is about to raise it. The application may not stop for weeks.
+            # Log the error unless start() or stop() is about to raise it. The next stop() may be weeks away.
             if not self._stop.is_set() and (self._ready.is_set() or not self._caller_waits):
                 _log.error(
                     "consumer %s has ended with an error and no longer applies events", self._name, exc_info=error

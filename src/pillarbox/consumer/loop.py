@@ -1,4 +1,4 @@
-"""The consumer's main loop. Read from top to bottom, it follows the life of a message.
+"""The consumer's main loop. Its methods appear in the order of the steps that each message goes through.
 
 1. Poll the broker and schedule each message behind the earlier messages of its key (``scheduler.py``).
 2. A worker decodes the message (``processor.py``) and runs its handlers in the transaction that also writes its
@@ -13,6 +13,7 @@
       │  └───forward─────┤   dead letters and non-blocking retries
       └────acknowledge───┘   finished messages, in groups
 
+"Settle" records a worker's results. "Forward" copies a failed message to the retry or dead-letter destination.
 Broker clients are not thread-safe, so only the thread that runs this loop (the polling thread) uses the source.
 """
 
@@ -52,7 +53,7 @@ KEEP_ALIVE_SECONDS: Final = 5.0
 """The longest time between two polls. Kafka removes a consumer from its group if it stops polling."""
 
 REVOCATION_CHECK_SECONDS: Final = 0.05
-"""How often buffered messages are checked for having been revoked, for example by a rebalance."""
+"""How often the loop checks whether the broker has revoked buffered messages, for example in a rebalance."""
 
 FORWARD_BUDGET_SECONDS: Final = 1.0
 """The time that one iteration may spend on forwarding. If the broker does not respond, each message takes a full
@@ -62,7 +63,7 @@ MAX_ACK_DELAY_SECONDS: Final = 1.0
 """The longest delay of an acknowledgment under constant load. This limits the redeliveries after a crash."""
 
 STALLED_ACK_DELAY_SECONDS: Final = 0.05
-"""The delay when no messages arrive. The broker may be waiting for acknowledgments before it sends more."""
+"""The longest delay of an acknowledgment when polls are empty. The broker may send more only after it gets one."""
 
 
 class ConsumerLoop:
@@ -157,7 +158,7 @@ class ConsumerLoop:
             self._acknowledge_all()
             self._poll(0.0, 0)
 
-    # The workers decode each message and run its handlers. Afterwards:
+    # The workers now decode each message and run its handlers. The methods below deal with their results.
 
     def _forward_and_acknowledge(self) -> bool:
         """Send the workers' results to the broker. Return False if the consumer is stopping."""
@@ -173,15 +174,15 @@ class ConsumerLoop:
 
     def _forward_failed(self) -> None:
         """Copy failed messages to the retry or dead-letter destination, for as long as the time budget allows."""
-        due = self._queue.take_due_forwards()
+        due_forwards = self._queue.take_due_forwards()
         deadline = time.monotonic() + FORWARD_BUDGET_SECONDS
-        for attempted, forward in enumerate(due, start=1):
+        for attempted, forward in enumerate(due_forwards, start=1):
             if self._source.owns(forward.job.incoming):
                 self._forward(forward)
             else:
                 self._queue.complete_forward(forward, revoked=True)
             if time.monotonic() >= deadline:
-                self._queue.return_forwards(due[attempted:])
+                self._queue.return_forwards(due_forwards[attempted:])
                 return
 
     def _forward(self, forward: PendingForward) -> None:
@@ -257,7 +258,7 @@ class ConsumerLoop:
     def state(self) -> LoopState:
         """Return a snapshot for health checks. This is safe to call from any thread."""
         buffered = self._queue.buffered()
-        # Without messages, the workers do not use the database, so the last error may be out of date.
+        # An idle consumer does not use the database, so its last database error may be out of date.
         database_error = self._processor.outage.reason if buffered else ""
         broker_error = getattr(self._source, "outage_reason", "")
         seconds_since_poll = self._clock.monotonic() - max(self._polled_at, self._started_at)

@@ -28,13 +28,13 @@ from pillarbox.relay.health import Health
 from pillarbox.telemetry.metrics import ConsumerCollector
 from pillarbox.telemetry.server import ListenAddress, consumer_routes, serve
 
-# A single worker runs its handlers inside the loop, so these limits are much higher than a relay's.
+# With a single worker, the loop does not poll while a handler runs. These limits are therefore higher than a relay's.
 NOT_READY_AFTER_SECONDS: Final = 60.0
 NOT_LIVE_AFTER_SECONDS: Final = 300.0
 
 PROBE_INTERVAL_SECONDS: Final = 5.0
 
-_IN_DOUBT_AFTER_SECONDS: Final = 60.0  # a younger external call is probably still running
+_IN_DOUBT_AFTER_SECONDS: Final = 60.0  # an external call that started more recently is probably still running
 _MAX_EFFECTS_COUNTED: Final = 1_000
 
 
@@ -43,8 +43,8 @@ class ConsumerStats:
     """The counters of a consumer since it was created. Any thread may read them.
 
     Attributes:
-        received: Messages that the broker delivered. Each one ends in one of the next seven counters, unless it is
-            moved to a retry queue or is unfinished at shutdown.
+        received: Messages that the broker delivered. Each message is later also counted in one of the next seven
+            counters, unless it is moved to a retry queue or is unfinished at shutdown.
         applied: Events whose handlers ran and committed.
         duplicates: Events that were already in the inbox.
         unhandled: Events that were skipped because their type has no handler.
@@ -117,7 +117,7 @@ class Instruments:
             results = apply_events(inbox, self.consumer, events)
             for result in results.values() if isinstance(results, dict) else [results]:
                 if isinstance(result, Failed | DatabaseFailure):
-                    mark_failed(span, type(result.error).__qualname__)  # the message may contain personal data
+                    mark_failed(span, type(result.error).__qualname__)  # the error text may contain personal data
             return results
 
 
@@ -203,7 +203,10 @@ def serve_endpoints(address: ListenAddress, runtime: MonitoredRuntime) -> Iterat
 
 
 class _DatabaseProbe:
-    """Counts the effects in doubt on its own connection. This also detects an outage while no events arrive."""
+    """Counts the external effects whose outcome is unknown ("in doubt"), on a separate connection.
+
+    The query also detects a database outage while no events arrive.
+    """
 
     def __init__(self, runtime: MonitoredRuntime) -> None:
         self.stopped = threading.Event()

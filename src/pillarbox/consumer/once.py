@@ -93,7 +93,7 @@ class OnceHandler:
         return session
 
     def check_session(self, session: Any) -> Any:
-        """Return the session, or raise SessionTypeError (PB-027) unless both it and the function are sync or async."""
+        """Return the session. Raise SessionTypeError (PB-027) if only one of the session and the function is async."""
         expected = AsyncSession if inspect.iscoroutinefunction(self._function) else Session
         if not isinstance(session, expected):
             raise SessionTypeError(

@@ -1,11 +1,11 @@
 """Find a poison event, which crashes the consumer's process, and dead-letter it.
 
 1. Each process records its start. After several restarts in a row, it enables the ``PoisonDetector``.
-2. For a few seconds from where the previous process stopped, the detector increments a crash counter for each event
-   before its transaction and deletes the counter afterwards. A counter that still exists means that a process crashed.
+2. For the first few seconds, the detector increments a crash counter before each event's transaction, and deletes
+   the counter afterwards. If a counter still exists after a restart, a process crashed while handling that event.
 3. An event with several crashes is a suspect and runs in isolation, with no other event in progress.
-4. Processes also crash for unrelated reasons. Before a suspect runs, the consumer therefore stays idle for longer
-   than the previous process can have lasted. A crash during that idle time resets the suspect's counter.
+4. Processes also crash for unrelated reasons. Before it runs a suspect, the consumer therefore stays idle for longer
+   than the previous process took to crash. A crash while idle shows another cause, and resets the suspect's counter.
 5. A suspect that keeps crashing the process in isolation is dead-lettered.
 """
 
@@ -47,14 +47,15 @@ MAX_RESTART_GAP_SECONDS: Final = 900.0
 """Two starts count as consecutive if they are closer than this. Kubernetes delays a restart by up to 300 seconds."""
 
 TRACKING_SECONDS: Final = 3.0
-"""Long enough to acknowledge the events in front of a poison event, so that it comes first after the next restart."""
+"""How long crashes are counted after a start or a redelivery. Earlier events are acknowledged in this time, so the
+poison event is delivered first after the next restart."""
 
 CRASHES_BEFORE_ISOLATION: Final = 2
 CRASHES_BEFORE_IDLE_TIME: Final = 3
 CRASHES_BEFORE_DEAD_LETTER: Final = 6
 
 ISOLATION_TIMEOUT_SECONDS: Final = 10.0
-"""How long a suspect and the other workers wait for each other."""
+"""How long the other workers wait for a suspect's isolated run before they continue."""
 
 _DEAD_LETTER_REASON: Final = (
     f"crash-loop: {CRASHES_BEFORE_DEAD_LETTER - CRASHES_BEFORE_ISOLATION} consumer processes crashed"
@@ -67,7 +68,7 @@ T = TypeVar("T")
 
 
 def idle_seconds_before(crashes: StoredCounter) -> float:
-    """Return how long the consumer must run without handling events before it tries this suspect.
+    """Return how long the consumer must stay idle before it tries a suspect with this crash counter.
 
     >>> idle_seconds_before(StoredCounter(value=2, age=5.0)), idle_seconds_before(StoredCounter(value=3, age=5.0))
     (0.0, 15.0)
@@ -111,24 +112,28 @@ class PoisonDetector:
     def process(self, jobs: Sequence[Job], inbox: InboxConnection) -> list[JobOutcome]:
         """Process the jobs, or postpone them while a suspect is isolated."""
         with self._lock:
-            now, run = self._monotonic(), self._isolated_run
+            now, isolated_run = self._monotonic(), self._isolated_run
             seen_before = any(job.incoming.redelivered or job.incoming.resumed for job in jobs)
-            if self._track_until is None or run or seen_before:
+            if self._track_until is None or isolated_run or seen_before:
                 self._track_until = now + TRACKING_SECONDS
-            if run and now > run.starts_at + ISOLATION_TIMEOUT_SECONDS:
-                run = self._isolated_run = None  # a handler hangs, or the broker has revoked the suspect
-            if run and (run.suspect is not jobs[0] or now < run.starts_at or self._busy_workers):
+            if isolated_run and now > isolated_run.starts_at + ISOLATION_TIMEOUT_SECONDS:
+                isolated_run = self._isolated_run = None  # a handler hangs, or the broker has revoked the suspect
+            if isolated_run and (
+                isolated_run.suspect is not jobs[0] or now < isolated_run.starts_at or self._busy_workers
+            ):
                 return [(job, _POSTPONE_BRIEFLY) for job in jobs]
             tracking = now < self._track_until
             self._busy_workers += 1
         try:
-            if run:
-                return self._process_with_counters(jobs, {self._counter_key(run.suspect): run.crashes}, inbox)
+            if isolated_run:
+                return self._process_with_counters(
+                    jobs, {self._counter_key(isolated_run.suspect): isolated_run.crashes}, inbox
+                )
             return self._check_for_suspects(jobs, inbox) if tracking else self._process(jobs, inbox)
         finally:
             with self._lock:
                 self._busy_workers -= 1
-                if self._isolated_run is run:
+                if self._isolated_run is isolated_run:
                     self._isolated_run = None
 
     def _check_for_suspects(self, jobs: Sequence[Job], inbox: InboxConnection) -> list[JobOutcome]:
@@ -184,7 +189,7 @@ class PoisonDetector:
 
 
 def _try_transaction(consumer: str, inbox: InboxConnection, work: Callable[[Connection], T], default: T) -> T:
-    """Run ``work``, or return ``default`` if it fails. The events' own transactions report a database outage."""
+    """Run ``work``, or return ``default`` if it fails. This is safe: processing an event will report an outage."""
     try:
         return inbox.write(work)
     except (SQLAlchemyError, OSError, PillarboxError) as error:

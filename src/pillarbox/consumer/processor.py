@@ -1,4 +1,4 @@
-"""A worker's part in the life of a message: decode it, apply it, and choose the next step."""
+"""The steps that a worker performs for each message: decode it, apply it, and choose the next step."""
 
 from __future__ import annotations
 
@@ -101,8 +101,8 @@ class Processor:
         except DeserializationError as error:
             return MoveToDeadLetters(format_reason(error), job.failures + 1)
         except MemoryError:
-            raise  # this message is not necessarily the cause
-        except Exception as error:  # noqa: BLE001 - the message would fail again after a restart
+            raise  # the message may not be the cause, so do not dead-letter it
+        except Exception as error:  # noqa: BLE001 - stopping would not help: the message would fail again
             _log.exception("consumer %s: %s could not be parsed", self._name, job.incoming)
             return MoveToDeadLetters(format_reason(error), job.failures + 1)
         if isinstance(event, Unhandled):

@@ -75,7 +75,7 @@ class ConsumerRuntime:
 
         Args:
             on_ready: Called each time the database and the broker have been connected.
-            retry_on_start: Also wait for the first connection. If false, a failure to connect is raised.
+            retry_on_start: If true, retry a failed first connection too. If false, raise its error.
         """
         if not len(self.handlers):
             raise InvalidConsumerError(
@@ -106,8 +106,8 @@ class ConsumerRuntime:
                 return
             except Exception as error:
                 # An unexpected exception before the first connection is probably a configuration mistake.
-                expected = retry_on_start and isinstance(error, PillarboxError)
-                if not (has_connected or expected) or not is_transient(error):
+                should_retry = retry_on_start and isinstance(error, PillarboxError)
+                if not (has_connected or should_retry) or not is_transient(error):
                     raise
                 retry_at = time.monotonic() + self._outage.record_failure(error, _MIN_RECONNECT_SECONDS)
             while time.monotonic() < retry_at and not self.stop_flag.is_set():
@@ -160,7 +160,7 @@ class ConsumerRuntime:
         return database.render_as_string(hide_password=False) if isinstance(database, URL) else database
 
     def database_for_probe(self) -> Database:
-        """Return the engine or URL from which the readiness probe opens its own connection."""
+        """Return the engine or URL that the readiness probe uses to open its own connection."""
         return self.resolve_database()
 
     def is_async(self) -> bool:

@@ -1,7 +1,7 @@
 """Decide which buffered message is handled next, while keeping the order of each key.
 
-Messages with the same source and key form a queue. Workers get the first messages of a queue, and get the next ones
-only after those are settled. A message without a key has a queue of its own.
+Messages with the same source and key form a queue. A worker takes the first messages of a queue. The next messages
+wait until those are settled, that is, finished or requeued. A message without a key has a queue of its own.
 
 ::
 
@@ -9,7 +9,7 @@ only after those are settled. A message without a key has a queue of its own.
               ▲                   │
               └───── requeue ─────┘   immediately or at a due time; later messages of its key wait too
 
-The scheduler does no I/O and no locking, and takes the current time as an argument.
+The scheduler does not perform I/O or take locks. The caller passes the current time as an argument.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class KeyQueue:
     ordering_key: tuple[str, str] | None
     jobs: deque[Job] = field(default_factory=deque)
     in_progress: int = 0
-    scheduled: bool = False  # listed as ready or as delayed
+    scheduled: bool = False  # true while the queue is in the scheduler's _ready or _delayed list
 
 
 @dataclass(slots=True, eq=False)
@@ -43,7 +43,7 @@ class Job:
     Attributes:
         sequence: Its position in the order of arrival.
         failures: The number of failed attempts, which count towards the retry limit.
-        database_waits: How often this message alone had to wait for the database. This determines the backoff.
+        database_waits: How often the message had to wait for the database while others could run. Sets the backoff.
         disconnects: How many times in a row its handlers lost the database connection.
         isolated: True if it needs a transaction of its own, for example because it made a batch fail.
         due: The monotonic time before which it must not run, or 0.
@@ -138,7 +138,7 @@ class Scheduler:
         self._settle(job)
 
     def requeue(self, job: Job, due: float = 0.0) -> None:
-        """Leave an unfinished job at its position in its queue, which continues at the time ``due``."""
+        """Leave an unfinished job at its position in its queue. The whole queue waits until the time ``due``."""
         job.due = due
         self._settle(job)
 

@@ -98,7 +98,7 @@ class FailurePolicy:
             content type, or invalid JSON.
         on_unknown_type: The action for an event whose type has no handler. Use ``"skip"`` if the consumer
             needs only some of the event types in its sources.
-        on_newer_version: The action for an event whose schema version is higher than the handler's payload class.
+        on_newer_version: The action for an event with a higher schema version than the handler's payload class has.
         rng: Returns a random number in [0, 1) for the jitter of retry delays. Defaults to ``random.random``.
 
     Raises:

@@ -1,7 +1,8 @@
 """The thread-safe queue between the polling thread and the workers.
 
-The polling thread adds messages, and collects the messages to acknowledge or to forward. Workers take jobs and report
-their outcomes. The lock is never held while a handler runs or during network I/O.
+The polling thread adds messages. It collects the messages to acknowledge, and those to forward (copy to the retry or
+dead-letter destination). Workers take jobs and settle them (record their outcomes). The lock is never held while a
+handler runs or during network I/O.
 """
 
 from __future__ import annotations
@@ -51,8 +52,8 @@ class WorkQueue:
     """A ``Scheduler`` behind a lock, plus the lists of messages to forward and to acknowledge.
 
     Args:
-        stop: Once this is set, workers get no more jobs.
-        pause: While this is set, workers get no jobs and there are no free slots.
+        stop: Once this is set, workers do not get any more jobs.
+        pause: While this is set, workers do not get jobs and ``free_slots`` is 0.
         batch: The maximum number of messages in one transaction.
         ack_batch: Wake the polling thread when this many messages are ready to be acknowledged.
     """
@@ -107,7 +108,7 @@ class WorkQueue:
     def take_or_listen(self) -> tuple[list[Job], float]:
         """Return jobs without blocking, and the seconds until the next job is due. Async workers use this.
 
-        If there are no jobs, the listener is called as soon as there may be some.
+        If there are no jobs, the listener (see ``set_listener``) is called as soon as a job may be ready.
         """
         with self._lock:
             now = self._clock.monotonic()
@@ -250,7 +251,7 @@ class WorkQueue:
             self._forwards[:0] = forwards
 
     def complete_forward(self, forward: PendingForward, *, revoked: bool = False) -> None:
-        """Finish a job because its copy was confirmed, or because the broker has ``revoked`` the message."""
+        """Finish a job because the broker has confirmed the copy, or has ``revoked`` the original message."""
         with self._lock:
             if revoked:
                 self._stats.revoked += 1
@@ -300,7 +301,7 @@ class WorkQueue:
         return free
 
     def _seconds_until_work(self, now: float) -> float:
-        """Return the time until a job can be taken, or infinity if waiting alone will not produce one."""
+        """Return the time until a job can be taken, or infinity if the queue is paused or no job is waiting."""
         if self._pause.is_set():
             return float("inf")
         seconds = self._scheduler.seconds_until_due(now)

@@ -40,7 +40,7 @@ JOIN_TIMEOUT_SECONDS: Final = 2.0
 """How long idle workers may take to exit."""
 
 ASYNC_CALL_TIMEOUT_SECONDS: Final = 60.0
-"""An outer limit for ``AsyncWorkers.with_connection``. Connecting has a shorter timeout of its own."""
+"""The timeout of ``AsyncWorkers.with_connection``. It is a last resort, because connecting has a shorter timeout."""
 
 ASYNC_CLOSE_TIMEOUT_SECONDS: Final = 3.0
 """How long async connections may take to close. They cannot close while a handler blocks the event loop."""
@@ -85,7 +85,7 @@ class Workers(ABC):
 
 
 class _SyncWorkers(Workers):
-    """Workers on a synchronous engine. With ``owns_engine``, the engine is disposed of on close."""
+    """Workers on a synchronous engine. With ``owns_engine``, ``close()`` also disposes of the engine."""
 
     def __init__(
         self,

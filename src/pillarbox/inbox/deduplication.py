@@ -163,8 +163,8 @@ class Inbox:
 class AsyncInbox:
     """The equivalent of ``Inbox`` for ``AsyncSession``, ``async_scoped_session`` and ``AsyncConnection``.
 
-    Await each call. A coroutine object is always true, so a forgotten ``await`` would apply duplicates. To prevent
-    that, the session's commit then raises NotAwaitedError (PB-026).
+    Await each call. A coroutine object is always true, so ``if inbox.once(...)`` without ``await`` would apply
+    duplicates. To prevent that, the session's commit raises NotAwaitedError (PB-026) if a call was not awaited.
 
     Args:
         consumer: The consumer's name, up to 100 characters.

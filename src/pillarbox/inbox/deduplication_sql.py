@@ -9,8 +9,8 @@ SQLite      INSERT, and catch the duplicate key error    INSERT … ON CONFLICT 
 ==========  ===========================================  =========================================================
 
 Nothing is read before the insert. On MySQL, ``SELECT … FOR UPDATE`` of a missing key gives two sessions the same gap
-lock, and their inserts then deadlock. The row count of an upsert is also unusable, because SQLAlchemy enables
-CLIENT_FOUND_ROWS.
+lock, and their inserts then deadlock. The row count of an upsert cannot detect a duplicate either: SQLAlchemy enables
+MySQL's CLIENT_FOUND_ROWS flag, so an existing row is counted too.
 """
 
 from __future__ import annotations
@@ -60,8 +60,9 @@ def insert_records_nowait(
 ) -> set[str]:
     """Insert inbox records as ``insert_records`` does, but raise a lock error instead of waiting for long.
 
-    The other transaction may belong to a frozen process or an unreachable host, and then stays open until the server
-    ends it. The lock timeout is part of the INSERT, so it costs no extra round trip (and about 0.1 ms on MySQL 8):
+    The transaction that holds the lock may belong to a frozen process or an unreachable host. It then stays open until
+    the server ends it. The lock timeout is part of the INSERT, so it does not need an extra round trip. On MySQL 8, it
+    adds about 0.1 ms. The wait depends on the database:
 
     * PostgreSQL waits for one second. The server also ends this transaction after ``idle_timeout`` idle seconds.
     * MySQL 8 does not wait, and MariaDB waits for one second.
@@ -80,7 +81,7 @@ def record_exists(connection: Connection, consumer: str, event_id: str) -> bool:
 
 
 def find_records(connection: Connection, consumer: str, event_ids: Sequence[str]) -> set[str]:
-    """Return those of up to ``ROWS_PER_STATEMENT`` IDs whose records are visible to the connection's transaction."""
+    """Return the IDs whose records are visible to the connection's transaction. Pass at most ``ROWS_PER_STATEMENT``."""
     if not event_ids:
         return set()
     placeholders = ", ".join("?" * len(event_ids))
@@ -95,7 +96,7 @@ def delete_record(connection: Connection, consumer: str, event_id: str) -> None:
 
 
 def _check_no_trailing_space(consumer: str, event_ids: Iterable[str]) -> None:
-    """Raise InvalidEventError (PB-010). MySQL ignores trailing spaces, so it would confuse two different IDs."""
+    """Raise InvalidEventError (PB-010) for a trailing space. MySQL ignores it, and would treat two IDs as equal."""
     for event_id in event_ids:
         if consumer.endswith(" ") or event_id.endswith(" "):
             raise InvalidEventError(
@@ -178,7 +179,7 @@ class _MysqlInserter(_Inserter):
     _MARIADB_NOWAIT: Final = (
         f"/*M!100102 SET STATEMENT innodb_lock_wait_timeout = 1 FOR */ {_INSERT_INTO} VALUES (?, ?, UTC_TIMESTAMP(6))"
     )
-    # Only MySQL 8.0.1 and later execute these comments. Under READ COMMITTED, reading a missing key locks nothing.
+    # Only MySQL 8.0.1+ runs the SQL in /*!80001 … */. Under READ COMMITTED, reading a missing key does not take a lock.
     _MYSQL_NOWAIT: Final = (
         f"{_INSERT_INTO} SELECT ?, ?, /*!80001 COALESCE("
         "(SELECT applied_at FROM inbox_event WHERE consumer = ? AND event_id = ? FOR UPDATE NOWAIT), */"
@@ -219,8 +220,8 @@ def _replace_setting(name: str, old: str, new_sql: str) -> str:
 class _PostgresInserter(_Inserter):
     """Uses ON CONFLICT, because a key violation would abort the whole transaction.
 
-    Above READ COMMITTED, ON CONFLICT raises a serialization failure (40001) for a record that was committed after the
-    snapshot. A plain INSERT in a savepoint is used there instead, because it correctly reports a duplicate key.
+    Under REPEATABLE READ and SERIALIZABLE, ON CONFLICT raises a serialization failure (40001) for a record that was
+    committed after the snapshot. These levels use a plain INSERT in a savepoint, which reports a duplicate key.
     """
 
     _UNIQUE_VIOLATION: Final = "23505"
@@ -232,8 +233,9 @@ class _PostgresInserter(_Inserter):
     )
     _INSERT_MANY: Final = f"{_INSERT_FROM_ARRAY} {_SKIP_DUPLICATES} RETURNING event_id"
 
-    # Timeouts that the session already has are kept. The unusual value of 1001 ms lets the statement recognize its own
-    # lock timeout and reset it for the handler. If no record is new, the reset may not run, but no handler does either.
+    # A timeout is set only if the session does not have one. After the insert, the lock timeout is reset so that it
+    # does not affect the handler. The unusual value of 1001 ms distinguishes it from a timeout that the user has set.
+    # If all records are duplicates, the reset may be skipped. That is harmless, because the handler is skipped too.
     _SET_TIMEOUTS: Final = (
         _replace_setting("lock_timeout", "0", "'1001ms'")
         + " || "
@@ -295,7 +297,7 @@ class _PostgresInserter(_Inserter):
 
     @staticmethod
     def _uses_snapshot_isolation(connection: Connection) -> bool:
-        """Return whether the level is above READ COMMITTED. A textual SET TRANSACTION is not detected."""
+        """Return whether the level is above READ COMMITTED. A level set with SET TRANSACTION is not detected."""
         level = connection.get_execution_options().get("isolation_level") or get_engine_isolation_level(connection)
         return (level or connection.default_isolation_level) in ("REPEATABLE READ", "SERIALIZABLE")
 

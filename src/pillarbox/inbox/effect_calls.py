@@ -46,7 +46,7 @@ T = TypeVar("T")
 
 MAX_NAME_LENGTH: Final = 100
 MAX_STEP_LENGTH: Final = 90
-"""Shorter than the column, to leave space for the prefix of an undo step."""
+"""Shorter than the ``step`` column, to leave space for the prefix that ``Steps`` adds to the name of an undo."""
 
 INTERNAL_PREFIX: Final = ":"
 """Step names that start with this are reserved for Pillarbox."""
@@ -117,9 +117,9 @@ class Lookup:
 
     Args:
         find: Takes the idempotency key. Returns the result of the earlier call, or None if the service has no record.
-        wait: Trust a None only when this many seconds have passed since the last attempt started, because a request
-            sent just before a crash may still be in transit. Make this longer than the call's timeout plus any
-            delay in the network. Defaults to 60.
+        wait: The number of seconds after the start of the last attempt before a None from ``find`` is trusted. A
+            request sent just before a crash may still be in transit, so make this longer than the call's timeout
+            plus any delay in the network. Defaults to 60.
 
     Raises:
         ConfigError: ``find`` is not callable, or ``wait`` is not between 0 and 86,400 (PB-001).
@@ -151,7 +151,7 @@ MANUAL: Final = Manual()
 
 
 class EffectCaller:
-    """Makes the external calls of one consumer and records them, each change in a separate transaction."""
+    """Makes the external calls of one consumer, and records each change of state in a separate transaction."""
 
     def __init__(self, consumer: str, database: Database) -> None:
         self.consumer = check_name("consumer name", consumer, max_length=MAX_NAME_LENGTH)
@@ -178,13 +178,13 @@ class EffectCaller:
         claim = secrets.token_hex(16)
         earlier_outcome = self._start_attempt(effect, claim, in_doubt)
         if earlier_outcome is not None:
-            return _result_of(earlier_outcome)
+            return _decode_result(earlier_outcome)
         faultpoints.reach("effect.started")
         not_done_errors: tuple[type[Exception], ...] = (EffectNotDoneError, *not_done)
         try:
             result = function(effect.id)
         except EffectRefusedError as refusal:
-            return _result_of(self._complete(effect, refusal=refusal.message))
+            return _decode_result(self._complete(effect, refusal=refusal.message))
         except not_done_errors as error:
             self._record_not_done(effect, claim, error, max_attempts)
             raise
@@ -199,7 +199,7 @@ class EffectCaller:
             raise
         record = self._complete(effect, answer=result_json)
         faultpoints.reach("effect.done")
-        return _result_of(record)
+        return _decode_result(record)
 
     def find(self, effect: EffectKey) -> EffectRecord | None:
         """Return the effect's stored state, if it has any."""
@@ -281,7 +281,7 @@ class EffectCaller:
             ) from error
 
 
-def _result_of(record: EffectRecord) -> Any:
+def _decode_result(record: EffectRecord) -> Any:
     if record.refusal is not None:
         raise EffectRefusedError(record.refusal)
     return None if record.answer is None else json.loads(record.answer)
@@ -292,7 +292,7 @@ def _format_error(error: Exception) -> str:
 
 
 def _check_strategy(in_doubt: object) -> None:
-    """Reject an unknown strategy. Treating it as one of the others could, for example, charge a customer twice."""
+    """Reject an unknown strategy. Guessing a strategy could, for example, charge a customer twice."""
     if not isinstance(in_doubt, InDoubt):
         raise ConfigError(
             f"in_doubt cannot be {in_doubt!r}.", fix="Use SAME_KEY, MANUAL or Lookup(find) from pillarbox.inbox."
@@ -300,7 +300,7 @@ def _check_strategy(in_doubt: object) -> None:
 
 
 def _check_function(function: object, step: str) -> None:
-    """Reject an unusable function before the start is recorded, so that the mistake leaves no effect in doubt."""
+    """Reject an unusable function before the start is recorded. A later error would leave the effect in doubt."""
     if not callable(function) or inspect.iscoroutinefunction(function):
         problem = "is async, so it would never run" if callable(function) else "is not callable"
         raise ConfigError(

@@ -1,4 +1,7 @@
-"""``Effects`` and ``Steps``: call external services from a handler without repeating the calls on a redelivery."""
+"""``Effects`` and ``Steps``: call external services from a handler without repeating the calls on a redelivery.
+
+A call is "in doubt" if it has started but its outcome is unknown, for example after a crash.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ class Effects:
         consumer: The consumer's name, which becomes part of each idempotency key.
         database: The Engine, AsyncEngine or URL of a database with the inbox tables. The records are written on a
             separate connection, so that they survive a rollback of the handler. On SQLite, use a separate file
-            (``pillarbox init --part inbox``), because the handler's transaction holds its file's only write lock.
+            (``pillarbox init --part inbox``): a file allows only one writer, and that is the handler's transaction.
 
     Raises:
         InvalidEventError: The name is empty or longer than 100 characters (PB-010).
@@ -87,7 +90,7 @@ class Effects:
             function: A synchronous function that takes the idempotency key and returns a JSON-serializable result.
             in_doubt: ``SAME_KEY`` repeats the call with the same key, ``Lookup(find)`` queries the service first,
                 and ``MANUAL`` (the default) waits for an operator.
-            not_done: More exception classes that mean that the call had no effect, such as
+            not_done: Additional exception classes that show that the call had no effect, such as
                 ``ConnectionRefusedError``. Defaults to none.
             max_attempts: Treat the call as refused after this many attempts without effect. Defaults to no limit.
 
@@ -151,8 +154,8 @@ class Steps:
     The abort is recorded before the first undo, and each undo is an effect with its own key and record. After a crash,
     the next delivery therefore continues to undo, and does not retry a step that might now succeed.
 
-    Other exceptions undo nothing: the event is retried, and completed steps return their stored results. A step in
-    doubt also undoes nothing until it has been resolved.
+    Other exceptions do not undo anything: the event is retried, and completed steps return their stored results. While
+    a step is in doubt (its outcome is unknown), nothing is undone either.
 
     Args:
         caller: Makes and records the calls. ``Effects.steps()`` passes it.
@@ -194,13 +197,13 @@ class Steps:
         Args:
             step: A name of up to 90 characters that distinguishes this call from the event's other calls.
             function: A synchronous function that takes the idempotency key and returns a JSON-serializable result.
-            undo: Takes its own idempotency key and the result of ``function``. If it raises ``EffectNotDoneError``,
-                the next delivery repeats it. Any other exception, including ``EffectRefusedError``, leaves it in
+            undo: Takes its own idempotency key and the result of ``function``. After ``EffectNotDoneError``, the next
+                delivery repeats the undo. Any other exception, including ``EffectRefusedError``, leaves the undo in
                 doubt. By default, the step is not undone.
             in_doubt: The strategy for ``function`` if its outcome is unknown. Defaults to ``MANUAL``.
-            undo_in_doubt: The strategy for ``undo``. Defaults to ``in_doubt``, or to ``MANUAL`` if that is a
-                ``Lookup``, which would search for the wrong call.
-            not_done: More exception classes that mean that the call had no effect. Defaults to none.
+            undo_in_doubt: The strategy for ``undo``. Defaults to ``in_doubt``. If ``in_doubt`` is a ``Lookup``, the
+                default is ``MANUAL``, because that lookup would find the original call and not the undo.
+            not_done: Additional exception classes that show that the call had no effect. Defaults to none.
             max_attempts: Treat the call as refused after this many attempts without effect. Defaults to no limit.
 
         Returns:

@@ -10,8 +10,8 @@ state         meaning
 ``dead``      Not a call: the row records a consumer's dead letter.
 ============  ========================================================================================================
 
-Each attempt has a random token, the ``claim``. Only the attempt that holds the claim may update a row, except that
-the first caller who knows the outcome may set it to ``done``.
+Each attempt has a random token, the ``claim``. Only the attempt that holds the claim may update a row. There is one
+exception: any caller that knows the outcome may set the row to ``done``, and the first outcome is kept.
 
 Consumers also keep counters of attempts, starts and crashes in this table. These rows are ``done``, so they are pruned
 by age.
@@ -204,7 +204,7 @@ def record_dead_letter(connection: Connection, key: EffectKey, source: str, atte
 
 
 class Effect(NamedTuple):
-    """The summary of an effect. It has only the error's class name, because the message may contain personal data."""
+    """The summary of an effect. It omits the error's message, which may contain personal data."""
 
     id: str
     consumer: str
@@ -244,7 +244,7 @@ def in_doubt(
     if consumer is not None:
         query = query.where(_columns.consumer == consumer)
     effects: list[Effect] = []
-    for state in states:  # a separate query for each state can read one range of the index
+    for state in states:  # one query for each state, so that each query reads a single range of the index
         rows = connection.execute(query.where(_columns.state == state).order_by(_columns.started_at).limit(limit))
         effects += map(_summarize, rows)
     return sorted(effects, key=lambda effect: effect.started_at)[:limit]

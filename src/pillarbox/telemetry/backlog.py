@@ -86,7 +86,7 @@ class BacklogCache:
             self._outage.record_failure(error, 0.0)
         else:
             self._findings = backlog.findings
-            if backlog.findings and not backlog.states:  # The findings explain why there are no counts.
+            if backlog.findings and not backlog.states:  # The counts could not be read, and the findings explain why.
                 self._errors += 1
                 self._outage.record_failure(" ".join(backlog.findings[0].evidence), 0.0)
             else:
@@ -96,7 +96,7 @@ class BacklogCache:
             self._duration = self._clock.monotonic() - started_at
             interval = _INTERVAL_FACTOR * self._duration
             if self._errors > previous_errors:
-                # A timeout does not indicate load on the database, and alerts should clear soon after an outage.
+                # A failed query may have been slow only because of a timeout. Retry soon, so that alerts clear quickly.
                 interval = min(interval, self._duration + MAX_RETRY_DELAY)
             self._next_refresh_at = started_at + max(_MIN_INTERVAL, interval)
             self._first_query_done.set()

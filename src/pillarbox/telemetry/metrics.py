@@ -44,7 +44,7 @@ RELAY_COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
 """The name and help text for each of a relay's counters, exported as `pillarbox_relay_<name>_total`."""
 
 NON_COUNTER_STATS: Final = frozenset({"partitions"})
-"""The fields of `RelayStats` that can decrease. A gauge exports them instead."""
+"""The fields of `RelayStats` that can decrease, and are therefore exported as gauges instead of counters."""
 
 RELAY_GAUGES: Final[Mapping[str, str]] = {
     "live": "1 while the relay's loop is making progress",
@@ -260,14 +260,14 @@ def _outbox_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
 
 
 def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]:
-    """Return the values of each gauge, keyed by its second label, or by "" if it has none.
+    """Return the values of each gauge, keyed by the value of its second label. A gauge without one uses the key "".
 
     Until a query has succeeded, the counts are omitted, because zeros would look like an empty outbox.
     """
     affected_events: Counter[str] = Counter()
     for finding in reading.findings:
         affected_events[finding.cause] += finding.events or 0
-    # The findings are sorted with the most severe first, so that one wins if several have the same cause.
+    # The most severe findings come first. Iterate in reverse, so that each cause keeps its highest severity.
     severities = {finding.cause: _SEVERITY_VALUES[finding.severity] for finding in reversed(reading.findings)}
     findings: dict[str, Mapping[str, float]] = {"finding": severities, "finding_events": affected_events}
     if (backlog := reading.backlog) is None:

@@ -25,7 +25,7 @@ REQUEST_TIMEOUT: Final = 5.0
 WORKERS: Final = 4
 
 MAX_CONNECTIONS: Final = 32
-"""Further connections are closed immediately."""
+"""The maximum number of open connections. Additional connections are closed immediately."""
 
 
 class Response(NamedTuple):
@@ -150,7 +150,7 @@ class _Server(HTTPServer):
             self.address_family = socket.AF_INET6
         self.routes = routes
         self._lock = threading.Lock()
-        # When a worker started serving each open connection, or None while the connection is queued.
+        # Maps each open connection to the time when a worker started serving it, or to None while it is queued.
         self._connections: dict[socket.socket, float | None] = {}
         super().__init__((address.host, address.port), _Handler)
         self._workers = ThreadPoolExecutor(WORKERS, thread_name_prefix="pillarbox-http")
@@ -185,7 +185,11 @@ class _Server(HTTPServer):
         """Close connections that have exceeded the timeout, even if the client is still sending data slowly."""
         cutoff = time.monotonic() - REQUEST_TIMEOUT
         with self._lock:
-            expired = [request for request, since in self._connections.items() if since is not None and since < cutoff]
+            expired = [
+                request
+                for request, started_at in self._connections.items()
+                if started_at is not None and started_at < cutoff
+            ]
         for request in expired:
             _disconnect(request)
 

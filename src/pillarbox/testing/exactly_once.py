@@ -65,8 +65,8 @@ def assert_exactly_once_effect(
 
 
 def _format_failure(expected_ids: set[str], counts: Counter[str]) -> str:
-    once = sum(counts[event_id] == 1 for event_id in expected_ids)
-    lines = [f"{once} of {len(expected_ids)} events had their effect exactly once."]
+    correct_count = sum(counts[event_id] == 1 for event_id in expected_ids)
+    lines = [f"{correct_count} of {len(expected_ids)} events had their effect exactly once."]
     lines += _format_ids("missing", sorted(expected_ids - counts.keys()))
     duplicated = [event_id for event_id in sorted(expected_ids) if counts[event_id] > 1]
     for category, ids in (("duplicated", duplicated), ("unexpected", sorted(counts.keys() - expected_ids))):

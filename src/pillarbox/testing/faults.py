@@ -1,8 +1,8 @@
 """Inject faults at fault points: raise an error, stall a thread, or kill the process.
 
-Pillarbox's own points are in ``FAULT_POINTS``, and ``reach("shop.paid")`` defines one in your code. A fault triggers
-once, in whichever thread reaches the point. If a block ends without reaching it, FaultPointNotReachedError is raised,
-so that a test cannot pass without its fault.
+A fault point is a named place in the code. Pillarbox's own points are in ``FAULT_POINTS``, and ``reach("shop.paid")``
+defines a point in your code. A fault triggers once, in whichever thread reaches the point. If a ``with`` block ends
+before its fault has triggered, FaultPointNotReachedError is raised, so that the test cannot pass by accident.
 
 This module can also run an unmodified Python program with a fault::
 
@@ -29,7 +29,7 @@ from pillarbox import faultpoints
 from pillarbox.errors import FaultPointNotReachedError, LabError
 
 SIGKILL: Final = 9
-"""The signal's number, because Windows has no ``signal.SIGKILL``. The number still ends the process there."""
+"""A plain number, because Windows does not have ``signal.SIGKILL``. Sending 9 still ends the process there."""
 
 _MAX_STALL = 60.0  # Seconds after which a stalled thread resumes by itself, so that a test cannot hang.
 
@@ -214,7 +214,7 @@ def main(arguments: list[str]) -> None:
 
 
 def _check_point_name(point: str) -> None:
-    """Reject a misspelled Pillarbox point, which would let a relay or consumer run forever. Allow any other name."""
+    """Reject a misspelled Pillarbox point, because the program would run forever. Allow the application's points."""
     components = {name.partition(".")[0] for name in faultpoints.FAULT_POINTS}
     if point.partition(".")[0] in components and point not in faultpoints.FAULT_POINTS:
         sys.exit(f"There is no point {point!r}. Pillarbox's points are {', '.join(faultpoints.FAULT_POINTS)}.")

@@ -25,7 +25,7 @@ _LINGER_OFF = struct.pack("ii", 0, 0)
 
 
 class Address(NamedTuple):
-    """The address of a server to put a proxy in front of."""
+    """The address of the server behind a proxy."""
 
     host: str
     port: int
@@ -72,7 +72,7 @@ class FaultProxy:
         self._connections: set[ProxiedConnection] = set()
         self._dropping_responses = self._refusing = False
         self._delay = 0.0
-        self._bytes_until_cut: dict[bool, int | None] = {True: None, False: None}  # True is the response direction.
+        self._bytes_until_cut: dict[bool, int | None] = {True: None, False: None}  # True: responses, False: requests
         self._backlog_fillers: list[socket.socket] = []
         self._ready = threading.Event()
         name = f"fault-proxy-{self.port}"
@@ -234,10 +234,8 @@ class FaultProxy:
                 tasks.create_task(self._forward_requests(proxied, client, server))
                 tasks.create_task(self._forward_responses(proxied, client, server))
             await proxied.close()
-        except* (
-            OSError,
-            asyncio.CancelledError,
-        ):  # The server is unreachable, one side has reset, or cut() was called.
+        except* (OSError, asyncio.CancelledError):
+            # The server is unreachable, one side has reset the connection, or cut() was called.
             proxied.reset()
 
     async def _forward_requests(self, proxied: ProxiedConnection, client: Endpoint, server: Endpoint) -> None:
@@ -279,10 +277,10 @@ class FaultProxy:
         else:
             client.writer.write_eof()
 
-    async def _read(self, end: Endpoint) -> bytes:
-        """Read the next chunk, or b"" after a graceful close, and return it when no delay or freeze holds it back."""
+    async def _read(self, endpoint: Endpoint) -> bytes:
+        """Read the next chunk, or b"" after a graceful close. Wait for any delay or freeze before returning it."""
         try:
-            data = await end.reader.read(_CHUNK_SIZE)
+            data = await endpoint.reader.read(_CHUNK_SIZE)
         except OSError:
             await self._flowing.wait()  # A freeze also holds back resets.
             raise
@@ -409,7 +407,7 @@ class ProxiedConnection:
         """Connect to the server and return the client and server endpoints. Raise OSError if it is unreachable."""
         accepted, self._accepted = self._accepted, None
         if accepted is not None:
-            reset_on_close(accepted)  # If cut() comes before the stream is open, asyncio closes this socket.
+            reset_on_close(accepted)  # If cut() is called during the next line, asyncio's close must send a reset.
         self.client = Endpoint(*await asyncio.open_connection(sock=accepted))
         close_gracefully(self.client.writer.get_extra_info("socket"))
         self.server = Endpoint(*await asyncio.wait_for(asyncio.open_connection(host, port), _CONNECT_TIMEOUT))
@@ -423,20 +421,20 @@ class ProxiedConnection:
 
     async def close(self) -> None:
         """Close both sides gracefully, after the sent data has arrived."""
-        ends = [end for end in (self.client, self.server) if end is not None]
-        for end in ends:
-            end.writer.close()
-        for end in ends:
-            await end.writer.wait_closed()
+        endpoints = [endpoint for endpoint in (self.client, self.server) if endpoint is not None]
+        for endpoint in endpoints:
+            endpoint.writer.close()
+        for endpoint in endpoints:
+            await endpoint.writer.wait_closed()
 
     def reset(self) -> None:
         """Close both sides immediately with a TCP reset."""
         if self._accepted is not None:
             reset_on_close(self._accepted)
             self._accepted.close()
-        for end in (self.client, self.server):
-            if end is not None:
-                end.reset()
+        for endpoint in (self.client, self.server):
+            if endpoint is not None:
+                endpoint.reset()
 
     def cut(self) -> None:
         """Reset both sides and cancel the forwarding task."""

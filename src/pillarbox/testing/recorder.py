@@ -42,8 +42,8 @@ class OutboxRecorder:
     """Records the events that any Outbox commits, and delivers them to consumers without a broker.
 
     The recorder only listens to SQLAlchemy, so the code under test uses its real tables and transactions. It ignores
-    events that are rolled back, and releasing a savepoint does not count as a commit. If a test binds its session to a
-    connection in an outer transaction, the session's commits count.
+    events that are rolled back, and releasing a savepoint does not count as a commit. There is one exception: if a test
+    binds its session to a connection that is in an outer transaction, each ``session.commit()`` counts as a commit.
 
     In pytest, use the ``pillarbox_outbox`` fixture, which is a recorder that is already listening.
 
@@ -81,8 +81,10 @@ class OutboxRecorder:
         """
         stored = self._get_events()
         name = None if event_type is None else event_type_name(event_type)
-        into = event_type if isinstance(event_type, type) else Any
-        matching = [_decode_event(recorded, into) for recorded in stored if name is None or recorded.type == name]
+        payload_type = event_type if isinstance(event_type, type) else Any
+        matching = [
+            _decode_event(recorded, payload_type) for recorded in stored if name is None or recorded.type == name
+        ]
         return CommittedEvents(matching, [recorded.type for recorded in stored])
 
     def one(self, event_type: type[P] | str | None = None) -> CommittedEvent[P]:
@@ -149,12 +151,12 @@ class OutboxRecorder:
 
     def _on_session_commit(self, session: Session) -> None:
         if session.get_nested_transaction() is None:
-            session.info[COMMIT_IS_FINAL] = True  # Class-level listeners run before after_commit's own listener.
+            session.info[COMMIT_IS_FINAL] = True  # Read by after_commit()'s listener, which runs after this one.
             for connection in outer_connections(session):
                 self._record(connection)
 
     def _on_commit(self, connection: Connection) -> None:
-        """Record the events just before COMMIT, which is the last moment when even async drivers can read them."""
+        """Record the events just before COMMIT. With an async driver, they cannot be read any later."""
         connection.info[_UNCONFIRMED_KEY] = self._record(connection)
 
     def _record(self, connection: Connection) -> list[StoredEvent]:
@@ -303,8 +305,8 @@ class CommittedEvents(Sequence[CommittedEvent[P]]):
         return f"CommittedEvents({self._events!r})"
 
 
-def _decode_event(stored: StoredEvent, into: Any) -> CommittedEvent[Any]:
-    """Decode a stored event's payload into the class ``into``, or into plain JSON types if it is ``Any``."""
+def _decode_event(stored: StoredEvent, payload_type: Any) -> CommittedEvent[Any]:
+    """Decode a stored event's payload into ``payload_type``. ``Any`` means plain JSON types."""
     first = stored.messages[0]
     destinations = tuple(Destination(message.destination, message.routing_key) for message in stored.messages)
     aggregate = None
@@ -314,7 +316,7 @@ def _decode_event(stored: StoredEvent, into: Any) -> CommittedEvent[Any]:
         id=UUID(first.event_id),
         type=first.event_type,
         version=first.schema_version,
-        payload=decode_payload(first, into),
+        payload=decode_payload(first, payload_type),
         to=destinations[0].name if destinations[0].routing_key is None else destinations[0],
         destinations=destinations,
         aggregate=aggregate,

@@ -1,7 +1,7 @@
 """OpenTelemetry tracing, which links a request to the handlers of its events.
 
-Tracing is enabled in any process that has a tracer provider. This module does not import OpenTelemetry. `spans.py`
-does, so callers import it only after `is_enabled` has returned True.
+Tracing is enabled in any process that has a tracer provider. Only `spans.py` imports OpenTelemetry, so import `spans`
+only after `is_enabled` has returned True.
 """
 
 import sys

@@ -41,14 +41,14 @@ log = get_logger("pillarbox.tracing")
 Attributes = dict[str, str | int]
 
 MAX_LINKS: Final = 128
-"""The OpenTelemetry SDK drops any further links of a span."""
+"""The maximum number of links in a span. The OpenTelemetry SDK drops any more."""
 
-# A relay's limits per second
+# The limits for one relay, per second
 MAX_EVENT_SPANS: Final = 25
 MAX_BATCH_SPANS: Final = 2
 _MAX_SEARCHED_EVENTS: Final = 5_000  # How many events are searched for a sampled trace.
 
-# The process's own propagator would also store baggage, which may contain personal data and has no size limit.
+# Do not use the global propagator: it would also store baggage, which may contain personal data and has no size limit.
 _PROPAGATOR: Final = TraceContextTextMapPropagator()
 
 # The lowest bit of the trace flags means "sampled". This search is much faster than parsing every event's headers.
@@ -101,7 +101,7 @@ def with_current_trace(message: Message, user_headers: Mapping[str, str]) -> Mes
 
 
 def _extract_context(headers: Mapping[str, str]) -> Context:
-    """Return the context in which an event was added. It is empty if the trace headers are missing or malformed."""
+    """Return the trace context of the code that added an event. It is empty if the headers are missing or malformed."""
     return _PROPAGATOR.extract(headers, Context())
 
 
@@ -149,8 +149,8 @@ def processing(scheme: str, consumer: str, events: Sequence[ReceivedEvent]) -> A
 class SendSpans:
     """Records the `send` spans of one relay. This class is not thread-safe.
 
-    A span costs as much as publishing several events, so the number of spans per second is limited. The spans are
-    created after the batch has finished and do not change its messages, so consumers see the original trace context.
+    Creating a span takes as long as publishing several events, so the number of spans per second is limited. The spans
+    are created after the batch has finished. They do not change the messages, so consumers see the original context.
     """
 
     def __init__(self, scheme: str, monotonic: Callable[[], float] = time.monotonic) -> None:
@@ -183,8 +183,10 @@ class SendSpans:
             links = [Link(_span_context(context)) for _, _, context in sampled[: self._links_left]]
             self._batches_left -= 1
             self._links_left -= len(links)
-            worst = next((outcome for outcome in outcomes if type(outcome) is not Confirmed), outcomes[0])
-            self._emit(messages, {"messaging.batch.message_count": len(messages)}, Context(), links, worst, times)
+            batch_outcome = next((outcome for outcome in outcomes if type(outcome) is not Confirmed), outcomes[0])
+            self._emit(
+                messages, {"messaging.batch.message_count": len(messages)}, Context(), links, batch_outcome, times
+            )
 
     def _emit(
         self,
