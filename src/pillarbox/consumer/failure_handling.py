@@ -163,7 +163,7 @@ def record_failed_attempt(
     The stored count is read only after a failure, so events that succeed do not need an extra query.
     """
     attempts = job.failures + 1
-    key = make_effect_key(consumer, event.event_id, counter_name(f"{INTERNAL_PREFIX}attempts", job), internal=True)
+    key = make_effect_key(consumer, event.event_id, make_counter_name(f"{INTERNAL_PREFIX}attempts", job), internal=True)
     try:
         return inbox.write(
             lambda connection: effects_sql.count_attempt(connection, key, attempts, format_reason(error))
@@ -175,7 +175,7 @@ def record_failed_attempt(
 
 def record_dead_letter(inbox: InboxConnection, consumer: str, job: Job, step: MoveToDeadLetters) -> None:
     """Store a dead letter's reason, so that ``pillarbox status`` can report it without querying the broker."""
-    key, reason = message_key(consumer, job, f"{INTERNAL_PREFIX}dead"), sanitize_text(step.reason)
+    key, reason = make_row_key(consumer, job, f"{INTERNAL_PREFIX}dead"), sanitize_text(step.reason)
     try:
         inbox.write(
             lambda connection: effects_sql.record_dead_letter(
@@ -187,13 +187,13 @@ def record_dead_letter(inbox: InboxConnection, consumer: str, job: Job, step: Mo
         _log.warning(template, consumer, job.incoming, format_reason(error))
 
 
-def message_key(consumer: str, job: Job, step: str) -> EffectKey:
+def make_row_key(consumer: str, job: Job, step: str) -> EffectKey:
     """Return the key of a message's row in ``inbox_effect``. All malformed messages without an ID share one key."""
     event_id = read_event_id(job.incoming.headers)
     return EffectKey(idempotency_key(consumer, event_id, step), consumer, event_id, step)
 
 
-def counter_name(base: str, job: Job) -> str:
+def make_counter_name(base: str, job: Job) -> str:
     """Return a step name that changes with each replay, so that a replayed event starts counting from zero."""
     incoming = job.incoming
     # A replay by Pillarbox has a due time. A dead letter that was moved back by hand keeps its timestamp header.

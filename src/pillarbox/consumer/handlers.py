@@ -322,7 +322,7 @@ class _SignatureReader:
         session_class: type[Any] | None = None
         for parameter in self._parameters():
             annotation = self._resolve_annotation(parameter)
-            role = self._role_of(parameter, annotation)
+            role = self._choose_role(parameter, annotation)
             if role is None:
                 continue
             roles.append((parameter.name, role))
@@ -391,7 +391,7 @@ class _SignatureReader:
                 fix="Import the name at run time (not only under TYPE_CHECKING), at the top of the module.",
             ) from error
 
-    def _role_of(self, parameter: inspect.Parameter, annotation: object) -> Role | None:
+    def _choose_role(self, parameter: inspect.Parameter, annotation: object) -> Role | None:
         """Return the parameter's role, or None if it keeps its default value."""
         kind = self._kind
         if _is_received(annotation) and not kind.batched:

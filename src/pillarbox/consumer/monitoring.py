@@ -23,7 +23,7 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusyError, PillarboxError
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import OCCURRED_AT
-from pillarbox.inbox.effects_sql import IN_DOUBT, in_doubt
+from pillarbox.inbox.effects_sql import IN_DOUBT, list_effects_by_state
 from pillarbox.relay.health import Health
 from pillarbox.telemetry.metrics import ConsumerCollector
 from pillarbox.telemetry.server import ListenAddress, consumer_routes, serve
@@ -235,7 +235,7 @@ class _DatabaseProbe:
         self._engine.dispose()
 
     def _count_effects_in_doubt(self, connection: Connection) -> int:
-        effects = in_doubt(
+        effects = list_effects_by_state(
             connection,
             IN_DOUBT,
             consumer=self._runtime.name,

@@ -25,9 +25,9 @@ from pillarbox.consumer.failure_handling import (
     MoveToDeadLetters,
     NotAttempted,
     Postpone,
-    counter_name,
     format_reason,
-    message_key,
+    make_counter_name,
+    make_row_key,
     record_dead_letter,
 )
 from pillarbox.consumer.inbox_connection import InboxConnection
@@ -67,10 +67,10 @@ _INTERPRETER_ID: Final = secrets.token_hex(8)  # the PID is not enough, because 
 T = TypeVar("T")
 
 
-def idle_seconds_before(crashes: StoredCounter) -> float:
+def required_idle_seconds(crashes: StoredCounter) -> float:
     """Return how long the consumer must stay idle before it tries a suspect with this crash counter.
 
-    >>> idle_seconds_before(StoredCounter(value=2, age=5.0)), idle_seconds_before(StoredCounter(value=3, age=5.0))
+    >>> required_idle_seconds(StoredCounter(value=2, age=5.0)), required_idle_seconds(StoredCounter(value=3, age=5.0))
     (0.0, 15.0)
     """
     return min(max(3 * crashes.age, 2.0), 120.0) if crashes.value >= CRASHES_BEFORE_IDLE_TIME else 0.0
@@ -159,7 +159,7 @@ class PoisonDetector:
             step = MoveToDeadLetters(_DEAD_LETTER_REASON, crashes.value)
             record_dead_letter(inbox, self._consumer, suspect, step)
             return step
-        idle_seconds = idle_seconds_before(crashes)
+        idle_seconds = required_idle_seconds(crashes)
         with self._lock:
             if self._isolated_run:
                 return _POSTPONE_BRIEFLY
@@ -185,7 +185,7 @@ class PoisonDetector:
         _try_transaction(self._consumer, inbox, lambda connection: write_counters(connection, values), default=None)
 
     def _counter_key(self, job: Job) -> EffectKey:
-        return message_key(self._consumer, job, counter_name(f"{INTERNAL_PREFIX}deaths", job))
+        return make_row_key(self._consumer, job, make_counter_name(f"{INTERNAL_PREFIX}deaths", job))
 
 
 def _try_transaction(consumer: str, inbox: InboxConnection, work: Callable[[Connection], T], default: T) -> T:

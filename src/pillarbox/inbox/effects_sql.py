@@ -236,7 +236,7 @@ class EffectDetails(NamedTuple):
     resolutions: list[Resolution]
 
 
-def in_doubt(
+def list_effects_by_state(
     connection: Connection, states: Sequence[str], *, consumer: str | None, older_than: float, limit: int
 ) -> list[Effect]:
     """Return the effects in these states that started at least ``older_than`` seconds ago, oldest first."""
@@ -250,7 +250,7 @@ def in_doubt(
     return sorted(effects, key=lambda effect: effect.started_at)[:limit]
 
 
-def details(connection: Connection, effect_id: str) -> EffectDetails | None:
+def read_effect_details(connection: Connection, effect_id: str) -> EffectDetails | None:
     """Return an effect with its history, or None if it does not exist."""
     row = connection.execute(select(inbox_effect).where(_columns.effect_id == effect_id)).one_or_none()
     if row is None:

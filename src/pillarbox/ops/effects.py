@@ -58,12 +58,12 @@ def in_doubt(
 
     An effect in the state "started" may still be running.
     """
-    return effects_sql.in_doubt(connection, states, consumer=consumer, older_than=older_than, limit=limit)
+    return effects_sql.list_effects_by_state(connection, states, consumer=consumer, older_than=older_than, limit=limit)
 
 
 def details(connection: Connection, effect_id: str) -> EffectDetails:
     """Return the details of an effect. Raises EffectNotFoundError (PB-047) if it does not exist."""
-    effect = effects_sql.details(connection, effect_id)
+    effect = effects_sql.read_effect_details(connection, effect_id)
     if effect is None:
         raise EffectNotFoundError(f"There is no effect {effect_id!r}.")
     return effect
