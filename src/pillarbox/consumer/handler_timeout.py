@@ -165,7 +165,7 @@ class HandlerWatchdog:
     def running(self) -> Iterator[None]:
         """Run the watchdog's thread until the block ends."""
         if self.timeout is not None:
-            name = f"pillarbox-metrics-{self._consumer}"
+            name = f"pillarbox-handler-timeout-{self._consumer}"
             threading.Thread(target=self._main, args=(self.timeout,), name=name, daemon=True).start()
         try:
             yield

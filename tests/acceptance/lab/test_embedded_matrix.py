@@ -86,7 +86,7 @@ def test_timeline_shows_the_fault_right_after_its_point(run: Run) -> None:
     descriptions = [
         entry.description for entry in cell.timeline if entry.event_id == event_id and entry.source == "lab"
     ]
-    committed = next(index for index, text in enumerate(descriptions) if text.startswith("COMMIT has returned"))
+    committed = next(index for index, text in enumerate(descriptions) if text.startswith("COMMIT returned"))
     assert descriptions[committed + 1].startswith("SIGKILL")
 
 

@@ -206,7 +206,7 @@ def test_a_lock_conflict_is_retried_and_raises_database_busy_if_it_persists(outb
         other.exec_driver_sql("UPDATE outbox_partition SET crashes = crashes")
         unblocking_store = PollingStore(engine, relay_id="a", lease=60.0, pause=lambda _: other.rollback())
         assert unblocking_store.settle(relay.settlement(sent=deliveries)) == SettleResult(1, 0)
-        unblocking_store._database.close()
+        unblocking_store.database.close()
         other.exec_driver_sql("UPDATE outbox_partition SET crashes = crashes")
         with pytest.raises(DatabaseBusyError):
             store.renew(60.0, relay.leases)
@@ -226,4 +226,4 @@ def test_a_lost_lease_is_logged_with_both_fencing_tokens(outbox: SqlOutbox, capl
         stale.settle(sent=[delivery])
     (warning,) = [record.getMessage() for record in caplog.records if "lost" in record.getMessage()]
     assert "token 1" in warning
-    assert "owner's under token 2" in warning
+    assert "owner now has token 2" in warning

@@ -205,9 +205,7 @@ class RabbitDeadLetters:
 
     def __init__(self, url: str, consumer: str, source: str, *, deadline: float = 10.0) -> None:
         self._url = parse_rabbitmq_url(url, connect_timeout=deadline)
-        for node in self._url.nodes:
-            node.blocked_connection_timeout = deadline
-            node.client_properties = {"connection_name": f"pillarbox dead-letters {consumer}", "product": "Pillarbox"}
+        self._connection_name = f"pillarbox dead-letters {consumer}"
         self._dead_letter_queue = dead_letter_name(source, consumer)
         self._retry_queue = retry_name(source, consumer)
         self._deadline = deadline
@@ -218,8 +216,12 @@ class RabbitDeadLetters:
 
         Raises DeliveryLimitError (PB-140) if reading the dead letters could make RabbitMQ drop them.
         """
+        nodes = list(self._url.nodes)  # each access to `nodes` creates new parameter objects
+        for node in nodes:
+            node.blocked_connection_timeout = self._deadline
+            node.client_properties = {"connection_name": self._connection_name, "product": "Pillarbox"}
         try:
-            self._connection = open_blocking_connection(self._url.nodes)
+            self._connection = open_blocking_connection(nodes)
             self._get_channel, self._publish_channel = self._connection.channel(), self._connection.channel()
             self._publish_channel.confirm_delivery()
             for queue in (self._dead_letter_queue, self._retry_queue):
