@@ -55,7 +55,7 @@ class InMemory:
         self.clock.advance(seconds)
 
     def delete_event_row(self, number: int) -> None:
-        self.outbox.forget_event(number)
+        self.outbox.delete_event_row(number)
 
     def delete_ready_row(self, key: DeliveryKey) -> None:
         del self.tables.ready[key]

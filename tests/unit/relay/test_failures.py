@@ -170,7 +170,7 @@ def add_dead_letter_with_held_events(outbox: MemoryOutbox) -> None:
 def test_deleted_parked_event_becomes_a_dead_letter_and_is_not_retried() -> None:
     outbox, calls = MemoryOutbox(), CallHooks()
     add_dead_letter_with_held_events(outbox)
-    outbox.forget_event(2)
+    outbox.delete_event_row(2)
     outbox.replay(1)
     with relay_on(outbox, MemoryPublisher(), calls).started():
         wait_until(lambda: sorted(outbox.states().values()) == ["DEAD", "SENT", "SENT"])

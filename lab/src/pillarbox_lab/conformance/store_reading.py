@@ -312,9 +312,9 @@ class ReadingConformance:
         )
         ordering_key = ordering_key_of(separately_held)._replace(key_hash=EVERY_KEY)
         read_keys = []
-        while deliveries := relay.store.read_parked(ordering_key, 4, 10**6).deliveries:
-            read_keys += [delivery.key for delivery in deliveries]
-            relay.settle(sent_parked=deliveries)
+        while page := relay.store.read_parked(ordering_key, 4, 10**6).deliveries:
+            read_keys += [delivery.key for delivery in page]
+            relay.settle(sent_parked=page)
         assert read_keys == [delivery.key for delivery in expected]
 
     def test_holds_are_listed_with_the_mode_that_an_operator_set(self, harness: StoreHarness) -> None:
