@@ -10,8 +10,9 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import Final, cast
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
+from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.admin import ConfigResource  # type: ignore[attr-defined]
+from confluent_kafka.cimpl import Consumer  # instrumentation libraries replace the top-level class
 
 from pillarbox.brokers.consuming import StoredRecord
 from pillarbox.brokers.kafka.client import (
