@@ -1,6 +1,7 @@
 """Measure the backlog, and keep its per-minute history in `outbox_stats`. Relays and the operator tools both use this.
 
-The queries read only the ends of an index, so their cost does not grow with the backlog.
+The backlog consists of ready rows (deliveries that can be published now) and parked rows (those that cannot).
+The queries read only the first and last rows of an index range, so their cost does not grow with the backlog.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from pillarbox.db.schema import outbox_meta, outbox_stats
 
 MAX_DESTINATIONS: Final = 50
 OTHER_DESTINATIONS: Final = "(other)"
-"""Stands for all destinations beyond MAX_DESTINATIONS, so that generated names cannot fill tables or metrics."""
+"""The name that groups all destinations beyond MAX_DESTINATIONS. It limits the size of tables and metrics."""
 
 PARKED_STATES: Final = ("RETRY", "HELD", "SCHEDULED", "DEAD", "DISCARDED")
 """All states of parked rows. Listing them in a query lets the server use the index (state, id) to find an ID."""
 _WAITING_STATES: Final = ("READY", "RETRY", "HELD")  # SCHEDULED deliveries wait on purpose, so they are not late
 
 ROWS_READ_PER_END: Final = 1_000
-"""The rows read at each end of a partition, and ten times as many for a parked state. The rest is estimated."""
+"""How many rows are counted at each end of a partition. The number of rows between the two ends is estimated."""
 _DESTINATION_SAMPLE_SIZE: Final = 100
 
 _STATS_RETENTION: Final = timedelta(days=14)
@@ -35,7 +36,7 @@ _MAX_STATS_ROWS: Final = 10_000
 
 
 class DestinationBacklog(NamedTuple):
-    """A destination's waiting deliveries, the age of the oldest in seconds, and the number of keys in a sample."""
+    """The backlog of one destination. `oldest_age` is in seconds. `keys` counts the ordering keys in a sample."""
 
     name: str
     waiting: int
@@ -80,7 +81,7 @@ def select_first_ready_ids(connection: Connection) -> str:
     )
 
 
-def union_of(selects: Iterable[str]) -> str:
+def combine_selects(selects: Iterable[str]) -> str:
     """Combine queries with UNION ALL. Each becomes a derived table, because SQLite allows no LIMIT otherwise."""
     return " UNION ALL ".join(f"SELECT * FROM ({sql}) u{index}" for index, sql in enumerate(selects))
 
@@ -88,7 +89,10 @@ def union_of(selects: Iterable[str]) -> str:
 def measure_ranges(
     connection: Connection, ranges: Sequence[IndexRange]
 ) -> tuple[dict[IndexRange, int], frozenset[str]]:
-    """Return the size of each non-empty range and of the log's backlog, and the states that are estimated."""
+    """Return the number of rows in each non-empty range, and the states whose numbers are only estimates.
+
+    Events that wait in the transaction log are returned as one additional READY range.
+    """
     heads = _read_ends(connection, ranges, "ASC")
     sizes, estimated = {index_range: head.rows for index_range, head in heads.items()}, set()
     long_ranges = [index_range for index_range, size in sizes.items() if size == index_range.rows_per_end]
@@ -101,7 +105,8 @@ def measure_ranges(
             sizes[index_range] += tail.rows + round((tail.min_id - head.max_id - 1) * min(head.density, tail.density))
             estimated.add(index_range.state)
     if (log_backlog := estimate_log_backlog(connection)).ids:
-        sizes[IndexRange("READY", log_backlog.first(_DESTINATION_SAMPLE_SIZE), ROWS_READ_PER_END)] = log_backlog.events
+        sample_sql = log_backlog.select_oldest(_DESTINATION_SAMPLE_SIZE)
+        sizes[IndexRange("READY", sample_sql, ROWS_READ_PER_END)] = log_backlog.events
         estimated.update(["READY"] if log_backlog.more else [])
     return sizes, frozenset(estimated)
 
@@ -119,7 +124,7 @@ def _read_ends(connection: Connection, ranges: Sequence[IndexRange], order: str)
 def read_destination_backlogs(
     connection: Connection, sizes: Mapping[IndexRange, int] | None = None
 ) -> list[DestinationBacklog]:
-    """Return each destination's backlog, oldest first. `sizes` is a result of `measure_ranges`, if one is available.
+    """Return each destination's backlog, oldest first. Pass `sizes` from `measure_ranges` to avoid measuring again.
 
     If a range has more than 100 rows, each destination's share is extrapolated from the oldest 100.
     """
@@ -128,7 +133,7 @@ def read_destination_backlogs(
     ranges = [index_range for index_range in sizes if index_range.state in _WAITING_STATES]
     if not ranges:
         return []
-    sample = union_of(
+    sample = combine_selects(
         f"SELECT {index} AS range_no, id, destination_no, key_hash FROM {index_range.from_clause}"
         f" ORDER BY id LIMIT {_DESTINATION_SAMPLE_SIZE}"
         for index, index_range in enumerate(ranges)
@@ -141,8 +146,8 @@ def read_destination_backlogs(
     oldest: dict[str, float] = {}
     waiting: dict[str, float] = defaultdict(float)
     keys: dict[str, set[int]] = defaultdict(set)
-    for range_no, destination_no, key_hash, first, more, age in rows:
-        name = destination_of(destination_no, first, None, more).name
+    for range_no, destination_no, key_hash, first_destination, more_destinations, age in rows:
+        name = destination_of(destination_no, first_destination, None, more_destinations).name
         name = name if name in oldest or len(oldest) < MAX_DESTINATIONS else OTHER_DESTINATIONS
         oldest.setdefault(name, max(0.0, float(age)))
         waiting[name] += max(1.0, sizes[ranges[range_no]] / _DESTINATION_SAMPLE_SIZE)
@@ -153,8 +158,8 @@ def read_destination_backlogs(
 def oldest_age(connection: Connection, partitions: int) -> float | None:
     """Return the age in seconds of the oldest delivery that is waiting to be published, or None if there is none.
 
-    Only the lowest ID of each partition and state is examined. Once a scheduled event is due, its age also counts from
-    the time at which it was added.
+    Only the lowest ID of each partition and state is examined. The age of a scheduled event that is due is measured
+    from the time when it was added, not from the time when it became due.
     """
     queries = [f"SELECT MIN(id) AS id FROM outbox_ready WHERE partition_no = {no}" for no in range(partitions)]
     queries += [f"SELECT MIN(id) AS id FROM outbox_parked WHERE state = '{state}'" for state in ("RETRY", "HELD")]

@@ -1,6 +1,6 @@
 """Create the engine of a consumer that was given a database URL.
 
-Handlers run arbitrary queries, so unlike the relay's engine, this one sets no statement timeout and does not restrict
+Handlers run arbitrary queries. So this engine, unlike the relay's, has no statement timeout and does not restrict
 query plans. It only has timeouts for connecting and for an unresponsive network.
 """
 

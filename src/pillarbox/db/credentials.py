@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine  # It is slow to import, and most processes do not need it.
 
 Database: TypeAlias = "Engine | AsyncEngine | URL | str"
-"""The ways in which an application can specify a database."""
+"""The types that an application can pass to specify a database."""
 
 _SYNC_EQUIVALENTS: Final = {
     "asyncpg": "postgresql+psycopg",
@@ -56,19 +56,19 @@ def for_sync_driver(url: URL) -> URL:
     return url.set(drivername=_SYNC_EQUIVALENTS[driver])
 
 
-def copy_credentials(engine: Engine, application: Engine | AsyncEngine, overrides: Mapping[str, Any]) -> None:
+def copy_credentials(engine: Engine, application_engine: Engine | AsyncEngine, overrides: Mapping[str, Any]) -> None:
     """Make ``engine`` open each connection with the current connect arguments of the application's engine.
 
     Args:
         engine: Pillarbox's engine.
-        application: The application's engine.
+        application_engine: The engine to take the connect arguments from.
         overrides: Pillarbox's own connect arguments, which take precedence.
 
     Raises:
         ConfigError: The application's engine has an ``async_creator`` (PB-001).
     """
-    source: Engine = getattr(application, "sync_engine", application)  # type: ignore[arg-type]
-    if source.dialect.is_async and get_connect_arguments(source) is None:
+    source_engine: Engine = getattr(application_engine, "sync_engine", application_engine)  # type: ignore[arg-type]
+    if source_engine.dialect.is_async and get_connect_arguments(source_engine) is None:
         raise ConfigError(
             "This AsyncEngine connects with an async_creator, which only async code can call.",
             fix="Pass an Engine with a creator, or a URL.",
@@ -76,11 +76,11 @@ def copy_credentials(engine: Engine, application: Engine | AsyncEngine, override
 
     @event.listens_for(engine, "do_connect")
     def do_connect(_dialect: object, record: ConnectionPoolEntry, _args: Any, kwargs: dict[str, Any]) -> Any:
-        resolved = resolve_credentials(source, record)
+        resolved = resolve_credentials(source_engine, record)
         if not isinstance(resolved, Mapping):
             _configure_open_connection(resolved, engine.dialect.driver, record, overrides)
             return resolved
-        extra = _convert_asyncpg_arguments(resolved) if source.dialect.driver == "asyncpg" else resolved
+        extra = _convert_asyncpg_arguments(resolved) if source_engine.dialect.driver == "asyncpg" else resolved
         options = " ".join(filter(None, (extra.get("options"), kwargs.get("options"))))
         kwargs |= {name: value for name, value in extra.items() if name not in overrides}
         if options:

@@ -27,7 +27,7 @@ BEGIN_OPTION: Final = "pillarbox_begin"
 MYSQL_IDLE_MARGIN: Final = 10
 """How many seconds longer than the statement timeout a MySQL session may be idle.
 
-The sum is more than a third of the default lease, which is the longest time between two statements of a relay.
+A relay sends a statement at least once per third of its lease. With the default settings, this timeout is longer.
 """
 
 _DEFAULT_DRIVERS: Final = {
@@ -51,7 +51,7 @@ _POSTGRES_PLANNER_SETTINGS: Final = (
 _POSTGRES_RECYCLE_SECONDS: Final = 280  # Below the idle timeouts of common load balancers and NAT gateways.
 
 _DERIVED_FROM_URL: Final = ("options", "prepare_threshold")
-"""Connect arguments that already incorporate the URL's value. For all others, the URL takes precedence."""
+"""Connect arguments that are computed from the URL's value. For all other arguments, the URL overrides the default."""
 
 _SQLITE_BUSY_OR_LOCKED: Final = (5, 6)
 
@@ -80,8 +80,8 @@ def relay_engine(
     No connection is opened yet.
 
     Args:
-        database: A URL, or an application's engine whose credentials (but not its pool or settings) are used. If the
-            URL names no driver or an async driver, PyMySQL or psycopg is used.
+        database: A URL or an application's engine. Only the engine's credentials are used, not its pool or settings.
+            If the URL has an async driver or does not name a driver, PyMySQL or psycopg is used.
         pool_size: The maximum number of connections.
         timeouts: Defaults to ``Timeouts()``.
         table_prefix: The prefix of the outbox that this engine is used for.
@@ -130,7 +130,7 @@ def _create_server_engine(database: Database, url: URL, pool_size: int, timeouts
         copy_credentials(engine, database, connect_args)
     enforce_tls(engine)
     if is_postgres:
-        support_poolers(engine, _psycopg_connector(timeouts.statement + 1) if engine.driver == "psycopg" else None)
+        support_poolers(engine, _make_psycopg_connector(timeouts.statement + 1) if engine.driver == "psycopg" else None)
     return engine
 
 
@@ -161,16 +161,16 @@ def _create_engine(url: URL, **options: Any) -> Engine:
 
 def _mysql_connect_args(timeouts: Timeouts) -> dict[str, Any]:
     init_command = (
-        # These two settings protect interactive users. The first rejects updates without a key in the WHERE clause, and
-        # the second silently truncates results.
+        # Turn off two safeguards for interactive users. sql_safe_updates rejects updates without a key in the WHERE
+        # clause, and sql_select_limit silently truncates results.
         f"SET SESSION sql_safe_updates = 0, sql_select_limit = {2**64 - 1}, time_zone = '+00:00'"
         f", innodb_lock_wait_timeout = {timeouts.lock}, lock_wait_timeout = {timeouts.lock}"
         # A frozen or unreachable client keeps its row locks until the server ends its session, by default after eight
         # hours. MySQL has no timeout just for open transactions, so this also ends idle sessions.
         f", wait_timeout = {timeouts.statement + MYSQL_IDLE_MARGIN}"
-        # A server whose default is autocommit = 0 reports 1 until the value changes, so the driver would never set it.
+        # If the server's default is autocommit = 0, it wrongly reports 1 to the driver until the value has changed.
         ", autocommit = 1, autocommit = 0"
-        # Only MySQL runs the first of these comments (which limits SELECT only), and only MariaDB runs the second.
+        # Only MySQL runs the first SQL comment, and only MariaDB runs the second. MySQL's limit covers only SELECT.
         f" /*!50708 , max_execution_time = {timeouts.statement * 1000} */"
         f" /*M!100101 , max_statement_time = {timeouts.statement} */"
     )
@@ -194,7 +194,7 @@ def _postgres_connect_args(url: URL, timeouts: Timeouts) -> dict[str, Any]:
     options = [*url.normalized_query.get("options", ()), *(f"-c {setting}" for setting in settings)]
     connect_args: dict[str, Any] = {
         "connect_timeout": timeouts.connect,
-        "client_encoding": "utf8",  # For a SQL_ASCII database, psycopg would otherwise return text as bytes.
+        "client_encoding": "utf8",  # Without this, psycopg returns text from a SQL_ASCII database as bytes.
         "application_name": "pillarbox",
         "keepalives_idle": 10,
         "keepalives_interval": 5,
@@ -208,8 +208,11 @@ def _postgres_connect_args(url: URL, timeouts: Timeouts) -> dict[str, Any]:
     return connect_args
 
 
-def _psycopg_connector(response_timeout: float) -> Callable[..., Any]:
-    """Return a function that opens connections with a client-side timeout. A frozen server still answers keepalives."""
+def _make_psycopg_connector(response_timeout: float) -> Callable[..., Any]:
+    """Return a function that opens connections with a client-side timeout.
+
+    TCP keepalives are not enough, because the host of a frozen server still answers them.
+    """
 
     def connect(*args: Any, **kwargs: Any) -> Any:
         from pillarbox.db import psycopg_connection  # psycopg is an optional dependency.

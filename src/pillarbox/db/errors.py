@@ -115,18 +115,18 @@ def rejects_all_writes(error: BaseException) -> bool:
     """Return True if the error shows that the server is read-only or its disk is full."""
     if not isinstance(error, exc.DBAPIError) or error.orig is None:
         return False
-    state = getattr(error.orig, "sqlstate", None) or getattr(error.orig, "pgcode", None)
+    sqlstate = getattr(error.orig, "sqlstate", None) or getattr(error.orig, "pgcode", None)
     code = error.orig.args[0] if error.orig.args else None
-    return classify_error(error) is ErrorKind.READ_ONLY or code in _MYSQL_DISK_FULL or state == _POSTGRES_DISK_FULL
+    return classify_error(error) is ErrorKind.READ_ONLY or code in _MYSQL_DISK_FULL or sqlstate == _POSTGRES_DISK_FULL
 
 
 def _classify_driver_error(error: BaseException) -> ErrorKind:
     if error.args and isinstance(error.args[0], int):  # PyMySQL also has a sqlstate, but its number is more specific.
         return _MYSQL_CODES.get(error.args[0], ErrorKind.UNKNOWN)
-    state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
-    if isinstance(state, str):
-        return _POSTGRES_CODES.get(state) or (
-            ErrorKind.UNAVAILABLE if state[:2] in _POSTGRES_UNAVAILABLE_CLASSES else ErrorKind.UNKNOWN
+    sqlstate = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+    if isinstance(sqlstate, str):
+        return _POSTGRES_CODES.get(sqlstate) or (
+            ErrorKind.UNAVAILABLE if sqlstate[:2] in _POSTGRES_UNAVAILABLE_CLASSES else ErrorKind.UNKNOWN
         )
     code = getattr(error, "sqlite_errorcode", None)
     if isinstance(code, int):
@@ -194,8 +194,8 @@ def translate_error(error: BaseException, url: str | URL) -> PillarboxError:
 
 
 def _translate_other_error(error: BaseException, safe_url: str, reason: str) -> DatabaseUnavailableError:
-    """Suggest checking the address only if the server did not answer."""
-    code = _server_code(error)
+    """Translate any other error. The advice to check the address is given only if the server did not answer."""
+    code = _get_server_error_code(error)
     if code is None:
         return DatabaseUnavailableError(f"{safe_url} does not answer as expected: {reason}.")
     if classify_error(error) is ErrorKind.UNAVAILABLE:
@@ -204,7 +204,7 @@ def _translate_other_error(error: BaseException, safe_url: str, reason: str) -> 
             fix="Resolve the cause that the server names, then try again. Relays and consumers retry automatically.",
         )
     statement = " ".join((getattr(error, "statement", None) or "").split())
-    # The beginning is enough to identify the statement, and it contains no values.
+    # Quote only the start of the statement. That identifies it without revealing any values.
     rejected = f"the statement `{statement[:60]}{'…' if statement[60:] else ''}`" if statement else "a statement"
     return StatementRejectedError(
         f"{safe_url} rejected {rejected} with error {code}: {reason}.",
@@ -212,7 +212,7 @@ def _translate_other_error(error: BaseException, safe_url: str, reason: str) -> 
     )
 
 
-def _server_code(error: BaseException) -> int | str | None:
+def _get_server_error_code(error: BaseException) -> int | str | None:
     """Return the error code that the server sent, or None if the error arose in the client or the network."""
     cause = getattr(error, "orig", None) or error
     if isinstance(cause, OSError):
@@ -253,7 +253,8 @@ def parse_url(url: str | URL) -> URL:
     except (exc.ArgumentError, ValueError):  # A port that is not a number is a ValueError.
         # SQLAlchemy's message quotes the text, so it must not appear in a traceback either.
         raise InvalidUrlError(f"The database URL {mask_database_url(url)} cannot be parsed.") from None
-    # SQLAlchemy ends the password at the first "@". The driver would look up the rest in DNS and quote it in errors.
+    # SQLAlchemy ends the password at the first "@" and treats the rest as the host. That part of the password would
+    # then appear in DNS queries and error messages.
     has_unescaped_at = "@" in (parsed.host or "")
     if isinstance(url, str) and parsed.password is not None:
         has_unescaped_at |= any("@" in part for part in (parsed.database or "", *parsed.query))

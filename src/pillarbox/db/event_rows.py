@@ -1,4 +1,8 @@
-"""Look up, lock and delete events by row ID. The pruner, the relay and the CDC reader share these queries."""
+"""Look up, lock and delete events by row ID. The pruner, the relay and the CDC reader share these queries.
+
+A delivery (one event for one destination) has a *ready row* if it can be published now, a *parked row* if it cannot,
+and a *receipt* after the broker has confirmed it.
+"""
 
 from __future__ import annotations
 
@@ -64,8 +68,8 @@ def read_events(connection: Connection, ids: Sequence[int], *, lock: str = "") -
     dialect = dialect_of(connection)
     columns = f"id, more_destinations, {dialect.byte_length('payload')}"
     events: list[EventRow] = []
-    for part in chunked(ids, IDS_PER_STATEMENT):
-        rows = fetch(connection, dialect.select_by_keys(_EVENTS, columns, as_keys(part), lock=lock))
+    for chunk in chunked(ids, IDS_PER_STATEMENT):
+        rows = fetch(connection, dialect.select_by_keys(_EVENTS, columns, as_keys(chunk), lock=lock))
         events += [EventRow(row_id, count_destinations(more), size) for row_id, more, size in rows]
     return sorted(events)
 
@@ -74,7 +78,9 @@ def find_existing_ids(connection: Connection, ids: Sequence[int]) -> set[int]:
     """Return the row IDs in ``ids`` that have an event, including events that another transaction has locked."""
     dialect = dialect_of(connection)
     sql = f"SELECT id FROM outbox_event{dialect.force_index()} WHERE "
-    return {row[0] for part in chunked(ids, IDS_PER_STATEMENT) for row in fetch(connection, sql + dialect.id_in(part))}
+    return {
+        row[0] for chunk in chunked(ids, IDS_PER_STATEMENT) for row in fetch(connection, sql + dialect.id_in(chunk))
+    }
 
 
 def find_queued_ids(
@@ -82,7 +88,7 @@ def find_queued_ids(
 ) -> set[int]:
     """Return the row IDs in ``ids`` (ascending) that have a ready row, or a parked row in one of ``states``.
 
-    One statement reads both tables. With two, a delivery that moves between the tables could be missed by both.
+    One statement reads both tables. Two statements could both miss a delivery that moves from one table to the other.
     """
     dialect = dialect_of(connection)
     queued: set[int] = set()
@@ -105,8 +111,8 @@ def delete_events(connection: Connection, ids: Sequence[int]) -> int:
         return 0
     dialect = dialect_of(connection)
     replays: list[tuple[int, ...]] = []
-    for part in chunked(ids, IDS_PER_STATEMENT):
-        replays += fetch(connection, dialect.select_by_keys(_REPLAYS_BY_EVENT, "seq", as_keys(part)))
+    for chunk in chunked(ids, IDS_PER_STATEMENT):
+        replays += fetch(connection, dialect.select_by_keys(_REPLAYS_BY_EVENT, "seq", as_keys(chunk)))
     delete_rows(connection, _REPLAYS, sorted(replays))
     # Few events have failed attempts, so one range lookup nearly always makes the DELETE unnecessary.
     if fetch(connection, f"SELECT id FROM outbox_attempt WHERE id BETWEEN {min(ids):d} AND {max(ids):d} LIMIT 1"):
@@ -122,7 +128,7 @@ def delete_receipts(connection: Connection, counts: Mapping[int, int]) -> int:
 
 def delete_rows(connection: Connection, index: KeyIndex, keys: Keys, per_statement: int = IDS_PER_STATEMENT) -> int:
     """Delete the rows with these keys, which must be in ascending order. Return the number of deleted rows."""
-    statements = (dialect_of(connection).delete_by_keys(index, part) for part in chunked(keys, per_statement))
+    statements = (dialect_of(connection).delete_by_keys(index, chunk) for chunk in chunked(keys, per_statement))
     return sum(connection.exec_driver_sql(sql).rowcount for sql in statements)
 
 
@@ -181,7 +187,7 @@ def quote_states(states: Sequence[str]) -> str:
 
 
 def destination_of(destination_no: int, first: str | None, routing_key: str | None, more: str | None) -> Destination:
-    """Return one destination from an event's destination columns. Its name is empty if it does not exist."""
+    """Return one destination from an event's columns. An invalid ``destination_no`` gives an empty name."""
     if destination_no == 0:
         return Destination(first or "", routing_key)
     try:

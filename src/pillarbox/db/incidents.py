@@ -14,15 +14,15 @@ from pillarbox.db.schema import outbox_incident, sanitize_text
 # The kinds of incidents
 
 DATABASE_REWOUND: Final = "database-rewound"
-"""The database lost committed events with these row IDs. The subject is the time from which to reconcile."""
+"""The database lost committed events with these row IDs. The subject is the start of the period to reconcile."""
 ORPHANS: Final = "orphans"
 """Some events in this range of row IDs have no ready row, parked row or receipt."""
 SWEPT: Final = "swept"
-"""The row ID up to which relays have searched for orphans."""
+"""Not a problem, but a progress marker: relays have searched for orphans up to this row ID."""
 LOG_INCOMPLETE: Final = "log-incomplete"
 """Some events in this range of row IDs were missing from the transaction log. The subject is their number."""
 BROKER: Final = "broker"
-"""The broker that the outbox publishes to. There is only one such row, and this is also its ID."""
+"""The broker that the outbox publishes to. There is only one such row, and its ``incident_id`` is also "broker"."""
 BROKER_CHANGED: Final = "broker-changed"
 """The broker at the recorded address reported a new cluster ID."""
 LOG_RECOVERED: Final = "log-recovered"
@@ -60,7 +60,7 @@ def write(
     ids: tuple[int, int] = (0, 0),
     incident_id: str | None = None,
 ) -> None:
-    """Insert an incident. If one with this ``incident_id`` exists, update it instead and keep its time and author.
+    """Insert an incident. If ``incident_id`` already exists, update that incident but keep its time and author.
 
     Args:
         connection: A connection in a transaction.

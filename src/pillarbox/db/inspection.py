@@ -77,7 +77,7 @@ _SKIP_LOCKED_SINCE: Final = {"MySQL": (8, 0, 1), "MariaDB": (10, 6), "PostgreSQL
 
 @dataclass(frozen=True, slots=True)
 class Capabilities:
-    """The product and version of a database server, neither of which a URL reveals.
+    """The product and version of a database server. A URL does not reveal either.
 
     Attributes:
         server: The product's name.
@@ -186,17 +186,17 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
                 f"{url} has no table {full_name} in the search_path of this connection, only in {', '.join(schemas)}.",
                 fix=f"Pass Outbox(schema={schemas[0]!r}), or add ?options=-csearch_path%3D{schemas[0]} to the URL.",
             )
-        raise TablesMissingError(f"{url} has no table {full_name}.", fix=_how_to_install(part, naming))
+        raise TablesMissingError(f"{url} has no table {full_name}.", fix=_format_install_advice(part, naming))
     _check_row_security(connection, (inbox_metadata if part == "inbox" else outbox_metadata).tables, naming)
     if part == "inbox":
         return
-    # This query must work with every schema version, so it names no other column.
+    # This query must work with every schema version, so it selects only this column.
     version = connection.scalar(text(naming.with_schema(connection.dialect)("SELECT schema_version FROM outbox_meta")))
     if version is None:
-        _check_row_security(connection, [table], naming, blame_policies=True)
+        _check_row_security(connection, [table], naming, include_tables_with_policies=True)
         raise TablesMissingError(
             f"The table {full_name} in {url} is empty. Its row was deleted, or `pillarbox init` did not finish.",
-            fix=_how_to_install(part, naming),
+            fix=_format_install_advice(part, naming),
         )
     if version != SCHEMA_VERSION:
         mismatch = f"The tables in {url} have schema version {version}, but this release works with {SCHEMA_VERSION}."
@@ -207,7 +207,7 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
         raise SchemaMismatchError(mismatch)
 
 
-def _how_to_install(part: str, naming: Naming) -> str:
+def _format_install_advice(part: str, naming: Naming) -> str:
     if naming.schema:
         return f"Call install(engine, schema={naming.schema!r}), or run `pillarbox init` with a URL for that schema."
     options = "--part inbox " if part == "inbox" else ""
@@ -226,17 +226,18 @@ def _find_schemas_outside_search_path(connection: Connection, table: str, naming
 
 
 def _check_row_security(
-    connection: Connection, tables: Iterable[str], naming: Naming, *, blame_policies: bool = False
+    connection: Connection, tables: Iterable[str], naming: Naming, *, include_tables_with_policies: bool = False
 ) -> None:
     """Raise AccessDeniedError if PostgreSQL's row level security hides all rows of a table from this user.
 
-    A relay would otherwise find no work and report that it is healthy. A secured table without a policy always hides
-    its rows. Pass ``blame_policies`` to include tables with policies, after a query returned nothing unexpectedly.
+    Without this check, a relay would see no events and report that it is healthy. By default, only tables without a
+    policy are reported, because they always hide all rows. Pass ``include_tables_with_policies`` after a query has
+    unexpectedly returned nothing.
     """
     if dialect_of(connection) is not POSTGRES:
         return
     qualify = naming.with_schema(connection.dialect)
-    parameters = {"tables": [qualify(table) for table in tables], "blame_policies": blame_policies}
+    parameters = {"tables": [qualify(table) for table in tables], "blame_policies": include_tables_with_policies}
     if rows := connection.execute(text(_TABLES_WITH_HIDDEN_ROWS), parameters).all():
         names, user = ", ".join(row[0] for row in rows), rows[0][1]
         raise AccessDeniedError(
@@ -265,8 +266,8 @@ def check_id_allocation(connection: Connection, naming: Naming = PLAIN) -> None:
     """Raise UnorderedIdsError (PB-156) if the database allocates event row IDs in blocks.
 
     Events with the same key are published in row ID order. If each session or node takes IDs from its own block, a
-    later event can get a lower ID than an earlier one. It is then published out of order, and also late if its ID is
-    below the low watermark.
+    later event can get a lower ID than an earlier one and is published out of order. It is also delayed if its ID is
+    below the low watermark, the row ID up to which a relay does not expect new events.
 
     Pass ``naming`` only if the connection does not add the outbox's table prefix by itself.
     """

@@ -5,23 +5,23 @@ from __future__ import annotations
 from typing import Final
 
 POLLING: Final = "polling"
-"""Writers insert each event with ready rows, and relays poll those rows."""
+"""Writers insert each event with one row in ``outbox_ready`` per destination, and relays poll these ready rows."""
 
 LOG: Final = "log"
 """Writers insert only the event, and one relay reads it from the transaction log."""
 
 CDC: Final = "cdc"
-"""Writers insert only the event, and Debezium reads it from the transaction log. No relay publishes."""
+"""Writers insert only the event, and Debezium reads it from the transaction log. Relays do not publish."""
 
 LEAVING: Final = "leaving"
 """The outbox is switching back to polling. Writers insert ready rows again, but a relay still reads the log."""
 
 LOG_ONLY: Final = frozenset({LOG, CDC})
-"""The modes in which events get no ready rows."""
+"""The modes in which writers do not insert ready rows."""
 
 RELAY_READS_LOG: Final = frozenset({LOG, LEAVING})
 
 KNOWN: Final = frozenset({POLLING, LOG, CDC, LEAVING})
 
 CACHE_SECONDS: Final = 5.0
-"""How long a writer may rely on a log-only mode without reading it again. The switch to polling waits this long."""
+"""How long a writer may cache a log-only mode. The switch to polling waits this long, so that all caches expire."""

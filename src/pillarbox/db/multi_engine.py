@@ -1,8 +1,8 @@
 """Check that a session with several engines commits its events together with its business data.
 
 Such a session, for example with a primary and a replica, commits one transaction for each engine. An event or inbox
-record must be in the transaction that has the business data. Which one that is can only be known once the session has
-flushed, so this module watches the statements and checks just before the first transaction commits.
+record must be in the same transaction as the business data. That transaction is only known after the session has
+flushed. So this module watches the statements, and checks them just before the first transaction commits.
 
 Sessions with a single engine are not watched.
 """
@@ -45,8 +45,8 @@ class _Branch:
     Attributes:
         engine: The connection's engine.
         siblings: All branches of the session's transaction, including this one.
-        connection: A weak reference, because the pool keeps the branch, and a session that is never closed must still
-            release its connection.
+        connection: A weak reference. The pool keeps this object alive, so a strong reference would stop the garbage
+            collector from releasing the connection of a session that is never closed.
         called_names: On MySQL, the words in read statements that could be calls to stored functions.
         wrote_business_data: Whether the application has written on this connection.
         wrote_pillarbox_rows: Whether an event or inbox record has been written on this connection.
@@ -159,8 +159,8 @@ def _format_urls(branches: Sequence[_Branch]) -> str:
 
 # Writes that the first word of a statement does not show, such as SELECT place_order()
 
-# Reading pg_locks is expensive, so it is only done for a transaction that has an ID. The ID alone proves nothing,
-# because SELECT ... FOR UPDATE also assigns one.
+# Reading pg_locks is expensive, so it is only done for a transaction that has an ID. Having an ID does not prove a
+# write, because SELECT ... FOR UPDATE also assigns an ID.
 _POSTGRES_HAS_WRITTEN: Final = text(
     "SELECT CASE WHEN txid_current_if_assigned() IS NULL THEN false ELSE EXISTS ("
     "SELECT 1 FROM pg_locks l JOIN pg_class c ON c.oid = l.relation"
@@ -175,7 +175,7 @@ _MYSQL_WRITING_FUNCTION: Final = text(
 
 
 def _mark_hidden_writes(branches: Sequence[_Branch]) -> list[str]:
-    """Mark the branches that seemed to only read but have written, and return an explanation for each.
+    """Mark the branches that wrote through a statement that looks like a read. Return an explanation for each.
 
     This costs a query, so it is only done when the result could prevent the commit: an event or inbox record was
     written on a connection without business data.

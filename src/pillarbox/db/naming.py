@@ -96,14 +96,14 @@ class Naming:
         """Remove the prefix from a name."""
         return name.removeprefix(self.prefix)
 
-    def number(self, base: int) -> int:
-        """Return this outbox's key, a signed 64-bit integer, for the PostgreSQL advisory lock numbered ``base``."""
+    def postgres_lock(self, base: int) -> int:
+        """Return a signed 64-bit key for a PostgreSQL advisory lock, derived from ``base`` and the table prefix."""
         if not self.prefix:
             return base
         return int.from_bytes(hashlib.sha256(f"{base} {self.prefix}".encode()).digest()[:8], signed=True)
 
     def mysql_lock(self, base: str) -> str:
-        """Return SQL for this outbox's name for the MySQL lock named ``base``.
+        """Return SQL for the name of a MySQL lock, derived from ``base``, the database and the table prefix.
 
         Lock names are server-wide and limited to 64 characters, so the name includes a hash of the database's name.
         The hash is SHA-2 because MySQL 9.7 has no MD5.
@@ -158,7 +158,7 @@ def with_table_prefix(engine: Engine, prefix: str) -> Engine:
 def set_table_prefix(engine: Engine, prefix: str) -> None:
     """Make an engine insert this prefix from now on.
 
-    Its statements run slightly faster than those of a copy, for which SQLAlchemy merges two lists of listeners.
+    This is slightly faster than the copy from :func:`with_table_prefix`, which has two lists of listeners to merge.
     """
     if prefix:
         naming = Naming(prefix)

@@ -1,7 +1,7 @@
 """Detect orphans (events that are neither queued nor published) without scanning the whole table each time.
 
-A status query checks the newest events. In addition, one relay scans the older events, one window at a time. It records
-each window with orphans as an incident, so that those are still reported after newer events have been added.
+A status query checks the newest events. In addition, one relay scans the older events, one window (a range of row IDs)
+at a time. It records an incident for each window with orphans, so that status queries also report older orphans.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ class Orphans(NamedTuple):
     since: datetime
 
 
-def known_orphans(connection: Connection) -> Orphans | None:
+def find_known_orphans(connection: Connection) -> Orphans | None:
     """Return the orphans among the newest events and in the most recently recorded windows. There may be more."""
     if not _is_read_by_relays(connection):
         return None
-    last_id = _last_row_id(connection)
+    last_id = _read_last_row_id(connection)
     recorded = incidents.newest(connection, incidents.ORPHANS, _MAX_RECORDED_WINDOWS)
     windows = [*((incident.first_id, incident.last_id) for incident in recorded), (last_id - WINDOW_SIZE + 1, last_id)]
     row_ids = {row_id for window in windows for row_id in _find_orphan_ids(connection, *window)}
@@ -50,7 +50,7 @@ def scan_next_window(connection: Connection, relay_id: str) -> bool:
     """Check the next window below the oldest ready row. Return True if more windows remain."""
     if not _is_read_by_relays(connection):
         return False
-    last_id = _last_row_id(connection)
+    last_id = _read_last_row_id(connection)
     first_ready_id = connection.scalar(text(f"SELECT MIN(id) FROM ({select_first_ready_ids(connection)}) f"))
     scan_end = (first_ready_id or last_id + 1) - 1
     scanned_to = next((progress.last_id for progress in incidents.newest(connection, incidents.SWEPT, 1)), 0)
@@ -76,7 +76,7 @@ def _is_read_by_relays(connection: Connection) -> bool:
     return bool(connection.scalar(select(outbox_meta.c.mode)) in (modes.POLLING, *modes.RELAY_READS_LOG))
 
 
-def _last_row_id(connection: Connection) -> int:
+def _read_last_row_id(connection: Connection) -> int:
     return connection.scalar(select(func.max(outbox_event.c.id))) or 0
 
 
@@ -88,7 +88,8 @@ def _find_orphan_ids(connection: Connection, first_id: int, last_id: int) -> lis
         f"SELECT id, 1 FROM outbox_receipt WHERE {in_window}",
         *(f"SELECT id, 1 FROM {index_range.from_clause} AND {in_window}" for index_range in index_ranges(connection)),
     ]
-    # Read the published ranges first, because a pruner can turn a range into receipts at any time.
+    # Read outbox_range before the receipts. A pruner can replace a range with receipts at any time, and in the
+    # opposite order both reads could miss its events.
     published = find_covered_ids(connection, first_id, last_id)
     query = text(f"SELECT id FROM ({' UNION ALL '.join(selects)}) a GROUP BY id HAVING MAX(known) = 0")
     return [row_id for row_id in connection.scalars(query) if row_id not in published]

@@ -14,7 +14,7 @@ REMINDER_INTERVAL: Final = 300.0
 """The time between log messages during a long outage, in seconds."""
 
 MAX_RETRY_DELAY: Final = 15.0
-"""The longest delay between attempts, in seconds. It bounds how late the end of an outage is noticed."""
+"""The longest delay between attempts, in seconds. The end of an outage is noticed within this time."""
 
 
 def is_transient(error: BaseException) -> bool:

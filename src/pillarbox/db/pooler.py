@@ -4,7 +4,7 @@ Behind such a pooler, each transaction may run in a different server session. So
 transaction (SET would leak to other clients), and statements are not prepared.
 
 A pooler is detected when ``pg_backend_pid()`` differs from the process ID that the driver received when it connected.
-A session pooler is detected in the same way, which is harmless.
+A session pooler is therefore treated like a transaction pooler, which is harmless.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _CHECKED_KEY: Final = "pillarbox.pooler"
 _STARTUP_OPTION: Final = re.compile(r"(?:-c\s*|--)([\w.]+)=((?:\\.|\S)*)")
 _SELECT_PID: Final = "SELECT pg_backend_pid()"
 
-# asyncpg always prepares statements. These arguments at least give them names that no other client uses.
+# asyncpg always prepares statements. These arguments give the statements unique names, so that clients cannot collide.
 _ASYNCPG_POOLER_ARGUMENTS: Final[Mapping[str, Any]] = {
     "statement_cache_size": 0,
     "prepared_statement_cache_size": 0,
@@ -92,8 +92,8 @@ def transaction_setup_sql(connection: Connection) -> str:
 def disable_prepare_behind_pooler(connection: Connection) -> None:
     """Disable prepared statements on an application's connection to a pooler. Each connection is checked only once.
 
-    psycopg prepares a statement after five executions, under a name that may refer to a different statement in another
-    server session. If the parameters fit, that other statement would silently run instead.
+    psycopg prepares a statement after five executions and then runs it by name. In another server session, that name
+    may belong to a different statement, which would silently run instead if the parameters fit.
     """
     if connection.dialect.name != "postgresql" or _CHECKED_KEY in connection.info:
         return
@@ -101,7 +101,7 @@ def disable_prepare_behind_pooler(connection: Connection) -> None:
     driver: Any = connection.connection.driver_connection
     if getattr(driver, "prepare_threshold", None) is not None:
         actual_pid = connection.exec_driver_sql(_SELECT_PID).scalar_one()
-        if actual_pid != _announced_pid(driver):
+        if actual_pid != _get_announced_pid(driver):
             driver.prepare_threshold = None
 
 
@@ -113,17 +113,17 @@ def is_pooled(dbapi_connection: Any) -> bool:
     (actual_pid,) = cursor.fetchone()
     cursor.close()
     dbapi_connection.autocommit = was_autocommit
-    return bool(actual_pid != _announced_pid(getattr(dbapi_connection, "driver_connection", dbapi_connection)))
+    return bool(actual_pid != _get_announced_pid(getattr(dbapi_connection, "driver_connection", dbapi_connection)))
 
 
-def _announced_pid(driver: Any) -> int:
+def _get_announced_pid(driver: Any) -> int:
     """Return the server's process ID that the driver received when it connected."""
     pid: int = driver.get_server_pid() if hasattr(driver, "get_server_pid") else driver.info.backend_pid
     return pid
 
 
 def _is_rejection_of_options(message: str) -> bool:
-    """Return True for the errors with which PgBouncer, Neon and RDS Proxy reject startup options.
+    """Return True if the message means that PgBouncer, Neon or RDS Proxy rejected the startup options.
 
     >>> _is_rejection_of_options("FATAL: unsupported startup parameter: options")
     True

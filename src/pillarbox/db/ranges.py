@@ -1,6 +1,6 @@
 """Queries on ``outbox_range``, which records the events that were published from the transaction log.
 
-A *range* is a single receipt for consecutive row IDs, all of which the broker has confirmed.
+A *receipt* records that the broker has confirmed a delivery. A *range* is one receipt for many consecutive row IDs.
 
 When relays read the transaction log, writers insert only the event, without ready rows. Such a *log-only* event is
 always in exactly one of three states:
@@ -50,7 +50,7 @@ class Range(NamedTuple):
 
 
 class LogBacklog(NamedTuple):
-    """The unpublished events in the transaction log: the row IDs of the oldest, and about how many ``more`` exist."""
+    """The unpublished events in the transaction log. ``ids`` are the oldest row IDs; ``more`` estimates the rest."""
 
     ids: Sequence[int] = ()
     more: int = 0
@@ -60,7 +60,7 @@ class LogBacklog(NamedTuple):
         """The approximate number of unpublished events."""
         return len(self.ids) + self.more
 
-    def first(self, count: int) -> str:
+    def select_oldest(self, count: int) -> str:
         """Return a subquery that presents the oldest ``count`` events as ready rows. ``ids`` must not be empty."""
         partition_no = "MOD(log_key_hash, (SELECT partitions FROM outbox_meta WHERE singleton = 1))"
         columns = f"{partition_no} AS partition_no, id, 0 AS destination_no, log_key_hash AS key_hash"
@@ -73,7 +73,7 @@ def build_ranges(ids: Iterable[int], get_event_id: Callable[[int], str]) -> list
     >>> build_ranges([1, 4, 2], {2: "b", 4: "d"}.get)
     [Range(first=1, last=2, event_id='b'), Range(first=4, last=4, event_id='d')]
     """
-    groups = [group for part in chunked(sorted(ids), MAX_RANGE_LENGTH) for group in group_ids(part, gap=2)]
+    groups = [group for chunk in chunked(sorted(ids), MAX_RANGE_LENGTH) for group in group_ids(chunk, gap=2)]
     return [Range(first, last, get_event_id(last)) for first, last in groups]
 
 
@@ -111,7 +111,7 @@ def find_covered_ids(connection: Connection, first: int, last: int) -> set[int]:
 def filter_untracked(connection: Connection, ids: Sequence[int], partitions: int) -> list[int]:
     """Return the row IDs in ``ids`` (ascending) that have no ready row, parked row, range or receipt.
 
-    The tables are read in the order in which events move through them, so a concurrent move cannot hide an event.
+    Events move through the tables in a fixed order. Reading them in that order cannot miss an event that is moving.
     """
     untracked = set(ids) - find_queued_ids(connection, ids, partitions)
     for first, last in group_ids(sorted(untracked), gap=MAX_RANGE_LENGTH):
@@ -130,9 +130,9 @@ def filter_log_only(connection: Connection, ids: Sequence[int]) -> list[int]:
     dialect = dialect_of(connection)
     sql = f"SELECT id FROM outbox_event{dialect.force_index()} WHERE log_key_hash IS NOT NULL AND "
     log_only: list[int] = []
-    for part in chunked([row_id for row_id in ids if row_id > 0], IDS_PER_STATEMENT):
-        is_consecutive = part[-1] - part[0] < len(part)
-        condition = f"id BETWEEN {part[0]:d} AND {part[-1]:d}" if is_consecutive else dialect.id_in(part)
+    for chunk in chunked([row_id for row_id in ids if row_id > 0], IDS_PER_STATEMENT):
+        is_consecutive = chunk[-1] - chunk[0] < len(chunk)
+        condition = f"id BETWEEN {chunk[0]:d} AND {chunk[-1]:d}" if is_consecutive else dialect.id_in(chunk)
         log_only += [row[0] for row in fetch(connection, sql + condition)]
     return sorted(log_only)
 
@@ -153,8 +153,8 @@ def delete_stale_ranges(connection: Connection, after: int, to: int) -> None:
         if last < lowest_id
         or not fetch(connection, f"SELECT 1 {_events_in_range(last, range(first, last + 1))} LIMIT 1")
     ]
-    for part in chunked(stale, IDS_PER_STATEMENT):
-        connection.exec_driver_sql(f"DELETE FROM outbox_range WHERE last_id IN ({','.join(map(str, part))})")
+    for chunk in chunked(stale, IDS_PER_STATEMENT):
+        connection.exec_driver_sql(f"DELETE FROM outbox_range WHERE last_id IN ({','.join(map(str, chunk))})")
 
 
 def expand_ranges(
@@ -208,7 +208,7 @@ def estimate_log_backlog(connection: Connection) -> LogBacklog:
     return LogBacklog(ids, highest_id - last_id)
 
 
-def sent_in_ranges(connection: Connection) -> int:
+def count_events_in_ranges(connection: Connection) -> int:
     """Return the number of events in all ranges. With many ranges, it is extrapolated from the newest ones."""
     newest = f"SELECT first_id, last_id FROM outbox_range ORDER BY last_id DESC LIMIT {_MAX_COUNTED_RANGES}"
     oldest = "SELECT first_id FROM outbox_range ORDER BY last_id LIMIT 1"
@@ -223,6 +223,9 @@ def sent_in_ranges(connection: Connection) -> int:
 
 
 def _events_in_range(last_id: int, ids: range) -> str:
-    """Return FROM and WHERE for the events ``s`` in ``ids`` to which the range ``g`` ending at ``last_id`` applies."""
+    """Return FROM and WHERE clauses that select those events in ``ids`` that the range ending at ``last_id`` covers.
+
+    The alias of the event is ``s``, and the alias of the range is ``g``.
+    """
     condition = f"s.id >= {ids.start:d} AND s.id < {ids.stop:d} AND {_APPLIES_TO_EVENT}"
     return f"FROM outbox_range g, outbox_event s WHERE g.last_id = {last_id:d} AND {condition}"

@@ -1,7 +1,7 @@
 """The definitions of all Pillarbox tables, and the limits of their columns. ``docs/tables.md`` describes their use.
 
-Work tables have no foreign key to ``outbox_event``, because deleting an event would then lock index gaps in the nearly
-empty ``outbox_ready`` and block writers.
+The queue tables have no foreign key to ``outbox_event``. With one, deleting an event would lock index gaps in the
+nearly empty ``outbox_ready`` and block writers.
 
 To avoid deadlocks, every transaction takes its locks in this order: partition, hold, ready and parked rows (by primary
 key), event, receipt.
@@ -57,7 +57,7 @@ MAX_RANGE_LENGTH: Final = 2_000
 def sanitize_text(value: str) -> str:
     """Truncate a text and escape NUL characters and lone surrogates, so that every database can store it.
 
-    One error message that cannot be stored would otherwise prevent its whole batch from ever being settled.
+    A single error message that cannot be stored would stop the relay from recording the outcomes of its whole batch.
     """
     return value[:MAX_ERROR].replace("\0", "\\0").encode("utf-8", "backslashreplace").decode("utf-8")[:MAX_ERROR]
 
@@ -90,8 +90,8 @@ _INNODB: Final[dict[str, Any]] = {
 def _text(length: int, *, charset: str = "utf8mb4", indexed: bool = False) -> TypeEngine[str]:
     """Return a VARCHAR type.
 
-    On PostgreSQL, an ``indexed`` column gets the collation "C". The database's default collation can change with a new
-    version of libc or ICU, after which an index in the old order no longer finds its rows.
+    On PostgreSQL, an ``indexed`` column gets the collation "C". The sort order of the default collation can change with
+    a new version of libc or ICU, and lookups in an existing index would then miss rows.
     """
     for_mysql = mysql.VARCHAR(length, charset=charset, collation=f"{charset}_bin")
     varchar = String(length).with_variant(for_mysql, "mysql", "mariadb")
@@ -139,7 +139,7 @@ outbox_ready = Table(
     Column("id", _ROW_ID, primary_key=True, autoincrement=False),
     Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
     Column("key_hash", BigInteger, nullable=False),
-    # How often crash recovery has published this delivery in a batch of its own, as a suspected poison event.
+    # How often this delivery was published alone after a crash, to test whether it causes the crash (a poison event).
     Column("claims", SmallInteger, nullable=False, server_default="0"),
     Column("attempts", SmallInteger, nullable=False, server_default="0"),
     sqlite_with_rowid=False,
@@ -174,14 +174,14 @@ outbox_partition = Table(
     Column("partition_no", SmallInteger, primary_key=True, autoincrement=False),
     Column("owner", _ascii(64), nullable=False, server_default=""),
     Column("token", BigInteger, nullable=False, server_default="0"),  # The fencing token. Each claim increments it.
-    # Random for each claim, because a failover that loses commits can issue the same token twice.
+    # A random number for each claim. The token is not enough: after a failover that loses commits, it can repeat.
     Column("nonce", BigInteger, nullable=False, server_default="0"),
     Column("leased_until", _TIMESTAMP, nullable=False, server_default=NEVER),
-    # The length of the lease. A leased_until that is further in the future than this is ignored.
+    # The length of the lease. The lease is ignored if leased_until is more than this far in the future.
     Column("lease_ms", Integer, nullable=False, server_default="0"),
     # No event with this row ID or a lower one can still become ready.
     Column("low_watermark", BigInteger, nullable=False, server_default="0"),
-    # Events up to this row ID may be in flight. It is 0 if none are.
+    # Events up to this row ID may be in flight (sent, but without a recorded outcome). 0 if there are none.
     Column("in_flight_max_id", BigInteger, nullable=False, server_default="0"),
     # Events up to this row ID were in flight when a relay crashed.
     Column("recovery_max_id", BigInteger, nullable=False, server_default="0"),
@@ -305,11 +305,11 @@ outbox_log = Table(
     "outbox_log",
     outbox_metadata,
     Column("singleton", SmallInteger, primary_key=True, autoincrement=False),  # Always 1.
-    Column("epoch", BigInteger, nullable=False),  # Random for each `init --source`. It fences out earlier runs.
+    Column("epoch", BigInteger, nullable=False),  # Random for each `init --source`. Older runs stop when it changes.
     Column("slot", _ascii(63), nullable=False),  # The name of PostgreSQL's replication slot and publication.
     Column("first_id", BigInteger, nullable=False),  # No event up to this row ID is waiting in the log.
-    Column("seen_id", BigInteger, nullable=False),  # The highest row ID in the log before the stored position.
-    Column("log_position", _LONG_TEXT, nullable=False),  # Empty while `init` closes a gap.
+    Column("seen_id", BigInteger, nullable=False),  # The highest row ID that was read before log_position.
+    Column("log_position", _LONG_TEXT, nullable=False),  # Empty while `init` switches modes or recovers.
     Column("read_at", _TIMESTAMP, nullable=False),
     Column("lost", _LONG_TEXT, nullable=False),  # Why reading cannot resume at the position, or empty if it can.
     **_INNODB,

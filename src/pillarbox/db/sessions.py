@@ -44,13 +44,13 @@ AsyncTarget = AsyncSession | async_scoped_session[Any] | AsyncConnection
 """The types that ``AsyncOutbox`` and ``AsyncInbox`` accept as a session."""
 
 _CONCURRENT_USE_CODE: Final = "isce"
-"""SQLAlchemy's error code for a session that two threads or tasks use at once. Its own message is clear enough."""
+"""SQLAlchemy's error code for a session that two threads or tasks use at once. This error is not translated."""
 
 _UNTRANSLATED_ERRORS: Final = (ErrorKind.LOCK_CONFLICT, ErrorKind.UNKNOWN)
 
 
 class ApiClass(NamedTuple):
-    """The names, for error messages, of the public class that was called and of its sync or async counterpart."""
+    """The names to use in error messages: the class that was called, and its sync or async counterpart."""
 
     name: str
     counterpart: str
@@ -201,7 +201,7 @@ def _raise_wrong_type(target: object, api: ApiClass, expected: str) -> NoReturn:
 
 
 class AsyncHandle(NamedTuple):
-    """The synchronous session or connection inside an async one, and the async one's ``run_sync`` method."""
+    """The synchronous session or connection that an async one wraps, and the wrapper's ``run_sync`` method."""
 
     sync: Session | Connection
     run: Callable[[Callable[[Any], Any]], Any]

@@ -9,7 +9,7 @@ The column ``status`` is one of:
 * ``HELD``: It waits for an earlier event with the same key or destination, which ``last_error`` names.
 * ``DEAD``: It failed with ``last_error`` and will not be retried unless an operator replays it.
 * ``DISCARDED``: An operator discarded it.
-* ``SENT``: The broker confirmed it. Some brokers also report ``broker_partition`` and ``broker_offset``.
+* ``SENT``: The broker confirmed it (it has a receipt). Some brokers report ``broker_partition`` and ``broker_offset``.
 * ``ORPHAN``: The event has no ready row, parked row or receipt. Another program wrote it, or a row was deleted by hand.
 
 A column is NULL where it does not apply. Filter by ``event_id`` or select only the columns that you need, because
@@ -53,7 +53,7 @@ def range_column(column: str, event: str = "e") -> str:
 
 
 IS_PENDING_IN_LOG: Final = "e.log_key_hash IS NOT NULL AND e.id > (SELECT first_id FROM outbox_log)"
-"""The SQL condition that the reader of the transaction log is responsible for the event ``e``."""
+"""A SQL condition that is true if the event ``e`` is published from the transaction log, rather than by polling."""
 
 STATUS_WITHOUT_ROWS: Final = (
     f"CASE WHEN {range_column('last_id')} IS NOT NULL THEN 'SENT'"
@@ -151,8 +151,8 @@ def _select_receipts(dialect: Dialect) -> str:
 
 def _select_remaining_events(dialect: Dialect) -> str:
     """Select the events that the other branches miss. The receipt is checked first, because most events have one."""
-    # outbox_ready has no index on the ID alone, so its primary key is probed once for each partition. Listing the
-    # default partitions keeps the view correct if outbox_partition has been emptied.
+    # outbox_ready has no index on the ID alone, so its primary key is searched once for each partition. The default
+    # partition numbers are added as literals, so that the view stays correct if outbox_partition has been emptied.
     partitions = " UNION ".join(f"SELECT {number} AS partition_no" for number in range(PARTITIONS))
     partitions += " UNION SELECT partition_no FROM outbox_partition"
     return _select(

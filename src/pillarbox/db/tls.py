@@ -1,8 +1,8 @@
 """Make sure that every TLS option of a database connection takes effect, or that the connection is refused.
 
-The MySQL drivers spell the options differently and ignore several combinations. PyMySQL, for example, drops ``ssl_ca``
-next to ``ssl_verify_cert``, and aiomysql continues in plain text if the server has no TLS. So the options are read into
-one :class:`Tls` value, and the driver's arguments are built from that.
+The MySQL drivers spell the options differently and ignore several combinations. PyMySQL, for example, ignores
+``ssl_ca`` if ``ssl_verify_cert`` is also set. aiomysql continues in plain text if the server has no TLS. So the options
+are read into one :class:`Tls` value, and the driver's arguments are built from that.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ def enforce_tls(engine: Engine) -> None:
     dialect.connect = connect_with_tls  # type: ignore[method-assign]
 
 
-def tls_in_use(connection: Connection) -> Tls | None:
+def read_connection_tls(connection: Connection) -> Tls | None:
     """Return a connection's TLS configuration, or None for a MySQL connection that a ``creator`` opened."""
     engine = connection.engine
     if engine.dialect.name == "postgresql":
@@ -129,7 +129,7 @@ def read_mysql_tls(parameters: Mapping[str, Any], driver: str) -> Tls:
     >>> read_mysql_tls({"ssl": {"ca": "ca.pem"}, "ssl_verify_identity": "false"}, "pymysql").mode
     'verify-ca'
     """
-    supplied = _from_option_file(parameters) | {
+    supplied = _read_option_file(parameters) | {
         name.removeprefix("ssl_"): value for name, value in parameters.items() if _is_tls_option(name)
     }
     nested = supplied.pop("ssl") if isinstance(supplied.get("ssl"), Mapping) else {}
@@ -175,7 +175,7 @@ def _is_tls_option(name: str) -> bool:
 
 
 def _read_flag(name: str, value: object) -> bool | None:
-    """Values from a URL are strings, and the drivers treat the string "false" as true."""
+    """Parse a boolean option. The drivers would treat the string "false" from a URL as true."""
     text = str(int(value) if isinstance(value, int) else value).lower()
     if value is None or text in _FALSE_VALUES:
         return None if value is None else False
@@ -191,8 +191,8 @@ def _read_mode(value: object) -> str | None:
     return modes.get(str(value).upper())
 
 
-def _from_option_file(parameters: Mapping[str, Any]) -> dict[str, Any]:
-    """PyMySQL reads the certificates in ``read_default_file``, but not ``ssl-mode``."""
+def _read_option_file(parameters: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the TLS options in ``read_default_file``. PyMySQL reads that file too, but ignores ``ssl-mode``."""
     name = parameters.get("read_default_file")
     if not name or not (path := Path(name).expanduser()).is_file():  # the drivers ignore a missing file, too
         return {}
@@ -242,7 +242,7 @@ def _mysqlclient_arguments(tls: Tls, major_version: int) -> dict[str, Any]:
 
 
 def _prepare_libpq(_dialect: object, _record: object, _arguments: object, parameters: Any) -> None:
-    """Without ``sslmode``, libpq ignores certificates if the server offers no TLS, or if the handshake fails."""
+    """Require TLS if certificates are configured without ``sslmode``. By default, libpq falls back to plain text."""
     explicit_mode = parameters.keys() & {"sslmode", "service"} or os.environ.keys() & {"PGSSLMODE", "PGSERVICE"}
     has_files = any(map(parameters.get, _LIBPQ_FILES)) and parameters.get("sslrootcert") != "system"
     if has_files and not explicit_mode:
@@ -250,7 +250,7 @@ def _prepare_libpq(_dialect: object, _record: object, _arguments: object, parame
 
 
 def _prepare_asyncpg(_dialect: object, _record: object, _arguments: object, parameters: Any) -> None:
-    """Relays accept libpq's option names in an asyncpg URL, and a consumer may be given the same URL."""
+    """Rename libpq's ``sslmode`` to asyncpg's ``ssl``, so that relays and consumers can use the same URL."""
     if "sslmode" in parameters and parameters.setdefault("ssl", parameters["sslmode"]) == parameters["sslmode"]:
         del parameters["sslmode"]
     if unknown := sorted(name for name in parameters if _is_tls_option(name) and name != "ssl"):

@@ -63,7 +63,7 @@ def _driver_connection(connection: Connection) -> Any:
 def _mysql_autocommits(connection: Connection) -> bool:
     if not _driver_connection(connection).get_autocommit():
         return False
-    # A server whose default is autocommit = 0 reports the opposite to the driver until the session changes it.
+    # If the server's default is autocommit = 0, it wrongly reports 1 to the driver until the value has changed.
     with closing(_dbapi_connection(connection).cursor()) as cursor:
         cursor.execute("SELECT @@autocommit")
         return bool(cursor.fetchone()[0])
@@ -97,7 +97,7 @@ def _sqlite_autocommits(connection: Connection) -> bool:
     driver = _driver_connection(connection)
     if getattr(driver, "autocommit", None) is True:
         return True
-    # If the driver never begins a transaction, there must be an explicit one, such as sqlite_engine() begins.
+    # Statements commit by themselves if no transaction is open and the driver will not begin one.
     return not driver.in_transaction and not begins_implicitly(connection)
 
 
@@ -106,7 +106,7 @@ def _sqlite_in_transaction(connection: Connection) -> bool:
 
 
 def begins_implicitly(connection: Connection) -> bool:
-    """Return True if SQLite's driver is in its legacy mode, which begins before a write but not before a SAVEPOINT."""
+    """Return True if SQLite's driver is in legacy mode. It sends BEGIN before writes, not before SAVEPOINT."""
     driver = _driver_connection(connection)
     control = getattr(driver, "autocommit", _SQLITE_LEGACY_TRANSACTION_CONTROL)
     return driver.isolation_level is not None and control == _SQLITE_LEGACY_TRANSACTION_CONTROL

@@ -28,10 +28,10 @@ class Transactions:
 
     After a deadlock, lock timeout or serialization failure, the function is retried with exponential backoff.
 
-    After a lost connection, it is retried once on a new connection, so that a database restart or a stale connection is
-    not reported as an outage. The first commit may have succeeded, so the function must be idempotent. Unrecognized
-    errors are handled the same way, because they may come from the connection (a missing prepared statement, or a
-    proxy's own error code).
+    After a lost connection, the function is retried once on a new connection. A database restart or a stale connection
+    is therefore not reported as an outage. The first commit may have succeeded, so the function must be idempotent.
+    Unrecognized errors are also retried once, because the connection may be the cause (for example, a missing prepared
+    statement or a proxy's own error code).
 
     When no retry is left, the methods raise DatabaseUnavailableError (PB-004) or one of its subclasses.
 

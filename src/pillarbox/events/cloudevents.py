@@ -15,9 +15,10 @@ from typing import Final
 SOURCE: Final = "ce_source"
 SPEC_VERSION: Final = "ce_specversion"
 OUTBOX_SOURCE: Final = "ce_outboxsource"
-"""A copy of the source. It marks ``ce_id`` as an outbox's event ID, which is unique without the source.
+"""A copy of ``ce_source``. If both are equal, ``ce_id`` comes from an outbox and is unique without the source.
 
-The event then has the same ID in both header formats. That no longer holds if another service changes ``ce_source``.
+Consumers then use ``ce_id`` unchanged, so the event has the same ID as with Pillarbox's own headers. If another service
+changes ``ce_source``, consumers derive a new ID from the source and ``ce_id``.
 """
 _SUBJECT: Final = "ce_subject"
 
@@ -61,7 +62,7 @@ def to_binary(headers: Iterable[tuple[str, str]], source: str) -> list[tuple[str
 
 
 def is_cloudevent(headers: Mapping[str, str]) -> bool:
-    """Return True if the message is a CloudEvent in binary mode. A plain ``id`` header takes precedence."""
+    """Return True if the message is a CloudEvent in binary mode. A message with a plain ``id`` header never is."""
     return "id" not in headers and headers.get(SPEC_VERSION, "").startswith("1.") and NAMES["id"] in headers
 
 

@@ -50,10 +50,10 @@ def encode(payload: object, *, event_type: str) -> bytes:
 def encode_payload(payload: object, content_type: str, *, event_type: str) -> bytes:
     """Encode the payload of a new event. An instance of a payload class must decode to an equal instance.
 
-    Every value is checked, not only its class: Python does not enforce annotations, and validators can do anything.
+    This is checked for every instance, because Python does not enforce annotations and validators can change values.
 
     Raises:
-        SerializationError: A handler of the payload's class would get a different value, or none (PB-011).
+        SerializationError: A handler could not decode the payload, or would get a different value (PB-011).
         InvalidEventError: Consumers do not decode ``content_type`` into a class (PB-010).
     """
     cls: Any = type(payload)
@@ -64,7 +64,7 @@ def encode_payload(payload: object, content_type: str, *, event_type: str) -> by
             f"The payload of {event_type!r} is encoded as JSON, but its content type is {content_type!r}.",
             fix="Leave content_type out, use one that ends in +json, or encode the payload yourself and pass bytes.",
         )
-    body = _encode(payload, event_type, _encode_other)
+    body = _encode(payload, event_type, _encode_unknown_type)
     try:
         path = find_difference(payload, _decode(body, cls))
     except Exception as error:  # validators, __post_init__ and __eq__ are the user's code
@@ -102,7 +102,7 @@ def _to_json(value: object, hook: Callable[[Any], object]) -> bytes:
 def _find_unencodable_field(value: Any, hook: Callable[[Any], object]) -> tuple[object, ...]:
     """Return the path of the field that cannot be encoded.
 
-    The encoders' errors omit it, so try each field separately.
+    The encoders' errors do not name the field, so this tries to encode each field separately.
     """
     path: tuple[object, ...] = ()
     while len(path) < _MAX_PATH_LENGTH:
@@ -166,7 +166,7 @@ def _decode(body: bytes, into: Any) -> Any:
         # Given bytes, json.loads would also accept UTF-16. By default it also accepts NaN, which is not valid JSON.
         return json.loads(body.decode("utf-8"), parse_constant=_refuse_constant)
     if not hasattr(into, "model_validate_json"):
-        return msgspec.json.decode(body, type=into, dec_hook=_decode_other)
+        return msgspec.json.decode(body, type=into, dec_hook=_decode_unknown_type)
     if getattr(into, "model_config", {}).get("table"):
         # SQLModel skips validation of table models in model_validate_json: a datetime would stay a string.
         return into.model_validate(_decode(body, Any))
@@ -178,11 +178,11 @@ def find_decoding_problem(into: Any) -> str | None:
     if hasattr(into, "model_validate_json"):
         return None
     try:
-        msgspec.json.Decoder(into, dec_hook=_decode_other)
+        msgspec.json.Decoder(into, dec_hook=_decode_unknown_type)
     except TypeError as error:
         return _describe_error(error)
     except NameError:
-        return None  # A field's type is defined further down in the module.
+        return None  # An annotation names a type that is not defined yet, so it cannot be checked now.
     return None
 
 
@@ -191,7 +191,7 @@ def decode_plain(body: bytes, *, event_type: str) -> Any:
     return decode(body, Any, event_type=event_type)
 
 
-def _encode_other(value: object) -> object:
+def _encode_unknown_type(value: object) -> object:
     dump = getattr(value, "model_dump", None)  # Detects a Pydantic model without importing Pydantic.
     if dump is not None:
         return dump(mode="json", by_alias=True)  # the names that model_validate_json expects
@@ -209,7 +209,7 @@ def _is_lazy_string(value: object) -> bool:
 
 def _encode_unless_masked(value: object) -> object:
     """Encode a value, but reject a Pydantic secret that would be written as asterisks instead of its value."""
-    encoded = _encode_other(value)
+    encoded = _encode_unknown_type(value)
     for path, field in walk(value):
         if hasattr(field, "get_secret_value") and field.get_secret_value():
             masks = ("**********", str(field))
@@ -229,9 +229,10 @@ def _encode_custom_type(value: Decimal | datetime) -> object:
     return msgspec.to_builtins(value)
 
 
-def _decode_other(into: type, value: object) -> object:
+def _decode_unknown_type(into: type, value: object) -> object:
     if hasattr(into, "model_validate_json"):  # a pydantic model inside a dataclass or Struct
-        return _decode(msgspec.json.encode(value), into)  # a strict model accepts a datetime as text only from JSON
+        # Encode the value again, because a strict model parses a datetime string only if its input is JSON.
+        return _decode(msgspec.json.encode(value), into)
     raise TypeError(f"objects of type {into.__qualname__} are not supported")
 
 
@@ -289,7 +290,7 @@ def get_children(value: Any) -> dict[Any, Any] | None:
         return dict(enumerate(value)) if isinstance(value, (list, tuple)) else None
     if not hasattr(cls, "__pydantic_validator__") or dataclasses.is_dataclass(cls):
         return {name: getattr(value, name, _MISSING) for name in names}
-    # Not getattr: on an expired SQLModel row it would run a query, and load a value that was not encoded.
+    # Avoid getattr. On an expired SQLModel row, it would run a query and load a value that was not encoded.
     stored = value.__dict__
     fields = {name: stored.get(name, _MISSING) for name in names}
     for extra_fields in (getattr(value, "__pydantic_extra__", None), getattr(value, "__pydantic_private__", None)):
@@ -311,7 +312,7 @@ def find_difference(sent: Any, received: Any) -> tuple[object, ...] | None:
     Objects are compared field by field, because their own ``==`` may skip fields or compare identity.
     """
     if isinstance(sent, datetime) and isinstance(received, datetime) and sent.tzinfo and received.tzinfo:
-        # In the repeated hour of a clock change, == is always false for times in different zones.
+        # Subtract instead of using ==, which is always false across time zones in the repeated hour when DST ends.
         return () if sent - received else None
     expected = get_children(sent)
     if expected is None or not _is_same_kind(sent, received):
@@ -340,8 +341,8 @@ def format_path(path: tuple[object, ...]) -> str:
 
 # Error messages without payload values --------------------------------------------------------------------------------
 _MAX_PROBLEMS: Final = 10
-_MSGSPEC_QUOTES: Final = re.compile(r"Invalid (?:enum )?value")
-_PYDANTIC_QUOTES: Final = ("union_tag_invalid", "uuid_parsing", "bytes_invalid_encoding", "zoneinfo_str")
+_MSGSPEC_MESSAGE_WITH_VALUE: Final = re.compile(r"Invalid (?:enum )?value")
+_PYDANTIC_ERRORS_WITH_VALUE: Final = ("union_tag_invalid", "uuid_parsing", "bytes_invalid_encoding", "zoneinfo_str")
 """Pydantic error types whose message contains the input, or a part of it."""
 
 
@@ -351,16 +352,16 @@ def error_text(error: BaseException) -> str:
     The text is stored with dead letters and written to logs, where payload masking does not apply.
     """
     if _is_from_pydantic(error):
-        return _pydantic_text(error)
+        return _format_pydantic_error(error)
     text = str(error)
     if not isinstance(error, msgspec.ValidationError):
         return text
     _, separator, path = text.rpartition(" - at `$")
     location = separator + path if separator and path.endswith("`") else ""
     if _is_from_pydantic(error.__cause__):  # a model inside a dataclass or Struct
-        return _pydantic_text(error.__cause__) + location
-    quoting = _MSGSPEC_QUOTES.match(text)
-    return quoting[0] + location if quoting else text
+        return _format_pydantic_error(error.__cause__) + location
+    match = _MSGSPEC_MESSAGE_WITH_VALUE.match(text)
+    return match[0] + location if match else text
 
 
 def _is_from_pydantic(error: BaseException | None) -> bool:
@@ -368,10 +369,10 @@ def _is_from_pydantic(error: BaseException | None) -> bool:
     return pydantic is not None and isinstance(error, pydantic.ValidationError)
 
 
-def _pydantic_text(error: Any) -> str:
+def _format_pydantic_error(error: Any) -> str:
     problems = []
     for problem in error.errors(include_url=False, include_input=False, include_context=False)[:_MAX_PROBLEMS]:
-        message = problem["type"] if problem["type"] in _PYDANTIC_QUOTES else problem["msg"]
+        message = problem["type"] if problem["type"] in _PYDANTIC_ERRORS_WITH_VALUE else problem["msg"]
         problems.append(f"{'.'.join(map(str, problem['loc'])) or error.title}: {message}")
     omitted = error.error_count() - len(problems)
     return "; ".join(problems) + (f"; and {omitted} more" if omitted else "")

@@ -71,8 +71,8 @@ def Exchange(name: str, routing_key: str) -> Destination:
         raise NoDestinationError(f"Exchange takes two strings, got {name!r} and {routing_key!r}.")
     if not name and not routing_key:
         raise NoDestinationError("The default exchange needs a routing key: the name of the queue.")
-    check_name("routing key", routing_key, empty=True)
-    return Destination(check_name("exchange", name, empty=True), routing_key)
+    check_name("routing key", routing_key, allow_empty=True)
+    return Destination(check_name("exchange", name, allow_empty=True), routing_key)
 
 
 To = str | Destination | Sequence[str | Destination]

@@ -38,8 +38,8 @@ class Event(Generic[P]):
         version: The payload's schema version. Defaults to the declared version, or to 1 if ``type`` is passed.
         content_type: The payload's media type. It is required for bytes, and otherwise defaults to
             ``application/json``.
-        ordered: Pass False to send the key to the broker without ordering by it. The event then neither waits for nor
-            blocks other events with that key. Defaults to True.
+        ordered: If False, the broker still receives the key, but the event does not wait for earlier events with that
+            key and does not block later ones. Defaults to True.
 
     Example:
         >>> event = Event({"total": "19.90"}, type="order.created", aggregate=("order", 7))
@@ -60,7 +60,7 @@ class Event(Generic[P]):
 
 
 def get_event_type(event: Event[object]) -> EventType:
-    """Return the type name and version that are set on the event, or else those that its payload's class declares."""
+    """Return the event's type name and version. They default to the values that the payload's class declares."""
     if event.type is not None:
         return EventType(
             check_name("event type", event.type), check_version(1 if event.version is None else event.version)
@@ -183,7 +183,7 @@ def _encode_headers(headers: Mapping[str, str] | None) -> str | None:
             raise InvalidEventError(
                 f"The header {name!r} is reserved for Pillarbox.", fix="Choose another header name."
             )
-        check_name(f"header {name!r}", value, empty=True, max_length=MAX_HEADERS_BYTES)
+        check_name(f"header {name!r}", value, allow_empty=True, max_length=MAX_HEADERS_BYTES)
     text = json.dumps(dict(headers), ensure_ascii=False, separators=(",", ":"))
     if len(text.encode()) > MAX_HEADERS_BYTES:
         raise InvalidEventError(

@@ -1,8 +1,8 @@
 """Generate event IDs, and read them from received messages so that consumers can recognize duplicates.
 
-Events from an outbox have a UUID, which consumers use unchanged. Other producers may send IDs that the inbox table
-cannot store or compare exactly, and a CloudEvent is identified by its source together with its ID. Those events get a
-derived ID: the start of the original ID, followed by a hash of the whole identity.
+Events from an outbox have a UUID, which consumers use unchanged. Two kinds of events from other producers get a
+derived ID instead: events whose ID the inbox table cannot store or compare exactly, and CloudEvents, whose ID is only
+unique within their source. A derived ID is the start of the original ID, followed by a hash of the source and the ID.
 """
 
 from __future__ import annotations

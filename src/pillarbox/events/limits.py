@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from pillarbox.errors import InvalidEventError
 
-MAX_NAME = 255
-"""The maximum number of characters in a type, aggregate, key, topic or routing key.
-
-This is the width of the columns.
-"""
+MAX_NAME_LENGTH = 255
+"""The maximum number of characters in a type, aggregate, key, topic or routing key. It is the columns' width."""
 
 _AMQP_SHORT_STRINGS = frozenset({"routing key", "exchange", "topic", "event type"})
 """Fields that can become an exchange or a routing key. AMQP limits these to 255 bytes, not characters."""
@@ -20,16 +17,16 @@ DEFAULT_MAX_PAYLOAD_BYTES = 1_000_000
 """Leaves room for headers within the 1,048,588 bytes that a Kafka broker accepts by default."""
 
 
-def check_name(field: str, value: object, *, empty: bool = False, max_length: int = MAX_NAME) -> str:
+def check_name(field: str, value: object, *, allow_empty: bool = False, max_length: int = MAX_NAME_LENGTH) -> str:
     """Return ``value`` if every supported database and broker accepts it, or raise InvalidEventError (PB-010).
 
-    ``field`` names the value in the error message. ``empty`` allows an empty string.
+    ``field`` names the value in the error message.
     """
     if not isinstance(value, str):
         raise InvalidEventError(
             f"The {field} must be a string, got {type(value).__name__}.", fix=f"Pass the {field} as str."
         )
-    if not value and not empty:
+    if not value and not allow_empty:
         raise InvalidEventError(f"The {field} is empty.", fix=f"Pass a non-empty {field}.")
     if len(value) > max_length:
         raise InvalidEventError(
@@ -47,8 +44,9 @@ def check_name(field: str, value: object, *, empty: bool = False, max_length: in
             f"The {field} contains a lone surrogate, which is not valid Unicode: {value!r}.",
             fix="Decode the input correctly first.",
         ) from error
-    if field in _AMQP_SHORT_STRINGS and len(encoded) > MAX_NAME:
+    if field in _AMQP_SHORT_STRINGS and len(encoded) > MAX_NAME_LENGTH:
         raise InvalidEventError(
-            f"The {field} has {len(encoded)} bytes, but AMQP allows only {MAX_NAME}.", fix=f"Shorten the {field}."
+            f"The {field} has {len(encoded)} bytes, but AMQP allows only {MAX_NAME_LENGTH}.",
+            fix=f"Shorten the {field}.",
         )
     return value

@@ -26,8 +26,8 @@ AGGREGATE_ID: Final = "aggregateId"
 OCCURRED_AT: Final = "occurredAt"
 CONTENT_TYPE: Final = "contentType"
 KEY: Final = "key"  # Only on brokers that have no message key (RabbitMQ, NATS).
-PACKED: Final = "packedHeaders"  # The user's headers as one JSON object, from Debezium without Pillarbox's transform.
-ORIGINAL_ID: Final = "originalId"  # Shows a handler the producer's ID, if the event's ID was derived from it.
+PACKED: Final = "packedHeaders"  # The user's headers as JSON. Debezium sends this if it lacks Pillarbox's transform.
+ORIGINAL_ID: Final = "originalId"  # The ID that the producer sent, if the consumer replaced it with a derived ID.
 PROPERTIES: Final = "amqpProperties"  # AmqpProperties as JSON.
 CORRELATION_ID: Final = "correlation_id"  # On RabbitMQ, this header also sets the AMQP property of the same name.
 
@@ -94,7 +94,7 @@ def to_headers(message: Message) -> list[tuple[str, str]]:
         try:
             # msgspec is eight times faster than json, and with tracing enabled every event has headers.
             headers.extend(_decode(custom).items())
-        except (msgspec.DecodeError, UnicodeError):  # Another program wrote the row, and json accepts more.
+        except (msgspec.DecodeError, UnicodeError):  # Another program wrote the row. The json module is more lenient.
             headers.extend(json.loads(custom).items())
     return headers
 

@@ -1,7 +1,7 @@
 """Upcasting: convert a payload from an older schema version to the current one, one version at a time.
 
-Stored and published events are never rewritten; a consumer upcasts them when it reads them. Upcasters are stored on
-their target class, so two classes of the same event type in one process do not share them.
+Stored and published events are never rewritten. A consumer upcasts them when it reads them. Each upcaster belongs to
+one payload class, so two classes with the same event type can have different upcasters.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def needs_upcast(into: object, event_type: str, version: int) -> bool:
         raise NewerSchemaVersionError(
             f"The event has version {version} of {event_type!r}, but this consumer supports up to {declared.version}."
         )
-    return any(version <= step < declared.version for step in get_upcasters(into))
+    return any(version <= from_version < declared.version for from_version in get_upcasters(into))
 
 
 def upcast(into: type, payload: Any, version: int) -> Any:
@@ -99,13 +99,13 @@ def upcast(into: type, payload: Any, version: int) -> Any:
     """
     upcasters = get_upcasters(into)
     # Iterate over the upcasters, not the range of versions: a message with version -10**12 would take hours.
-    for step in sorted(step for step in upcasters if version <= step < declared_type(into).version):
+    for from_version in sorted(number for number in upcasters if version <= number < declared_type(into).version):
         try:
-            payload = upcasters[step](payload)
+            payload = upcasters[from_version](payload)
         except Exception as error:  # The user's function can raise anything.
-            name = getattr(upcasters[step], "__qualname__", repr(upcasters[step]))
+            name = getattr(upcasters[from_version], "__qualname__", repr(upcasters[from_version]))
             raise DeserializationError(
-                f"The upcaster {name} from version {step} failed: {type(error).__name__}: {error_text(error)}.",
+                f"The upcaster {name} from version {from_version} failed: {type(error).__name__}: {error_text(error)}.",
                 fix="Fix the upcaster and replay the dead letter.",
             ) from error
     return payload

@@ -10,7 +10,7 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.db.orphans import known_orphans
+from pillarbox.db.orphans import find_known_orphans
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.dead_letters import DeadLetterSnapshot, reason_id, snapshot_of
 from pillarbox.ops.sql import events, holds
@@ -72,7 +72,7 @@ def preview_hold(connection: Connection, key: str, destination: str) -> tuple[He
 
 def preview_orphans(tables: Transactions) -> list[DeliveryState]:
     """Return the oldest of the orphans that the `orphans` finding reports."""
-    known, deadline = tables.read(known_orphans), time.monotonic() + _SEARCH_TIMEOUT
+    known, deadline = tables.read(find_known_orphans), time.monotonic() + _SEARCH_TIMEOUT
     row_ids = range(known.first_id, known.last_id + 1) if known else range(0)
     orphans: list[DeliveryState] = []
     for _, batch in events.scan_oldest_first(tables, row_ids, orphans_in):

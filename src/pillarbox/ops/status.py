@@ -19,7 +19,7 @@ from pillarbox.db.engines import Timeouts
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.incidents import Incident
 from pillarbox.db.inspection import check_schema
-from pillarbox.db.orphans import known_orphans
+from pillarbox.db.orphans import find_known_orphans
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseUnavailableError
 from pillarbox.ops.diagnose import CAUSES, MANUALLY_CLOSED_CAUSES, diagnose
@@ -133,7 +133,7 @@ class Monitor:
             backlog=reader.read("backlog", queries.read_backlog, None),
             holds=reader.read("holds", queries.read_hold_groups, []),
             failures=reader.read("dead letters", queries.read_failure_groups, []),
-            orphans=reader.read("orphans", known_orphans, None),
+            orphans=reader.read("orphans", find_known_orphans, None),
             schemas_without_relay=reader.read("other schemas", queries.find_schemas_without_relay, []),
         )
         if (log := reader.read("log", read_log_facts, None)) is not None:

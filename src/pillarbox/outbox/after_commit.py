@@ -28,10 +28,10 @@ AnySession = Session | scoped_session[Any] | AsyncSession | async_scoped_session
 _HOOKS_KEY: Final = "pillarbox.after_commit"
 
 COMMIT_IS_FINAL: Final = "pillarbox.commit_is_final"
-"""A key that test helpers set when a fixture's outer transaction will roll back the commits of the code under test.
+"""A key for test helpers. It makes callbacks run even though a fixture's outer transaction will undo the commit.
 
-In ``Session.info``, it makes that session's commits count as final. In ``Connection.info``, its value is a weak
-reference to the outer transaction, and the commits of all sessions inside that transaction count as final.
+In ``Session.info``, it applies to that session. In ``Connection.info``, its value is a weak reference to the outer
+transaction, and it applies to all sessions inside that transaction.
 """
 
 
@@ -47,7 +47,7 @@ def after_commit(session: AnySession, function: Callable[[], object], *, fallbac
     ``pillarbox.outbox`` and do not affect the commit or its caller.
 
     Args:
-        session: The session whose commit to wait for. The function must use a different session for its own queries.
+        session: The session whose commit triggers the call. ``function`` must use another session for its queries.
         function: A function without arguments. With an async session it can be ``async def``, and is then awaited
             inside ``await session.commit()``.
         fallback: What to do if the session has no transaction, or if it is bound to a Connection whose outer
@@ -106,7 +106,7 @@ def _get_hooks(session: Session) -> _SessionHooks:
     hooks: _SessionHooks | None = session.info.get(_HOOKS_KEY)
     if hooks is None:
         hooks = session.info[_HOOKS_KEY] = _SessionHooks()
-        # Run before the other listeners, because an exception in one of them would hide the commit.
+        # Run first. If another listener ran earlier and raised, this one would never learn of the commit.
         event.listen(session, "after_commit", _on_commit, insert=True)
         event.listen(session, "after_transaction_end", _on_transaction_end)
     return hooks

@@ -97,7 +97,7 @@ def inspect_tables(connection: Connection, naming: Naming) -> TableInfo:
 
     @lru_cache(_MAX_CACHED_TENANTS)
     def get_writer(tenant: str) -> Writer:
-        # Another tenant's mode is unknown. Log mode is a safe guess, because the writer always verifies it.
+        # Another tenant's mode is unknown. Log mode is a safe guess: a writer reads that mode again before using it.
         return Writer(dialect, meta.mode if tenant == first_tenant else modes.LOG)
 
     return TableInfo(meta.partitions, _uses_utf8mb3(connection), naming, get_writer)
@@ -118,7 +118,7 @@ def write(
 ) -> None:
     """Insert the rows in the connection's transaction, or raise an error that explains why that is unsafe.
 
-    Pass ``may_be_due`` if delayed rows may already be due. The database's clock then decides.
+    Pass ``may_be_due`` if the rows' ``available_at`` may be in the past. It is then compared with the database's clock.
     """
     if tables.is_utf8mb3:
         check_utf8mb3(rows)
@@ -175,18 +175,18 @@ def _check_transaction(connection: Connection, driver: Driver, state: Transactio
 
 
 def _has_unsafe_savepoint(connection: Connection, state: TransactionState) -> bool:
-    """Return True if a SAVEPOINT was set before BEGIN, or may have been because tracking started later."""
+    """Return True if a SAVEPOINT may have been set before BEGIN. If tracking started late, assume that it was."""
     may_precede_begin = not state.tracked_from_begin and connection.in_nested_transaction()
     return state.unsafe_savepoint or (may_precede_begin and begins_implicitly(connection))
 
 
 def _failure_breaks_transaction(connection: Connection, executor: ConnectionExecutor) -> bool:
-    """Return True if a failed add leaves the transaction unable to commit completely.
+    """Return True if the transaction must not commit after a failed ``add()``.
 
     PostgreSQL aborts the transaction, and a later COMMIT would silently roll back. MySQL and SQLite undo only the
-    failed statement, so the earlier statements of the add remain.
+    failed statement, so an event from an earlier statement could remain without its deliveries.
     """
-    return dialect_of(connection).error_aborts_transaction or executor.statements > 0
+    return dialect_of(connection).error_aborts_transaction or executor.insert_count > 0
 
 
 def check_utf8mb3(rows: Sequence[Row]) -> None:

@@ -56,13 +56,14 @@ def _on_begin(connection: Connection, *_xid: object) -> None:
 
 
 def _on_commit(connection: Connection) -> None:
-    """Check the transaction before it commits. On failure, roll back so that the next user cannot commit its writes."""
+    """Check the transaction before it commits. If the check fails, roll back, so that nothing can commit it later."""
     state = find_transaction_state(connection)
     try:
         _check_before_commit(connection)
         if state is not None and state.event_ids:
             for channel in sorted(state.channels):
-                notify(connection, channel)  # Only here: PostgreSQL cannot PREPARE a transaction that has used NOTIFY.
+                # Two-phase commits skip this, because PostgreSQL cannot PREPARE a transaction that has used NOTIFY.
+                notify(connection, channel)
     except BaseException:
         _on_rollback(connection)
         connection.dialect.do_rollback(connection.connection)
@@ -100,7 +101,7 @@ def _check_events_exist(connection: Connection, state: TransactionState) -> None
 
 
 def _on_error(context: ExceptionContext) -> None:
-    """Record errors that may have aborted the transaction unknown to SQLAlchemy, and drop read-only connections."""
+    """Record errors that may have aborted the transaction without SQLAlchemy noticing. Drop read-only connections."""
     connection, error = context.connection, context.original_exception
     if classify_error(error) is ErrorKind.READ_ONLY and not context.is_disconnect:
         # After a failover, the pool is full of working connections to a server that no longer accepts writes.
@@ -170,13 +171,16 @@ def _on_reset(_dbapi_connection: Any, record: Any, _state: Any) -> None:
 
 
 def _on_checkin(_dbapi_connection: Any, record: Any) -> None:
-    # If no transaction began, no rollback has cleared the unawaited calls. They must not affect the next user.
+    # A rollback normally clears the unawaited calls, but there is no rollback if a transaction never began.
     sessions.discard_pending_calls(record.info)
     _run_after_commit(record.info)
 
 
 def _run_after_commit(info: dict[str, Any]) -> None:
-    """Wake relays if the last transaction committed. SQLAlchemy has no event for this, so the next event calls it."""
+    """Wake relays if the last transaction committed.
+
+    SQLAlchemy has no event after a connection's commit, so the "begin", "reset" and "checkin" listeners call this.
+    """
     wake_callbacks: tuple[Callable[[], None], ...] | None = info.pop(_AFTER_COMMIT_KEY, None)
     if wake_callbacks is None:
         return

@@ -117,13 +117,13 @@ class Outbox:
         self._limits = guards.Limits(max_payload_bytes, max_events, max_bytes)
         self._notify = notify
         self._wake: Callable[[], None] | None = None
-        # Pillarbox sets this callback to learn which engine each event is added through.
+        # The Pillarbox class sets this callback to find out which engines the application uses to add events.
         self._on_engine: Callable[[Engine], None] | None = None
         self._clock = clock or SystemClock()
         self._drafter = Drafter(routes or {}, max_payload_bytes, self._clock)
         # The key is the engine's dialect object, because copies made by execution_options() share it.
         self._table_info: WeakKeyDictionary[Dialect, guards.TableInfo] = WeakKeyDictionary()
-        # Connections inherited through a fork. Garbage collection would close them and end the parent's sessions.
+        # Keep connections inherited through a fork alive. Garbage collection would close the parent's sessions.
         self._inherited_connections: list[object] = []
         if self._bind is not None:
             install_listeners(self._bind)
@@ -141,8 +141,8 @@ class Outbox:
             session: The Session, scoped_session or Connection that writes your business data.
             event: The event to store.
             to: A topic name, a destination, or a list of them. Defaults to the route for the event's type.
-            available_at: Do not publish before this time (timezone-aware, compared with the database's clock). The
-                event takes its place in the order of its key when it becomes due. Defaults to no delay.
+            available_at: Do not publish before this time (timezone-aware, compared with the database's clock). Until
+                then, the event does not block later events with the same key. Defaults to no delay.
 
         Returns:
             The stored event's ID.
@@ -340,8 +340,8 @@ class AsyncOutbox:
     def _run_when_awaited(
         self, session: AsyncTarget, call_name: str, write: Callable[[Target], T]
     ) -> Coroutine[Any, Any, T]:
-        adapter = unwrap_async(session, _ASYNC)
-        return PendingCall(pending_calls_of(adapter.sync), call_name, lambda: adapter.run(write))
+        handle = unwrap_async(session, _ASYNC)
+        return PendingCall(pending_calls_of(handle.sync), call_name, lambda: handle.run(write))
 
 
 class OutgoingEvent(NamedTuple):
@@ -360,5 +360,5 @@ def run_in_session(session: Target | AsyncTarget, call_name: str, write: Callabl
     """
     if not isinstance(session, (AsyncSession, async_scoped_session, AsyncConnection)):
         return write(session)
-    adapter = unwrap_async(session, _ASYNC)
-    return PendingCall(pending_calls_of(adapter.sync), call_name, lambda: adapter.run(write))
+    handle = unwrap_async(session, _ASYNC)
+    return PendingCall(pending_calls_of(handle.sync), call_name, lambda: handle.run(write))

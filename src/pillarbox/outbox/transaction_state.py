@@ -36,13 +36,13 @@ class TransactionState:
         tracked_from_begin: False if the listeners were installed on the engine after this transaction had begun.
         event_ids: The IDs of the events added so far.
         namings: For each event, the table names of the outbox that it was added to.
-        log_only: For each tenant and table prefix whose events are written without ready rows, the index of the first
-            such event and the outbox's mode.
+        log_only: Maps (tenant, table prefix) to (index of the first log-only event, mode). It only has the outboxes
+            in which this transaction wrote events without ready rows.
         size: The total size of the payloads and headers, in bytes.
         partially_written: An add failed after its first statement, so an event may exist without its delivery. This is
             also set if the failure aborted the transaction (always on PostgreSQL, and on SQLite when the disk is full).
         ended_by: A description of the statement after which the server reported that no transaction was open.
-        was_still_open: That report was wrong, and Pillarbox then rolled the transaction back.
+        was_still_open: The server reported no open transaction although one was open, so Pillarbox rolled it back.
         maybe_aborted: A statement failed in a way that may have aborted the transaction: any error on PostgreSQL, or a
             lock conflict on MySQL.
         rolled_back_by_server: MySQL rolled the transaction back and silently continues in a new one.
@@ -131,9 +131,8 @@ class TransactionState:
         stored: list[str] = []
         for naming in dict.fromkeys(self.namings):
             ids = [event_id for event_id, target in zip(self.event_ids, self.namings, strict=True) if target is naming]
-            stored += find_stored_ids(
-                ConnectionExecutor(connection, naming), ids
-            )  # Raises in an aborted PostgreSQL transaction.
+            # This query raises if PostgreSQL has aborted the transaction.
+            stored += find_stored_ids(ConnectionExecutor(connection, naming), ids)
         return stored
 
     def _describe_early_end(self) -> str:

@@ -80,9 +80,9 @@ def test_the_longest_prefix_leaves_room_for_every_name_on_every_server() -> None
 
 
 def test_lock_keys_differ_per_prefix_and_are_unchanged_without_one() -> None:
-    assert PLAIN.number(7) == 7
-    assert len({Naming(prefix).number(7) for prefix in ("", "a_", "b_")}) == 3
-    assert -(2**63) <= SHOP.number(7) < 2**63
+    assert PLAIN.postgres_lock(7) == 7
+    assert len({Naming(prefix).postgres_lock(7) for prefix in ("", "a_", "b_")}) == 3
+    assert -(2**63) <= SHOP.postgres_lock(7) < 2**63
     assert len({Naming(prefix).mysql_lock("pillarbox.") for prefix in ("", "a_", "b_")}) == 3
 
 

@@ -17,7 +17,7 @@ from pillarbox.cdc.mysql.position import count_bytes_after, read_file_sizes, to_
 from pillarbox.db.inspection import can_be_synchronous, detect_capabilities
 from pillarbox.db.naming import add_prefix, naming_of
 from pillarbox.db.raw_sql import fetch
-from pillarbox.db.tls import MYSQL_MODES, Tls, tls_in_use
+from pillarbox.db.tls import MYSQL_MODES, Tls, read_connection_tls
 from pillarbox.errors import ConfigError, InvalidUrlError
 
 Offset = Mapping[str, Any]
@@ -210,7 +210,7 @@ def locate_table(connection: Connection) -> CapturedTable:
     ((database, schema),) = fetch(connection, kind.location_query)
     prefix = f"{connection.dialect.identifier_preparer.quote_identifier(schema)}.{naming.prefix}"
     snapshot = add_prefix(f"SELECT e.* FROM outbox_event e WHERE {IS_UNSETTLED} ORDER BY e.id", prefix)
-    return CapturedTable(kind, database, schema, naming.name("outbox_event"), snapshot, tls_in_use(connection))
+    return CapturedTable(kind, database, schema, naming.name("outbox_event"), snapshot, read_connection_tls(connection))
 
 
 def parse_offset(offset: Offset | None) -> int | None:

@@ -39,7 +39,7 @@ class KeyIndex(NamedTuple):
 
     Attributes:
         table: The table's name.
-        columns: The index's columns for which each key has a value.
+        columns: The indexed columns. Each key has one value for each column.
         name: The index's name on MySQL.
     """
 
@@ -86,7 +86,7 @@ class Dialect(ABC):
         has_row_locks: False if a writer locks the whole database, so that there is only one writer at a time.
         has_transactional_ddl: False if DDL statements commit the open transaction.
         has_binary_log: Whether the server can write row changes to a MySQL binary log.
-        max_id_ranges: The number of ID ranges for which :meth:`select_queued_ids` still uses indexes.
+        max_id_ranges: The most ID ranges that :meth:`select_queued_ids` can take without causing a table scan.
         has_notify: Whether LISTEN and NOTIFY are available.
         error_aborts_transaction: Whether any failed statement makes the rest of its transaction fail.
         driver_delays_begin: Whether the driver sends BEGIN only before the first write, and not before a SAVEPOINT.
@@ -162,7 +162,10 @@ class Dialect(ABC):
     # Upserts
 
     def on_conflict_ignore(self, any_column: str) -> str:
-        """Return the clause that makes an INSERT skip rows whose key exists. MySQL needs the name of any column."""
+        """Return the clause that makes an INSERT skip rows whose key exists.
+
+        ``any_column`` can be any column of the table. MySQL has no DO NOTHING, so it sets that column to itself.
+        """
         return " ON CONFLICT DO NOTHING"
 
     def on_conflict_update(self, key: str, columns: Iterable[str]) -> str:
@@ -197,7 +200,7 @@ class Dialect(ABC):
         return None
 
     def set_idle_session_timeout(self, seconds: float) -> str | None:
-        """Return the statement that makes the server end this session, and release its locks, when it is idle.
+        """Return the statement that makes the server end this session, and free its locks, when it is idle too long.
 
         Return None if the database has a timeout for idle transactions instead, or has no server.
         """
@@ -228,9 +231,9 @@ class Dialect(ABC):
     def select_by_keys(self, index: KeyIndex, columns: str, keys: Keys, *, where: str = "true", lock: str = "") -> str:
         """Return a query that reads the rows with these keys and touches no other row. The table's alias is ``t``.
 
-        Two locking statements that scan into each other's rows can deadlock. ``id IN (...)`` does not rule that out.
-        MySQL and MariaDB scan the whole index of a table that looks small, even with FORCE INDEX, if the index has all
-        selected columns. PostgreSQL scans when its statistics are wrong. A join from a list of keys cannot scan.
+        Two locking statements can deadlock if each scans the other's rows, and ``id IN (...)`` can cause such a scan.
+        MySQL and MariaDB scan an index that has all selected columns if the table looks small, even with FORCE INDEX.
+        PostgreSQL scans when its statistics are wrong. Joining the table to a list of keys prevents the scan.
 
         Args:
             index: The index that contains the keys.
@@ -248,8 +251,8 @@ class Dialect(ABC):
     def select_queued_ids(self, id_ranges: Sequence[tuple[int, int]], partitions: int, states: str) -> str:
         """Return a query for the row IDs in these inclusive ranges that have a ready row or a parked row.
 
-        The query uses the indexes (partition_no, id) and (state, id). It also finds ready rows with a partition number
-        that does not exist, which come from a writer that assumes a different number of partitions.
+        The query uses the indexes (partition_no, id) and (state, id). It also finds ready rows with an invalid
+        partition number. Such rows come from a writer that assumes a different number of partitions.
 
         Args:
             id_ranges: At most ``max_id_ranges`` ranges, in ascending order.

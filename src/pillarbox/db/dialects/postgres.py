@@ -58,7 +58,7 @@ class PostgresDialect(Dialect):
         return " FOR UPDATE" + (f" OF {of}" if of else "") + (" SKIP LOCKED" if skip_locked else "")
 
     def advisory_lock(self, naming: Naming, *, number: int, name: str) -> AdvisoryLock:
-        key = naming.number(number)
+        key = naming.postgres_lock(number)
         return AdvisoryLock(f"SELECT pg_try_advisory_lock({key})", "SELECT true", f"SELECT pg_advisory_unlock({key})")
 
     def set_transaction_lock_timeout(self, seconds: int) -> str:
@@ -74,7 +74,7 @@ class PostgresDialect(Dialect):
         )
 
     def select_by_keys(self, index: KeyIndex, columns: str, keys: Keys, *, where: str = "true", lock: str = "") -> str:
-        # OFFSET 0 stops the planner from merging the subquery into the join and planning it by statistics again.
+        # OFFSET 0 stops the planner from merging the subquery into the join, where wrong statistics could cause a scan.
         aliases = ", ".join(f"c{position}" for position in range(len(index.columns)))
         return (
             f"SELECT k.* FROM ({values_list(keys)}) AS v({aliases}) CROSS JOIN LATERAL"
@@ -85,7 +85,7 @@ class PostgresDialect(Dialect):
         """Return a DELETE for these keys. If the key starts with an ID, it deletes all rows with these IDs."""
         first_column = index.columns[0]
         if first_column in ("id", "seq"):
-            # Events and receipts may be partitioned, and the same ctid can exist in every table partition.
+            # Do not delete by ctid: these tables may be partitioned, and a ctid is unique only within one partition.
             return f"DELETE FROM {index.table} WHERE {self.id_in(sorted({key[0] for key in keys}), first_column)}"
         return f"DELETE FROM {index.table} WHERE ctid = ANY(ARRAY({self.select_by_keys(index, 'ctid', keys)}))"
 

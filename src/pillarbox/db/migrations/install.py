@@ -73,9 +73,9 @@ def install(
 
     Args:
         database: An engine (sync or async), a URL or a connection. In an Alembic migration, pass ``op.get_bind()``.
-            With an async connection, call ``await connection.run_sync(install)``. The changes are part of a
-            connection's transaction, which you must commit. MySQL and MariaDB cannot run DDL in a transaction, so there
-            a second connection from the same engine makes the changes.
+            With an async connection, call ``await connection.run_sync(install)``. If you pass a connection, the changes
+            are part of its transaction, and you must commit. MySQL and MariaDB cannot run DDL in a transaction, so on
+            those servers a second connection from the same engine makes the changes.
         parts: ``["outbox"]``, ``["inbox"]`` or both. Defaults to both.
         deadline: How long to wait for another installation, or for transactions that use the tables, in seconds.
             Defaults to 30.
@@ -191,7 +191,8 @@ def _check_can_migrate(connection: Connection, part: Part) -> None:
     if revision is not None:
         _check_revision(part, revision)
     elif part == "outbox" and has_table(connection, "outbox_meta") and "one" in columns(connection, "outbox_meta"):
-        raise _earlier_checkout_error(part)  # The version table was emptied, but only those checkouts had this column.
+        # The version table is empty, but the column "one" existed only in development versions of Pillarbox.
+        raise _earlier_checkout_error(part)
 
 
 def _check_revision(part: Part, revision: str) -> None:
@@ -212,7 +213,7 @@ def _earlier_checkout_error(part: Part) -> SchemaMismatchError:
 
 
 def _check_no_name_collision(connection: Connection, part: Part) -> None:
-    """Refuse to adopt another application's table. Tables left by an interrupted installation are accepted."""
+    """Raise if another application's table has one of the names. Accept tables from an interrupted installation."""
     for table in METADATA[part].sorted_tables:
         if not has_table(connection, table.name):
             continue
@@ -322,8 +323,8 @@ def _run_with_bind(database: InstallTarget, work: Callable[[Engine | Connection]
 def _run_in_new_event_loop(async_engine: AsyncEngine, work: Callable[[Engine | Connection], T]) -> T:
     """Call ``work`` on a separate thread, because the caller's event loop may be running.
 
-    Most async drivers tie a connection to the loop that opened it, so this uses a copy of the engine's pool, with the
-    same arguments and listeners. SQLite has no such restriction, and an in-memory database needs the original pool.
+    Most async drivers tie a connection to the loop that opened it. So this uses a copy of the engine's pool, with the
+    same arguments and listeners. SQLite keeps the original pool, because an in-memory database exists only there.
     """
     engine = async_engine.sync_engine
     copy_pool = dialect_of(engine) is not SQLITE
@@ -331,7 +332,7 @@ def _run_in_new_event_loop(async_engine: AsyncEngine, work: Callable[[Engine | C
         engine = Engine(engine.pool.recreate(), engine.dialect, engine.url, hide_parameters=engine.hide_parameters)
 
     def run_in_greenlet(connection: Connection) -> T:
-        connection.close()  # It was only needed to enter SQLAlchemy's greenlet, and the pool may have no other.
+        connection.close()  # It was only needed to enter SQLAlchemy's greenlet. Free it, as the pool's size may be 1.
         try:
             return work(engine)
         finally:

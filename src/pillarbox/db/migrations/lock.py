@@ -26,8 +26,8 @@ _POLL_INTERVAL: Final = 0.05
 _TABLE_LOCK_TIMEOUT: Final = 0.8
 """How long one attempt to lock the tables may wait, in seconds.
 
-Every new query on the tables queues behind a waiting attempt. The value is below PostgreSQL's default
-``deadlock_timeout`` of 1 second, so that no application transaction is aborted as a deadlock victim.
+While an attempt waits, it blocks every new query on the tables. The value is below PostgreSQL's default
+``deadlock_timeout`` of 1 second, so the attempt gives up before PostgreSQL aborts an application's transaction.
 """
 
 
@@ -136,7 +136,7 @@ def _lock_timeout_error(timeout: float) -> MigrationLockedError:
 
 @contextmanager
 def _lock_postgres(connection: Connection, timeout: float, naming: Naming) -> Iterator[None]:
-    # With a snapshot from before the wait, the tables that the previous lock holder created would be invisible.
+    # Under REPEATABLE READ, the snapshot would be too old to show the tables that the previous lock holder created.
     connection.execution_options(isolation_level="READ COMMITTED")
     with connection.begin():
         _poll_advisory_lock(connection, timeout, naming)
@@ -153,7 +153,7 @@ def _lock_postgres_in_savepoint(connection: Connection, timeout: float, naming: 
 def _poll_advisory_lock(connection: Connection, timeout: float, naming: Naming) -> None:
     """Poll instead of blocking. A blocked statement keeps its snapshot, which stalls CREATE INDEX CONCURRENTLY."""
     deadline = time.monotonic() + timeout
-    try_acquire = text(f"SELECT pg_try_advisory_xact_lock({naming.number(_ADVISORY_LOCK_NUMBER)})")
+    try_acquire = text(f"SELECT pg_try_advisory_xact_lock({naming.postgres_lock(_ADVISORY_LOCK_NUMBER)})")
     while not connection.execute(try_acquire).scalar_one():
         if time.monotonic() > deadline:
             raise _lock_timeout_error(timeout)
@@ -213,8 +213,8 @@ def _lock_mysql(connection: Connection, timeout: float, naming: Naming) -> Itera
 
 @contextmanager
 def _lock_sqlite(connection: Connection, timeout: float, naming: Naming) -> Iterator[None]:
-    # The engine's "begin" listener would wait for the write lock with the engine's timeout. Make it begin without the
-    # lock, and replace that transaction with one that uses this function's timeout.
+    # The engine's "begin" listener would wait for the write lock with the wrong timeout. So begin without the lock
+    # (DEFERRED), roll that transaction back, and begin again with this function's timeout.
     connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
     with connection.begin():
         if driver_of(connection).in_transaction(connection):

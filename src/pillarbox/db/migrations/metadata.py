@@ -56,7 +56,7 @@ def include_object(item: Any, name: str | None, kind: str, reflected: bool, comp
     """
     if kind != "table":
         return getattr(getattr(item, "table", None), "name", None) not in _TABLE_NAMES
-    # An application's table may happen to look like a prefixed name, but then it is also in the metadata.
+    # An application's own table may have a name that looks prefixed, but such a table is also in the metadata.
     only_in_database = reflected and compare_to is None
     return name not in _TABLE_NAMES and not (only_in_database and _PREFIXED_TABLE_NAME.fullmatch(name or ""))
 
@@ -67,8 +67,8 @@ def tables(metadata: MetaData, *, table_prefix: str = "", schema: str = "") -> N
     ``create_all()`` then installs the tables, and ``drop_all()`` removes them. ``alembic revision --autogenerate``
     generates a single call to :func:`install` whenever the tables are missing or older than this release.
 
-    The tables whose rows must never be deleted are not added, so a test suite can safely empty every table in
-    ``metadata.sorted_tables``.
+    ``outbox_meta``, ``outbox_partition`` and the version tables are not added, because their rows must never be
+    deleted. A test suite can therefore safely empty every table in ``metadata.sorted_tables``.
 
     Args:
         metadata: Your application's metadata, such as ``Base.metadata``.
@@ -124,7 +124,7 @@ class InstallOperation(MigrateOperation):
             install(connection, **self.arguments)
 
     def before_drop(self, metadata: MetaData, connection: Connection, tables: Sequence[Table], **_: Any) -> None:
-        """Drop the view and the tables that are not in the metadata."""
+        """Drop the view, and those of Pillarbox's tables that ``drop_all`` does not find in the metadata."""
         if not self._owns_any(tables):
             return
         quote = connection.dialect.identifier_preparer.quote_identifier

@@ -11,18 +11,18 @@ from sqlalchemy import Connection, DateTime, func, select, text
 
 from pillarbox.db import clock, modes
 from pillarbox.db.backlog import (
+    combine_selects,
     index_ranges,
     measure_ranges,
     oldest_age,
     read_destination_backlogs,
     select_first_ready_ids,
-    union_of,
 )
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.event_rows import destination_of
 from pillarbox.db.naming import naming_of
-from pillarbox.db.ranges import estimate_log_backlog, sent_in_ranges
+from pillarbox.db.ranges import count_events_in_ranges, estimate_log_backlog
 from pillarbox.db.schema import outbox_event, outbox_meta, outbox_partition, outbox_relay
 from pillarbox.ops.facts import Backlog, FailureGroup, HoldFacts, PartitionFacts, RelayFacts
 from pillarbox.ops.sql.deliveries import read_partition_count
@@ -106,7 +106,7 @@ def count_published(connection: Connection, max_receipts: int) -> int:
     if receipts > max_receipts:
         estimate = connection.scalar(text(dialect_of(connection).estimate_row_count("outbox_receipt")))
         receipts = max(int(estimate or 0), receipts)
-    return receipts + sent_in_ranges(connection)
+    return receipts + count_events_in_ranges(connection)
 
 
 def read_mode(connection: Connection) -> str:
@@ -140,7 +140,7 @@ def read_partitions(connection: Connection, now: datetime) -> list[PartitionFact
     """Return each partition with its first pending event, whether that is a ready row or in the transaction log."""
     first_ids = select_first_ready_ids(connection)
     if (pending_in_log := estimate_log_backlog(connection)).ids:
-        both = f"{first_ids} UNION ALL SELECT partition_no, id FROM {pending_in_log.first(SAMPLE_SIZE)}"
+        both = f"{first_ids} UNION ALL SELECT partition_no, id FROM {pending_in_log.select_oldest(SAMPLE_SIZE)}"
         first_ids = f"SELECT partition_no, MIN(id) AS id FROM ({both}) b GROUP BY partition_no"
     query = text(
         f"SELECT f.partition_no, f.id, e.recorded_at FROM ({first_ids}) f LEFT JOIN outbox_event e ON e.id = f.id"
@@ -184,7 +184,7 @@ def _read_overdue(connection: Connection) -> dict[int, datetime]:
 def read_hold_groups(connection: Connection) -> list[HoldFacts]:
     """Return a sample of the holds, grouped by mode and destination, oldest first."""
     # Holds on whole destinations have the lowest key hash, so they are always in the sample.
-    sample = union_of(
+    sample = combine_selects(
         "SELECT mode, destination, since, head_id, SUBSTR(reason, 1, 500) AS reason FROM outbox_hold"
         f" WHERE partition_no = {partition_no} ORDER BY key_hash LIMIT {SAMPLE_SIZE // 2}"
         for partition_no in range(connection.scalar(select(outbox_meta.c.partitions)) or 1)
@@ -201,7 +201,7 @@ def read_hold_groups(connection: Connection) -> list[HoldFacts]:
 
 def read_failure_groups(connection: Connection) -> list[FailureGroup]:
     """Group the newest dead letters and retries by error, ignoring numbers. The largest group comes first."""
-    sample = union_of(
+    sample = combine_selects(
         "SELECT state, id, destination_no, key_hash, attempts, SUBSTR(error, 1, 500) AS error, error_at"
         f" FROM {index_range.from_clause} ORDER BY id DESC LIMIT {SAMPLE_SIZE}"
         for index_range in index_ranges(connection)

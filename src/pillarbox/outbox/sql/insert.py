@@ -62,7 +62,7 @@ class Schedule(NamedTuple):
 
 
 class Row(NamedTuple):
-    """An event that is ready to be inserted. Rows that are inserted together are all unscheduled or all due at once."""
+    """An event that is ready to be inserted. Rows that are inserted together have the same due time, or none."""
 
     message: Message
     more_destinations: str | None
@@ -131,26 +131,26 @@ class ConnectionExecutor:
     """An :class:`Executor` for a SQLAlchemy connection. It inserts the table prefix and bypasses SQL compilation.
 
     Attributes:
-        statements: The number of inserts that succeeded. After an error, it shows whether an event is partly written.
+        insert_count: The number of successful inserts. After an error, it shows whether an event is partly written.
     """
 
-    __slots__ = ("_connection", "_naming", "_paramstyle", "bytes_as_hex", "statements")
+    __slots__ = ("_connection", "_naming", "_paramstyle", "bytes_as_hex", "insert_count")
 
     def __init__(self, connection: Connection, naming: Naming = PLAIN) -> None:
         self._connection = connection
         self._naming = naming
         self._paramstyle = connection.dialect.paramstyle
-        self.statements = 0
+        self.insert_count = 0
         self.bytes_as_hex = connection.dialect.driver == "aiomysql"
 
     def execute_insert(self, sql: str, parameters: Sequence[object]) -> int:
         result = self._connection.exec_driver_sql(render_sql(sql, self._paramstyle, self._naming), tuple(parameters))
-        self.statements += 1
+        self.insert_count += 1
         return result.lastrowid or 0
 
     def execute_many(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
         self._connection.exec_driver_sql(render_sql(sql, self._paramstyle, self._naming), list(map(tuple, parameters)))
-        self.statements += 1
+        self.insert_count += 1
 
     def execute_count(self, sql: str, parameters: Sequence[object]) -> int:
         return self._execute(sql, parameters).rowcount
@@ -189,7 +189,7 @@ def insert(connection: Connection, rows: Sequence[Row], mode: str = modes.POLLIN
 def insert_with(executor: Executor, dialect_name: str, rows: Sequence[Row], mode: str = modes.POLLING) -> list[int]:
     """Insert events and their deliveries, and return the row IDs in order.
 
-    In a log-only ``mode``, unscheduled events get no deliveries and the result is empty.
+    In a log-only ``mode``, unscheduled events are inserted without deliveries, and the result is empty.
     """
     if not rows:
         return []
@@ -202,8 +202,8 @@ def insert_with(executor: Executor, dialect_name: str, rows: Sequence[Row], mode
 def insert_log_only(executor: Executor, dialect_name: str, rows: Sequence[Row], only_if: str = "true") -> bool:
     """Insert events without deliveries.
 
-    On PostgreSQL, nothing is inserted and the result is False unless the SQL condition ``only_if`` is true. MySQL
-    ignores the condition.
+    On PostgreSQL, if the SQL condition ``only_if`` is false, nothing is inserted and the result is False. On MySQL, the
+    condition is ignored.
     """
     if dialect_name != POSTGRES.name:
         for chunk in _split_for_mysql(rows):
@@ -454,10 +454,17 @@ def _ready_parameters(rows: Sequence[Row], row_ids: Sequence[int]) -> list[tuple
 
 def _scheduled_parameters(rows: Sequence[Row], row_ids: Sequence[int], dialect: Dialect) -> list[tuple[object, ...]]:
     return [
-        (row.partition_no, row.key_hash, row_id, number, dialect.timestamp_parameter(row.schedule.due), name_hash)
+        (
+            row.partition_no,
+            row.key_hash,
+            row_id,
+            destination_no,
+            dialect.timestamp_parameter(row.schedule.due),
+            destination_hash,
+        )
         for row, row_id in zip(rows, row_ids, strict=True)
         if row.schedule is not None
-        for number, name_hash in enumerate(row.schedule.destination_hashes)
+        for destination_no, destination_hash in enumerate(row.schedule.destination_hashes)
     ]
 
 

@@ -1,11 +1,12 @@
 """Decide whether new events get ready rows or are log-only, while an operator may be changing the outbox's mode.
 
-Ready rows are correct in every mode. A log-only event is only published if the transaction log is still being read. So
-a writer treats a log-only mode like a lease: it caches the mode for ``modes.CACHE_SECONDS`` and checks it again *after*
-the insert. The switch back to polling waits until all those caches have expired.
+An event with ready rows (rows in ``outbox_ready``) is published in every mode. A log-only event has no such rows, so it
+is only published while the transaction log is being read. A writer therefore caches a log-only mode for only
+``modes.CACHE_SECONDS``, and checks it again *after* the insert. The switch back to polling waits for these caches to
+expire.
 
-On PostgreSQL, the ``search_path`` may send each statement to a different tenant's outbox, in a different mode. So there
-the log-only INSERT also checks the mode itself.
+On PostgreSQL, the ``search_path`` may send each statement to a different tenant's outbox, which may be in a different
+mode. So on PostgreSQL, the log-only INSERT also checks the mode itself.
 """
 
 from __future__ import annotations
@@ -51,8 +52,8 @@ class Writer:
     ) -> str:
         """Insert the rows, and return the ``transaction_mode`` for the next call in the same transaction.
 
-        Once a transaction has a log-only event, its later events are log-only too. A later event with a ready row could
-        be published first. The switch back to polling waits for such a transaction to end.
+        Once a transaction has a log-only event, its later events are log-only too. Otherwise a later event with a ready
+        row could be published first. The switch back to polling waits for such a transaction to end.
 
         Args:
             executor: Runs the inserts.
@@ -95,8 +96,9 @@ class Writer:
         if not insert_log_only(executor, self._dialect.name, rows, f"({_SELECT_MODE}) <> '{modes.POLLING}'"):
             insert_with(executor, self._dialect.name, rows)
         elif self._dialect is not POSTGRES and self._get_mode(mode_reader) not in modes.LOG_ONLY:
-            # The switch to polling waits for this transaction's earlier events. If those were rolled back to a
-            # savepoint, the switch has either finished or will now wait for this lock.
+            # Normally the switch to polling waits for this transaction, because it already has events. But those may
+            # have been rolled back to a savepoint. So read the mode with a lock. Either the switch has finished and
+            # the rows need ready rows, or the switch now has to wait for this lock.
             latest = mode_reader.fetch_all(_MYSQL_SELECT_LATEST_MODE, ())
             if not latest or latest[0][0] == modes.POLLING:
                 add_ready_rows(executor, rows)

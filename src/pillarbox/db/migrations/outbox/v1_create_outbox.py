@@ -59,8 +59,8 @@ def _tune_autovacuum(op: Operations, table: str, *, changed_rows: int, fillfacto
 def _add_partition_check(op: Operations) -> None:
     """Make the server reject a writer that uses a different number of partitions or a different hash.
 
-    That writer's events would be published out of order, or never. MySQL 5.7 ignores CHECK constraints, so there and on
-    SQLite ``pillarbox status`` counts such rows instead.
+    That writer's events would be published out of order, or never. MySQL 5.7 and SQLite do not get this protection, so
+    ``pillarbox status`` counts such rows instead.
     """
     partitions = _PARTITIONS
     if not op.get_context().as_sql:
