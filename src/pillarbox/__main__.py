@@ -1,4 +1,4 @@
-"""``python -m pillarbox`` is the command line."""
+"""Run the command-line interface with ``python -m pillarbox``."""
 
 from pillarbox.cli import main
 

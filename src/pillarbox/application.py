@@ -44,8 +44,8 @@ class Pillarbox:
 
     Creating the object opens no connections, so you can create it at import time.
 
-    In test mode (see :func:`pillarbox.testing.enable_test_mode`), the relay and the consumers use the engine through
-    which events are added. A test can therefore replace the database, for example with ``dependency_overrides``.
+    In test mode (see :func:`pillarbox.testing.enable_test_mode`), the relay and the consumers switch to the engine that
+    the test uses to add events. A test can therefore replace the database, for example with ``dependency_overrides``.
 
     Args:
         database: An Engine, an AsyncEngine, a URL, or a function that returns one of these when it is needed.
@@ -108,7 +108,7 @@ class Pillarbox:
         self.outbox = self._async_outbox.sync
         self.outbox._on_engine = self._on_engine_used
         self._last_engine: Engine | None = None
-        self._warned = False
+        self._warned_about_engine = False
         self._lock = threading.RLock()
         self._running_apps: list[Any] = []
         self._relay_stack = ExitStack()
@@ -117,7 +117,7 @@ class Pillarbox:
 
     @property
     def database(self) -> Database:
-        """The configured database or, in test mode, the engine through which the last event was added."""
+        """The configured database. In test mode, this is the engine that added the most recent event, if any."""
         if self._last_engine is not None and test_mode.enabled:
             return AsyncEngine(self._last_engine) if self._last_engine.dialect.is_async else self._last_engine
         return self._configured_database()
@@ -272,7 +272,7 @@ class Pillarbox:
     async def lifespan(self, app: Any = None) -> AsyncIterator[None]:
         """Run a relay in each web worker while it serves requests: ``FastAPI(lifespan=pillarbox.lifespan)``.
 
-        An unavailable database or broker does not delay startup, and delays shutdown by at most half a second.
+        If the database or broker is unavailable, startup is not delayed, and shutdown waits for at most half a second.
 
         Args:
             app: The ASGI application, which the framework passes.
@@ -322,7 +322,7 @@ class Pillarbox:
         Overlapping blocks share one relay.
 
         Args:
-            app: The web application, if any. In test mode, its ``dependency_overrides`` postpone the relay's start
+            app: The web application, if any. If it has ``dependency_overrides`` in test mode, the relay does not start
                 until the first event is added.
 
         Yields:
@@ -335,8 +335,8 @@ class Pillarbox:
         try:
             with self._lock:
                 self._running_apps.append(app)
-                # If a test overrides the database, the configured one may be real, and its events must not be
-                # published.
+                # A test may have overridden the database. The configured database could then be the real one, so do
+                # not publish its events. _on_engine_used starts the relay later, on the test's engine.
                 if self.relay is None and not self._has_test_overrides():
                     self._start_relay(self._configured_database())
             yield
@@ -355,7 +355,7 @@ class Pillarbox:
         return publisher_for(self.broker, self._relay_settings or RelaySettings(), self._options)
 
     def _command_settings(self, name: str) -> dict[str, Any]:
-        """Return the settings for ``pillarbox --app name``. Objects are given by import path, like in a config file."""
+        """Return the settings for ``pillarbox --app name``. As in a config file, objects appear as import paths."""
         is_plain_url = isinstance(self.broker, str) and not self._options
         settings, defaults = asdict(self._relay_settings or RelaySettings()), asdict(RelaySettings())
         return {
@@ -382,7 +382,11 @@ class Pillarbox:
         return _validate_database(self._database()) if callable(self._database) else self._database
 
     def _consumer_database(self) -> Database:
-        """Return the database for consumers. Handlers are sync or async, so a test's engine must be the same kind."""
+        """Return the database for consumers.
+
+        A handler is written for either sync or async sessions. A test's engine is therefore used only if it is of the
+        same kind as the configured engine.
+        """
         configured, current = self._configured_database(), self.database
         return current if _is_async(current) == _is_async(configured) else configured
 
@@ -393,7 +397,10 @@ class Pillarbox:
         return test_mode.enabled and any(getattr(app, "dependency_overrides", None) for app in self._running_apps)
 
     def _on_engine_used(self, engine: Engine) -> None:
-        """In test mode, move the relay to the engine of an added event. Otherwise, warn if no relay reads it."""
+        """Called with the engine of each added event.
+
+        In test mode, restart the relay on that engine. Otherwise, warn once if it is not the configured database.
+        """
         if engine is self._last_engine and not (self._running_apps and self._relay_url is not engine.url):
             return
         self._last_engine = engine
@@ -401,8 +408,11 @@ class Pillarbox:
             with self._lock:
                 if self._running_apps and self._relay_url != engine.url:
                     self._start_relay(self.database)
-        elif not self._warned and engine.url.database != make_url(url := url_of(self._configured_database())).database:
-            self._warned = True
+        elif (
+            not self._warned_about_engine
+            and engine.url.database != make_url(url := url_of(self._configured_database())).database
+        ):
+            self._warned_about_engine = True
             log.warning(
                 "events are added to %s, not to the configured database %s, so they need a relay of their own",
                 mask_database_url(engine.url),
@@ -411,7 +421,7 @@ class Pillarbox:
 
 
 def should_run_relay(argument: bool | None, *, default: bool) -> bool:
-    """Return ``argument`` if it is not None, then the value of PILLARBOX_RUN_RELAY if it is set, then ``default``."""
+    """Decide whether to run a relay. ``argument`` takes precedence, then PILLARBOX_RUN_RELAY, then ``default``."""
     if argument is not None:
         return argument
     value = os.environ.get(RUN_RELAY_VARIABLE, "").strip().lower()

@@ -1,6 +1,9 @@
 """Fault points: named places in the code where a test or the lab can crash or stall the process.
 
 A fault point does nothing unless a hook is attached. Names have the form ``<component>.<step>``.
+
+In the comments below, to "settle" a batch means to record its outcomes in the database. The "log" is the database's
+transaction log, and a "checkpoint" is the stored position in that log.
 """
 
 from __future__ import annotations
@@ -18,10 +21,10 @@ FAULT_POINTS: Final = (
     "relay.after-settle",  # The batch is settled and committed.
     "log.before-checkpoint",  # The broker has confirmed events from the log, but the checkpoint is not stored.
     "log.after-checkpoint",  # The checkpoint is committed, but the position is not yet reported to the server.
-    "log.after-enqueue",  # Events from the log have been given ready rows, and are still in memory.
+    "log.after-enqueue",  # Events from the log now have rows in outbox_ready, and are also still in memory.
     "source.after-step",  # One step of `init --source` is committed.
     "prune.after-archive",  # The archive function has returned, and nothing is deleted yet.
-    "prune.before-commit",  # The events are deleted but their receipts are not, and nothing is committed.
+    "prune.before-commit",  # The events are deleted, their rows in outbox_receipt are not, and nothing is committed.
     "prune.after-batch",  # The deletion of a batch is committed.
     "consumer.received",  # The broker has delivered a message, which is not processed yet.
     "consumer.after-handler",  # The handler has returned, and its transaction is not committed.

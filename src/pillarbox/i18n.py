@@ -1,7 +1,7 @@
 """Mark text for translation.
 
-`gettext` and `ngettext` return English text that remembers its message ID and arguments. The CLI and the logs use it
-as an ordinary string. The dashboard passes it to `translate` once it knows the reader's language.
+`gettext` and `ngettext` return an English string that also stores its message ID and arguments. The CLI and the logs
+print the string as it is. The dashboard passes the string to `translate`, with the catalog for the reader's language.
 
 Message IDs use `str.format` placeholders and must be string literals, so that they can be extracted. After you add or
 reword a message, run `python -m tests.catalogs` and fill in the new entries of the `.po` file.

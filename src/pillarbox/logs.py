@@ -12,7 +12,10 @@ _MAX_TRACEBACK_LINES: Final = 400
 
 
 def get_logger(name: str) -> logging.Logger:
-    """Return the logger ``name`` with :func:`sanitize` as its filter. A parent logger's filters would not apply."""
+    """Return the logger ``name`` with :func:`sanitize` as its filter.
+
+    Each logger needs its own filter, because loggers do not inherit filters from their parents.
+    """
     logger = logging.getLogger(name)  # noqa: TID251
     logger.addFilter(sanitize)
     return logger
@@ -25,10 +28,10 @@ def sanitize(record: logging.LogRecord) -> bool:
     except Exception:  # noqa: BLE001 - a log call must not raise, and the handler will report the same error
         return True
     safe = printable(mask_url(message)) + ("…" if len(message) > MAX_TEXT else "")
-    if safe != message:  # otherwise keep the template: error trackers group records by it
+    if safe != message:  # Keep the format string when possible, because error trackers use it to group records.
         record.msg, record.args = safe, ()
     if record.exc_info and record.exc_info[1] is not None:
-        record.exc_text = safe_traceback(record.exc_info[1])  # logging.Formatter prints this if it is set
+        record.exc_text = safe_traceback(record.exc_info[1])  # logging.Formatter prefers exc_text to exc_info.
     return True
 
 

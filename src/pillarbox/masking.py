@@ -1,7 +1,7 @@
 """Make URLs and untrusted text safe to print, log or store.
 
-URLs are printed from an allow-list: a part that is not known to be safe is replaced by ``***``. Every function here
-takes time proportional to its input, because the input may come from an event.
+Only the parts of a URL that are known to be safe are printed. All other parts are replaced by ``***``. Every function
+here runs in linear time, because the input may come from an untrusted event.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ MASK: Final = "***"
 MAX_TEXT: Final = 8_000
 """The number of characters after which a log message or error message is truncated."""
 
-# Options whose values cannot hold a credential. Names of key and password *files* are safe, their contents are not.
+# Options whose values cannot contain a credential. The path of a key file or password file is not a secret.
 _SAFE_OPTIONS: Final = frozenset(
     {
         # Databases
@@ -32,12 +32,12 @@ _SAFE_OPTIONS: Final = frozenset(
     }
 )
 _FILE_SCHEMES: Final = ("sqlite", "embedded", "memory", "file")
-# With any other scheme, a user name without a password may be a token, as in nats://TOKEN@host.
+# In these URLs, a user name is safe to print. In other URLs it may be a token, as in nats://TOKEN@host.
 _DATABASE_SCHEMES: Final = ("postgres", "postgresql", "mysql", "mariadb")
 # The path of these URLs is a database or a virtual host. An HTTP path may be a secret, as in a webhook's URL.
 _NAMED_PATH_SCHEMES: Final = (*_DATABASE_SCHEMES, "amqp", "amqps")
 _SAFE_PATHS: Final = ("", "/", "/health", "/ready", "/metrics")
-_DOCUMENTATION_HOSTS: Final = ("sqlalche.me", "errors.pydantic.dev")  # these libraries end their errors with a link
+_DOCUMENTATION_HOSTS: Final = ("sqlalche.me", "errors.pydantic.dev")  # SQLAlchemy and Pydantic errors link to these.
 
 _SCHEME: Final = re.compile(r"[A-Za-z][A-Za-z0-9+_-]{0,30}:(?://)?")
 _USER: Final = re.compile(r"[\w.@%#+-]{0,128}")
@@ -48,11 +48,11 @@ _OPTION_VALUE: Final = re.compile(r"[\w./:,%~…-]*")
 _SEARCH_PATH: Final = re.compile(r"-csearch_path%3D[\w,]*")
 _OBJECT_NAME: Final = re.compile(r"[^\W\d][\w.]*:[^\W\d][\w.]*")  # module:attribute, given in place of a URL
 
-_IN_TEXT: Final = re.compile(
+_POSSIBLE_SECRET: Final = re.compile(
     r"(?P<url>[A-Za-z][A-Za-z0-9+_-]{0,30}+://\S*+)"
     # HTTP clients report a path and query without the host. ODBC and JDBC separate options with semicolons.
     r"|(?P<query>[?&;][\w.%\[\]-]++=\S*+)"
-    # The only secrets among the keywords of a libpq connection string. hide_password is SQLAlchemy's argument.
+    # A libpq connection string has only these two secret keywords. Ignore SQLAlchemy's hide_password argument.
     r"|(?P<keyword>(?<!hide_)(?i:password|client_secret) ?= ?)(?:'(?:\\.|[^'\\])*+'?|\S*+)"
 )
 _PUNCTUATION: Final = ".,;:)}'\"`>"
@@ -80,15 +80,15 @@ def mask_whole_url(url: str) -> str:
 
     # A password may contain an unescaped "/", "?" or "@", so the credentials end at the last "@".
     credentials, at, location = rest.rpartition("@")
-    if "=" in credentials.partition("?")[2]:  # this "@" may be inside an option, and the text after it a secret
+    if "=" in credentials.partition("?")[2]:  # The "@" may be inside an option, so the text after it may be a secret.
         return prefix + MASK
     location, separator, query = location.partition("?")
     hosts, slash, path = location.partition("/")
     if not _are_hosts(hosts):
         return prefix + MASK
     path = slash + path
-    is_name = scheme in _NAMED_PATH_SCHEMES or hosts in _DOCUMENTATION_HOSTS
-    if path not in _SAFE_PATHS and not (is_name and _PATH.fullmatch(path)):
+    path_may_be_shown = scheme in _NAMED_PATH_SCHEMES or hosts in _DOCUMENTATION_HOSTS
+    if path not in _SAFE_PATHS and not (path_may_be_shown and _PATH.fullmatch(path)):
         path = f"/{MASK}"
     return prefix + (at and _mask_credentials(credentials, scheme) + at) + hosts + path + separator + _mask_query(query)
 
@@ -101,10 +101,10 @@ def mask_url(text: str, limit: int = MAX_TEXT) -> str:
     """
     head = text[:limit]
     if len(text) > limit and head[-1:].strip():
-        # Without its end, a URL's credentials cannot be told from its host.
+        # The text may be cut in the middle of a URL. Without the "@", credentials look like a host, so mask the rest.
         _, separator, partial_url = head.rsplit(maxsplit=1)[-1].partition("://")
         head = head.removesuffix(partial_url) + (separator and MASK)
-    return _IN_TEXT.sub(_mask_match, head)[:limit]
+    return _POSSIBLE_SECRET.sub(_mask_match, head)[:limit]
 
 
 def printable(text: str) -> str:
@@ -142,8 +142,8 @@ def _are_hosts(text: str) -> bool:
 
 def _mask_credentials(credentials: str, scheme: str) -> str:
     user, colon, password = credentials.partition(":")
-    is_user = scheme in _DATABASE_SCHEMES or (password and not scheme.startswith("http"))
-    return user + (colon and colon + MASK) if is_user and _USER.fullmatch(user) else MASK
+    user_may_be_shown = scheme in _DATABASE_SCHEMES or (password and not scheme.startswith("http"))
+    return user + (colon and colon + MASK) if user_may_be_shown and _USER.fullmatch(user) else MASK
 
 
 def _mask_query(query: str) -> str:

@@ -19,7 +19,7 @@ _NO_LIMIT: Final = 1 << 60
 """cgroups v1 reports "no limit" as a number near 2**63."""
 
 _SMALL_LIMIT: Final = 256 << 20
-_M_MMAP_THRESHOLD: Final = -3
+_M_MMAP_THRESHOLD: Final = -3  # The mallopt() parameter of this name in glibc's malloc.h.
 
 _PAYLOAD_OVERHEAD: Final = 16
 """A buffered payload exists in several copies: as a row, as bytes, as a network frame and as an object."""
@@ -56,8 +56,8 @@ def limit_malloc_caching() -> None:
 def reduced_garbage_collection() -> Iterator[None]:
     """Run the cyclic garbage collector less often. Use this only in a dedicated relay process.
 
-    Objects that exist at this point live until the process ends, and reference counting frees the batches. With its
-    default settings, the collector would scan each buffered event many times.
+    By default, the collector scans each buffered event many times. That is unnecessary, because reference counting
+    already frees the batches. Objects that exist at startup stay in use, so they are excluded from scanning.
     """
     gc.freeze()
     gc.set_threshold(50_000)
@@ -74,8 +74,8 @@ def reduced_garbage_collection() -> Iterator[None]:
 def _collect_periodically(stopped: threading.Event) -> None:
     """Collect garbage once a second unless the process is idle, using at most 0.5 % of the time.
 
-    The collector's own trigger counts objects, not bytes. Each lost connection leaves only a few objects in reference
-    cycles, but they hold megabytes of buffers.
+    Python triggers a collection by the number of objects, not by their size. A lost connection leaves only a few
+    objects in reference cycles. That is too few to trigger a collection, but they hold megabytes of buffers.
     """
     duration = 0.0
     while not stopped.wait(max(1.0, 200 * duration)):

@@ -11,7 +11,7 @@ def enable_test_mode() -> None:
 
     The pytest plugin and ``manage.py test`` call it for you. In test mode, neither :class:`pillarbox.Pillarbox` nor
     Django's ``RUN_RELAY`` starts a relay, unless you pass ``run_relay=True`` or set ``PILLARBOX_RUN_RELAY=1``. The
-    consumers and the relay of a ``Pillarbox`` object use the engine through which the test adds its events.
+    consumers and the relay of a ``Pillarbox`` object switch to the engine that the test uses to add events.
 
     Example:
         In ``tests/__init__.py``::

@@ -1,4 +1,4 @@
-"""The Django app, whose events and inbox records commit with ``transaction.atomic()``.
+"""The Django app. Events and inbox records are written in the caller's ``transaction.atomic()`` block.
 
 ``outbox`` and ``inbox`` are modules, like ``django.db.transaction``. ``delay``, ``delay_using`` and ``once`` need
 Celery and are imported on first use. See ``docs/frameworks/django.md`` for the guide.

@@ -1,4 +1,4 @@
-"""The Django admin pages: events, dead letters, held keys and the dashboard."""
+"""The Django admin pages: events, dead letters, held keys (whose later events are blocked) and the dashboard."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class _DatabaseFilter(admin.SimpleListFilter):
         return list(super().choices(changelist))[1:]  # Omit "All".
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
-        return queryset  # get_queryset selects the database, because the detail view does not apply filters.
+        return queryset  # The detail view ignores filters, so get_queryset selects the database instead.
 
 
 class _ReadOnlyAdmin(admin.ModelAdmin):
@@ -89,7 +89,7 @@ class EventAdmin(_ReadOnlyAdmin):
         )
 
     def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> Any:
-        # The ID column is ASCII, and MySQL raises an error when it is compared with other text.
+        # MySQL raises an error if the ASCII ID column is compared with non-ASCII text. "?" matches no ID.
         return super().get_search_results(request, queryset, search_term if search_term.isascii() else "?")
 
     def get_changelist_instance(self, request: HttpRequest) -> Any:
@@ -168,7 +168,7 @@ class OverviewAdmin(_ReadOnlyAdmin):
 
 
 def redirect_to_dashboard(request: HttpRequest) -> HttpResponse:
-    """Redirect to the first database's dashboard. Each database has its own."""
+    """Redirect to the dashboard of the first database. Each database has a separate dashboard."""
     return HttpResponseRedirect(f"./{conf.current().databases[0]}/")
 
 

@@ -41,14 +41,14 @@ def install_tables(alias: str) -> None:
 
     vendor = connections[alias].vendor
     if vendor in ("postgresql", "mysql", "sqlite"):
-        # Without transactional DDL, the implicit commit would destroy the savepoints of an atomic block.
+        # On MySQL, DDL commits implicitly. That would destroy the savepoints of an atomic block, so do not use one.
         use_atomic = dialect_of(vendor).has_transactional_ddl
         with atomic_engine(alias).begin() if use_atomic else borrow_connection(alias) as connection:
             install(connection, schema=_find_relay_schema(connection))
 
 
 def _find_relay_schema(connection: Connection) -> str:
-    """Return the PostgreSQL schema that a new connection uses, or "" if this connection uses the same one.
+    """Return the PostgreSQL schema that the relay will use, or "" if that is this connection's current schema.
 
     django-tenants runs the migrations of TENANT_APPS once per tenant, with the tenant's schema first in the
     ``search_path``. The relay opens its own connections, so it would never read tables that were created there.
@@ -63,7 +63,10 @@ def _find_relay_schema(connection: Connection) -> str:
 
 
 def _install_if_migrations_disabled(using: str, **kwargs: Any) -> None:
-    """Create the tables in projects that disable migrations. ``flush`` also sends this signal, but without a plan."""
+    """Create the tables after ``migrate`` in projects that disable migrations.
+
+    ``flush`` also sends ``post_migrate``, but without the ``plan`` argument. Nothing is created in that case.
+    """
     disabled = MigrationLoader.migrations_module("pillarbox")[0] is None
     if disabled and "plan" in kwargs and router.allow_migrate(using, "pillarbox"):
         install_tables(using)

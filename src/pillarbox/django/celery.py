@@ -51,7 +51,7 @@ def delay_using(using: conf.Using, task: Any, /, *args: Any, **kwargs: Any) -> s
     This is a separate function because ``delay`` passes all its keyword arguments to the task.
 
     Args:
-        using: A database alias, or a model or instance that the routers map to a database.
+        using: A database alias. You can also pass a model or instance, and Django's routers choose its database.
         task: A task, a signature with options, or a chain.
         *args: The task's positional arguments.
         **kwargs: The task's keyword arguments.
@@ -83,7 +83,7 @@ def once(consumer: str, *, using: conf.Using = None) -> Callable[[Function], Fun
 
     Args:
         consumer: The name under which the inbox records are stored.
-        using: A database alias, or a model that the routers map to a database. Defaults to the routers' choice.
+        using: A database alias, or a model for the routers to resolve. Defaults to the database of Pillarbox's models.
 
     Returns:
         A decorator to place below ``@shared_task``.
@@ -120,7 +120,8 @@ def _inbox_transaction(consumer: str, alias: str, ids: list[str]) -> Iterator[li
     with transaction.atomic(alias):
         new_ids = [task_id for task_id in ids if inbox.once(consumer, task_id, using=alias)]
         yield new_ids
-        # If the task caught a database error, Django or the database may roll back silently.
+        # If the task caught a database error, Django or the database may roll back silently. If an inbox record can be
+        # inserted a second time, the first insert was rolled back.
         if connections[alias].needs_rollback or any(inbox.once(consumer, task_id, using=alias) for task_id in new_ids):
             raise HandlerEndedTransactionError(
                 "The task returned, but its transaction was broken or closed.",

@@ -1,4 +1,4 @@
-"""Django system checks. Each message has the code and the fix of the error that would otherwise occur later."""
+"""Django system checks. They report errors before they occur at run time, with the same error code and fix."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def check_settings(**_: Any) -> list[checks.CheckMessage]:
 
 
 def check_databases(databases: Sequence[str] | None = None, **_: Any) -> list[checks.CheckMessage]:
-    """Check the tables and transaction support, except before ``migrate``, which is about to create the tables."""
+    """Check the tables and transaction support. Skip this during ``migrate``, which is about to create the tables."""
     command = sys.argv[1:2]
     if command == ["migrate"] or not (databases or command == ["check"]):
         return []
@@ -57,12 +57,17 @@ def check_databases(databases: Sequence[str] | None = None, **_: Any) -> list[ch
 
 def _find_aliases_in_use() -> list[str]:
     consumers = discover(on_import_error=lambda _: None)  # _check_consumers reports these errors
-    inboxes = [conf.resolve_alias(consumer.using) for consumer in consumers.values() if isinstance(consumer, Consumer)]
-    return sorted({*conf.current().databases, *inboxes})
+    inbox_aliases = [
+        conf.resolve_alias(consumer.using) for consumer in consumers.values() if isinstance(consumer, Consumer)
+    ]
+    return sorted({*conf.current().databases, *inbox_aliases})
 
 
 def _check_consumers() -> Iterator[checks.CheckMessage]:
-    """Yield warnings, not errors, so that ``migrate`` and the web server work. ``pillarbox consume`` still fails."""
+    """Report broken consumers as warnings, because an error would also stop ``migrate`` and the web server.
+
+    ``pillarbox consume`` still fails for such a consumer.
+    """
     import_errors: list[ObjectImportError] = []
     consumers = discover(import_errors.append)
     yield from (_to_check_message(checks.WARNING, error) for error in import_errors)

@@ -20,7 +20,7 @@ from pillarbox.outbox.guards import Limits
 from pillarbox.outbox.outbox import MAX_BYTES, MAX_EVENTS
 
 Using = str | Model | type[Model] | None
-"""A database alias, or a model or instance that the routers map to a database."""
+"""A database alias, or a model or instance. For a model or instance, Django's routers choose the database."""
 
 DEFAULTS: Final[Mapping[str, Any]] = {
     "BROKER": "",
@@ -66,10 +66,7 @@ def current() -> Settings:
 
 
 def resolve_alias(using: Using) -> str:
-    """Return the database alias for ``using``.
-
-    None means the database to which the routers write Pillarbox's models.
-    """
+    """Return the database alias for ``using``. For None, the routers choose the database of Pillarbox's models."""
     if using is None:
         using = apps.get_model("pillarbox", "OutboxEvent")
     if isinstance(using, Model):

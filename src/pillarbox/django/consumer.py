@@ -70,7 +70,7 @@ class _DjangoConnection(InboxConnection):
         return connections[self.engine.dialect.alias]  # type: ignore[attr-defined]
 
     def is_outage(self, error: BaseException) -> bool:
-        """Classify the last failed statement's own error, even if the handler wrapped or replaced it."""
+        """Classify the error of the last failed statement, even if the handler raised a different exception."""
         failure, self._failure = self._failure, None
         cause = error.__cause__ if isinstance(error, Error) and failure is None else failure
         if isinstance(cause, self._db.Database.Error):
@@ -88,15 +88,18 @@ class _DjangoConnection(InboxConnection):
                     other.close()
 
     def close(self) -> None:
-        was_open, distrusted, db = self._connection is not None, self._must_reconnect, self._db
+        was_open, must_reconnect, db = self._connection is not None, self._must_reconnect, self._db
         super().close()
         if was_open and not db.in_atomic_block:
-            if distrusted and db.connection is not None and getattr(db, "pool", None):
-                db.connection.close()  # Otherwise Django's pool keeps reusing it, even after a failover.
+            if must_reconnect and db.connection is not None and getattr(db, "pool", None):
+                db.connection.close()  # Otherwise Django's pool would reuse this connection, even after a failover.
             db.close()
 
     def _connect(self) -> Connection:
-        """Clean up connections as Django does between requests, but do not reconnect because CONN_MAX_AGE is 0."""
+        """Clean up connections as Django does between requests.
+
+        Unlike Django, keep the worker's connection if CONN_MAX_AGE is 0, to avoid reconnecting for every event.
+        """
         db = self._db
         if not db.in_atomic_block:
             reset_queries()
@@ -128,7 +131,9 @@ class _DjangoConnection(InboxConnection):
                 f"The handler {handler.name!r} left its transaction broken, or an atomic() block open.",
                 fix="Catch database errors around an inner `with transaction.atomic():`, not inside it.",
             )
-        if depth == 1:  # Otherwise a TestCase runs the callbacks, and their errors should fail the test.
+        # Log the errors of on_commit callbacks instead of raising them. Inside a TestCase (depth > 1), leave the
+        # callbacks unchanged, so that their errors fail the test.
+        if depth == 1:
             db.run_on_commit[callback_count:] = [
                 (savepoints, partial(_run_on_commit_callback, function, handler.describe_call(events)), False)
                 for savepoints, function, _ in db.run_on_commit[callback_count:]
@@ -185,7 +190,7 @@ class Consumer(consume.Consumer):
     Args:
         name: The consumer's name, which identifies its inbox records.
         sources: The topics or queues to read.
-        using: A database alias, or a model that the routers map to a database. Defaults to the routers' choice.
+        using: A database alias, or a model for the routers to resolve. Defaults to the database of Pillarbox's models.
         broker: The broker to read from. Defaults to ``PILLARBOX["BROKER"]``.
         settings: Concurrency, batching and timeouts. Defaults to ``ConsumerSettings()``.
         failures: How to retry and when to give up. Defaults to ``FailurePolicy()``.
@@ -267,7 +272,7 @@ def discover(on_import_error: Callable[[ObjectImportError], None] | None = None)
         if not module_has_submodule(app.module, "consumers"):
             continue
         try:
-            values = _import_values(f"{app.name}.consumers")
+            values = _import_module_attributes(f"{app.name}.consumers")
         except ObjectImportError as error:
             if on_import_error is None:
                 raise
@@ -285,13 +290,13 @@ def discover(on_import_error: Callable[[ObjectImportError], None] | None = None)
     return {name: consumer for name, (consumer, _) in consumers.items()}
 
 
-def _import_values(module: str) -> list[Any]:
+def _import_module_attributes(module: str) -> list[Any]:
     try:
         return list(vars(import_module(module)).values())
     except PillarboxError:
         raise
     except Exception as error:
-        if _is_unrelated(error):
+        if _is_unrelated_import_error(error):
             log.info("skipped %s, which does not use Pillarbox: %s", module, error)
             return []
         frame = traceback.extract_tb(error.__traceback__)[-1]
@@ -302,8 +307,8 @@ def _import_values(module: str) -> list[Any]:
         ) from error
 
 
-def _is_unrelated(error: Exception) -> bool:
-    """Return whether an import failed only because a module for another framework lacks an optional package.
+def _is_unrelated_import_error(error: Exception) -> bool:
+    """Return True if the import error can be ignored: a package is missing, and the module does not use Pillarbox.
 
     Django Channels also uses the name ``consumers.py``, and reusable apps ship one without requiring Channels.
     """

@@ -19,7 +19,7 @@ _DRIVERS: Final = {
     "sqlite3": "sqlite",
 }
 _ORM_ONLY_PARAMETERS: Final = ("context", "conv", "cursor_factory", "prepare_threshold")
-"""Connection parameters that adapt values and statements for the ORM. All others are needed to connect."""
+"""Connection parameters that only the ORM needs. They are left out, and all other parameters are passed on."""
 
 
 def url_of(alias: str) -> URL:
@@ -41,7 +41,10 @@ def url_of(alias: str) -> URL:
 
 
 def standalone_engine(alias: str) -> Engine:
-    """Return an engine that gets its parameters from Django for each connection, so that rotating tokens work."""
+    """Return an engine that opens its own connections.
+
+    It reads Django's connection parameters again for each connection, so it always has the current access token.
+    """
     engine = create_engine(url_of(alias))
 
     @event.listens_for(engine, "do_connect")
@@ -59,11 +62,15 @@ def standalone_engine(alias: str) -> Engine:
 
 
 def command_settings() -> dict[str, Any]:
-    """Convert the ``PILLARBOX`` setting to the configuration tree that the commands read."""
+    """Convert the ``PILLARBOX`` setting to the nested configuration that the commands read."""
     settings = conf.current()
-    tree = {"broker": settings.broker, "relay": settings.values["RELAY"], "retention": settings.values["RETENTION"]}
+    common_settings = {
+        "broker": settings.broker,
+        "relay": settings.values["RELAY"],
+        "retention": settings.values["RETENTION"],
+    }
     outboxes = {outbox_name(alias): {"database": engine_import_path(alias)} for alias in settings.databases}
-    return tree | ({"outboxes": outboxes} if len(outboxes) > 1 else outboxes.popitem()[1])
+    return common_settings | ({"outboxes": outboxes} if len(outboxes) > 1 else outboxes.popitem()[1])
 
 
 def outbox_name(alias: str) -> str:

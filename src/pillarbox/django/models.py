@@ -30,7 +30,10 @@ class _EmptyManager(models.Manager):
 class _ReadOnlyModel(models.Model):
     objects = models.Manager.from_queryset(_ReadOnlyQuerySet)()
     dumped = _EmptyManager()
-    """The default manager is empty so that ``dumpdata`` skips these models. They omit columns and cannot be loaded."""
+    """The default manager returns no rows, so that ``dumpdata`` skips these models.
+
+    The models omit some columns, so ``loaddata`` could not restore their rows.
+    """
 
     save = delete = _reject_write
 
@@ -66,7 +69,10 @@ class OutboxEvent(_ReadOnlyModel):
 
 
 class DeadLetter(_ReadOnlyModel):
-    """A delivery that the relay has stopped retrying. ``id`` is the event's row ID, which repeats per destination."""
+    """A delivery that the relay has stopped retrying.
+
+    ``id`` is the event's row ID. It is not unique, because an event can have a dead letter for each destination.
+    """
 
     id = models.BigIntegerField(primary_key=True)
     state = models.CharField(max_length=9)
@@ -82,7 +88,10 @@ class DeadLetter(_ReadOnlyModel):
 
 
 class HeldKey(_ReadOnlyModel):
-    """A hold on a key or on a whole destination. ``id`` is the row ID of the event that blocks the later ones."""
+    """An ordering key, or a whole destination, whose later events are blocked (a "hold").
+
+    ``id`` is the row ID of the event that blocks them.
+    """
 
     id = models.BigIntegerField(primary_key=True, db_column="head_id")
     key_hash = models.BigIntegerField()

@@ -33,7 +33,7 @@ from pillarbox.outbox.sql.insert import Row, render_sql
 
 __all__ = ["add", "add_all"]
 rows_written: Final = Signal()
-"""Sent after events are written and before they commit. The sender is the database alias, and ``rows`` has the rows."""
+"""Sent after events are written and before they commit, with the database alias as sender and the argument ``rows``."""
 
 _DJANGO_FIXES: Final = {
     AggregateIdMissingError: "Call save() first, so that the row gets its primary key.",
@@ -49,13 +49,13 @@ def add(
 ) -> Queued:
     """Store an event in the current ``atomic`` block. A relay publishes it after the outermost block commits.
 
-    Database errors are raised as Django's exceptions and break the block, as they do for ``save()``.
+    A database error is raised as a Django exception and marks the block for rollback, just as in ``save()``.
 
     Args:
         event: The event to store.
         to: A topic name, a destination, or a list of them. Defaults to the route in ``PILLARBOX["ROUTES"]``.
-        using: A database alias, or a model or instance that the routers map to a database. Defaults to the routers'
-            choice.
+        using: A database alias, or a model or instance for the routers to resolve. Defaults to the database of
+            Pillarbox's models.
         available_at: Do not publish before this time (timezone-aware). Defaults to no delay.
 
     Returns:
@@ -89,8 +89,8 @@ def add_all(
     Args:
         events: The events to store.
         to: The destinations of every event. Defaults to the routes in ``PILLARBOX["ROUTES"]``.
-        using: A database alias, or a model or instance that the routers map to a database. Defaults to the routers'
-            choice.
+        using: A database alias, or a model or instance for the routers to resolve. Defaults to the database of
+            Pillarbox's models.
         available_at: Do not publish before this time (timezone-aware). Defaults to no delay.
 
     Returns:
@@ -117,12 +117,12 @@ def add_all(
             "A deadlock has rolled this atomic() block back, and its error was caught. Earlier writes may be lost.",
             fix="Catch the error outside the outermost block, and run the whole block again.",
         )
-    due = None if available_at is None else to_utc("available_at", available_at)
+    due_at = None if available_at is None else to_utc("available_at", available_at)
     try:
         drafts = settings.drafter.drafts(events, to)
         tables = _get_table_info(db.alias, db.settings_dict["NAME"])
-        rows: Sequence[Row] = [draft.row(tables.partitions, due) for draft in drafts]
-        totals = _TransactionTotals.including(db, rows)
+        rows: Sequence[Row] = [draft.row(tables.partitions, due_at) for draft in drafts]
+        totals = _TransactionTotals.after_adding(db, rows)
         settings.limits.check(totals.events, totals.size)
     except tuple(_DJANGO_FIXES) as error:
         error.how_to_fix = _DJANGO_FIXES[type(error)]
@@ -130,9 +130,10 @@ def add_all(
     if tables.is_utf8mb3:
         guards.check_utf8mb3(rows)
     with transaction.mark_for_rollback_on_error(db.alias), db.cursor() as cursor:
-        if due is not None and due <= datetime.now(UTC):
+        if due_at is not None and due_at <= datetime.now(UTC):
             rows = guards.clear_expired_delay(_CursorExecutor(cursor), db.vendor, rows)
-        with db.wrap_database_errors:  # The mode query uses the raw cursor, so assertNumQueries does not count it.
+        # write() may also query the outbox's mode. That query uses the raw cursor, so assertNumQueries ignores it.
+        with db.wrap_database_errors:
             mode = tables.get_writer("").write(
                 _CursorExecutor(cursor), rows, totals.mode, _CursorExecutor(cursor.cursor)
             )
@@ -144,17 +145,20 @@ def add_all(
 
 @cache
 def _get_table_info(alias: str, _name: object) -> guards.TableInfo:
-    """Inspect each database's tables once. This bypasses Django's cursor, so ``assertNumQueries`` is unaffected."""
+    """Inspect each database's tables once. This bypasses Django's cursor, so ``assertNumQueries`` is unaffected.
+
+    ``_name`` is only part of the cache key, because Django changes the database's name when tests start.
+    """
     with borrow_connection(alias) as connection:
         return guards.inspect_tables(connection, PLAIN)
 
 
 @dataclass(frozen=True, slots=True)
 class _TransactionTotals:
-    """The number and size of a transaction's events after an add.
+    """The number and total size of the events that a transaction has added so far.
 
-    Each add registers an instance as an ``on_commit`` callback, so Django drops it if its savepoint rolls back. After
-    the commit, the first instance wakes the relay.
+    Each call of ``add_all`` registers a new instance as an ``on_commit`` callback. If a savepoint rolls back, Django
+    drops its callbacks, so the totals roll back too. After the commit, the first instance wakes the relay.
     """
 
     alias: str
@@ -165,8 +169,8 @@ class _TransactionTotals:
     mode: str
 
     @classmethod
-    def including(cls, db: Any, rows: Sequence[Row]) -> _TransactionTotals:
-        # In a TestCase, the first savepoint below the test's own atomic blocks takes the place of the transaction.
+    def after_adding(cls, db: Any, rows: Sequence[Row]) -> _TransactionTotals:
+        # A TestCase wraps the test in atomic blocks. The first savepoint inside them counts as the transaction.
         test_depth = sum(block._from_testcase for block in db.atomic_blocks)
         savepoint = db.savepoint_ids[test_depth - 1] if test_depth else None
         last = next((callback for _, callback, _ in reversed(db.run_on_commit) if isinstance(callback, cls)), None)
@@ -185,7 +189,8 @@ class _TransactionTotals:
 def install_mysql_guard(connection: Any, **_: Any) -> None:
     """Guard a new MySQL connection, because MySQL can end a transaction and start another without Django noticing."""
     if connection.vendor == "mysql" and _guard_statement not in connection.execute_wrappers:
-        connection.execute_wrappers.insert(0, _guard_statement)  # Other wrappers are pushed and popped at the end.
+        # Insert at the front, because execute_wrapper() removes the last item of this list when its block ends.
+        connection.execute_wrappers.insert(0, _guard_statement)
 
 
 def _guard_statement(execute: Any, sql: Any, parameters: Any, many: bool, context: Any) -> Any:
@@ -208,7 +213,7 @@ def _has_events(db: Any) -> bool:
 
 
 def _rolled_back_marker() -> None:
-    """Do nothing. Its presence among the ``on_commit`` callbacks marks a transaction that the server rolled back."""
+    """Do nothing. This is registered as an ``on_commit`` callback to mark a transaction that the server rolled back."""
 
 
 class _CursorExecutor:

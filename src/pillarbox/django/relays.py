@@ -37,7 +37,7 @@ _by_process: Final[dict[int, _WorkerRelays]] = {}
 
 
 def wake(alias: str) -> None:
-    """Wake this process's relay and, on PostgreSQL, all relays that listen. Other relays find the events by polling."""
+    """Wake this process's relay and, on PostgreSQL, all relays that use LISTEN. Other relays find events by polling."""
     worker = _by_process.get(os.getpid())
     if worker is not None and alias in worker.relays:
         worker.relays[alias].wake()
@@ -52,7 +52,7 @@ def wake(alias: str) -> None:
 def start_on_request(sender: object, **_: Any) -> None:
     """Start the relays when a WSGI or ASGI server passes its first request to Django.
 
-    That happens after any fork, and never in ``migrate``, in a shell, or for a request from Django's test client.
+    The first request comes after any fork. Relays do not start in ``migrate``, in a shell, or for Django's test client.
     """
     if isinstance(sender, type) and issubclass(sender, (WSGIHandler, ASGIHandler)):
         start()
@@ -97,7 +97,7 @@ def with_lifespan(application: AsgiApplication) -> AsgiApplication:
     """Start and stop the ``RUN_RELAY`` relays with the ASGI server.
 
     Django does not support the ASGI lifespan protocol, and uvicorn exits without running ``atexit`` handlers. Without
-    this wrapper, other relays could take over the partitions only after their leases expire.
+    this wrapper, a stopping relay does not release its partitions, so other relays must wait for its leases to expire.
 
     Args:
         application: Django's ASGI application.
@@ -115,11 +115,11 @@ def with_lifespan(application: AsgiApplication) -> AsgiApplication:
         if scope["type"] != "lifespan":
             await application(scope, receive, send)
             return
-        for step in (start, stop):
+        for start_or_stop in (start, stop):
             message = await receive()
             try:
-                await asyncio.to_thread(step)
-            except PillarboxError as error:  # The server would take an exception to mean "lifespan not supported".
+                await asyncio.to_thread(start_or_stop)
+            except PillarboxError as error:  # The server interprets an exception as "lifespan is not supported".
                 await send({"type": f"{message['type']}.failed", "message": str(error)})
                 return
             await send({"type": f"{message['type']}.complete"})

@@ -72,7 +72,7 @@ def clear_tables(using: conf.Using = None) -> None:
     """Delete all events and inbox records. A TransactionTestCase does not flush these tables by itself.
 
     Args:
-        using: A database alias, or a model that the routers map to a database. Defaults to the routers' choice.
+        using: A database alias, or a model for the routers to resolve. Defaults to the database of Pillarbox's models.
 
     Example:
         In a TransactionTestCase::

@@ -1,8 +1,9 @@
 """Check the caller's ``atomic`` block, and run SQLAlchemy statements on Django's own connection.
 
 Pillarbox's SQL uses SQLAlchemy Core. This module provides engines that borrow the current thread's Django connection.
-In :func:`atomic_engine`, begin, commit and rollback enter and exit ``transaction.atomic()``. The ORM therefore shares
-the transaction, ``on_commit`` works, and inside a ``TestCase`` the transaction is a savepoint.
+When an :func:`atomic_engine` begins a transaction, it enters ``transaction.atomic()``. When it commits or rolls back,
+it exits that block. The ORM therefore shares the transaction, and ``on_commit`` works. Inside a ``TestCase``, the
+transaction is a savepoint.
 """
 
 from __future__ import annotations
@@ -40,8 +41,9 @@ def require_atomic(using: conf.Using, call_name: str) -> Any:
     db = connections[conf.resolve_alias(using)]
     if not is_atomic(db):
         raise _outside_atomic_error(db, call_name)
-    # Any open transaction may contain the business data, even on a database without an outbox. Inspecting statements
-    # would not help, because the write may come after this call or be hidden in a SELECT that calls a function.
+    # With transactions open on several databases, the caller must choose one. The business data may be in any of them,
+    # even in a database without an outbox. Watching the statements would not reveal which: the write may come after
+    # this call, or be hidden in a SELECT that calls a function.
     if using is None and len(aliases := _find_atomic_aliases()) > 1:
         raise EngineMismatchError(
             f"{call_name} is inside transactions on {' and '.join(aliases)}, which commit separately.",
@@ -60,7 +62,10 @@ def require_atomic(using: conf.Using, call_name: str) -> Any:
 
 
 def is_atomic(db: Any) -> bool:
-    """Return True inside ``atomic``. Like ``durable=True``, ignore a TestCase's block, which production lacks."""
+    """Return True inside an ``atomic`` block.
+
+    The block that a TestCase opens does not count, because it does not exist in production.
+    """
     return bool(db.atomic_blocks) and not db.atomic_blocks[-1]._from_testcase
 
 
@@ -133,8 +138,8 @@ def _exit_atomic(info: dict[str, Any], failure: type[Exception] | None) -> None:
         block.__exit__(failure, None, None)
     finally:
         if outermost and connections[block.using].in_atomic_block:
-            # An inner block was never exited, for example after an interrupt. On this connection, no later block would
-            # ever commit, so discard it.
+            # An inner block was never exited, for example after an interrupt. Django would treat all later blocks as
+            # nested and never commit them, so discard the connection.
             abandoned = connections[block.using]
             del connections[block.using]
             abandoned.close()

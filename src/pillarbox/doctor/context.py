@@ -1,6 +1,6 @@
 """The inputs of a check: the doctor's options, and access to the databases and the broker.
 
-When a query fails, these classes raise `CannotCheckError` with a suggested fix, so checks need no error handling.
+When a query fails, these classes raise `CannotCheckError` with a suggested fix. A check does not need to handle errors.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Options:
         only: The names of the checks to run. Defaults to all checks.
         inbox: The consumers' database. Defaults to the outbox's database.
         inbox_retention: How long inbox records are kept, in seconds. Defaults to 30 days.
-        destinations: The topics or exchanges to check. Defaults to those of the newest events.
+        destinations: The topics or exchanges to check. Defaults to the destinations of the newest events.
         tables: PostgreSQL only. The business table of each aggregate type. By default, the table is guessed from the
             name of the type.
         binlog_from: MySQL and MariaDB only. Where to start reading the binary log, as `FILE:POSITION`. Defaults to
@@ -65,8 +65,8 @@ class Options:
             not checked.
         prometheus: The URL of a Prometheus server. By default, metrics and alerts are not checked.
         lab_report: The output directory of `pillarbox lab run`. By default, fault tests are not checked.
-        slow_threshold: Warn about transactions that have been open, and events that have waited, for this many
-            seconds. Defaults to 5.
+        slow_threshold: Warn if a transaction has been open, or an event has waited, for this many seconds.
+            Defaults to 5.
         timeout: Stop sending requests to servers after this many seconds. Defaults to 60.
 
     Raises:
@@ -164,7 +164,7 @@ class Database:
     def query(self, function: Callable[[Connection, *Args], T], *args: *Args, privilege: str = "") -> T:
         """Call `function(connection, *args)` and return its result.
 
-        If the server denies access, the suggested fix grants `privilege`, which defaults to SELECT on all tables.
+        If the server denies access, the suggested fix is a GRANT of `privilege` (by default, SELECT on all tables).
         """
         self._failures.before_request(self.url)
         try:
@@ -172,7 +172,7 @@ class Database:
                 return function(connection, *args)
         except self._errors as driver_error:
             error = translate_error(driver_error, self.url)
-        # grant_statement() calls account_name(), so a failure of that function must not lead back to it.
+        # grant_statement() queries account_name(). Skip it if that query is the one that failed, to avoid recursion.
         if isinstance(error, AccessDeniedError) and function is not server.account_name:
             raise CannotCheckError(error.message, self.grant_statement(privilege or self._select_privilege()))
         if isinstance(error, TablesMissingError) and self.part == "inbox":  # Consumers usually have their own database.

@@ -1,4 +1,4 @@
-"""Reading topic settings and recent records from Kafka. The doctor joins no consumer group and commits no offsets."""
+"""Read topic settings and recent records from Kafka, without joining a consumer group or committing offsets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tables. The way back drops nothing: they may hold events that are not sent."""
+"""Create Pillarbox's tables. Reversing this migration keeps them, because they may contain unpublished events."""
 
 from typing import Any
 
@@ -7,29 +7,34 @@ from django.db import migrations, models
 from pillarbox.django.apps import install_tables
 
 REVISIONS = {"outbox": "1", "inbox": "1"}
-"""A release with newer ones needs another migration that calls ``install_tables``; a test sees to it."""
+"""The schema revisions that this migration installs.
+
+A release with newer revisions needs another migration that calls ``install_tables``. A test enforces this.
+"""
 
 
 def install(_apps: Any, editor: Any) -> None:
     install_tables(editor.connection.alias)
 
 
-def unmanaged(name: str, table: str, **options: Any) -> migrations.CreateModel:
-    """Django keeps no history of such a model's fields."""
+def create_unmanaged_model(name: str, table: str, **options: Any) -> migrations.CreateModel:
+    """Declare an unmanaged model. Only its primary key is listed, because Django does not migrate its fields."""
     options |= {"db_table": table, "managed": False, "default_permissions": ("view",), "default_manager_name": "dumped"}
-    key = ("id", models.BigIntegerField(primary_key=True, serialize=False))
-    return migrations.CreateModel(name, [key], options, managers=[("dumped", models.Manager())])
+    primary_key_field = ("id", models.BigIntegerField(primary_key=True, serialize=False))
+    return migrations.CreateModel(name, [primary_key_field], options, managers=[("dumped", models.Manager())])
 
 
 class Migration(migrations.Migration):
     initial = True
-    atomic = False  # install has its own transaction, where the server has any for DDL
+    atomic = False  # install() opens its own transaction if the database supports transactional DDL.
 
     operations = [
         migrations.RunPython(install, migrations.RunPython.noop),
-        unmanaged("OutboxEvent", "outbox_event", verbose_name="event"),
-        unmanaged("DeadLetter", "outbox_parked", permissions=(("replay_deadletter", "Can replay dead letters"),)),
-        unmanaged("HeldKey", "outbox_hold"),
+        create_unmanaged_model("OutboxEvent", "outbox_event", verbose_name="event"),
+        create_unmanaged_model(
+            "DeadLetter", "outbox_parked", permissions=(("replay_deadletter", "Can replay dead letters"),)
+        ),
+        create_unmanaged_model("HeldKey", "outbox_hold"),
         migrations.CreateModel(
             name="Overview",
             fields=[],

@@ -1,1 +1,1 @@
-"""Django's migrations: each runs our own, up to those of this release."""
+"""Django migrations. Each one applies all of Pillarbox's own schema migrations up to the installed release."""

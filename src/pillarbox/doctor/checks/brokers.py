@@ -72,8 +72,8 @@ def _check_topic_config(name: str, config: Mapping[str, str], inbox_retention: f
         yield warned(text, _alter_topic_command(name, "cleanup.policy=delete"))
     if not 0 <= (retention := int(config.get("retention.ms", 0))) < inbox_retention * 1000:
         text = f"{name}: retention.ms = {retention}, so events outlast their inbox records ({age(inbox_retention)})"
-        halve = _alter_topic_command(name, f"retention.ms={inbox_retention * 1000 / 2:.0f}")
-        yield warned(text, f"{halve}  # or keep inbox records longer")
+        halve_retention = _alter_topic_command(name, f"retention.ms={inbox_retention * 1000 / 2:.0f}")
+        yield warned(text, f"{halve_retention}  # or keep inbox records longer")
     if (max_bytes := int(config.get("max.message.bytes", DEFAULT_MAX_PAYLOAD_BYTES))) < DEFAULT_MAX_PAYLOAD_BYTES:
         text = f"{name}: max.message.bytes = {max_bytes}, but add() accepts {DEFAULT_MAX_PAYLOAD_BYTES} by default"
         yield warned(text, _alter_topic_command(name, "max.message.bytes=1048588"))
@@ -152,7 +152,10 @@ def _find_direct_sends_on_kafka(context: CheckContext) -> Iterator[Evidence]:
 
 
 def _find_direct_sends_on_rabbitmq(context: CheckContext) -> Evidence:
-    """Compare the exchanges' counters with the outbox's receipts, because reading a queue would consume it."""
+    """Compare how many messages the exchanges received with the number of receipts (records of published events).
+
+    The messages themselves cannot be inspected, because reading a queue would consume them.
+    """
     from pillarbox.brokers.rabbitmq.inspection import published_within
 
     receipt_seconds = _COMPARISON_SECONDS + _STATISTICS_LAG_SECONDS

@@ -15,7 +15,7 @@ from pillarbox.wording import age, counted
 
 _INBOX_KEY: Final = ("consumer", "event_id")
 _MAX_IDLE_SECONDS: Final = 86_400
-_EFFECT_GRACE_SECONDS: Final = 300  # A more recent call may still be running or waiting for a retry.
+_EFFECT_GRACE_SECONDS: Final = 300  # Newer calls are ignored, because they may still be running or waiting for a retry.
 
 
 @check(

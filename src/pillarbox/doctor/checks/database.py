@@ -47,7 +47,7 @@ def connections(context: CheckContext) -> Iterator[Evidence]:
 )
 def durable_commits(context: CheckContext) -> Iterator[Evidence]:
     outbox = context.outbox
-    outbox.skip_on_sqlite()  # SQLite's durability is set per connection, so the doctor cannot see the application's.
+    outbox.skip_on_sqlite()  # SQLite sets durability per connection, and the doctor cannot see other connections.
     yield from _check_postgres_durability(outbox) if outbox.dialect == "postgresql" else _check_mysql_durability(outbox)
 
 
@@ -101,7 +101,7 @@ def replicas(context: CheckContext) -> Iterator[Evidence]:
 
 
 def _standby_names_fix(database: Database, standby_names: tuple[str, ...]) -> str:
-    """List the standbys by name. `*` would also match logical replication clients, which cannot be promoted."""
+    """Return a fix that names each standby. `*` also matches logical replication clients, which cannot be promoted."""
     quoted = ['"' + name.replace('"', '""').replace("'", "''") + '"' for name in standby_names if name.strip("*")]
     if not quoted:
         return "-- Set application_name in each standby's primary_conninfo; list them in synchronous_standby_names."

@@ -1,4 +1,7 @@
-"""Checks of the relays and of the tables that they publish from."""
+"""Checks of the relays and their tables.
+
+A receipt is the row that records a published event. A lease gives one relay a partition for a limited time.
+"""
 
 from __future__ import annotations
 
@@ -138,7 +141,7 @@ def leases(context: CheckContext) -> Iterator[Evidence]:
     why=gettext("A relay that resumes after its lease has expired must not overwrite the results of the new owner."),
 )
 def fencing(context: CheckContext) -> Iterator[Evidence]:
-    """Look for triggers, which are the only way to bypass the fencing token."""
+    """Look for triggers, because only a trigger can change a relay's rows without checking its fencing token."""
     outbox = context.outbox
     yield built_in("a relay's owner name, fencing token and nonce are verified whenever it settles a batch")
     triggers = outbox.query_tables(tables.triggers, _FENCED_TABLES)

@@ -16,8 +16,8 @@ from pillarbox.wording import age, counted
 
 _NOT_ON_SQLITE: Final = "SQLite does not record which transaction wrote a row"
 
-# Writes to these tables do not count as business data. outbox_event does count, because a handler may do nothing
-# except add an event.
+# Writes to these tables do not count as business data. outbox_event is not listed, because adding an event may be a
+# handler's only write.
 _INTERNAL_TABLES: Final = (*(NAMES - {"outbox_event"}), "inbox_effect")
 
 
@@ -35,9 +35,9 @@ def atomic_writes(context: CheckContext) -> Iterator[Evidence]:
     comparisons = outbox.query_tables(commits.compare_events_with_rows, context.options.tables)
     if not comparisons:
         yield unknown("none of the newest events has an aggregate", 'Event(..., aggregate=("order", order.id))')
-    for aggregate_type, table, together, separate_ids, changed in comparisons:
-        text = f"xmin: {counted(together, 'row')} of {table} committed together with their newest event"
-        text += f", {changed:,} changed or deleted since" if changed else ""
+    for aggregate_type, table, atomic_count, separate_ids, changed_count in comparisons:
+        text = f"xmin: {counted(atomic_count, 'row')} of {table} committed together with their newest event"
+        text += f", {changed_count:,} changed or deleted since" if changed_count else ""
         if table is None:
             text = f"no table was found for the aggregate type {aggregate_type!r}"
             yield unknown(text, f"pillarbox doctor --table {aggregate_type}=TABLE")
@@ -45,7 +45,7 @@ def atomic_writes(context: CheckContext) -> Iterator[Evidence]:
             examples = ", ".join(separate_ids[:5])
             yield warned(f"{text}, {len(separate_ids):,} before the event or outside its savepoint: {examples}", fix)
         else:
-            yield passed(text) if together else unknown(text)
+            yield passed(text) if atomic_count else unknown(text)
 
 
 @check(
@@ -67,9 +67,10 @@ def inbox_transaction(context: CheckContext) -> Iterator[Evidence]:
         yield from _check_binlog(inbox, "inbox_event", None if other_server else context.options.binlog_from, fix)
         return
     for name in consumers:
-        records, together, complete = inbox.query_tables(commits.compare_inbox_with_rows, name)
-        text = f"xmin: {together} of the newest {counted(records, 'inbox record')} of {name} committed with other rows"
-        if together:
+        records, atomic_count, complete = inbox.query_tables(commits.compare_inbox_with_rows, name)
+        sample = f"the newest {counted(records, 'inbox record')} of {name}"
+        text = f"xmin: {atomic_count} of {sample} committed with other rows"
+        if atomic_count:
             yield passed(text)
         else:
             yield warned(text, fix) if complete else unknown(f"{text}; some tables are too large or are not readable")

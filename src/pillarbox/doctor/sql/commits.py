@@ -4,8 +4,8 @@ On PostgreSQL, each row carries `xmin`, the ID of the transaction that last wrot
 which is stable within one transaction and, unlike `xmin` itself, can be ordered.
 
 On MySQL and MariaDB, `SHOW BINLOG EVENTS` lists the tables that each transaction wrote. The binary log can only be read
-forwards, from the start of an entry, and older servers block all commits while that statement runs. The end of the log
-is therefore approached in short steps.
+forwards, from the start of an entry, so reaching its newest entries means skipping all earlier ones. Older servers
+block all commits while that statement runs, so each statement skips only a small number of entries.
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ class AggregateComparison(NamedTuple):
     Attributes:
         aggregate_type: The aggregate type of the events.
         table: The business table, or None if no table with a matching primary key was found.
-        together: The number of rows that were written in the same transaction as their newest event.
+        atomic_count: The number of rows that were written in the same transaction as their newest event.
         separate_ids: The IDs of the rows that were written before their newest event.
-        changed: The number of rows that were changed or deleted afterwards, and so cannot be compared.
+        changed_count: The number of rows that were changed or deleted afterwards, and so cannot be compared.
     """
 
     aggregate_type: str
     table: str | None
-    together: int = 0
+    atomic_count: int = 0
     separate_ids: tuple[str, ...] = ()
-    changed: int = 0
+    changed_count: int = 0
 
 
 def compare_events_with_rows(connection: Connection, tables: Mapping[str, str]) -> list[AggregateComparison]:
@@ -64,7 +64,7 @@ def compare_events_with_rows(connection: Connection, tables: Mapping[str, str]) 
         event_ages.setdefault(aggregate_type, {})[aggregate_id] = age
     all_tables = inspect(connection).get_table_names()
     return [
-        _compare(connection, name, tables.get(name) or _guess_table(name, all_tables), ages)
+        _compare_aggregate_type(connection, name, tables.get(name) or _guess_table(name, all_tables), ages)
         for name, ages in [*event_ages.items()][:_MAX_TABLES]
     ]
 
@@ -77,16 +77,16 @@ def _guess_table(aggregate_type: str, tables: list[str]) -> str | None:
     return matches[0] if len(matches) == 1 else None
 
 
-def _compare(
+def _compare_aggregate_type(
     connection: Connection, aggregate_type: str, table: str | None, event_ages: Mapping[str, int]
 ) -> AggregateComparison:
     row_ages = _read_row_ages(connection, table, [*event_ages]) if table else None
     if row_ages is None:
         return AggregateComparison(aggregate_type, None)
-    together = sum(row_ages.get(key) == age for key, age in event_ages.items())
+    atomic_count = sum(row_ages.get(key) == age for key, age in event_ages.items())
     separate_ids = tuple(key for key, age in event_ages.items() if row_ages.get(key, age) > age)
-    changed = len(event_ages) - together - len(separate_ids)
-    return AggregateComparison(aggregate_type, table, together, separate_ids, changed)
+    changed_count = len(event_ages) - atomic_count - len(separate_ids)
+    return AggregateComparison(aggregate_type, table, atomic_count, separate_ids, changed_count)
 
 
 def _read_row_ages(connection: Connection, table: str, keys: list[str]) -> dict[str, int] | None:
@@ -116,19 +116,19 @@ class InboxComparison(NamedTuple):
 
     Attributes:
         records: The number of inbox records that were checked.
-        together: How many of them were committed with a business row that has not changed since.
+        atomic_count: How many of these records were committed with a business row that has not changed since.
         complete: Whether all rows of all tables were searched.
     """
 
     records: int
-    together: int
+    atomic_count: int
     complete: bool
 
 
 def compare_inbox_with_rows(connection: Connection, consumer: str) -> InboxComparison:
     """Search for rows that were committed together with a consumer's newest inbox records.
 
-    No foreign key links the two, so this scans the last pages of the most frequently written tables.
+    No foreign key links inbox records to business rows, so this scans the last pages of the most often written tables.
     """
     sql = f"SELECT age(xmin) FROM inbox_event WHERE consumer = :name ORDER BY event_id DESC LIMIT {_MAX_INBOX_RECORDS}"
     record_ages = [*connection.scalars(text(sql), {"name": consumer})]
@@ -204,7 +204,10 @@ def read_binlog(connection: Connection, start: BinlogPosition | None) -> list[Bi
 
 
 def _seek_to_tail(connection: Connection, end: BinlogPosition) -> BinlogPosition:
-    """Find an entry near `end`. On timeout, return `end`, so that the commits made during the search are read."""
+    """Find an entry near `end`.
+
+    If that takes too long, return `end` itself. The caller then reads the commits that were made during the search.
+    """
     position, deadline = BinlogPosition(end.file, _FIRST_OFFSET), time.monotonic() + _SEEK_TIMEOUT
     while end.offset - position.offset > _TAIL_BYTES and (entries := _show_events(connection, position, _SEEK_STEP, 1)):
         if time.monotonic() > deadline:

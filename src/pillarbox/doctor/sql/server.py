@@ -93,7 +93,7 @@ def can_see_other_sessions(connection: Connection) -> bool:
 def transactions_with_locks(connection: Connection) -> list[Transaction]:
     """Return the 100 oldest transactions that hold locks on the outbox.
 
-    MySQL does not report which tables are locked, so any lock in the outbox's database counts there.
+    MySQL does not report which tables are locked. On MySQL, any lock in the outbox's database therefore counts.
     """
     if connection.dialect.name == "postgresql":
         sql, kill = _POSTGRES_TRANSACTIONS, "SELECT pg_terminate_backend({});"
@@ -190,7 +190,7 @@ class Privileges(NamedTuple):
     Attributes:
         account: The user, quoted for a GRANT statement.
         by_table: The privileges on each table. The keys do not have the table prefix.
-        broad_access: If the user owns the tables or can write to the whole database, a phrase that states this.
+        broad_access: A phrase for the report if the user owns the tables or can write to the whole database, or "".
         complete: False if the user has MySQL roles or partial revokes, which are not evaluated.
     """
 

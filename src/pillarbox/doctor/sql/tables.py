@@ -70,7 +70,7 @@ def non_transactional_tables(connection: Connection) -> list[tuple[str, str]]:
 
 
 def unlogged_tables(connection: Connection, tables: Collection[str]) -> list[str]:
-    """Return those of the given PostgreSQL tables that are UNLOGGED."""
+    """Return the names in `tables` that are UNLOGGED tables. PostgreSQL only."""
     sql = "SELECT relname FROM pg_class WHERE relpersistence = 'u' AND pg_table_is_visible(oid)"
     names = [*map(naming_of(connection).name, tables)]
     return [*connection.scalars(text(f"{sql} AND relname = ANY(:names)"), {"names": names})]
@@ -95,7 +95,7 @@ class QueryPlan(NamedTuple):
 
 
 def explain_relay_query(connection: Connection) -> QueryPlan:
-    """Run EXPLAIN on the statement with which a relay reads a partition."""
+    """Run EXPLAIN on the query that a relay uses to read a partition."""
     arguments = [Span(0, 0, 2**62)], 2_000, ""
     if connection.dialect.name == "postgresql":
         source, values = PostgresStatements().ready_from_clause(*arguments)
@@ -132,7 +132,7 @@ def recent_destinations(connection: Connection) -> list[Destination]:
 
 
 def count_receipts_with_offset(connection: Connection) -> tuple[int, int]:
-    """Sample the newest receipts. Return the size of the sample, and how many of them have a broker offset."""
+    """Sample the newest receipts (records of published events). Return their count, and how many have an offset."""
     newest = f"SELECT broker_offset FROM outbox_receipt ORDER BY id DESC LIMIT {SAMPLE_SIZE}"
     receipts, with_offset = connection.execute(text(f"SELECT COUNT(*), COUNT(broker_offset) FROM ({newest}) r")).one()
     return receipts, with_offset
@@ -148,7 +148,8 @@ def count_recent_receipts(connection: Connection, seconds: int, limit: int) -> i
 def oldest_prunable_age(connection: Connection) -> float | None:
     """Return the age, in seconds, of the oldest published event that a pruner could delete.
 
-    A pruner always keeps the newest event, and events that still have a parked delivery.
+    A pruner always keeps the newest event. It also keeps events that still have a row in `outbox_parked`, such as a
+    dead letter or a pending retry.
     """
     oldest_receipt = (
         f"SELECT MAX({clock.age(connection, 'sent_at')})"
