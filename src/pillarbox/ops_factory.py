@@ -1,4 +1,4 @@
-"""Build the `Systems` that `trace` and `reconcile` query from the configuration."""
+"""Build a `Systems` object from the configuration. `trace` and `reconcile` use it to query databases and brokers."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ from pillarbox.ops.systems import InboxAccess
 from pillarbox.relay_factory import broker_url, resolve_consumer_broker
 
 CANARY_TIMEOUT: Final = 6.0
-"""The number of seconds to wait for the outcome when a single event is replayed."""
+"""The number of seconds to wait for the outcome after a single event (the canary) is replayed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Preview:
     Attributes:
         subject: A description of the affected events, for the audit log.
         count: The number of affected items. 0 means that there is nothing to do.
-        data: Identifies those items. It is signed into the form's ticket.
+        data: Identifies the affected items. The form carries this value in a signed hidden field (the ticket).
         context: The values for the form's template.
     """
 
@@ -60,6 +60,8 @@ class Submission:
 
 
 class Outcome(NamedTuple):
+    """The result of an action: the number of changed items, a short name such as "failed", and any message."""
+
     changed: int
     name: str = "done"
     detail: str = ""
@@ -71,8 +73,8 @@ class Action:
 
     Attributes:
         screen: The screen to return to.
-        subject_fields: The query fields that identify the subject. Of two concurrent actions on one subject, only the
-            first is performed.
+        subject_fields: The query fields that identify what the action changes. If two operators act on the same subject
+            at the same time, only the first action is performed.
         irreversible: If True, the operator must confirm by typing the number of events.
     """
 
@@ -90,8 +92,8 @@ _NOTHING_TO_DO: Final = Preview("", 0, None, {})
 
 def _preview_findings(sources: Sources, query: Fields) -> Preview:
     findings = [finding for finding in sources.monitor.status().findings if finding.cause == query["cause"]]
-    sizes = [finding.events for finding in findings]
-    return Preview(query["cause"], len(findings), [query["cause"], sizes], {"findings": findings})
+    event_counts = [finding.events for finding in findings]
+    return Preview(query["cause"], len(findings), [query["cause"], event_counts], {"findings": findings})
 
 
 def _acknowledge(sources: Sources, submission: Submission, resolved: bool = False) -> Outcome:
@@ -122,13 +124,13 @@ def _preview_dead_letters(sources: Sources, query: Fields) -> Preview:
     return Preview(subject, len(dead.letters), data, {"dead": dead, "status": sources.status().result()})
 
 
-def _snapshot_from(submission: Submission) -> dead_letters.DeadLetterSnapshot:
+def _read_snapshot(submission: Submission) -> dead_letters.DeadLetterSnapshot:
     row_ids, destination_nos, last_failed_at = submission.data
     return dead_letters.DeadLetterSnapshot(row_ids, destination_nos, datetime.fromisoformat(last_failed_at), 0)
 
 
 def _replay(sources: Sources, submission: Submission) -> Outcome:
-    letters = _snapshot_from(submission)[: 1 if submission.form["first"] else None]
+    letters = _read_snapshot(submission)[: 1 if submission.form["first"] else None]  # the button "Try one first"
     replayed = sum(dead_letters.replay(sources.tables, letters, by=submission.by, reason=submission.reason))
     if not replayed or len(letters) > 1:
         return Outcome(replayed)
@@ -143,7 +145,7 @@ def _replay(sources: Sources, submission: Submission) -> Outcome:
 
 
 def _discard(sources: Sources, submission: Submission) -> Outcome:
-    letters = _snapshot_from(submission)
+    letters = _read_snapshot(submission)
     return Outcome(dead_letters.discard(sources.tables, letters, by=submission.by, reason=submission.reason))
 
 

@@ -35,9 +35,9 @@ class Dashboard:
         login: A function that takes the Starlette request and returns a `User`, or None to deny access. It is called
             for every request, and can be async.
         secret: The key that signs the forms, at least 16 characters long. Use the same value in all processes.
-        broker: The broker's URL. Without it (the default), the dashboard cannot check events on the broker or replay
-            consumers' dead letters.
-        table_prefix: The prefix of the outbox's tables. Defaults to none.
+        broker: The broker's URL. Defaults to None. The dashboard needs this URL to check events on the broker and to
+            replay consumers' dead letters.
+        table_prefix: The prefix of the outbox's tables. Defaults to no prefix.
         options: Further settings. Defaults to `DashboardOptions()`.
 
     Raises:

@@ -22,14 +22,14 @@ CACHE_SECONDS: Final = 4.5
 WAIT_SECONDS: Final = 2.0
 """How long a page waits for a query before it is rendered without the result."""
 SHORT_WAIT_SECONDS: Final = 0.2
-"""The wait that applies if a stale result can be shown instead, or if the result is optional."""
+"""A shorter wait, used if a stale result can be shown instead or if the result is optional."""
 _STALE_SECONDS: Final = 10.0  # how long an expired result may be shown while it is refreshed
 _MAX_ENTRIES: Final = 128
 
 
 @dataclass(frozen=True, slots=True)
 class QueryResult(Generic[T]):
-    """A value or an error. It has neither while the query is still running."""
+    """A query's value or error. Both are empty while the query is still running."""
 
     value: T | None = None
     error: str = ""
@@ -54,7 +54,10 @@ class CachedQuery(Generic[T]):
         threading.Thread(target=self._run, args=(read, cache_seconds), name="pillarbox-dashboard", daemon=True).start()
 
     def result(self, timeout: float | None = None) -> QueryResult[T]:
-        """Wait for the result. The timeout runs from the query's start, so a hung server delays only the first page."""
+        """Wait for the result.
+
+        The timeout is measured from the start of the query, so a hung server delays only the first request.
+        """
         has_usable_result = time.monotonic() < self._usable_until
         timeout = WAIT_SECONDS if timeout is None else timeout
         if has_usable_result:
@@ -76,7 +79,10 @@ class CachedQuery(Generic[T]):
 
 
 class QueryCache:
-    """An LRU cache of queries. Beyond `max_running`, a query stays pending until it is requested again."""
+    """An LRU cache of queries.
+
+    If `max_running` queries are already running, a new query is not started. A later request starts it.
+    """
 
     def __init__(self, max_running: int) -> None:
         self._max_running = max_running

@@ -16,7 +16,7 @@ from pillarbox.dashboard.options import User
 from pillarbox.errors import ConfigError
 from pillarbox.i18n import gettext
 
-MAX_FORM_BYTES: Final = 512 * 1024  # a form's token lists every event that the action affects
+MAX_FORM_BYTES: Final = 512 * 1024  # large, because a form's ticket lists every event that the action affects
 FORM_TOKEN_SECONDS: Final = 1_800
 
 BAD_REQUEST: Final = gettext("The request is invalid.")
@@ -99,7 +99,7 @@ def redirect(location: str) -> Response:
 
 @dataclass(frozen=True, slots=True)
 class Ticket:
-    """The signed content of an action form. It serves as the CSRF token, and pins the action to what was shown.
+    """The signed content of an action form. It is the CSRF token, and limits the action to the items in the preview.
 
     `action_id` becomes the action's ID in the audit log, so a ticket can be used only once.
     """

@@ -18,7 +18,7 @@ class User:
     """A logged-in user of the dashboard.
 
     Args:
-        name: The name under which the user's actions appear in the audit log (1 to 255 characters).
+        name: The user's name, as shown in the audit log (1 to 255 characters).
         role: A "viewer" (the default) can only read. An "operator" can also replay, discard and resolve.
 
     Raises:

@@ -14,10 +14,15 @@ from pillarbox.ops.facts import Facts, Finding
 from pillarbox.ops.status import Status
 
 _MINUTE: Final = timedelta(minutes=1)
-_BLOCKS_ALL_DESTINATIONS: Final = {
+_CAUSES_BLOCKING_ALL_DESTINATIONS: Final = {
     *("no-relay", "broker-unavailable", "lock", "crash-loop", "relay-stalled", "log-lost", "log-unreadable")
 }
-_BLOCKS_ONE_DESTINATION: Final = {"destination-missing", "too-few-replicas", "destination-rejects", "access-denied"}
+_CAUSES_BLOCKING_ONE_DESTINATION: Final = {
+    "destination-missing",
+    "too-few-replicas",
+    "destination-rejects",
+    "access-denied",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +41,7 @@ class History:
     Attributes:
         minutes: The period shown. It is less than 60 if the outbox has a shorter history.
         problem_since: When the most severe problem began.
-        problem_x: The x coordinate of that time, or None if it is outside the graph.
+        problem_x: The x coordinate of `problem_since`, or None if that time is outside the graph.
     """
 
     minutes: int
@@ -77,20 +82,21 @@ def build_history(status: Status) -> History:
     for row in facts.stats:
         stats[row.at].append(row)
     problem_since = next((finding.since for finding in status.findings if finding.since), None)
-    length = min(60, max(5, int(max(map(facts.age, [*stats, problem_since])) // 60) + 1))
-    minutes = [facts.now.replace(second=0, microsecond=0) - ago * _MINUTE for ago in range(length, -1, -1)]
+    minute_count = min(60, max(5, int(max(map(facts.age, [*stats, problem_since])) // 60) + 1))
+    minutes = [facts.now.replace(second=0, microsecond=0) - ago * _MINUTE for ago in range(minute_count, -1, -1)]
     seconds_ago = [max(0.0, facts.age(minute + _MINUTE)) for minute in minutes]
-    span = facts.age(minutes[1])
+    span_seconds = facts.age(minutes[1])
 
     def graph(by_minute: Sequence[float], current: float) -> Graph:
         values = [*by_minute[:-1], current]
         top = max(*values, 1)
         pairs = zip(seconds_ago, values, strict=True)
-        points = " ".join(f"{100 - 100 * ago / span:.1f},{100 - 100 * value / top:.1f}" for ago, value in pairs)
+        points = " ".join(f"{100 - 100 * ago / span_seconds:.1f},{100 - 100 * value / top:.1f}" for ago, value in pairs)
         return Graph(current, max(*by_minute, current), points)
 
     oldest_age, dead = status.oldest_age or 0.0, facts.count("DEAD")
-    # No statistics are written while no relay runs, so also derive past ages from the event that is waiting now.
+    # No statistics are written while no relay runs. To fill such gaps, compute how old the oldest waiting event was
+    # in each earlier minute.
     ages = [
         max([0.0, oldest_age - ago, *(row.oldest_age for row in stats[minute])])
         for minute, ago in zip(minutes, seconds_ago, strict=True)
@@ -100,26 +106,28 @@ def build_history(status: Status) -> History:
     new_dead = [sum(row.dead for row in stats[minute]) for minute in minutes]
     problem_age = facts.age(problem_since)
     return History(
-        length,
+        minute_count,
         problem_since,
-        problem_x=100 - 100 * problem_age / span if problem_since and 0 <= problem_age <= span else None,
-        oldest=graph(ages, oldest_age),
-        waiting=graph(waiting, facts.count("READY", "RETRY", "HELD")),
-        rate=graph(rates, _publish_rate(facts, facts.stats)),
-        dead=graph([max(count, dead - sum(new_dead[index + 1 :])) for index, count in enumerate(new_dead)], dead),
+        problem_x=100 - 100 * problem_age / span_seconds
+        if problem_since and 0 <= problem_age <= span_seconds
+        else None,
+        oldest=build_graph(ages, oldest_age),
+        waiting=build_graph(waiting, facts.count("READY", "RETRY", "HELD")),
+        rate=build_graph(rates, _publish_rate(facts, facts.stats)),
+        dead=build_graph([max(count, dead - sum(new_dead[index + 1 :])) for index, count in enumerate(new_dead)], dead),
     )
 
 
 def find_blocker(findings: Sequence[Finding], destination: str) -> Finding | None:
     """Return the finding that currently prevents publishing to this destination, if any."""
     for finding in findings:
-        applies_here = finding.cause in _BLOCKS_ONE_DESTINATION and finding.subject in ("", destination)
-        if applies_here or finding.cause in _BLOCKS_ALL_DESTINATIONS:
+        applies_here = finding.cause in _CAUSES_BLOCKING_ONE_DESTINATION and finding.subject in ("", destination)
+        if applies_here or finding.cause in _CAUSES_BLOCKING_ALL_DESTINATIONS:
             return finding
     return None
 
 
-def destination_rows(status: Status) -> list[DestinationRow]:
+def build_destination_rows(status: Status) -> list[DestinationRow]:
     """Return up to 50 destinations, longest wait first. Large dead letter counts are extrapolated from a sample."""
     facts = status.facts
     backlogs = {backlog.name: backlog for backlog in facts.backlog.destinations} if facts.backlog else {}
@@ -142,7 +150,7 @@ def destination_rows(status: Status) -> list[DestinationRow]:
     return sorted(rows, key=lambda row: (-((row.oldest or 0) // 5), row.name))[:50]
 
 
-def consumer_rows(inboxes: Sequence[InboxFacts], samples: Sequence[MetricSample]) -> list[ConsumerRow]:
+def build_consumer_rows(inboxes: Sequence[InboxFacts], samples: Sequence[MetricSample]) -> list[ConsumerRow]:
     """Return one row for each consumer. The metrics of several processes of one consumer are combined."""
     latest_applied = {name: latest for inbox in inboxes for name, latest in inbox.latest_applied.items()}
     dead = Counter(group.consumer for inbox in inboxes for group in inbox.dead_letters for _ in group.event_ids)

@@ -54,7 +54,7 @@ def make_printable(text: str) -> str:
 def mask_json(data: bytes | str, extra_names: Sequence[str] = ()) -> str | None:
     """Pretty-print a JSON object or array, which may be truncated, with its sensitive fields masked.
 
-    Return None for any other data, because it has no fields that could be masked.
+    Return None for any other data, because secrets can only be recognized by their field names.
 
     >>> print(mask_json(b'{"E-Mail": ["ann@example.org"], "note": "cut he'))
     {
@@ -125,7 +125,7 @@ def _redact(value: Any) -> Any:
             return replace(value, evidence=[_hide_message(line) for line in value.evidence])
         case AuditEntry(action="redeliver", outcome="failed_again"):
             return replace(value, detail=_hide_message(value.detail))
-        case Trace():  # the verdict and timeline quote the errors, so they are built again
+        case Trace():  # the verdict and the timeline quote the errors, so rebuild them from the redacted facts
             return Trace.from_facts(_redact(value.facts))
     return _redact_children(value)
 

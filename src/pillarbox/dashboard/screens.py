@@ -34,7 +34,7 @@ def now(sources: Sources, query: Fields) -> Context:
         "status": status,
         "findings": status.value.findings,
         "history": overview.build_history(status.value),
-        "destinations": overview.destination_rows(status.value),
+        "destinations": overview.build_destination_rows(status.value),
     }
 
 
@@ -66,7 +66,7 @@ def event(sources: Sources, query: Fields) -> Context:
 
 def dead(sources: Sources, query: Fields) -> Context:
     read_groups = partial(dead_letters.group_by_reason, criteria=RelayDeadLetterFilter(), timeout=0.1)
-    relay_groups, inboxes = sources.outbox("dead", read_groups), _results(sources.inboxes())
+    relay_groups, inboxes = sources.outbox("dead", read_groups), _wait_for_results(sources.inboxes())
     consumer_groups = [
         (name, group) for name, inbox in inboxes.items() if inbox.value for group in inbox.value.dead_letters
     ]
@@ -82,14 +82,14 @@ def waiting(sources: Sources, query: Fields) -> Context:
         "scheduled": sources.outbox("scheduled", partial(previews.list_due_next, state="SCHEDULED")),
         "status": sources.status(),
     }
-    return _results(queries)
+    return _wait_for_results(queries)
 
 
 def consumers(sources: Sources, query: Fields) -> Context:
     metrics_queries = sources.metrics()  # start these first, so that they run in parallel with the inbox queries
-    inboxes, metrics = _results(sources.inboxes()), _results(metrics_queries)
+    inboxes, metrics = _wait_for_results(sources.inboxes()), _wait_for_results(metrics_queries)
     samples = [sample for result in metrics.values() for sample in result.value or ()]
-    rows = overview.consumer_rows([inbox.value for inbox in inboxes.values() if inbox.value], samples)
+    rows = overview.build_consumer_rows([inbox.value for inbox in inboxes.values() if inbox.value], samples)
     return {"inboxes": inboxes, "metrics": metrics, "consumers": rows}
 
 
@@ -98,13 +98,16 @@ def doctor(sources: Sources, query: Fields) -> Context:
 
 
 def log(sources: Sources, query: Fields) -> Context:
-    logs = _results(sources.audit_logs())
+    logs = _wait_for_results(sources.audit_logs())
     entries = audit.merge_entries(entry for result in logs.values() for entry in result.value or ())
     return {"logs": logs, "entries": entries}
 
 
 def ghosts(sources: Sources, query: Fields) -> Context:
-    """Run the reconciliation that a finding recommends. Users cannot choose the period, because it is read in full."""
+    """Run the reconciliation that a finding recommends, to list ghost messages (published, but not in the outbox).
+
+    Users cannot choose the period, because every event in the period is read.
+    """
     status = sources.status().result()
     if status.value is None:
         return {"result": status, "command": "pillarbox reconcile"}
@@ -126,7 +129,7 @@ SCREENS: Final[Mapping[str, Callable[[Sources, Fields], Context]]] = {
 }
 
 
-def _results(queries: Mapping[str, CachedQuery[T]]) -> dict[str, QueryResult[T]]:
+def _wait_for_results(queries: Mapping[str, CachedQuery[T]]) -> dict[str, QueryResult[T]]:
     return {name: query.result() for name, query in queries.items()}
 
 

@@ -39,7 +39,10 @@ from pillarbox.ops.sql.events import EventFilter
 log = get_logger("pillarbox.dashboard")
 
 _BANNER_FIELDS: Final = ("done", "conflict")
-"""Query fields with the ID of an action to report: the user's own, or another user's that came first."""
+"""Query fields with the ID of an action to show in a banner.
+
+`done` is the user's own action. `conflict` is an earlier action on the same subject, which prevented the user's action.
+"""
 
 
 class Site:
@@ -53,7 +56,7 @@ class Site:
 
     @property
     def sources(self) -> Sources:
-        """The data sources. They are created on first use, because a server may fork after the import."""
+        """The data sources. They are created on first use, so that forked server workers do not share connections."""
         with self._lock:
             self._sources = self._sources or Sources(self._config, self._options)
             return self._sources
@@ -91,7 +94,7 @@ class Site:
         context = SCREENS[name](self.sources, query) if name in SCREENS else self._preview_action(user, name, query)
         for field, action_id in banners.items():
             context[field] = self.sources.tables.read(partial(audit.get_entry, action_id=action_id))
-        # An action clears the cache, so there is no earlier status to fall back on.
+        # A banner follows an action, which cleared the cache. Without a cached status, wait longer for a new one.
         context.setdefault("status", status.result(None if banners else SHORT_WAIT_SECONDS))
         return self._render(request, name if context.get("count", 1) else "nothing", query=query, **context)
 
@@ -108,7 +111,8 @@ class Site:
         _require_operator(user)
         action = ACTIONS[name]
         subject = link(action.screen, **{field: query[field] for field in action.subject_fields})
-        # Read the ID before the preview, so that any action after the preview invalidates this form.
+        # Read the ID before building the preview. If another action runs after this point, it takes the ID, and this
+        # form is rejected.
         action_id, previous = self.sources.tables.read(partial(audit.next_action_id, subject=subject))
         preview = action.preview(self.sources, query)
         ticket = Ticket(action_id, preview.subject, preview.count, preview.data)
@@ -156,7 +160,7 @@ def _require_operator(user: User) -> None:
 
 
 def _parse_form(request: Request) -> Fields:
-    """Parse a form. As a second defense after the ticket, reject it if the browser reports another origin."""
+    """Parse a form. Reject it if the browser reports another origin: this is a second defense against CSRF."""
     fetch_site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
     hosts = (request.headers.get("host"), request.headers.get("x-forwarded-host"))
     if fetch_site != "same-origin" and (fetch_site or (origin and origin.partition("://")[2] not in hosts)):

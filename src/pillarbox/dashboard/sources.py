@@ -48,7 +48,7 @@ class Sources:
         inboxes = {inbox.name: inbox for inbox in (*main.inboxes, *extra.inboxes)}  # the same set as the monitor's
         self.systems = replace(main, inboxes=tuple(inboxes.values()))
         self._panels = QueryCache(max_running=64)
-        # Users can start any number of different searches and traces, which must not use up the connection pool.
+        # Users can start any number of searches and traces. Limit them, so that they cannot use up the connection pool.
         self._searches = QueryCache(max_running=2)
         self._traces = QueryCache(max_running=2)
 
@@ -68,8 +68,8 @@ class Sources:
         return {inbox.name: self._panels.get(inbox.name, partial(self.read_inbox, inbox)) for inbox in inboxes}
 
     def read_inbox(self, inbox: InboxAccess) -> consumers.InboxFacts:
-        # Hide dead letters that an operator has closed. If the outbox does not respond, show all of them.
-        closed_at = self.outbox("closed", _dead_letters_closed_at).result(WAIT_SECONDS / 2).value
+        # Hide dead letters from before an operator closed their finding. If the outbox does not respond, show them all.
+        closed_at = self.outbox("closed", _read_dead_letters_closed_at).result(WAIT_SECONDS / 2).value
         max_age = None if closed_at is None else time.monotonic() - closed_at
         return inbox.tables.read(partial(consumers.read_inbox_facts, max_age=max_age, optional=inbox.optional))
 
@@ -87,7 +87,7 @@ class Sources:
         return self._panels.get("doctor", partial(doctor.examine, self.config, options), _DOCTOR_CACHE_SECONDS)
 
     def ghosts(self, detected_at: datetime | None, period: timedelta) -> CachedQuery[Report]:
-        """Reconcile the last `period` to find the ghost messages of a database rewind."""
+        """Reconcile the last `period` to find ghost messages: published events that the database has since lost."""
         deadline = time.monotonic() + _RECONCILE_TIMEOUT
 
         def check_deadline(rows_read: int) -> None:
@@ -122,7 +122,7 @@ class Sources:
         self._resources.close()
 
 
-def _dead_letters_closed_at(connection: Connection) -> float | None:
-    """Return the monotonic time at which an operator last closed the consumers' dead letters."""
+def _read_dead_letters_closed_at(connection: Connection) -> float | None:
+    """Return the monotonic time when an operator last closed the finding `consumer-dead-letters`."""
     age = consumers.seconds_since_dead_letters_closed(connection)
     return None if age is None else time.monotonic() - age

@@ -28,29 +28,28 @@ from pillarbox.telemetry.server import ListenAddress
 SESSION_SECONDS: Final = 8 * 3600
 _MAX_SESSIONS: Final = 50
 _LOOPBACK_ADDRESSES: Final = ("127.0.0.1", "localhost", "::1")
-_LOOPBACK_HOST: Final = re.compile(r"(?:127\.0\.0\.1|localhost|\[::1\])(?::[0-9]{1,5})?", re.I)  # tunnels change ports
+# Any port is allowed, because an SSH tunnel can forward from a different port.
+_LOOPBACK_HOST: Final = re.compile(r"(?:127\.0\.0\.1|localhost|\[::1\])(?::[0-9]{1,5})?", re.I)
 _LOGIN_HINT: Final = gettext(
     "Open the most recent URL that the command printed in its terminal. Each URL works only once."
 )
 
 
 class TokenLogin:
-    """An ASGI application in which each login URL starts one session. `announce` then receives the next URL's path.
+    """An ASGI application that logs users in with single-use URLs. It passes the path of each new URL to `announce`.
 
     Browsers send a cookie to every port of a host. The dashboard is therefore served under a random path, and its
     cookie is limited to that path, so that other servers on this machine do not receive it.
     """
 
     def __init__(self, site: Site, user: User, announce: Callable[[str], None], session_seconds: float) -> None:
-        self._adapter, self._user, self._announce, self._session_seconds = (
-            AsgiAdapter(site),
-            user,
-            announce,
-            session_seconds,
-        )
+        self._adapter = AsgiAdapter(site)
+        self._user = user
+        self._announce = announce
+        self._session_seconds = session_seconds
         self._root = f"/{secrets.token_hex(6)}"
         self._sessions: dict[str, float] = {}
-        self._new_token()
+        self._issue_token()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = requests.Request({**scope, "root_path": self._root}, receive)
@@ -70,12 +69,12 @@ class TokenLogin:
         self._sessions = dict(
             [*self._sessions.items(), (session, time.time() + self._session_seconds)][-_MAX_SESSIONS:]
         )
-        self._new_token()
+        self._issue_token()
         response = to_starlette(redirect(f"{self._root}/"))
         response.set_cookie("pillarbox", session, path=self._root, httponly=True, samesite="lax")
         return response
 
-    def _new_token(self) -> None:
+    def _issue_token(self) -> None:
         self._token = secrets.token_urlsafe(24)
         self._announce(f"{self._root}/?token={self._token}")
 

@@ -49,7 +49,7 @@ class Translator:
         return _format_html(self.translations.ngettext(message_id, plural_id, number), {"n": number, **arguments})
 
     def translate(self, text: str, max_length: int = 700) -> Markup:
-        """Translate text from Python code, such as a finding's title. Text that is not marked stays in English."""
+        """Translate text from Python code, such as a finding's title. Only a `TranslatableText` is translated."""
         translatable = isinstance(text, TranslatableText)
         if isinstance(text, TranslatableText):
             text = translate(text, self.translations)
@@ -58,16 +58,20 @@ class Translator:
 
     def duration(self, seconds: float) -> Markup:
         """Format a duration in its two largest units."""
-        whole = int(seconds)
+        whole_seconds = int(seconds)
         if 0.001 <= seconds < 1:
             return self.gettext("{milliseconds} ms", milliseconds=int(seconds * 1000))
-        if whole < 60:
-            return self.gettext("{seconds} s", seconds=Markup(f"{max(0.0, seconds):.1f}") if seconds < 10 else whole)
-        if whole < 3_600:
-            return self.gettext("{minutes} min {seconds} s", minutes=whole // 60, seconds=whole % 60)
-        if whole < 86_400:
-            return self.gettext("{hours} h {minutes} min", hours=whole // 3_600, minutes=whole // 60 % 60)
-        return self.gettext("{days} d {hours} h", days=whole // 86_400, hours=whole // 3_600 % 24)
+        if whole_seconds < 60:
+            return self.gettext(
+                "{seconds} s", seconds=Markup(f"{max(0.0, seconds):.1f}") if seconds < 10 else whole_seconds
+            )
+        if whole_seconds < 3_600:
+            return self.gettext("{minutes} min {seconds} s", minutes=whole_seconds // 60, seconds=whole_seconds % 60)
+        if whole_seconds < 86_400:
+            return self.gettext(
+                "{hours} h {minutes} min", hours=whole_seconds // 3_600, minutes=whole_seconds // 60 % 60
+            )
+        return self.gettext("{days} d {hours} h", days=whole_seconds // 86_400, hours=whole_seconds // 3_600 % 24)
 
 
 def _format_html(template: str, arguments: dict[str, object]) -> Markup:

@@ -38,9 +38,9 @@ class AuditEntry:
     """One action by an operator.
 
     Attributes:
-        subject: The object of the action, such as a key or an event type.
+        subject: The target of the action, such as a key or an event type.
         count: The number of events or keys that the action changed.
-        outcome: "started" until the action finishes. It keeps that value if the process crashes.
+        outcome: "started" until the action finishes. If the process crashes, the outcome stays "started".
         detail: The server's error message, if any.
         id: The action ID. Empty for actions from the command line.
     """
@@ -66,7 +66,7 @@ def next_action_id(connection: Connection, subject: str) -> tuple[str, AuditEntr
 
 def start_action(tables: Transactions, action_id: str, *, action: str, subject: str, by: str, reason: str) -> bool:
     """Record an action before it is performed. Return False if the ID is taken; the caller must then do nothing."""
-    # If the response to the commit is lost and the insert is retried, the nonce shows that the row is this call's.
+    # The insert is retried if the response to its commit is lost. The nonce then shows that this call wrote the row.
     body = json.dumps({"action": action, "reason": reason, "outcome": "started", "nonce": secrets.token_hex(8)})
     tables.write(partial(_insert_action, action_id=action_id, by=by, subject=subject, body=body))
     stored = tables.read(partial(_read_last_action, id_prefix=action_id))
@@ -117,15 +117,20 @@ def read_inbox_entries(connection: Connection) -> list[AuditEntry]:
 
 
 def merge_entries(entries: Iterable[AuditEntry]) -> list[AuditEntry]:
-    """Sort entries newest first, and drop the duplicates that dashboard actions have left in other tables."""
+    """Sort entries newest first, and drop duplicates.
+
+    A dashboard action is recorded twice: by the dashboard, and by the operation that it runs, such as a replay.
+    """
     newest_first = sorted(entries, key=lambda entry: entry.at, reverse=True)
     dashboard_actions = [entry for entry in newest_first if entry.id]
     return [
-        entry for entry in newest_first if entry.id or not any(_duplicates(entry, other) for other in dashboard_actions)
+        entry
+        for entry in newest_first
+        if entry.id or not any(_is_duplicate(entry, other) for other in dashboard_actions)
     ][:MAX_ENTRIES]
 
 
-def _duplicates(entry: AuditEntry, dashboard_action: AuditEntry) -> bool:
+def _is_duplicate(entry: AuditEntry, dashboard_action: AuditEntry) -> bool:
     action = "discard" if dashboard_action.action == "skip" else dashboard_action.action
     matches = (entry.by, entry.reason, entry.action) == (dashboard_action.by, dashboard_action.reason, action)
     return matches and abs(entry.at - dashboard_action.at) < _SAME_ACTION_WINDOW

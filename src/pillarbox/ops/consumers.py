@@ -53,7 +53,8 @@ class InboxFacts:
 
     Attributes:
         latest_applied: For each consumer, when it applied its newest event, and the event's age in seconds at that
-            time. None if the event IDs contain no timestamp.
+            time. None if the event IDs do not contain a timestamp.
+        in_doubt: The external calls whose outcome is unknown.
     """
 
     latest_applied: Mapping[str, tuple[datetime, float] | None] = field(default_factory=dict)
@@ -63,9 +64,9 @@ class InboxFacts:
 
 def seconds_since_dead_letters_closed(outbox: Connection) -> float | None:
     """Return the seconds since an operator last closed the finding `consumer-dead-letters`, or None."""
-    for closing in incidents.newest(outbox, incidents.SETTLED, 200):
-        if closing.subject == "consumer-dead-letters":
-            return (clock.read(outbox) - closing.reported_at).total_seconds()
+    for resolution in incidents.newest(outbox, incidents.SETTLED, 200):
+        if resolution.subject == "consumer-dead-letters":
+            return (clock.read(outbox) - resolution.reported_at).total_seconds()
     return None
 
 

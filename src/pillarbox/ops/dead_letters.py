@@ -1,7 +1,7 @@
 """List, group, replay and discard the relays' dead letters.
 
 A bulk action has two steps. `take_snapshot` records which dead letters match, so that the operator can confirm their
-number. `replay` or `discard` then changes exactly those, and none that failed in the meantime.
+number. `replay` or `discard` then changes exactly those dead letters. Events that fail after the snapshot are left out.
 """
 
 from __future__ import annotations
@@ -87,11 +87,11 @@ def list_dead_letters(
     """Return dead letters in the order in which their events were added, starting after the event ID `after`.
 
     The result can exceed `limit` slightly, because the deliveries of one event are never split across pages. Without
-    `criteria`, it includes dead letters whose event was deleted.
+    `criteria`, the result includes dead letters whose event was deleted.
     """
     if limit < 1:
         return []
-    after_id = 0 if after is None else _row_id_of(connection, after)
+    after_id = 0 if after is None else _look_up_row_id(connection, after)
     rows = iter_dead_rows(
         connection, criteria or RelayDeadLetterFilter(), after=after_id, include_deleted=criteria is None
     )
@@ -130,7 +130,7 @@ def get_dead_letter(connection: Connection, event_id: str) -> DeadLetterDetails:
     return DeadLetterDetails(_to_message(event), letters, read_replays(connection, event.id, limit=None))
 
 
-def _row_id_of(connection: Connection, name: str) -> int:
+def _look_up_row_id(connection: Connection, name: str) -> int:
     if (row_id := parse_row_name(name)) is not None:
         return row_id
     if events := get_by_event_ids(connection, [name]):
@@ -236,7 +236,7 @@ def _add_to_group(group: DeadLetterGroup | None, row: DeadLetterRow) -> DeadLett
 
 
 class NameLookup(NamedTuple):
-    """The names given by an operator that are not ordinary dead letters.
+    """The special cases among the names that an operator gave. Ordinary dead letters are not listed.
 
     Attributes:
         not_dead: Names that are not dead letters, each with the event's actual state.
@@ -278,9 +278,10 @@ class DeadLetterSnapshot:
     """A fixed set of dead letters, stored in ten bytes each. It supports `len` and slicing.
 
     Attributes:
-        last_failed_at: The latest failure in the set. Pass it to `take_snapshot`, even in another process, to select
-            what remains of this set without any dead letters that have failed since.
-        possibly_delivered: The number of them for which the broker did not respond to an attempt.
+        last_failed_at: The time of the latest failure in the set. To continue an interrupted action, even in another
+            process, pass this time to `take_snapshot`. The new snapshot then excludes later failures.
+        possibly_delivered: The number of dead letters that the broker may have received, because it did not respond to
+            an attempt.
     """
 
     row_ids: Sequence[int] = field(repr=False)
@@ -298,13 +299,13 @@ class DeadLetterSnapshot:
 def take_snapshot(
     connection: Connection, selection: RelayDeadLetterFilter | Sequence[str], *, failed_by: datetime | None = None
 ) -> DeadLetterSnapshot:
-    """Record the dead letters that match a filter or list of event IDs, optionally only up to the time `failed_by`."""
+    """Record the dead letters that match a filter or a list of event IDs. `failed_by` excludes later failures."""
     rows = iter_dead_rows(connection, selection)
     return snapshot_of(connection, (row for row in rows if failed_by is None or aware(row.error_at) <= failed_by))
 
 
 def snapshot_of(connection: Connection, rows: Iterable[DeadLetterRow]) -> DeadLetterSnapshot:
-    """Record rows that the caller has selected."""
+    """Build a snapshot from rows that the caller has selected."""
     row_ids, destination_nos, remaining = array("q"), array("h"), iter(rows)
     last_failed_at, possibly_delivered = None, 0
     while page := list(islice(remaining, PAGE_SIZE)):
@@ -329,7 +330,7 @@ def replay(
     """Replay the dead letters at up to `rate` per second (0 means no limit), yielding the size of each committed batch.
 
     A dead letter that another operator has replayed or discarded in the meantime is skipped, even if it has failed
-    again. If the caller stops early, the batches so far stay replayed and the rest stay dead.
+    again. If the caller stops iterating early, the committed batches stay replayed and the other dead letters remain.
 
     Raises:
         ConfigError: `by` is empty or too long (PB-001).

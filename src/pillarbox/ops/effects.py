@@ -1,4 +1,4 @@
-"""List and resolve external effects whose outcome is unknown."""
+"""List and resolve external effects (a consumer's calls to other services) that are in doubt: the outcome is unknown."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class Decision:
     """An operator's decision about an effect in doubt.
 
     Attributes:
-        kind: "done" if the call took effect. "not_done" if it did not, and the next delivery may repeat it.
-            "refused" if it did not, and must not be repeated.
+        kind: "done" if the call took effect. "not_done" if it did not, and the next delivery may repeat the call.
+            "refused" if it did not take effect and must not be repeated.
         by: The operator's name, for the audit log.
         reason: The reason, for the audit log.
         answer: For "done", the result that the handler receives, as JSON text. None stands for `null`.

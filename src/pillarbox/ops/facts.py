@@ -16,7 +16,7 @@ from pillarbox.db.incidents import Incident
 from pillarbox.db.orphans import Orphans
 
 LATE_SECONDS: Final = 5.0
-"""An event that has waited this long is late, and needs a finding to explain it."""
+"""An event that has waited this long is late. The status then includes a finding that explains the delay."""
 
 Severity = Literal["critical", "warning", "notice"]
 """A critical finding needs action now, a warning needs action later, and a notice usually resolves itself."""
@@ -35,7 +35,7 @@ class Finding:
         events: The number of affected events, if known.
         keys: The number of affected ordering keys, if known.
         subject: Distinguishes findings with the same cause, for example by destination.
-        ack: The acknowledgment of the operator who is working on it, if any.
+        ack: The acknowledgment of the operator who is working on the problem, if any.
     """
 
     cause: str
@@ -52,7 +52,10 @@ class Finding:
 
 
 class RelayFacts(NamedTuple):
-    """A registered relay. `last_active_at` is its last settlement or lease renewal; None if it owns no partition."""
+    """A registered relay.
+
+    `last_active_at` is when it last recorded a batch's outcome or renewed a lease. None if it does not own a partition.
+    """
 
     relay_id: str
     host: str
@@ -71,6 +74,7 @@ class PartitionFacts(NamedTuple):
 
     Attributes:
         owner: The ID of the relay that holds the lease. Empty if the lease has expired.
+        recovery_max_id: The highest row ID that was in flight when a relay crashed.
         first_id: The row ID of the first pending event.
         oldest: When that event was added, or when a scheduled event became due, whichever is earlier.
         in_flight: Whether the owner has events in flight.
@@ -209,8 +213,10 @@ class Facts:
 
     def closed_at(self, cause: str) -> datetime | None:
         """Return the time at which an operator last closed the finding with this cause."""
-        closings = (incident for incident in self.incidents if (incident.kind, incident.subject) == ("settled", cause))
-        return max((closing.reported_at for closing in closings), default=None)
+        resolutions = (
+            incident for incident in self.incidents if (incident.kind, incident.subject) == ("settled", cause)
+        )
+        return max((resolution.reported_at for resolution in resolutions), default=None)
 
     def open_incidents(self, kind: str) -> list[Incident]:
         """Return the incidents of this kind that were reported after an operator last closed their finding."""

@@ -26,7 +26,7 @@ class SearchResult:
     """The deliveries of the matching events.
 
     Attributes:
-        searched_back_to: The time at which the oldest examined event was added.
+        searched_back_to: How far back the search got: the time when the oldest examined event was added.
         next: The `before` argument that continues the search, or None if the search is complete.
         error: The database's error, if it interrupted the search.
     """
@@ -59,7 +59,8 @@ def find(
 ) -> SearchResult:
     """Return up to `limit` matching events with row IDs below `before`.
 
-    The search reads at least one window of rows, and starts no further window after `timeout` seconds.
+    The search reads the table in windows (ranges of row IDs). It always reads the first window, and does not start
+    another after `timeout` seconds.
 
     Raises:
         InvalidEventIdError: The event ID is not a UUID (PB-077).
@@ -68,7 +69,7 @@ def find(
     """
     _check_storable(criteria)
     deadline = time.monotonic() + timeout
-    row_ids = tables.read(partial(_candidate_row_ids, criteria=criteria))
+    row_ids = tables.read(partial(_find_candidate_row_ids, criteria=criteria))
     row_ids = range(row_ids.start, row_ids.stop if before is None else min(row_ids.stop, before))
     result, remaining = SearchResult(), limit
 
@@ -81,8 +82,8 @@ def find(
         return len(matches), SearchResult(deliveries, oldest[1] if oldest else None, next_id)
 
     try:
-        for _, (count, extended) in events.scan_newest_first(tables, row_ids, search):
-            result, remaining = extended, remaining - count
+        for _, (count, extended_result) in events.scan_newest_first(tables, row_ids, search):
+            result, remaining = extended_result, remaining - count
             if not remaining or time.monotonic() > deadline:
                 break
     except DatabaseUnavailableError as error:
@@ -92,7 +93,7 @@ def find(
     return result
 
 
-def _candidate_row_ids(connection: Connection, criteria: EventFilter) -> range:
+def _find_candidate_row_ids(connection: Connection, criteria: EventFilter) -> range:
     if criteria.event_id is None:
         return events.row_ids_between(connection, criteria.since, criteria.until)
     matches = events.get_by_event_ids(connection, [parse_event_id(criteria.event_id)])

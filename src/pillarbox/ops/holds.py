@@ -1,4 +1,7 @@
-"""List, release and skip holds. A hold blocks the events behind a failed event, or those of a failing destination."""
+"""List, release and skip holds.
+
+A hold blocks the later events of a key after one event has failed, or all events of a failing destination.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ class HeldPage(NamedTuple):
 
 
 class ExpectedHold(NamedTuple):
-    """A hold as the operator saw it. An action that receives this does nothing if the hold has changed since."""
+    """A hold as the operator saw it. An action with this argument does nothing if the hold has changed since then."""
 
     head_event_id: str | None
     mode: str
@@ -41,7 +44,7 @@ def list_holds(connection: Connection, *, destination: str | None, limit: int, k
 def release_key(
     tables: Transactions, key: str, destination: str | None, *, expected: ExpectedHold | None = None
 ) -> int:
-    """Release the holds on a key and return their number. If the blocking event is a dead letter, it stays one."""
+    """Release the holds on a key and return their number. A dead letter that blocked the key remains a dead letter."""
     return tables.write(lambda connection: _release(connection, _find_holds(connection, key, destination, expected)))
 
 

@@ -1,23 +1,28 @@
 """Show which deliveries a dashboard action would affect. Nothing here changes the database."""
 
 from __future__ import annotations
-
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final
-
-from sqlalchemy import Connection
-
 from pillarbox.db.orphans import find_known_orphans
 from pillarbox.db.transactions import Transactions
-from pillarbox.ops.dead_letters import DeadLetterSnapshot, reason_id, snapshot_of
-from pillarbox.ops.sql import events, holds
-from pillarbox.ops.sql.dead_letters import DeadLetterRow, RelayDeadLetterFilter, iter_dead_rows
-from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of, orphans_in, row_ids_due_next
+from pillarbox.ops.dead_letters import DeadLetterSnapshot
+from pillarbox.ops.dead_letters import build_snapshot
+from pillarbox.ops.dead_letters import reason_id
+from pillarbox.ops.sql import events
+from pillarbox.ops.sql import holds
+from pillarbox.ops.sql.dead_letters import DeadLetterRow
+from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
+from pillarbox.ops.sql.dead_letters import iter_dead_rows
+from pillarbox.ops.sql.deliveries import DeliveryState
+from pillarbox.ops.sql.deliveries import find_orphans_in_window
+from pillarbox.ops.sql.deliveries import read_deliveries
+from pillarbox.ops.sql.deliveries import read_row_ids_due_next
 from pillarbox.ops.sql.holds import HeldKey
 from pillarbox.ops.sql.repair import ordering_key_of
+from sqlalchemy import Connection
+from typing import Final
+import time
 
 MAX_DELIVERIES: Final = 2_000
 MAX_HELD_COUNTED: Final = 10_000
@@ -33,7 +38,7 @@ class DeadLetterPreview:
     Attributes:
         content: The headers and payload of the first example.
         held_events: The number of deliveries that are held behind the dead letters.
-        held_keys: The number of keys of those deliveries.
+        held_keys: The number of distinct keys among the held deliveries.
     """
 
     letters: DeadLetterSnapshot
@@ -53,7 +58,7 @@ def preview_dead_letters(
     held = holds.read_held_rows(connection, map(ordering_key_of, rows), MAX_HELD_COUNTED)
     content = events.read_content(connection, rows[0].id) if rows else None
     held_keys = len({key for key, _ in held})
-    return DeadLetterPreview(snapshot_of(connection, rows), rows[:MAX_EXAMPLES], content, len(held), held_keys)
+    return DeadLetterPreview(build_snapshot(connection, rows), rows[:MAX_EXAMPLES], content, len(held), held_keys)
 
 
 def preview_hold(connection: Connection, key: str, destination: str) -> tuple[HeldKey | None, list[DeliveryState]]:
@@ -66,16 +71,16 @@ def preview_hold(connection: Connection, key: str, destination: str) -> tuple[He
         *events.get_by_event_ids(connection, [hold.head_event_id or ""]),
         *events.get_by_row_ids(connection, [row_id for _, row_id in held]),
     }
-    deliveries = deliveries_of(connection, sorted(rows))
+    deliveries = read_deliveries(connection, sorted(rows))
     return hold, [delivery for delivery in deliveries if delivery.destination.name == destination]
 
 
 def preview_orphans(tables: Transactions) -> list[DeliveryState]:
-    """Return the oldest of the orphans that the `orphans` finding reports."""
+    """Return the oldest orphans (events that are neither queued nor published) from the `orphans` finding."""
     known, deadline = tables.read(find_known_orphans), time.monotonic() + _SEARCH_TIMEOUT
     row_ids = range(known.first_id, known.last_id + 1) if known else range(0)
     orphans: list[DeliveryState] = []
-    for _, batch in events.scan_oldest_first(tables, row_ids, orphans_in):
+    for _, batch in events.scan_oldest_first(tables, row_ids, find_orphans_in_window):
         orphans += sorted(batch)
         if len(orphans) >= MAX_DELIVERIES or time.monotonic() > deadline:
             break
@@ -84,6 +89,6 @@ def preview_orphans(tables: Transactions) -> list[DeliveryState]:
 
 def list_due_next(connection: Connection, state: str, limit: int = 25) -> list[DeliveryState]:
     """Return the RETRY or SCHEDULED deliveries that are due first."""
-    row_ids = row_ids_due_next(connection, state, limit)
+    row_ids = read_row_ids_due_next(connection, state, limit)
     rows = sorted(events.get_by_row_ids(connection, row_ids), key=lambda event: row_ids.index(event.id))
-    return [delivery for delivery in deliveries_of(connection, rows) if delivery.state == state]
+    return [delivery for delivery in read_deliveries(connection, rows) if delivery.state == state]

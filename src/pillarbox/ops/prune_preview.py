@@ -30,8 +30,8 @@ class StateCount(NamedTuple):
     """The deliveries in one state.
 
     Attributes:
-        deliveries: Their number.
-        oldest_age: The age of the oldest one in seconds, or None if it is unknown. For SENT, the time since publishing.
+        deliveries: The number of deliveries.
+        oldest_age: The age of the oldest delivery in seconds, or None if unknown. For SENT, the time since publishing.
         would_delete: The number of events in this state that would be deleted.
     """
 

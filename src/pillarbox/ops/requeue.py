@@ -37,7 +37,7 @@ def find_orphans(
     since: datetime | None = None,
     on_progress: Callable[[int, int], None] = lambda scanned, total: None,
 ) -> Batches:
-    """Yield all orphans, oldest first, so that those with the same key keep their order.
+    """Yield all orphans, oldest first, so that events with the same key keep their order.
 
     `on_progress` receives the number of row IDs scanned so far and the total.
     """
@@ -50,7 +50,8 @@ def find_orphans(
 def find_listed(tables: Transactions, discrepancies: Iterable[Discrepancy]) -> Iterator[Sequence[DeliveryState]]:
     """Yield the listed deliveries that are orphans, or still have the receipt that `reconcile` examined.
 
-    Requeuing replaces the receipt, so using the same list twice does not publish the events twice.
+    A receipt is the record that a delivery was published. Requeuing replaces the receipt, so using the same list twice
+    does not publish the events twice.
     """
     batch: list[Discrepancy] = []
     for discrepancy in discrepancies:

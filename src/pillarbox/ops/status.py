@@ -90,7 +90,9 @@ class Status(NamedTuple):
 
 
 class Monitor:
-    """Reads the state of one outbox, and of the inboxes in its database and in `inboxes`. Needs only read privileges.
+    """Reads the state of one outbox and of the inboxes, using only read privileges.
+
+    The inboxes are in the outbox's own database and in the databases listed in `inboxes`.
 
     Its methods raise DatabaseUnavailableError (PB-004) or a subclass if the outbox cannot be read at all. If only some
     queries fail, the result is partial and includes a finding that says so.
@@ -117,8 +119,8 @@ class Monitor:
         holds: Counter[str] = Counter()
         for group in facts.holds:
             holds[group.mode] += group.keys
-        sizes = facts.backlog or Backlog({}, {}, None, 0, 0)
-        return sizes._replace(holds=holds, findings=diagnose(facts), log=facts.log)
+        backlog = facts.backlog or Backlog({}, {}, None, 0, 0)
+        return backlog._replace(holds=holds, findings=diagnose(facts), log=facts.log)
 
     def _read_facts(self, reader: _PartialReader) -> Facts:
         now = Transactions(self._engine, tries=2).read(clock.read)  # two tries: the pooled connection may be stale
@@ -172,7 +174,7 @@ class _PartialReader:
 
     def __init__(self, engine: Engine, errors: dict[str, str] | None = None) -> None:
         self.errors = {} if errors is None else errors
-        self._tables = Transactions(engine, tries=1)
+        self._transactions = Transactions(engine, tries=1)
         self._failed_seconds = 0.0
         self._last_error = ""
 
@@ -186,7 +188,7 @@ class _PartialReader:
         if self._failed_seconds < MAX_FAILED_READ_SECONDS:
             started = time.monotonic()
             try:
-                return self._tables.read(query)
+                return self._transactions.read(query)
             except tolerate as error:
                 self._failed_seconds += time.monotonic() - started
                 self._last_error = f"[{error.code}] {error.message}"
@@ -218,11 +220,11 @@ def _public_state(state: str) -> str:
     return "PENDING" if state == "READY" else state
 
 
-def _count_states(connection: Connection, sizes: Backlog | None) -> dict[str, int]:
-    if sizes is None:
+def _count_states(connection: Connection, backlog: Backlog | None) -> dict[str, int]:
+    if backlog is None:
         return {}
-    if sizes.estimated:  # the backlog is too large to count row by row
-        counts = {_public_state(state): count for state, count in sizes.states.items()}
+    if backlog.estimated:  # the backlog is too large to count row by row
+        counts = {_public_state(state): count for state, count in backlog.states.items()}
         counts["SENT"] = queries.count_published(connection, MAX_COUNTED_RECEIPTS)
     else:
         counts = queries.count_deliveries(connection, MAX_COUNTED_RECEIPTS).counts

@@ -30,8 +30,8 @@ class BrokerAccess:
     """Read access to a broker.
 
     Attributes:
-        open_reader: Opens a topic reader. None if the broker does not keep delivered messages, like RabbitMQ.
-        find_dead_letter: Takes a consumer, its topic or queue, and an event ID, and searches its dead letters.
+        open_reader: Opens a topic reader. None for a broker such as RabbitMQ, which does not keep delivered messages.
+        find_dead_letter: Takes a consumer, a topic or queue, and an event ID. Searches that consumer's dead letters.
     """
 
     open_reader: Callable[[], AbstractContextManager[TopicReader]] | None
@@ -50,7 +50,7 @@ class OutboxAccess:
 
 @dataclass(frozen=True, slots=True)
 class InboxAccess:
-    """A database that holds an inbox. If `optional` is set, it is not an error that the inbox tables are missing."""
+    """A database that holds an inbox. If `optional` is set, missing inbox tables are not an error."""
 
     name: str
     tables: Transactions

@@ -52,7 +52,7 @@ _CAUSES_THAT_STOP_RELAYS: Final = {
     *("lock", "crash-loop", "broker-unavailable", "access-denied", "relay-stalled", "no-relay"),
     *("log-lost", "log-unreadable", "wrong-broker"),
 }
-_ACK_SECONDS: Final = 4 * 3600.0
+_MAX_ACK_AGE_SECONDS: Final = 4 * 3600.0
 
 
 def diagnose(facts: Facts) -> list[Finding]:
@@ -78,7 +78,7 @@ def runbook(name: str) -> str:
 
 
 def _attach_ack(finding: Finding, facts: Facts) -> Finding:
-    """Attach the newest acknowledgment. One that predates the finding belongs to an earlier occurrence."""
-    max_age = _ACK_SECONDS if finding.since is None else min(_ACK_SECONDS, facts.age(finding.since))
+    """Attach the newest acknowledgment. Ignore any from before the finding began: they concern an earlier problem."""
+    max_age = _MAX_ACK_AGE_SECONDS if finding.since is None else min(_MAX_ACK_AGE_SECONDS, facts.age(finding.since))
     acks = (incident for incident in facts.incidents if (incident.kind, incident.subject) == ("ack", finding.cause))
     return replace(finding, ack=next((ack for ack in acks if facts.age(ack.reported_at) <= max_age), None))

@@ -18,7 +18,7 @@ CDC_ERROR: Final = re.compile(r"PB-10[123]")
 
 
 def check_position_lost(facts: Facts) -> Iterator[Finding]:
-    """Report a lost log position. Nothing is published until a relay or `init` has recovered from it."""
+    """Report a lost log position. Nothing is published until a relay or `pillarbox init` has set a new position."""
     if facts.log is not None and facts.log.lost:
         yield Finding(
             "log-lost",
@@ -62,7 +62,10 @@ def check_log_unreadable(facts: Facts) -> Iterator[Finding]:
 
 
 def check_log_retention(facts: Facts) -> Iterator[Finding]:
-    """Warn before the disk fills up or the server drops the log, that is, at half of the server's retention limit."""
+    """Warn before the disk fills up or the server deletes unread log files.
+
+    If the server has a retention limit, the warning starts when half of that limit is used.
+    """
     log = facts.log
     if log is None:
         return
@@ -90,7 +93,7 @@ def check_log_retention(facts: Facts) -> Iterator[Finding]:
 
 
 def check_log_incomplete(facts: Facts) -> Iterator[Finding]:
-    """Report events that were missing from the log, until an operator closes the finding. They may be out of order."""
+    """Report events that were missing from the log and may be out of order, until an operator closes the finding."""
     if incidents := facts.open_incidents("log-incomplete"):
         yield Finding(
             "log-incomplete",
@@ -111,7 +114,7 @@ def check_log_incomplete(facts: Facts) -> Iterator[Finding]:
 
 
 def check_position_recovered(facts: Facts) -> Iterator[Finding]:
-    """Report the latest automatic recovery for one day. Publishing has resumed, so this is only a notice."""
+    """Report an automatic recovery for one day afterward. Publishing has resumed, so this is only a notice."""
     for incident in facts.incidents:
         if incident.kind == "log-recovered" and facts.now - incident.reported_at < timedelta(days=1):
             yield Finding(

@@ -74,7 +74,10 @@ def check_locks(facts: Facts) -> Iterator[Finding]:
 
 
 def check_rewind(facts: Facts) -> Iterator[Finding]:
-    """Report lost commits until an operator closes the finding: no table shows if the ghost messages were handled."""
+    """Report that the database was rewound, which means that a restore or failover lost committed transactions.
+
+    An operator must close this finding, because the tables do not show whether the lost events have been dealt with.
+    """
     incidents = facts.open_incidents("database-rewound")
     if not incidents:
         return

@@ -20,7 +20,7 @@ _TOO_FEW_REPLICAS: Final = re.compile(r"replicas|in.sync|leader", re.I)
 
 
 def check_destinations(facts: Facts) -> Iterator[Finding]:
-    """Report destinations that accept no events although the broker is reachable."""
+    """Report destinations that do not accept events although the broker is reachable."""
     backlogs = {backlog.name: backlog for backlog in facts.backlog.destinations} if facts.backlog else {}
     outages = {group.destination: (group.error, group.since) for group in facts.failures if group.state == "OUTAGE"}
     outages |= {hold.destination: (hold.reason, hold.since) for hold in facts.holds if hold.mode == "outage"}
@@ -64,17 +64,17 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
     for group in groups[:MAX_FINDINGS_PER_CAUSE]:
         count = round(group.events * scale)
         if scale > 1:
-            amount = ngettext("About {n:,} dead letter", "About {n:,} dead letters", count)
+            count_text = ngettext("About {n:,} dead letter", "About {n:,} dead letters", count)
         else:
-            amount = ngettext("{n:,} dead letter", "{n:,} dead letters", count)
+            count_text = ngettext("{n:,} dead letter", "{n:,} dead letters", count)
         if group.event_id is None:
-            title = gettext("{dead_letters} without an event", dead_letters=amount)
+            title = gettext("{dead_letters} without an event", dead_letters=count_text)
             advice = gettext("The events were deleted manually. Discard the remaining rows.")
             commands = ["pillarbox dead-letters discard --without-event --reason TEXT"]
         else:
             title = gettext(
                 "{dead_letters} of type {type!r} for {destination!r}",
-                dead_letters=amount,
+                dead_letters=count_text,
                 type=group.event_type,
                 destination=group.destination,
             )

@@ -15,7 +15,7 @@ from pillarbox.ops.facts import LATE_SECONDS, Facts, Finding, RelayFacts
 from pillarbox.wording import counted
 
 UNRESPONSIVE_SECONDS: Final = 7.0
-"""Within this time, a healthy relay with pending events settles a batch or reports an error."""
+"""A healthy relay with pending events records the outcome of a batch, or reports an error, within this time."""
 
 CRASH_LOOP_THRESHOLD: Final = 2
 """The number of consecutive crashes that counts as a crash loop."""
@@ -48,8 +48,8 @@ _TITLE_AND_ADVICE: Final = {
 def check_reported_errors(facts: Facts) -> Iterator[Finding]:
     """Report the errors that relays have recorded in their own rows.
 
-    A relay that was denied database access cannot renew its registration, so its error is reported until another
-    relay is active.
+    Normally only active relays are considered. But a relay that was denied database access cannot renew its
+    registration and becomes inactive, so its error is also reported while no other relay is active.
     """
     relays_by_cause: dict[str, list[RelayFacts]] = defaultdict(list)
     for relay in facts.active_relays() or [relay for relay in facts.relays[:1] if relay.state == "refused"]:
@@ -148,7 +148,8 @@ def check_other_schemas(facts: Facts) -> Iterator[Finding]:
 
 def check_crash_loop(facts: Facts) -> Iterator[Finding]:
     """Report partitions whose relays crash repeatedly, with the range of rows that contains the poison event."""
-    # A crash is only recorded when the next relay claims the partition, so the latest one is inferred here.
+    # A crash is only recorded when the next relay claims the partition. So count one more crash if a partition has
+    # events in flight and its owner is gone or unresponsive.
     unresponsive = (relay.relay_id for relay in facts.relays if is_unresponsive(relay, facts))
     crashed_owners = set() if facts.locks else {"", *unresponsive}
     partitions = [
@@ -188,7 +189,7 @@ def check_backlog(facts: Facts) -> Iterator[Finding]:
     recent_stats = [stats for stats in facts.stats if facts.age(stats.at) <= 120]
     window = max(1.0, facts.age(recent_stats[0].at)) if recent_stats else 1.0
     publish_rate = sum(stats.sent for stats in recent_stats) / window
-    # If an outage falls within the window, the rate does not reflect the relays' throughput.
+    # If a relay started or recovered during the window, the measured rate is lower than the real throughput.
     ran_throughout = max((facts.age(relay.state_since) for relay in relays), default=1.0) >= window
     if facts.write_rate > publish_rate > 0 and ran_throughout:
         advice = gettext("Add relays, unless the database or the broker is at its limit.")

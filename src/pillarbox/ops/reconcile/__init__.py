@@ -1,6 +1,7 @@
 """Compare the outbox, the business tables, the broker and the inboxes by event ID for a period of time.
 
-`collect` reads every system into a scratch file, and `classify` checks the observations of each event.
+`collect` reads every system into a scratch file. `classify` then checks whether the systems agree about each event.
+A ghost message is an event that a broker or a consumer has, but that is not in any outbox.
 """
 
 from __future__ import annotations
@@ -34,12 +35,12 @@ _GHOST_LOOKUP: Final = "the search for ghosts"
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The result of a reconciliation. `since` and `until` are by the clock of the outbox's database.
+    """The result of a reconciliation. `since` and `until` use the clock of the outbox's database.
 
     Attributes:
         read: The number of rows read from each system.
         found: The number of discrepancies of each kind.
-        benign: The number of events that are missing from a system for each legitimate reason.
+        benign: The number of events that are missing from a system for a legitimate reason, by reason.
         examples: The first few discrepancies of each kind. The output file contains all of them.
         gaps: The systems that could not be checked.
     """
@@ -88,7 +89,7 @@ def reconcile(
         ConfigError: The period starts in the future (PB-001).
         InvalidFileError: A file cannot be written, or the run cannot be resumed (PB-078).
     """
-    with _output_paths(out) as (output_path, scratch_path, partial_path):
+    with _prepare_output_paths(out) as (output_path, scratch_path, partial_path):
         if resume and not scratch_path.exists():
             raise InvalidFileError(f"There is nothing to resume: {scratch_path} does not exist.", fix="Omit --resume.")
         systems.outboxes[0].tables.read(check_schema)
@@ -107,7 +108,7 @@ def reconcile(
 
 
 @contextmanager
-def _output_paths(out: Path | None) -> Iterator[tuple[Path, Path, Path]]:
+def _prepare_output_paths(out: Path | None) -> Iterator[tuple[Path, Path, Path]]:
     if out is not None and out.exists() and not out.is_file():
         raise InvalidFileError(f"{out} is not a regular file.")
     try:
@@ -159,9 +160,9 @@ def _classify_all(
 def _classify_unknown(
     unknown: dict[str, Sequence[Observation]], expected: Expectations, systems: Systems, gaps: list[Gap]
 ) -> Results:
-    """Look up event IDs that were not read from the outbox, and classify those that no outbox has.
+    """Look up event IDs that only other systems reported, and classify those that are not in any outbox.
 
-    Most of them exist, but lie outside the period or were committed late.
+    Most of these events are in the outbox, but were not read because they are outside the period or committed late.
     """
     if not unknown or any(gap.system == _GHOST_LOOKUP for gap in gaps):
         return

@@ -1,8 +1,11 @@
 """Decide whether the observations of one event are consistent. These functions do no I/O.
 
-The outbox is read before the broker. An event with a receipt was therefore already on the broker when the broker was
-read; if it is missing there, it is lost and not merely in flight. A consumer's watermark is the publish time of the
-latest event that it has applied.
+A receipt is the outbox's record that the broker confirmed an event. The outbox is read before the broker, so an event
+with a receipt had already reached the broker when the broker was read. If the broker does not have such an event, the
+event is lost and not merely in flight.
+
+A route is an event type together with its routing key. A consumer's watermark is the publish time of the latest event
+that the consumer has applied.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ class TopicState:
     Attributes:
         retained: The offsets that each partition still had after it was read.
         compacted: True if the broker compacts the topic.
-        expired_before: The Unix time before which retention may have removed records.
+        expired_before: Retention may have removed the records from before this Unix time.
     """
 
     retained: Mapping[int, range]
@@ -49,9 +52,9 @@ class ConsumerState:
     """A consumer whose inbox was read to its end.
 
     Attributes:
-        routes: The pairs of topic and route whose events it is expected to apply.
-        topics: Topics whose events it is expected to apply regardless of their route.
-        watermarks: Its watermark for each topic and partition, as a Unix time.
+        routes: The consumer is expected to apply the events of these (topic, route) pairs.
+        topics: The consumer is expected to apply all events of these topics, regardless of their route.
+        watermarks: The consumer's watermark for each topic and partition, as a Unix time.
     """
 
     routes: Set[tuple[str, str]] = frozenset()
@@ -83,8 +86,8 @@ Results = Iterator[Discrepancy | BenignReason]
 
 def classify_event(observations: Sequence[Observation], expected: Expectations) -> Results:
     """Check an event that is in the outbox. A missing event is reported only for the first system that lacks it."""
-    deliveries = _in_system(observations, "outbox")
-    if deliveries[0].route in expected.business_routes and not _in_system(observations, "business"):
+    deliveries = _filter_by_system(observations, "outbox")
+    if deliveries[0].route in expected.business_routes and not _filter_by_system(observations, "business"):
         yield Discrepancy(DiscrepancyKind.NO_BUSINESS_ROW, deliveries[0].event_id, "business", deliveries[0].route)
     reached_broker = []
     for delivery in deliveries:
@@ -102,13 +105,13 @@ def classify_event(observations: Sequence[Observation], expected: Expectations) 
 
 
 def classify_unknown_event(observations: Sequence[Observation], expected: Expectations) -> Results:
-    """Check an event ID that is in no outbox, even though the outboxes were queried again after all other systems."""
-    event_id, added_by = observations[0].event_id, _latest_creation_time(observations)
-    if _parse_uuid(event_id) is None and not _in_system(observations, "business"):
-        return  # an inbox record with a custom key, or a message from another producer: outboxes use only UUIDs
+    """Check an event ID that is not in any outbox. The caller has checked the outboxes again, after all other systems."""
+    event_id, added_no_later_than = observations[0].event_id, _latest_creation_time(observations)
+    if _parse_uuid(event_id) is None and not _filter_by_system(observations, "business"):
+        return  # outboxes use only UUIDs, so this is an inbox record with a custom key or another producer's message
     if all(seen.system in ("inbox", "effect") and seen.name in expected.unrelated_consumers for seen in observations):
         yield BenignReason.OTHER_OUTBOX
-    elif added_by is not None and added_by < expected.pruned_before:
+    elif added_no_later_than is not None and added_no_later_than < expected.pruned_before:
         yield BenignReason.MAYBE_PRUNED
     elif downstream := [observation for observation in observations if observation.system != "business"]:
         where = ", ".join(dict.fromkeys(observation.name for observation in downstream))
@@ -117,7 +120,7 @@ def classify_unknown_event(observations: Sequence[Observation], expected: Expect
         yield Discrepancy(DiscrepancyKind.NO_EVENT, event_id, "business", f"rows: {len(observations)}")
 
 
-def _in_system(observations: Sequence[Observation], system: str) -> list[Observation]:
+def _filter_by_system(observations: Sequence[Observation], system: str) -> list[Observation]:
     return [observation for observation in observations if observation.system == system]
 
 
@@ -131,12 +134,12 @@ def _classify_unpublished(delivery: Observation) -> Discrepancy | BenignReason:
 def _check_broker(
     receipt: Observation, observations: Sequence[Observation], topic: TopicState | None
 ) -> Discrepancy | BenignReason | None:
-    if topic is None or any(record.name == receipt.name for record in _in_system(observations, "broker")):
+    if topic is None or any(record.name == receipt.name for record in _filter_by_system(observations, "broker")):
         return None
     if receipt.offset is None:
         if topic.compacted or (_latest_creation_time([receipt]) or 0.0) < topic.expired_before:
             return BenignReason.EXPIRED
-        return _receipt_discrepancy(DiscrepancyKind.LOST, receipt, receipt.name, "it has a receipt")
+        return _build_discrepancy(DiscrepancyKind.LOST, receipt, receipt.name, "it has a receipt")
     retained = topic.retained.get(receipt.partition, range(0))
     if receipt.offset < retained.start or (topic.compacted and receipt.offset in retained):
         return BenignReason.EXPIRED
@@ -144,15 +147,15 @@ def _check_broker(
         f"the receipt points to {receipt.partition}/{receipt.offset};"
         f" the watermarks are {retained.start} and {retained.stop}"
     )
-    return _receipt_discrepancy(DiscrepancyKind.LOST, receipt, receipt.name, evidence)
+    return _build_discrepancy(DiscrepancyKind.LOST, receipt, receipt.name, evidence)
 
 
 def _check_consumers(
     receipts: Sequence[Observation], observations: Sequence[Observation], expected: Expectations
 ) -> Results:
-    applied_by = {record.name for record in _in_system(observations, "inbox")}
+    applied_by = {record.name for record in _filter_by_system(observations, "inbox")}
     accounted_for = set(applied_by)
-    for effect in _in_system(observations, "effect"):
+    for effect in _filter_by_system(observations, "effect"):
         is_dead_letter = effect.state == DEAD_LETTER_STATE
         if not (is_dead_letter and effect.name in applied_by):
             accounted_for.add(effect.name)
@@ -171,10 +174,10 @@ def _classify_unapplied(
     if sent_at > in_flight_after:
         return BenignReason.IN_FLIGHT
     if sent_at < consumer.watermarks.get((receipt.name, receipt.partition), 0.0):
-        return _receipt_discrepancy(
+        return _build_discrepancy(
             DiscrepancyKind.NOT_APPLIED, receipt, name, f"it has applied later events of {receipt.name}"
         )
-    return _receipt_discrepancy(
+    return _build_discrepancy(
         DiscrepancyKind.BEHIND, receipt, name, f"it has applied no later events of {receipt.name}"
     )
 
@@ -183,16 +186,17 @@ def _find_duplicates(observations: Sequence[Observation]) -> Iterator[Discrepanc
     event_id = observations[0].event_id
     counts = Counter((observation.system, observation.name) for observation in observations)
     for (system, name), count in counts.items():
-        copies = [observation for observation in _in_system(observations, system) if observation.name == name]
+        copies = [observation for observation in _filter_by_system(observations, system) if observation.name == name]
         if system == "broker" and count > max(1, counts["outbox", name]):
             yield Discrepancy(DiscrepancyKind.DUPLICATE, event_id, name, "; ".join(map(_describe, copies[:10])))
         elif system == "applied" and count > 1:
             yield Discrepancy(DiscrepancyKind.APPLIED_TWICE, event_id, name, f"its query returns {count} rows")
-        elif system == "inbox" and len({copy.at for copy in copies}) > 1:  # equal times: two URLs of one database
+        # Records with equal times are the same record, read through two URLs of one database.
+        elif system == "inbox" and len({copy.at for copy in copies}) > 1:
             yield Discrepancy(DiscrepancyKind.APPLIED_TWICE, event_id, name, f"it has records in {count} inboxes")
 
 
-def _receipt_discrepancy(kind: DiscrepancyKind, receipt: Observation, where: str, evidence: str) -> Discrepancy:
+def _build_discrepancy(kind: DiscrepancyKind, receipt: Observation, where: str, evidence: str) -> Discrepancy:
     sent_at = datetime.fromtimestamp(receipt.at or 0.0, UTC)
     return Discrepancy(kind, receipt.event_id, where, evidence, receipt.destination_no, sent_at)
 
@@ -210,7 +214,10 @@ def _describe(observation: Observation) -> str:
 
 
 def _latest_creation_time(observations: Sequence[Observation]) -> float | None:
-    """Return the latest Unix time at which the event can have been added: from its UUIDv7, or its first observation."""
+    """Return an upper bound for the Unix time when the event was added.
+
+    This is the timestamp in a UUIDv7 event ID. For other IDs, it is the time of the earliest observation.
+    """
     event_id = _parse_uuid(observations[0].event_id)
     if event_id is not None and event_id.version == 7:
         return (event_id.int >> 80) / 1_000

@@ -30,16 +30,18 @@ from pillarbox.ops.sql.user_query import stream_event_ids
 from pillarbox.ops.systems import BROKER, NO_INBOX, Gap, InboxAccess, Systems, record_failure, unreadable_broker
 
 _TIME_MARGIN: Final = timedelta(seconds=60)
-"""Other systems are read from this much earlier, because a business row predates its event and clocks drift."""
+"""Reading of the other systems starts this much earlier: a business row is older than its event, and clocks drift."""
 
 _SAMPLE_SIZE: Final = 500
-"""This many of the newest and of the oldest events show which topics and consumers belong to the outbox. The period
-itself may contain no events, for example after a restore."""
+"""The number of newest and of oldest events that are sampled to find the outbox's topics and consumers.
+
+The sample is needed because the period itself may be empty, for example after a restore.
+"""
 
 _FINISHED: Final = True  # the checkpoint of a source that was read completely
 
 _Batches = Iterator[tuple[Sequence[Observation], object]]
-"""Batches of observations, each with the checkpoint from which to continue after it."""
+"""Batches of observations. Each comes with a checkpoint, which is where reading continues after that batch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +51,7 @@ class Scope:
     Attributes:
         since: The start of the period to compare.
         business: A query on the business tables whose first column is an event ID.
-        applied: For each consumer, such a query on the tables that its handler writes.
+        applied: For each consumer, a query on the tables that its handler writes. The first column is an event ID.
         topics: Topics to read in addition to those that the outbox has published to.
         grace: The number of seconds that a consumer may take to apply an event.
     """
@@ -96,7 +98,7 @@ class Collector:
             self.gaps.append(Gap("business", "the query returns no event from this period"))
         return Expectations(
             in_flight_after=started_at - self._scope.grace,
-            pruned_before=self._outbox.tables.read(self._pruned_before),
+            pruned_before=self._outbox.tables.read(self._read_pruned_before),
             topics=topics,
             consumers=consumers,
             business_routes=routes,
@@ -118,8 +120,11 @@ class Collector:
 
         self._read_resumable("outbox", read_batches)
 
-    def _pruned_before(self, connection: Connection) -> float:
-        """Return the start of the retention period, or a later time if the table shows that more was pruned."""
+    def _read_pruned_before(self, connection: Connection) -> float:
+        """Return the Unix time before which events may have been pruned.
+
+        This is the start of the retention period, or a later time if the table shows that newer events were pruned too.
+        """
         oldest = oldest_published(connection)
         pruned_until = oldest[1].timestamp() if oldest and oldest[0] > 1 else 0.0
         return max(pruned_until, clock.read(connection).timestamp() - self._outbox.keep)
@@ -137,7 +142,7 @@ class Collector:
         """Store the rows of a query. It has no position to resume from, so an interrupted query starts again."""
         if self._store.checkpoint(source) is _FINISHED:
             return
-        since = self._start_time_in(tables)
+        since = self._compute_start_time(tables)
 
         def save(event_ids: list[str]) -> None:
             self._save(
@@ -173,7 +178,8 @@ class Collector:
 
     def _read_topic(self, reader: TopicReader, topic: str, receipt_offsets: Mapping[int, int | None]) -> TopicState:
         def offsets_to_read() -> dict[int, range]:
-            # Record timestamps come from a relay's clock, so start at the lowest receipt if that is earlier.
+            # Record timestamps come from a relay's clock, which may be wrong. So if a receipt has a lower offset than
+            # the search by time returns, start at that offset.
             retained, wanted = reader.offsets(topic), reader.offsets(topic, self._since - _TIME_MARGIN)
             for partition, offsets in wanted.items():
                 if (lowest := receipt_offsets.get(partition)) is not None:
@@ -194,7 +200,7 @@ class Collector:
 
         self._read_resumable(f"topic {topic}", read_batches)
         retained = reader.offsets(topic)  # after reading, because retention may have removed records in the meantime
-        expired_before = _expired_before(reader, topic, retained) if receipt_offsets else 0.0
+        expired_before = _read_expired_before(reader, topic, retained) if receipt_offsets else 0.0
         return TopicState(retained, reader.is_compacted(topic), expired_before)
 
     # The inboxes
@@ -208,7 +214,7 @@ class Collector:
                 has_inbox.append(consumers is not None)
                 for name, related in (consumers or {}).items():
                     is_related[name], databases[name] = related or is_related.get(name, False), database
-        # A missing inbox record proves something only if every database has responded.
+        # A consumer without inbox records can be reported only if every database has responded.
         if len(has_inbox) == len(self._systems.inboxes):
             if any(has_inbox):
                 is_related |= dict.fromkeys(self._systems.consumers, True)
@@ -235,7 +241,7 @@ class Collector:
         return is_related
 
     def _read_inbox_records(self, database: InboxAccess, consumer: str) -> None:
-        scan = partial(inbox.scan_records, consumer=consumer, since=self._start_time_in(database.tables))
+        scan = partial(inbox.scan_records, consumer=consumer, since=self._compute_start_time(database.tables))
 
         def read_batches(after: str | None) -> _Batches:
             after = after or ""
@@ -252,7 +258,7 @@ class Collector:
         read_page = partial(inbox.read_effects_page, state=state)
 
         def read_batches(checkpoint: tuple[float, str] | None) -> _Batches:
-            since, after = checkpoint or (self._start_time_in(database.tables).timestamp(), "")
+            since, after = checkpoint or (self._compute_start_time(database.tables).timestamp(), "")
             while page := database.tables.read(
                 partial(read_page, since=datetime.fromtimestamp(since, UTC), after=after)
             ):
@@ -266,8 +272,9 @@ class Collector:
     def _infer_subscriptions(self, names: Sequence[str]) -> dict[str, ConsumerState]:
         """Work out which events each consumer should apply.
 
-        A consumer is expected to apply every route of which it has applied at least one event. If the user named one
-        of its topics and it has applied nothing from that topic, it is expected to apply the whole topic.
+        If a consumer has applied at least one event of a route, it is expected to apply all events of that route. If
+        the user named a topic for the consumer and the consumer has applied nothing from it, the consumer is expected
+        to apply the whole topic.
         """
         all_matches, consumers = self._store.matching_routes("inbox") if names else [], {}
         for name in names:
@@ -283,8 +290,8 @@ class Collector:
 
     # Checkpoints
 
-    def _start_time_in(self, tables: Transactions) -> datetime:
-        """Return the time from which to read another database, by that database's clock."""
+    def _compute_start_time(self, tables: Transactions) -> datetime:
+        """Return the time at which reading starts in another database, adjusted to that database's clock."""
         clock_offset = tables.read(clock.read) - self._outbox.tables.read(clock.read)
         return self._since + clock_offset - _TIME_MARGIN
 
@@ -306,8 +313,8 @@ def _read_sample(connection: Connection, below: int) -> list[EventRow]:
     return [*search(), *search(ascending=True)]
 
 
-def _expired_before(reader: TopicReader, topic: str, retained: Mapping[int, range]) -> float:
-    """Return the Unix time up to which retention may have removed records. Used for receipts without an offset."""
+def _read_expired_before(reader: TopicReader, topic: str, retained: Mapping[int, range]) -> float:
+    """Return a Unix time: retention may have removed older records. This is used for receipts without an offset."""
     # NATS numbers its messages from 1, so only a higher first offset shows that records were removed.
     truncated = {partition: offsets[:1] for partition, offsets in retained.items() if offsets.start > 1}
     oldest = {record.partition: record.at for batch in reader.read(topic, truncated) for record in batch}

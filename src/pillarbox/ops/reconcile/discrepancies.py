@@ -1,4 +1,4 @@
-"""Discrepancies, and the JSON Lines file in which `reconcile` passes them to the repair commands."""
+"""Discrepancies and their JSON Lines file. `reconcile` writes the file, and the repair commands read it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pillarbox.errors import InvalidFileError
 
 
 class DiscrepancyKind(StrEnum):
-    """The kinds of discrepancy, in the order of an event's path. `docs/repair.md` explains each one."""
+    """The kinds of discrepancy, ordered from the producer to the consumer. `docs/repair.md` explains each one."""
 
     NO_EVENT = "no_event"
     NO_BUSINESS_ROW = "no_business_row"
@@ -37,7 +37,7 @@ class Discrepancy:
 
     Attributes:
         where: The topic or consumer.
-        destination_no: Identifies the delivery, if the discrepancy concerns one.
+        destination_no: Identifies the delivery, if the discrepancy is about a single delivery.
         sent_at: Identifies the receipt that was examined, if any.
     """
 

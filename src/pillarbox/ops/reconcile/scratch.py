@@ -34,7 +34,7 @@ class Observation(NamedTuple):
         system: "outbox", "business", "broker", "inbox", "effect", or "applied" for a consumer's own query.
         name: The topic or the consumer.
         at: A Unix timestamp.
-        route: The event type and routing key, by which consumers select their events.
+        route: The event type and routing key. Consumers select their events by these.
     """
 
     event_id: str
@@ -50,7 +50,10 @@ class Observation(NamedTuple):
 
 
 class RouteMatch(NamedTuple):
-    """Deliveries on one route and partition that another system has too. `name` is their name in that system."""
+    """A group of deliveries with the same topic, route and partition, whose events another system also has.
+
+    `name` is the `Observation.name` in that other system, for example the consumer's name.
+    """
 
     name: str
     topic: str

@@ -21,8 +21,8 @@ from pillarbox.ops.sql.events import in_list
 PAGE_SIZE: Final = 500
 _MAX_ROWS_SCANNED: Final = 8_000  # per statement, when a filter matches few dead letters
 _ROW_PREFIX: Final = "row:"
-_UNCONFIRMED_ERRORS: Final = ("unknown", "crash-loop", "orphan", "lost")
-"""The prefixes of errors after which the broker may have received the event."""
+_UNCONFIRMED_ERROR_PREFIXES: Final = ("unknown", "crash-loop", "orphan", "lost")
+"""If an error starts with one of these prefixes, the broker may have received the event."""
 
 _parked: Final = outbox_parked.c
 _event: Final = outbox_event.c
@@ -58,7 +58,7 @@ class RelayDeadLetterFilter:
 
 
 class DeadLetterRow(NamedTuple):
-    """A parked row joined with its event. The event's columns are None if the event was deleted."""
+    """A row of `outbox_parked` joined with its event. The event's columns are None if the event was deleted."""
 
     partition_no: int
     key_hash: int
@@ -124,14 +124,16 @@ def read_dead_by_row_ids(connection: Connection, row_ids: Iterable[int]) -> list
 
 
 def count_possibly_delivered(connection: Connection, rows: Sequence[DeadLetterRow]) -> int:
-    """Count the dead letters for which the broker did not respond to at least one attempt."""
+    """Count the dead letters that the broker may have received, because it did not respond to at least one attempt."""
     row_ids, replay, attempt = sorted({row.id for row in rows}), outbox_replay.c, outbox_attempt.c
     replays = select(replay.id, replay.destination_no).where(
-        replay.id.in_(row_ids), or_(*map(replay.error.startswith, _UNCONFIRMED_ERRORS))
+        replay.id.in_(row_ids), or_(*map(replay.error.startswith, _UNCONFIRMED_ERROR_PREFIXES))
     )
     attempts = select(attempt.id, attempt.destination_no).where(attempt.id.in_(row_ids), attempt.outcome == "unknown")
     earlier = {tuple(key) for query in (replays, attempts.distinct()) for key in connection.execute(query)}
-    return sum(row.error.startswith(_UNCONFIRMED_ERRORS) or (row.id, row.destination_no) in earlier for row in rows)
+    return sum(
+        row.error.startswith(_UNCONFIRMED_ERROR_PREFIXES) or (row.id, row.destination_no) in earlier for row in rows
+    )
 
 
 def _read_by_names(connection: Connection, names: Sequence[str], condition: ColumnElement[bool]) -> list[DeadLetterRow]:

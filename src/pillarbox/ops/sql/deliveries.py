@@ -1,5 +1,9 @@
 """Determine the state of each delivery of some events.
 
+A delivery normally has a ready row (waiting for a relay), a parked row (such as a retry or a dead letter), or a receipt
+(published). Events that are published from the transaction log share one row of `outbox_range` instead of having
+receipts. A delivery that is neither queued nor published is an orphan.
+
 These queries use index lookups instead of the `outbox_status` view, which older servers would evaluate in full.
 Ready rows, parked rows and receipts are read in one statement, and therefore from one snapshot. With separate
 statements, a delivery that moved between the tables could be missed and mistaken for an orphan.
@@ -23,8 +27,8 @@ from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import PARTITIONS
 from pillarbox.ops.sql.events import EventRow, first_event_from, get_by_row_ids, in_range
 
-_IDS_PER_STATEMENT: Final = 200  # times 16 partitions, this stays below the size at which MySQL scans the table
-_MAX_SPAN_PER_ID: Final = 8  # IDs that are at least this dense are read as one range instead of a list
+_IDS_PER_STATEMENT: Final = 200  # each ID is looked up in 16 partitions; with many more lookups, MySQL scans the table
+_MAX_SPAN_PER_ID: Final = 8  # if the IDs are at most this far apart on average, read one range instead of a list
 
 _StateFields = tuple[Any, ...]
 """The fields of a DeliveryState, starting with `state`."""
@@ -37,7 +41,7 @@ class DeliveryState(NamedTuple):
     Attributes:
         state: As in the `outbox_status` view, except that PROCESSING is reported as PENDING.
         at: The time at which the delivery was published or parked.
-        relay: The relay that published it. This, `partition` and `offset` come from the receipt.
+        relay: The relay that published the delivery. `relay`, `partition` and `offset` come from the receipt.
     """
 
     event: EventRow
@@ -57,16 +61,19 @@ class DeliveryState(NamedTuple):
 
 def deliveries_of(connection: Connection, events: Sequence[EventRow]) -> list[DeliveryState]:
     """Return the deliveries in the order of `events`. Events that have been pruned in the meantime are omitted."""
-    by_delivery = _states_from_rows(connection, [event.id for event in events])
+    by_delivery = _read_states_from_rows(connection, [event.id for event in events])
     incomplete_ids = [
         event.id
         for event in events
         if any((event.id, destination_no) not in by_delivery for destination_no in range(len(event.destinations)))
     ]
-    by_event = _states_without_rows(connection, incomplete_ids)
+    by_event = _read_states_without_rows(connection, incomplete_ids)
     # Check the orphans again: a range may have been expanded into receipts between the two statements.
-    by_delivery |= _states_from_rows(connection, [row_id for row_id, state in by_event.items() if state == _ORPHAN])
-    # A state from the transaction log applies only to whole events. If one delivery has a row, all must have one.
+    by_delivery |= _read_states_from_rows(
+        connection, [row_id for row_id, state in by_event.items() if state == _ORPHAN]
+    )
+    # A state from the transaction log applies only to whole events. So if one delivery of an event has a row, the
+    # event's deliveries without a row are orphans.
     by_event |= {row_id: _ORPHAN for row_id, _ in by_delivery if row_id in by_event}
     return [
         DeliveryState(event, destination_no, *fields)
@@ -113,7 +120,7 @@ def row_ids_due_next(connection: Connection, state: str, limit: int) -> list[int
 def oldest_published(connection: Connection) -> tuple[int, datetime] | None:
     """Return the row ID and time of the oldest published event, or of the oldest event if none is published.
 
-    No later event can have been pruned.
+    Pruning has not deleted any event that was added after this one.
     """
     first_receipt = connection.scalar(select(func.min(outbox_receipt.c.id)))
     first_in_range = connection.scalar(select(outbox_range.c.first_id).order_by(outbox_range.c.last_id).limit(1))
@@ -125,7 +132,7 @@ def read_partition_count(connection: Connection) -> int:
     return int(connection.execute(select(outbox_meta.c.partitions)).scalar_one())
 
 
-def _states_from_rows(connection: Connection, row_ids: Sequence[int]) -> dict[tuple[int, int], _StateFields]:
+def _read_states_from_rows(connection: Connection, row_ids: Sequence[int]) -> dict[tuple[int, int], _StateFields]:
     states: dict[tuple[int, int], _StateFields] = {}
     for row_id, destination_no, state, at, due_at, *rest in _read_delivery_rows(connection, row_ids):
         if state == "SENT" or (row_id, destination_no) not in states:
@@ -133,8 +140,8 @@ def _states_from_rows(connection: Connection, row_ids: Sequence[int]) -> dict[tu
     return states
 
 
-def _states_without_rows(connection: Connection, row_ids: Sequence[int]) -> dict[int, _StateFields]:
-    """Classify events that lack a row as published from the log, pending in the log, or orphaned, as the view does."""
+def _read_states_without_rows(connection: Connection, row_ids: Sequence[int]) -> dict[int, _StateFields]:
+    """Classify events without a delivery row like `outbox_status`: published from the log, pending, or orphaned."""
     columns = f"e.id, {STATUS_WITHOUT_ROWS}, {range_column('sent_at')}, {range_column('relay')}"
     states: dict[int, _StateFields] = {}
     for chunk in chunked(row_ids, 1_000):

@@ -112,13 +112,13 @@ def search_window(
     query = with_index(query, outbox_event).order_by(_event.id if ascending else _event.id.desc()).limit(limit)
     if criteria.error is None:
         return _fetch_events(connection, query.where(in_range(_event.id, window)))
-    # This is not a join, because PostgreSQL would then scan all events to avoid a sort.
-    failed_ids = sorted(_row_ids_with_error(connection, criteria.error, window), reverse=not ascending)
+    # Use two queries instead of a join. With a join, PostgreSQL would scan all events to avoid a sort.
+    failed_ids = sorted(_find_row_ids_with_error(connection, criteria.error, window), reverse=not ascending)
     queries = (query.where(_event.id.in_(chunk)) for chunk in chunked(failed_ids, 500))
     return [*islice((event for chunk_query in queries for event in _fetch_events(connection, chunk_query)), limit)]
 
 
-def _row_ids_with_error(connection: Connection, substring: str, window: range) -> set[int]:
+def _find_row_ids_with_error(connection: Connection, substring: str, window: range) -> set[int]:
     def search(table: Table, index: str) -> Select[Any]:
         conditions = in_range(table.c.id, window), table.c.error.contains(substring, autoescape=True)
         return with_index(select(table.c.id).where(*conditions), table, index)
@@ -179,7 +179,7 @@ def row_ids_between(connection: Connection, since: datetime | None, until: datet
 
 
 def _bisect_by_time(connection: Connection, timestamp: datetime, row_ids: range) -> int:
-    """Return the first row ID at or after `timestamp`. Ten million events take 24 lookups."""
+    """Return the row ID of the first event added at or after `timestamp`. Ten million events take 24 lookups."""
     low, high = row_ids.start, row_ids.stop
     while low < high:
         middle = (low + high) // 2

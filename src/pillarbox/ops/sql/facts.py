@@ -33,8 +33,8 @@ MAX_SCHEMAS: Final = 20
 
 _NUMBERS: Final = re.compile(r"\d[\d,.]*")
 
-# A database can have thousands of tenant schemas, so file sizes select the candidates without reading any table:
-# an outbox_relay table with a size of zero holds no relay.
+# A database can have thousands of tenant schemas. To avoid reading their tables, this query selects candidates by file
+# size: if the outbox_relay table has a size of zero, no relay is registered there.
 _CANDIDATE_SCHEMAS: Final = text(
     "SELECT n.nspname FROM pg_class e JOIN pg_namespace n ON n.oid = e.relnamespace"
     " JOIN pg_class r ON r.relnamespace = n.oid AND r.relname = :relay"
@@ -78,7 +78,7 @@ def read_backlog(connection: Connection) -> Backlog:
 
 
 def count_deliveries(connection: Connection, max_receipts: int = 1_000_000) -> DeliveryCounts:
-    """Count deliveries by state. Receipts beyond `max_receipts` are estimated, so history does not add to the cost.
+    """Count deliveries by state. Above `max_receipts`, the SENT count is an estimate, which keeps the query fast.
 
     PENDING, PROCESSING, RETRY, DEAD and SENT are always included; other states only if they are not empty. MISPLACED
     means that a ready row is in the wrong partition for its key, because its writer used another number of partitions.
@@ -100,7 +100,7 @@ def count_deliveries(connection: Connection, max_receipts: int = 1_000_000) -> D
 
 
 def count_published(connection: Connection, max_receipts: int) -> int:
-    """Count published deliveries, including those in ranges. Beyond `max_receipts`, use the server's estimate."""
+    """Count the receipts and the events in `outbox_range`. Above `max_receipts`, use the server's row estimate."""
     query = text(f"SELECT COUNT(*) FROM (SELECT id FROM outbox_receipt LIMIT {max_receipts + 1}) r")
     receipts = int(connection.execute(query).scalar_one())
     if receipts > max_receipts:
@@ -169,7 +169,8 @@ def read_partitions(connection: Connection, now: datetime) -> list[PartitionFact
 def _read_overdue(connection: Connection) -> dict[int, datetime]:
     """Return the due time of each partition's oldest overdue scheduled event.
 
-    Only a relay makes scheduled events ready. Without this query, they would never appear late when no relay runs.
+    A scheduled event becomes ready only when a relay moves it. Without this query, overdue events would not be
+    reported as late while no relay is running.
     """
     query = text(
         "SELECT partition_no, MIN(due_at) AS due_at FROM (SELECT partition_no, key_hash, destination_hash, due_at"
@@ -227,7 +228,7 @@ def read_failure_groups(connection: Connection) -> list[FailureGroup]:
 
 
 def read_write_rate(connection: Connection, now: datetime) -> float:
-    """Return the events added per second over the last 10 s, or over the newest 10,000 events if that is shorter."""
+    """Return the events added per second over the last 10 s. At most the newest 10,000 events are examined."""
     limit = 10 * SAMPLE_SIZE
     newest = select(outbox_event.c.recorded_at).order_by(outbox_event.c.id.desc()).limit(limit).subquery().c.recorded_at
     query = select(func.count(), func.min(newest)).where(newest > now - timedelta(seconds=10))

@@ -1,8 +1,11 @@
 """List, lock and release holds.
 
-Releasing a hold does not update the events behind it. It only sets the hold's mode to `drain` and makes it due now; the
-relay that owns the partition does the rest. To avoid deadlocks, lock holds first, in primary key order, and then parked
-rows.
+A hold blocks the later events of a key or a destination after an event has failed. The failed event is the hold's head.
+
+Releasing a hold does not update the blocked events. It only sets the hold's mode to `drain` and makes the hold due now.
+The relay that owns the partition then publishes the events.
+
+To avoid deadlocks, lock holds first, in primary key order, and then the rows of `outbox_parked`.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from pillarbox.ops.sql.deliveries import read_partition_count
 from pillarbox.relay.store import EVERY_KEY, OrderingKey
 
 Heads = Mapping[OrderingKey, int]
-"""For each hold, the row ID of its head: the failed event that blocks the others."""
+"""For each hold, the row ID of its head."""
 
 _hold: Final = outbox_hold.c
 _parked: Final = outbox_parked.c
@@ -59,7 +62,7 @@ def read_holds(connection: Connection, destination: str | None, limit: int, key:
 
 
 def read_hold_of_key(connection: Connection, key: str, destination: str | None) -> list[HeldKey]:
-    """Return the holds on this very key, without the holds on whole destinations."""
+    """Return the holds on exactly this key, without the holds on whole destinations."""
     return [hold for hold in read_holds(connection, destination, 4, key) if hold.key == key]
 
 
@@ -87,7 +90,7 @@ def _matches_key(connection: Connection, key: str, *other_hashes: int) -> Column
 
 
 def _count_waiting(connection: Connection, hold: Any) -> int:
-    # This reads one range of the primary key: that of the key, or that of the partition for a whole destination.
+    # This reads one range of the primary key: the rows of one key, or of one partition if a whole destination is held.
     query = select(func.count()).where(
         _parked.partition_no == hold.partition_no,
         _parked.destination_hash == hold.destination_hash,

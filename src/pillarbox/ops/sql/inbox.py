@@ -27,7 +27,7 @@ IN_DOUBT_STATES: Final = ("started", "unknown")
 DEAD_LETTER_STATE: Final = "dead"
 """A consumer records a dead letter as an effect row in this state. The row's `answer` is the topic or queue."""
 MAX_CALL_DURATION: Final = timedelta(minutes=5)
-"""An effect that started longer ago is assumed to be no longer running."""
+"""An effect that started longer ago than this is assumed to have stopped."""
 
 _SAMPLE_SIZE: Final = 1_000
 _record: Final = inbox_event.c
@@ -65,7 +65,7 @@ def list_consumers(connection: Connection, *, optional: bool) -> list[str] | Non
 
 
 def read_applied_times(connection: Connection, event_id: str, consumers: Sequence[str]) -> dict[str, datetime]:
-    """Return the time at which each of these consumers applied the event. Consumers that have not are omitted."""
+    """Return when each of these consumers applied the event. Consumers that have not applied it are omitted."""
     query = select(_record.consumer, _record.applied_at).where(
         _record.consumer.in_(consumers), _record.event_id == event_id
     )
@@ -134,7 +134,7 @@ def find_effects(
 
 
 def read_effects_page(connection: Connection, state: str, since: datetime, after: str) -> list[EffectRow]:
-    """Return the next page of effects in a state, following the effect that started at `since` and has ID `after`."""
+    """Return the next page of effects in a state. `since` and `after` are the last effect's start time and ID."""
     # SQLite stores timestamps as text with milliseconds, but SQLAlchemy sends parameters with microseconds.
     started_at = func.printf("%s000", _effect.started_at) if dialect_of(connection) is SQLITE else _effect.started_at
     query = _select_effects().where(

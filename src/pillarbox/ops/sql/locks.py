@@ -23,8 +23,8 @@ _TABLES: Final = ", ".join(
     f"'outbox_{name}'" for name in ("event", "ready", "parked", "partition", "hold", "relay", "receipt", "meta")
 )
 
-# Selects sessions that lock writers out of an outbox table, or that block a session which works on one. PostgreSQL
-# shows the statements and times of other users' sessions only to members of pg_read_all_stats.
+# Selects sessions whose table lock blocks writes to an outbox table, or that block a session which uses such a table.
+# PostgreSQL shows the statements and times of other users' sessions only to members of pg_read_all_stats.
 _POSTGRES_BLOCKERS: Final = (
     "WITH table_locks AS (SELECT l.pid, l.mode, l.granted FROM pg_locks l JOIN pg_class c ON c.oid = l.relation"
     f" WHERE c.relname IN ({_TABLES}) AND pg_table_is_visible(c.oid)"
@@ -71,7 +71,7 @@ _MYSQL_LAST_STATEMENTS: Final = (
 
 
 def find_blocking_sessions(connection: Connection) -> list[BlockingSession]:
-    """Return up to five sessions that block others without being blocked, oldest first. SQLite reports none."""
+    """Return up to five sessions that block others and are not blocked themselves, oldest first. Empty on SQLite."""
     find = {POSTGRES: _find_on_postgres, MYSQL: _find_on_mysql}.get(dialect_of(connection))
     blockers = find(connection) if find else []
     blockers = [blocker for blocker in blockers if blocker.seconds >= MIN_LOCK_SECONDS or blocker.session is None]

@@ -1,8 +1,11 @@
 """Replay, discard, skip and requeue deliveries in the caller's transaction. Each change is recorded in `outbox_replay`.
 
-A replayed or requeued delivery becomes a parked row that is due now, not a ready row. A relay does not read ready rows
-below its low watermark, and it lowers the watermark when it moves a due row itself. If the delivery is the head of a
-hold, the hold is released, and the relay publishes the head before the events behind it.
+A replayed or requeued delivery becomes a row of `outbox_parked` that is due now. It is not inserted into `outbox_ready`,
+because a relay does not read ready rows below its low watermark (the row ID where its scan starts). When the relay
+moves the due row to `outbox_ready` itself, it also lowers the watermark.
+
+If the delivery is the head of a hold (the failed event that blocks later events), the hold is released. The relay then
+publishes the head before the later events.
 """
 
 from __future__ import annotations
@@ -83,7 +86,7 @@ def replay(
     check_operator_name(by)
     is_filter = isinstance(selection, RelayDeadLetterFilter)
     if not isinstance(selection, RelayDeadLetterFilter):
-        _dead_letter_orphans(connection, selection)
+        _convert_orphans_to_dead_letters(connection, selection)
     rows = (row for row in iter_dead_rows(connection, selection, after=after) if row.event_id is not None)
     return replay_rows(connection, list(islice(rows, limit if is_filter else None)), by=by, reason=reason)
 
@@ -104,7 +107,7 @@ def discard(connection: Connection, names: Sequence[str], *, by: str, reason: st
         ConfigError: `by` is empty or too long (PB-001).
     """
     check_operator_name(by)
-    _dead_letter_orphans(connection, names)
+    _convert_orphans_to_dead_letters(connection, names)
     return discard_rows(connection, list(iter_dead_rows(connection, names)), by=by, reason=reason)
 
 
@@ -149,7 +152,10 @@ def _update_dead_rows(
 
 
 def _lock_unchanged(connection: Connection, rows: Sequence[DeadLetterRow]) -> list[DeadLetterRow]:
-    """Lock and return the rows that are still dead from the same failure, so that concurrent replays move each once."""
+    """Lock and return the rows that are still dead from the same failure.
+
+    If two operators replay a dead letter at the same time, it is therefore replayed only once.
+    """
     columns = [_parked[name] for name in _PRIMARY_KEY]
     query = (
         with_index(select(*columns, _parked.error_at), outbox_parked, "outbox_parked_state")
@@ -161,7 +167,7 @@ def _lock_unchanged(connection: Connection, rows: Sequence[DeadLetterRow]) -> li
     return [row for row in rows if (row.partition_no, row.key_hash, row.id, row.destination_no, row.error_at) in locked]
 
 
-def _dead_letter_orphans(connection: Connection, event_ids: Sequence[str]) -> None:
+def _convert_orphans_to_dead_letters(connection: Connection, event_ids: Sequence[str]) -> None:
     """Turn the orphans among these events into dead letters, so that they can be replayed or discarded."""
     if not event_ids:
         return
@@ -183,7 +189,7 @@ def skip_heads(connection: Connection, keys: Sequence[OrderingKey], *, by: str, 
     """Discard the event that blocks each of these keys, release the holds, and return the number of holds.
 
     A head that is being retried or is in flight is discarded too, and stays discarded if that attempt fails. If the
-    broker confirms the attempt, the event gets a receipt.
+    broker confirms that attempt, the event is recorded as published.
 
     Raises:
         ConfigError: `by` is empty or too long (PB-001).
@@ -196,7 +202,7 @@ def skip_heads(connection: Connection, keys: Sequence[OrderingKey], *, by: str, 
             _parked.partition_no == key.partition_no,
             _parked.key_hash == key.key_hash,
             _parked.id == head_id,
-            # The hash is 0 if the relay that parked the row had no need to compute it.
+            # A relay stores 0 if it did not need the hash when it wrote the row.
             or_(_parked.destination_hash == key.destination_hash, _parked.destination_hash == 0),
             _parked.state.in_(("DEAD", "RETRY", "HELD")),
         )
@@ -216,14 +222,14 @@ def requeue_deliveries(connection: Connection, deliveries: Sequence[DeliveryStat
     partitions = read_partition_count(connection)
     heads = holds.lock(connection, [_delivery_key(delivery, partitions) for delivery in deliveries])
     row_ids = sorted({delivery.event.id for delivery in deliveries})
-    # An orphan has no row except its event, so lock the event to block other operators and the pruner.
+    # An orphan does not have a delivery row to lock. Lock its event instead, to block other operators and the pruner.
     query = select(outbox_event.c.recorded_at).where(outbox_event.c.id.in_(row_ids)).order_by(outbox_event.c.id)
     connection.execute(with_index(query, outbox_event).with_for_update()).all()
     expected, current = set(deliveries), deliveries_of(connection, get_by_row_ids(connection, row_ids))
     if unchanged := [delivery for delivery in current if delivery in expected]:
         _insert_parked(connection, unchanged, partitions, state="RETRY", due_at=text(clock.now(connection)))
         _delete_receipts(connection, unchanged)
-        _write_audit_records(connection, [*map(_failure_columns, unchanged)], by, REQUEUED_PREFIX + reason)
+        _write_audit_records(connection, [*map(_build_failure_columns, unchanged)], by, REQUEUED_PREFIX + reason)
         keys_and_ids = [(_delivery_key(delivery, partitions), delivery.event.id) for delivery in unchanged]
         holds.release_blocked_by(connection, heads, keys_and_ids)
     return len(unchanged)
@@ -235,11 +241,11 @@ def _delivery_key(delivery: DeliveryState, partitions: int) -> OrderingKey:
 
 
 def _insert_parked(connection: Connection, deliveries: Sequence[DeliveryState], partitions: int, **values: Any) -> None:
-    rows = [_failure_columns(delivery) | _delivery_key(delivery, partitions)._asdict() for delivery in deliveries]
+    rows = [_build_failure_columns(delivery) | _delivery_key(delivery, partitions)._asdict() for delivery in deliveries]
     connection.execute(insert(outbox_parked).values(error_at=text(clock.now(connection)), **values), rows)
 
 
-def _failure_columns(delivery: DeliveryState) -> dict[str, object]:
+def _build_failure_columns(delivery: DeliveryState) -> dict[str, object]:
     position = "" if delivery.offset is None else f" to {delivery.partition or 0}/{delivery.offset}"
     lost_error = f"lost: {delivery.relay} had sent it{position} at {delivery.at}"
     error = _ORPHAN_ERROR if delivery.state == "ORPHAN" else lost_error
@@ -250,7 +256,7 @@ def _delete_receipts(connection: Connection, deliveries: Sequence[DeliveryState]
     published = [delivery for delivery in deliveries if delivery.state == "SENT"]
     if not published:
         return
-    # A range cannot have a gap, so first expand the affected ranges into individual receipts.
+    # A row of outbox_range covers consecutive events and cannot exclude one. So first expand it into single receipts.
     for first_id, last_id in group_ids(sorted(delivery.event.id for delivery in published), gap=MAX_RANGE_LENGTH):
         after: int | None = first_id - 1
         while after is not None and after < last_id:

@@ -16,11 +16,12 @@ from pillarbox.errors import InvalidQueryError
 
 _BATCH_SIZE: Final = 5_000
 
-# Pillarbox's engines disable these PostgreSQL plan types, which suits only Pillarbox's own statements.
+# Pillarbox's engines disable these PostgreSQL plan types for their own statements. A user's query may need them.
 _ENABLE_PLANS: Final = [
     f"SET LOCAL enable_{plan} = on" for plan in ("seqscan", "bitmapscan", "hashjoin", "mergejoin", "sort")
 ]
-# The statements that enter and leave read-only mode. MySQL needs it for the session, because DDL ends a transaction.
+# The statements that enter and leave read-only mode. On MySQL, the mode is set for the whole session, because a DDL
+# statement ends the current transaction and would then be allowed to write.
 _READ_ONLY_MODE: Final = {
     POSTGRES: (["SET TRANSACTION READ ONLY", *_ENABLE_PLANS], None),
     MYSQL: (["SET SESSION TRANSACTION READ ONLY"], "SET SESSION TRANSACTION READ WRITE"),

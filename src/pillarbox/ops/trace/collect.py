@@ -1,7 +1,7 @@
 """Query the outbox, the broker and the inboxes about one event.
 
-The systems are queried in the order in which the event passes through them. If one system has handed the event on, the
-next one therefore has it by the time it is queried.
+The systems are queried in that order, which is also the order of the event's path. So if one system reports that it has
+passed the event on, the event has reached the next system before that system is queried.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from pillarbox.ops.systems import (
 )
 
 NEIGHBOR_SEARCH_ROWS: Final = 20_000
-"""Events with the same key are searched for in this many rows before and after the traced event."""
+"""The search for events with the same key covers this many rows before and after the traced event."""
 _MAX_NEIGHBORS: Final = 3
 _CLOCK_MARGIN: Final = timedelta(seconds=5)
 
@@ -68,7 +68,7 @@ class ConsumerRecord:
 
     Attributes:
         expected: True if the caller named this consumer, and so expects it to apply the event.
-        dead_letters: Pairs of a topic or queue and the event's entry in its dead letters.
+        dead_letters: The event's entries in the consumer's dead-letter queues, each with its source topic or queue.
     """
 
     name: str
@@ -79,7 +79,7 @@ class ConsumerRecord:
 
     @property
     def dead_letter_errors(self) -> dict[str, str]:
-        """The error for each topic or queue on which the event became a dead letter. Empty once it is applied."""
+        """The event's dead-letter error for each source topic or queue. Empty once the event has been applied."""
         if self.applied_at:
             return {}
         rows = (effect for effect in self.effects if effect.state == inbox.DEAD_LETTER_STATE)
@@ -89,7 +89,10 @@ class ConsumerRecord:
 
 @dataclass(frozen=True, slots=True)
 class TraceFacts:
-    """Everything found about an event. `at_broker` shows whether it is at the position that each receipt names."""
+    """Everything found about an event.
+
+    `at_broker` shows, for each published delivery, whether the broker still has the event at the recorded offset.
+    """
 
     event_id: str
     outbox: OutboxRecord | None = None
@@ -190,7 +193,7 @@ def _read_inboxes(systems: Systems, facts: TraceFacts, gaps: list[Gap]) -> list[
             if not complete:
                 reason = f"only {inbox.SCAN_SIZE:,} effects after the commit and before each inbox record were searched"
                 gaps.append(Gap(f"inbox {database.name}", reason))
-    # A missing inbox record proves something only if every database has responded.
+    # A consumer without an inbox record can be reported only if every database has responded.
     if len(has_inbox) == len(systems.inboxes):
         if any(has_inbox):
             without_records = systems.consumers.keys() - {record.name for record in records}

@@ -15,7 +15,7 @@ from pillarbox.ops.sql.repair import DISCARDED_PREFIX, REQUEUED_PREFIX
 from pillarbox.ops.trace.collect import ConsumerRecord, OutboxRecord, Presence, TraceFacts
 
 StepOutcome = Literal["good", "bad", "open", "operator"]
-"""A step succeeded, failed, is unfinished, or was an operator's action."""
+"""The step succeeded ("good"), failed ("bad"), is unfinished ("open"), or was an operator's action ("operator")."""
 
 _STATE_LABELS: Final = {
     "PENDING": gettext("PENDING"),
@@ -157,7 +157,8 @@ def _reconcile_command(outbox: OutboxRecord) -> str:
 def build_timeline(facts: TraceFacts) -> tuple[Step, ...]:
     """Return the steps grouped by system, and in time order within each system.
 
-    A single time order would mislead: clocks differ, and a receipt is often written after the inbox record.
+    Sorting all steps by time would be misleading. The clocks differ, and a relay often records an event as published
+    only after a consumer has applied it.
     """
     steps = _outbox_steps(facts.outbox) if facts.outbox else []
     if facts.archived_at:
