@@ -58,7 +58,8 @@ def open_systems(
                 for name, config in outboxes.items()
             ),
             tuple(
-                InboxAccess(url, tables, optional=url not in inbox_databases) for url, tables in all_databases.items()
+                InboxAccess(url, transactions, optional=url not in inbox_databases)
+                for url, transactions in all_databases.items()
             ),
             consumers or {},
         )

@@ -98,7 +98,7 @@ def _preview_findings(sources: Sources, query: Fields) -> Preview:
 
 def _acknowledge(sources: Sources, submission: Submission, resolved: bool = False) -> Outcome:
     cause, by, reason = submission.data[0], submission.by, submission.reason
-    sources.tables.write(partial(acknowledge, cause=cause, by=by, reason=reason, resolved=resolved))
+    sources.transactions.write(partial(acknowledge, cause=cause, by=by, reason=reason, resolved=resolved))
     return Outcome(1)
 
 
@@ -118,7 +118,9 @@ def _close(sources: Sources, submission: Submission) -> Outcome:
 def _preview_dead_letters(sources: Sources, query: Fields) -> Preview:
     criteria = RelayDeadLetterFilter(query.get("type"), query.get("to"), without_event=not query["to"])
     selection = [parse_event_id(query["id"])] if query["id"] else criteria
-    dead = sources.tables.read(lambda conn: previews.preview_dead_letters(conn, selection, query["to"], query["why"]))
+    dead = sources.transactions.read(
+        lambda conn: previews.preview_dead_letters(conn, selection, query["to"], query["why"])
+    )
     data = [[*dead.letters.row_ids], [*dead.letters.destination_nos], dead.letters.last_failed_at]
     subject = " → ".join(filter(None, (query["id"] or query["type"], query["to"])))
     return Preview(subject, len(dead.letters), data, {"dead": dead, "status": sources.status().result()})
@@ -131,10 +133,10 @@ def _read_snapshot(submission: Submission) -> dead_letters.DeadLetterSnapshot:
 
 def _replay(sources: Sources, submission: Submission) -> Outcome:
     letters = _read_snapshot(submission)[: 1 if submission.form["first"] else None]  # the button "Try one first"
-    replayed = sum(dead_letters.replay(sources.tables, letters, by=submission.by, reason=submission.reason))
+    replayed = sum(dead_letters.replay(sources.transactions, letters, by=submission.by, reason=submission.reason))
     if not replayed or len(letters) > 1:
         return Outcome(replayed)
-    unpublished = dead_letters.wait_for_first(sources.tables, letters, CANARY_TIMEOUT)
+    unpublished = dead_letters.wait_for_first(sources.transactions, letters, CANARY_TIMEOUT)
     if unpublished is None:
         return Outcome(1, "confirmed")
     return (
@@ -146,12 +148,12 @@ def _replay(sources: Sources, submission: Submission) -> Outcome:
 
 def _discard(sources: Sources, submission: Submission) -> Outcome:
     letters = _read_snapshot(submission)
-    return Outcome(dead_letters.discard(sources.tables, letters, by=submission.by, reason=submission.reason))
+    return Outcome(dead_letters.discard(sources.transactions, letters, by=submission.by, reason=submission.reason))
 
 
 def _find_orphans(sources: Sources, event_ids: list[str]) -> requeue.Batches:
     return requeue.find_listed(
-        sources.tables, [Discrepancy(DiscrepancyKind.ORPHAN, event_id) for event_id in event_ids]
+        sources.transactions, [Discrepancy(DiscrepancyKind.ORPHAN, event_id) for event_id in event_ids]
     )
 
 
@@ -159,21 +161,23 @@ def _preview_orphans(sources: Sources, query: Fields) -> Preview:
     if query["id"]:
         orphans = [orphan for batch in _find_orphans(sources, [parse_event_id(query["id"])]) for orphan in batch]
     else:
-        orphans = previews.preview_orphans(sources.tables)
+        orphans = previews.preview_orphans(sources.transactions)
     event_ids = [orphan.event.event_id for orphan in orphans]
     return Preview(query["id"] or "orphans", len(orphans), event_ids, {"examples": orphans[: previews.MAX_EXAMPLES]})
 
 
 def _requeue(sources: Sources, submission: Submission) -> Outcome:
     orphans = _find_orphans(sources, submission.data)
-    return Outcome(requeue.requeue(sources.tables, orphans, by=submission.by, reason=submission.reason).requeued)
+    return Outcome(requeue.requeue(sources.transactions, orphans, by=submission.by, reason=submission.reason).requeued)
 
 
 # Held keys
 
 
 def _preview_hold(sources: Sources, query: Fields) -> Preview:
-    hold, deliveries = sources.tables.read(partial(previews.preview_hold, key=query["key"], destination=query["to"]))
+    hold, deliveries = sources.transactions.read(
+        partial(previews.preview_hold, key=query["key"], destination=query["to"])
+    )
     if hold is None or hold.mode == "drain":
         return _NOTHING_TO_DO
     data = [hold.key, hold.destination, hold.head_event_id, hold.mode]
@@ -183,14 +187,14 @@ def _preview_hold(sources: Sources, query: Fields) -> Preview:
 def _release(sources: Sources, submission: Submission) -> Outcome:
     key, destination, head_event_id, mode = submission.data
     return Outcome(
-        holds.release_key(sources.tables, key, destination, expected=holds.ExpectedHold(head_event_id, mode))
+        holds.release_key(sources.transactions, key, destination, expected=holds.ExpectedHold(head_event_id, mode))
     )
 
 
 def _skip(sources: Sources, submission: Submission) -> Outcome:
     key, destination, head_event_id, mode = submission.data
     by, reason, expected = submission.by, submission.reason, holds.ExpectedHold(head_event_id, mode)
-    return Outcome(holds.skip(sources.tables, key, destination, by=by, reason=reason, expected=expected))
+    return Outcome(holds.skip(sources.transactions, key, destination, by=by, reason=reason, expected=expected))
 
 
 # Consumers
@@ -215,8 +219,11 @@ def _preview_consumer_dead_letters(sources: Sources, query: Fields) -> Preview:
 
 def _redeliver(sources: Sources, submission: Submission) -> Outcome:
     inbox_name, consumer, source, event_ids = submission.data
-    tables, replayed = _get_inbox(sources, inbox_name).tables, list[consumer_dead_letters.DeadLetterMessage]()
-    started_at = resolve_time(tables, timedelta(0))
+    transactions, replayed = (
+        _get_inbox(sources, inbox_name).transactions,
+        list[consumer_dead_letters.DeadLetterMessage](),
+    )
+    started_at = resolve_time(transactions, timedelta(0))
     limit = len(event_ids) if "" in event_ids else None  # all messages without an ID are listed as one entry
     criteria = consumer_dead_letters.DeadLetterFilter(
         frozenset(event_ids), limit=1 if submission.form["first"] else limit
@@ -226,7 +233,9 @@ def _redeliver(sources: Sources, submission: Submission) -> Outcome:
         consumer_dead_letters.replay(queue, criteria, request, on_message=replayed.append)
     if len(replayed) != 1:
         return Outcome(len(replayed))
-    applied, error = consumers.wait_for_consumer(tables, consumer, replayed[0].event_id, started_at, CANARY_TIMEOUT)
+    applied, error = consumers.wait_for_consumer(
+        transactions, consumer, replayed[0].event_id, started_at, CANARY_TIMEOUT
+    )
     return Outcome(1, "applied" if applied else "failed_again" if error else "unconfirmed", error or "")
 
 
@@ -234,7 +243,7 @@ def _preview_effect(sources: Sources, query: Fields) -> Preview:
     inbox = _get_inbox(sources, query["inbox"])
     if not any(effect.id == query["effect"] for effect in sources.read_inbox(inbox).in_doubt):
         return _NOTHING_TO_DO
-    details = inbox.tables.read(partial(effects.details, effect_id=query["effect"]))
+    details = inbox.transactions.read(partial(effects.read_details, effect_id=query["effect"]))
     return Preview(details.effect.id, 1, [inbox.name, details.effect.id, details.effect.attempts], {"details": details})
 
 
@@ -247,12 +256,12 @@ def _resolve(sources: Sources, submission: Submission) -> Outcome:
         return Outcome(0, "invalid", str(error))
 
     def resolve_unless_retried(connection: Connection) -> Outcome:
-        if effects.details(connection, effect_id).effect.attempts != attempts:
+        if effects.read_details(connection, effect_id).effect.attempts != attempts:
             return Outcome(0)
         effects.resolve(connection, effect_id, decision, started=True)
         return Outcome(1, detail=verdict)
 
-    return _get_inbox(sources, inbox_name).tables.write(resolve_unless_retried)
+    return _get_inbox(sources, inbox_name).transactions.write(resolve_unless_retried)
 
 
 ACTIONS: Final = {

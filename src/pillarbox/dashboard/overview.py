@@ -87,7 +87,7 @@ def build_history(status: Status) -> History:
     seconds_ago = [max(0.0, facts.age(minute + _MINUTE)) for minute in minutes]
     span_seconds = facts.age(minutes[1])
 
-    def graph(by_minute: Sequence[float], current: float) -> Graph:
+    def build_graph(by_minute: Sequence[float], current: float) -> Graph:
         values = [*by_minute[:-1], current]
         top = max(*values, 1)
         pairs = zip(seconds_ago, values, strict=True)

@@ -93,7 +93,7 @@ class Site:
         status = self.sources.status()
         context = SCREENS[name](self.sources, query) if name in SCREENS else self._preview_action(user, name, query)
         for field, action_id in banners.items():
-            context[field] = self.sources.tables.read(partial(audit.get_entry, action_id=action_id))
+            context[field] = self.sources.transactions.read(partial(audit.get_entry, action_id=action_id))
         # A banner follows an action, which cleared the cache. Without a cached status, wait longer for a new one.
         context.setdefault("status", status.result(None if banners else SHORT_WAIT_SECONDS))
         return self._render(request, name if context.get("count", 1) else "nothing", query=query, **context)
@@ -113,7 +113,7 @@ class Site:
         subject = link(action.screen, **{field: query[field] for field in action.subject_fields})
         # Read the ID before building the preview. If another action runs after this point, it takes the ID, and this
         # form is rejected.
-        action_id, previous = self.sources.tables.read(partial(audit.next_action_id, subject=subject))
+        action_id, previous = self.sources.transactions.read(partial(audit.next_action_id, subject=subject))
         preview = action.preview(self.sources, query)
         ticket = Ticket(action_id, preview.subject, preview.count, preview.data)
         signed = self._signer.sign(ticket, self.sources.name, user.name, name)
@@ -121,14 +121,14 @@ class Site:
 
     def _perform_action(self, request: Request, user: User, name: str, query: Fields) -> Response:
         _require_operator(user)
-        action, form, tables = ACTIONS[name], _parse_form(request), self.sources.tables
+        action, form, transactions = ACTIONS[name], _parse_form(request), self.sources.transactions
         ticket = self._signer.verify(form["ticket"], self.sources.name, user.name, name)
         by, reason, action_id = user.name, form["reason"].strip(), ticket.action_id
         if len(reason) > 500 or not any(map(str.isalnum, reason)):
             raise HttpError(400, gettext("Give a reason, in at most 500 characters. Nothing was changed."))
         if action.irreversible and form["number"].strip().replace(",", "") != str(ticket.count):
             raise HttpError(400, gettext("That is not the number of events. Nothing was changed."))
-        if not audit.start_action(tables, action_id, action=name, subject=ticket.subject, by=by, reason=reason):
+        if not audit.start_action(transactions, action_id, action=name, subject=ticket.subject, by=by, reason=reason):
             self.sources.clear_cache()
             return redirect(link(action.screen, conflict=action_id))
         outcome = Outcome(0, "failed")
@@ -138,7 +138,7 @@ class Site:
             outcome = Outcome(0, "failed", str(error))
         finally:
             log.info("%r: %s %r, for %r: %r", by, name, ticket.subject, reason, outcome)
-            tables.write(lambda connection: audit.finish_action(connection, action_id, *outcome))
+            transactions.write(lambda connection: audit.finish_action(connection, action_id, *outcome))
             self.sources.clear_cache()
         if form["first"] or outcome.name in ("failed", "invalid"):
             return redirect(link(name, **{**query, "done": action_id}))

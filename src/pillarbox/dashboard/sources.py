@@ -44,7 +44,7 @@ class Sources:
             main = stack.enter_context(open_systems({gettext("outbox"): config}))
             extra = stack.enter_context(open_systems({}, options.inboxes))
             self._resources = stack.pop_all()
-        self.tables, self.name = main.outboxes[0].tables, f"{main.inboxes[0].name} {config.table_prefix}"
+        self.transactions, self.name = main.outboxes[0].transactions, f"{main.inboxes[0].name} {config.table_prefix}"
         inboxes = {inbox.name: inbox for inbox in (*main.inboxes, *extra.inboxes)}  # the same set as the monitor's
         self.systems = replace(main, inboxes=tuple(inboxes.values()))
         self._panels = QueryCache(max_running=64)
@@ -57,11 +57,11 @@ class Sources:
 
     def outbox(self, name: str, read: Callable[[Connection], T]) -> CachedQuery[T]:
         """Run a fixed query on the outbox, cached under `name`."""
-        return self._panels.get(name, partial(self.tables.read, read))
+        return self._panels.get(name, partial(self.transactions.read, read))
 
     def search(self, key: Hashable, read: Callable[[Connection], T]) -> CachedQuery[T]:
         """Run a query on the outbox that depends on user input."""
-        return self._searches.get(key, partial(self.tables.read, read))
+        return self._searches.get(key, partial(self.transactions.read, read))
 
     def inboxes(self) -> dict[str, CachedQuery[consumers.InboxFacts]]:
         inboxes = self.systems.inboxes
@@ -71,14 +71,16 @@ class Sources:
         # Hide dead letters from before an operator closed their finding. If the outbox does not respond, show them all.
         closed_at = self.outbox("closed", _read_dead_letters_closed_at).result(WAIT_SECONDS / 2).value
         max_age = None if closed_at is None else time.monotonic() - closed_at
-        return inbox.tables.read(partial(consumers.read_inbox_facts, max_age=max_age, optional=inbox.optional))
+        return inbox.transactions.read(partial(consumers.read_inbox_facts, max_age=max_age, optional=inbox.optional))
 
     def metrics(self) -> dict[str, CachedQuery[list[consumers.MetricSample]]]:
         return {url: self._panels.get(url, partial(consumers.fetch_metrics, url)) for url in self._options.metrics}
 
     def audit_logs(self) -> dict[str, CachedQuery[list[audit.AuditEntry]]]:
         return {"outbox": self.outbox("log", audit.read_outbox_entries)} | {
-            inbox.name: self._panels.get(("log", inbox.name), partial(inbox.tables.read, audit.read_inbox_entries))
+            inbox.name: self._panels.get(
+                ("log", inbox.name), partial(inbox.transactions.read, audit.read_inbox_entries)
+            )
             for inbox in self.systems.inboxes
         }
 
@@ -101,7 +103,7 @@ class Sources:
 
     def find(self, criteria: EventFilter, before: int | None) -> CachedQuery[SearchResult]:
         timeout = 0.1 if before is None else 1.5  # a user who asks for older events is willing to wait longer
-        search = partial(find, self.tables, criteria, limit=30, before=before, timeout=timeout)
+        search = partial(find, self.transactions, criteria, limit=30, before=before, timeout=timeout)
         return self._searches.get((criteria, before), search)
 
     def trace(self, event_id: str) -> CachedQuery[Trace]:

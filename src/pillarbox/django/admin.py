@@ -20,7 +20,7 @@ from pillarbox.django import conf, engines
 from pillarbox.django.models import DeadLetter, HeldKey, OutboxEvent, Overview
 from pillarbox.django.transactions import borrow_connection
 from pillarbox.errors import ConfigError, MissingDependencyError
-from pillarbox.ops.sql.deliveries import states_of
+from pillarbox.ops.sql.deliveries import read_state_names
 from pillarbox.ops.sql.repair import replay
 from pillarbox.relay.store import EVERY_KEY
 from pillarbox.relay_factory import config_for
@@ -110,7 +110,7 @@ class EventAdmin(_ReadOnlyAdmin):
 
 def _add_states(events: Any, alias: str) -> None:
     with borrow_connection(alias) as connection:
-        states = states_of(connection, [event.id for event in events])
+        states = read_state_names(connection, [event.id for event in events])
     for event in events:
         event.states = states[event.id]
 

@@ -64,12 +64,14 @@ def next_action_id(connection: Connection, subject: str) -> tuple[str, AuditEntr
     return f"{prefix}{number:0{_SEQUENCE_DIGITS}}", _to_entry(previous) if previous else None
 
 
-def start_action(tables: Transactions, action_id: str, *, action: str, subject: str, by: str, reason: str) -> bool:
+def start_action(
+    transactions: Transactions, action_id: str, *, action: str, subject: str, by: str, reason: str
+) -> bool:
     """Record an action before it is performed. Return False if the ID is taken; the caller must then do nothing."""
     # The insert is retried if the response to its commit is lost. The nonce then shows that this call wrote the row.
     body = json.dumps({"action": action, "reason": reason, "outcome": "started", "nonce": secrets.token_hex(8)})
-    tables.write(partial(_insert_action, action_id=action_id, by=by, subject=subject, body=body))
-    stored = tables.read(partial(_read_last_action, id_prefix=action_id))
+    transactions.write(partial(_insert_action, action_id=action_id, by=by, subject=subject, body=body))
+    stored = transactions.read(partial(_read_last_action, id_prefix=action_id))
     return stored is not None and stored.body == body
 
 

@@ -99,7 +99,7 @@ def read_inbox_facts(connection: Connection, max_age: float | None, *, optional:
 
 
 def wait_for_consumer(
-    tables: Transactions, consumer: str, event_id: str, replayed_at: datetime, timeout: float
+    transactions: Transactions, consumer: str, event_id: str, replayed_at: datetime, timeout: float
 ) -> tuple[bool, str | None]:
     """Wait up to `timeout` seconds for a consumer to process a replayed event.
 
@@ -113,7 +113,7 @@ def wait_for_consumer(
         return applied, next((row.error for row in rows if (row.consumer, row.event_id) == (consumer, event_id)), None)
 
     deadline = time.monotonic() + timeout
-    while not any(outcome := tables.read(read_outcome)) and time.monotonic() < deadline:
+    while not any(outcome := transactions.read(read_outcome)) and time.monotonic() < deadline:
         time.sleep(0.2)
     return outcome
 

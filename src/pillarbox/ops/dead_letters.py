@@ -38,7 +38,7 @@ from pillarbox.ops.sql.dead_letters import (
     read_dead_by_row_ids,
     read_dead_or_discarded,
 )
-from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
+from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries
 from pillarbox.ops.sql.events import ReplayRecord, get_by_event_ids, get_by_row_ids, read_replays
 
 BATCH_SIZE: Final = 200
@@ -253,7 +253,7 @@ def look_up_names(connection: Connection, names: Sequence[str]) -> NameLookup:
     """Classify event IDs and `row:<row ID>` names before they are replayed or discarded."""
     event_ids = {row.name: row.event_id for row in iter_dead_rows(connection, names)}
     others: dict[str, set[str]] = {name: set() for name in names if name not in event_ids}
-    for delivery in deliveries_of(connection, get_by_event_ids(connection, [*others])):
+    for delivery in read_deliveries(connection, get_by_event_ids(connection, [*others])):
         others.setdefault(delivery.event.event_id, set()).add(delivery.state.lower())
     orphans = [name for name, states in others.items() if states == {"orphan"}]
     descriptions = {name: " and ".join(sorted(states)) or "no such event" for name, states in others.items()}
@@ -264,10 +264,10 @@ def look_up_names(connection: Connection, names: Sequence[str]) -> NameLookup:
     )
 
 
-def discard_by_name(tables: Transactions, names: Sequence[str], *, by: str, reason: str) -> int:
+def discard_by_name(transactions: Transactions, names: Sequence[str], *, by: str, reason: str) -> int:
     """Discard these dead letters or orphans, release the events behind them, and return the number of deliveries."""
     batches = chunked(names, BATCH_SIZE)
-    return sum(tables.write(partial(repair.discard, names=batch, by=by, reason=reason)) for batch in batches)
+    return sum(transactions.write(partial(repair.discard, names=batch, by=by, reason=reason)) for batch in batches)
 
 
 # Bulk actions
@@ -301,10 +301,10 @@ def take_snapshot(
 ) -> DeadLetterSnapshot:
     """Record the dead letters that match a filter or a list of event IDs. `failed_by` excludes later failures."""
     rows = iter_dead_rows(connection, selection)
-    return snapshot_of(connection, (row for row in rows if failed_by is None or aware(row.error_at) <= failed_by))
+    return build_snapshot(connection, (row for row in rows if failed_by is None or aware(row.error_at) <= failed_by))
 
 
-def snapshot_of(connection: Connection, rows: Iterable[DeadLetterRow]) -> DeadLetterSnapshot:
+def build_snapshot(connection: Connection, rows: Iterable[DeadLetterRow]) -> DeadLetterSnapshot:
     """Build a snapshot from rows that the caller has selected."""
     row_ids, destination_nos, remaining = array("q"), array("h"), iter(rows)
     last_failed_at, possibly_delivered = None, 0
@@ -318,7 +318,7 @@ def snapshot_of(connection: Connection, rows: Iterable[DeadLetterRow]) -> DeadLe
 
 
 def replay(
-    tables: Transactions,
+    transactions: Transactions,
     letters: DeadLetterSnapshot,
     *,
     by: str,
@@ -339,20 +339,20 @@ def replay(
     clock, replay_rows = clock or SystemClock(), partial(repair.replay_rows, by=by, reason=reason)
     for batch in _split(letters, BATCH_SIZE if rate <= 0 else max(1, min(BATCH_SIZE, int(rate)))):
         started = clock.monotonic()  # measured per batch, so that a stall is not followed by a burst
-        if replayed := tables.write(partial(_apply_to_unchanged, letters=batch, action=replay_rows)):
+        if replayed := transactions.write(partial(_apply_to_unchanged, letters=batch, action=replay_rows)):
             yield replayed
             if rate > 0:
                 sleep(max(0.0, started + replayed / rate - clock.monotonic()))
 
 
-def discard(tables: Transactions, letters: DeadLetterSnapshot, *, by: str, reason: str) -> int:
+def discard(transactions: Transactions, letters: DeadLetterSnapshot, *, by: str, reason: str) -> int:
     """Discard the dead letters, release the events behind them, and return the number of deliveries."""
     repair.check_operator_name(by)
     discard_batch = partial(_apply_to_unchanged, action=partial(repair.discard_rows, by=by, reason=reason))
-    return sum(tables.write(partial(discard_batch, letters=batch)) for batch in _split(letters, BATCH_SIZE))
+    return sum(transactions.write(partial(discard_batch, letters=batch)) for batch in _split(letters, BATCH_SIZE))
 
 
-def wait_for_first(tables: Transactions, letters: DeadLetterSnapshot, timeout: float) -> DeliveryState | None:
+def wait_for_first(transactions: Transactions, letters: DeadLetterSnapshot, timeout: float) -> DeliveryState | None:
     """Wait up to `timeout` seconds for the broker to confirm the first dead letter, which the caller has replayed.
 
     Returns:
@@ -360,7 +360,7 @@ def wait_for_first(tables: Transactions, letters: DeadLetterSnapshot, timeout: f
     """
     deadline = time.monotonic() + timeout
     while True:
-        deliveries = tables.read(lambda conn: deliveries_of(conn, get_by_row_ids(conn, [letters.row_ids[0]])))
+        deliveries = transactions.read(lambda conn: read_deliveries(conn, get_by_row_ids(conn, [letters.row_ids[0]])))
         first = next((state for state in deliveries if state.destination_no == letters.destination_nos[0]), None)
         if first is None or first.state == "SENT":  # with `keep = 0`, an event is deleted as soon as it is published
             return None

@@ -1,4 +1,7 @@
-"""List and resolve external effects (a consumer's calls to other services) that are in doubt: the outcome is unknown."""
+"""List and resolve external effects that are in doubt.
+
+An external effect is a consumer's call to another service. The effect is in doubt if the call's outcome is unknown.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from pillarbox.errors import ConfigError, EffectNotFoundError, InvalidEventError
 from pillarbox.inbox import effects_sql
 from pillarbox.inbox.effects_sql import IN_DOUBT, Effect, EffectDetails, Resolution
 
-__all__ = ["Decision", "Effect", "EffectDetails", "Resolution", "details", "in_doubt", "resolve"]
+__all__ = ["Decision", "Effect", "EffectDetails", "Resolution", "in_doubt", "read_details", "resolve"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +64,7 @@ def in_doubt(
     return effects_sql.list_effects_by_state(connection, states, consumer=consumer, older_than=older_than, limit=limit)
 
 
-def details(connection: Connection, effect_id: str) -> EffectDetails:
+def read_details(connection: Connection, effect_id: str) -> EffectDetails:
     """Return the details of an effect. Raises EffectNotFoundError (PB-047) if it does not exist."""
     effect = effects_sql.read_effect_details(connection, effect_id)
     if effect is None:
@@ -78,7 +81,7 @@ def resolve(connection: Connection, effect_id: str, decision: Decision, *, start
     Raises:
         EffectNotFoundError: The effect does not exist or is not in doubt (PB-047).
     """
-    effect = details(connection, effect_id).effect
+    effect = read_details(connection, effect_id).effect
     if effect.state not in IN_DOUBT or (effect.state == "started" and not started):
         raise EffectNotFoundError(
             f"The effect {effect_id} is not in doubt: its state is {effect.state}.",

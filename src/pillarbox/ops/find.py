@@ -14,7 +14,7 @@ from pillarbox.db import clock
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, InvalidEventIdError
 from pillarbox.ops.sql import events
-from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
+from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries
 from pillarbox.ops.sql.events import EventFilter
 
 TimeOrAge = datetime | timedelta
@@ -49,13 +49,18 @@ def parse_event_id(text: str) -> str:
         raise InvalidEventIdError(f"{text[:80]!r} is not an event ID.") from error
 
 
-def resolve_time(tables: Transactions, time_or_age: TimeOrAge) -> datetime:
+def resolve_time(transactions: Transactions, time_or_age: TimeOrAge) -> datetime:
     """Convert an age to a time using the database's clock, because this machine's clock may be wrong."""
-    return tables.read(clock.read) - time_or_age if isinstance(time_or_age, timedelta) else time_or_age
+    return transactions.read(clock.read) - time_or_age if isinstance(time_or_age, timedelta) else time_or_age
 
 
 def find(
-    tables: Transactions, criteria: EventFilter, *, limit: int = 50, before: int | None = None, timeout: float = 0.1
+    transactions: Transactions,
+    criteria: EventFilter,
+    *,
+    limit: int = 50,
+    before: int | None = None,
+    timeout: float = 0.1,
 ) -> SearchResult:
     """Return up to `limit` matching events with row IDs below `before`.
 
@@ -69,20 +74,20 @@ def find(
     """
     _check_storable(criteria)
     deadline = time.monotonic() + timeout
-    row_ids = tables.read(partial(_find_candidate_row_ids, criteria=criteria))
+    row_ids = transactions.read(partial(_find_candidate_row_ids, criteria=criteria))
     row_ids = range(row_ids.start, row_ids.stop if before is None else min(row_ids.stop, before))
     result, remaining = SearchResult(), limit
 
     def search(connection: Connection, window: range) -> tuple[int, SearchResult]:
         matches = events.search_window(connection, criteria, window, remaining)
         lowest_id = matches[-1].id if len(matches) == remaining else window.start
-        oldest = events.first_event_from(connection, lowest_id)
-        deliveries = (*result.deliveries, *deliveries_of(connection, matches))
+        oldest = events.read_first_event_from(connection, lowest_id)
+        deliveries = (*result.deliveries, *read_deliveries(connection, matches))
         next_id = lowest_id if lowest_id > row_ids.start else None
         return len(matches), SearchResult(deliveries, oldest[1] if oldest else None, next_id)
 
     try:
-        for _, (count, extended_result) in events.scan_newest_first(tables, row_ids, search):
+        for _, (count, extended_result) in events.scan_newest_first(transactions, row_ids, search):
             result, remaining = extended_result, remaining - count
             if not remaining or time.monotonic() > deadline:
                 break

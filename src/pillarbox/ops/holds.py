@@ -42,20 +42,22 @@ def list_holds(connection: Connection, *, destination: str | None, limit: int, k
 
 
 def release_key(
-    tables: Transactions, key: str, destination: str | None, *, expected: ExpectedHold | None = None
+    transactions: Transactions, key: str, destination: str | None, *, expected: ExpectedHold | None = None
 ) -> int:
     """Release the holds on a key and return their number. A dead letter that blocked the key remains a dead letter."""
-    return tables.write(lambda connection: _release(connection, _find_holds(connection, key, destination, expected)))
+    return transactions.write(
+        lambda connection: _release(connection, _find_holds(connection, key, destination, expected))
+    )
 
 
-def release_destination(tables: Transactions, destination: str) -> int:
+def release_destination(transactions: Transactions, destination: str) -> int:
     """Release the holds on a destination and on all its keys, and return their number."""
-    keys = tables.read(partial(holds.find_by_destination, destination=destination))
-    return sum(tables.write(partial(_release, keys=batch)) for batch in chunked(keys, _HOLDS_PER_TRANSACTION))
+    keys = transactions.read(partial(holds.find_by_destination, destination=destination))
+    return sum(transactions.write(partial(_release, keys=batch)) for batch in chunked(keys, _HOLDS_PER_TRANSACTION))
 
 
 def skip(
-    tables: Transactions,
+    transactions: Transactions,
     key: str,
     destination: str | None,
     *,
@@ -64,7 +66,7 @@ def skip(
     expected: ExpectedHold | None = None,
 ) -> int:
     """Discard the event that blocks a key, release the events behind it, and return the number of holds."""
-    return tables.write(
+    return transactions.write(
         lambda conn: skip_heads(conn, _find_holds(conn, key, destination, expected), by=by, reason=reason)
     )
 

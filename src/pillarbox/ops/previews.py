@@ -1,28 +1,23 @@
 """Show which deliveries a dashboard action would affect. Nothing here changes the database."""
 
 from __future__ import annotations
+
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import islice
+from typing import Final
+
+from sqlalchemy import Connection
+
 from pillarbox.db.orphans import find_known_orphans
 from pillarbox.db.transactions import Transactions
-from pillarbox.ops.dead_letters import DeadLetterSnapshot
-from pillarbox.ops.dead_letters import build_snapshot
-from pillarbox.ops.dead_letters import reason_id
-from pillarbox.ops.sql import events
-from pillarbox.ops.sql import holds
-from pillarbox.ops.sql.dead_letters import DeadLetterRow
-from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
-from pillarbox.ops.sql.dead_letters import iter_dead_rows
-from pillarbox.ops.sql.deliveries import DeliveryState
-from pillarbox.ops.sql.deliveries import find_orphans_in_window
-from pillarbox.ops.sql.deliveries import read_deliveries
-from pillarbox.ops.sql.deliveries import read_row_ids_due_next
+from pillarbox.ops.dead_letters import DeadLetterSnapshot, build_snapshot, reason_id
+from pillarbox.ops.sql import events, holds
+from pillarbox.ops.sql.dead_letters import DeadLetterRow, RelayDeadLetterFilter, iter_dead_rows
+from pillarbox.ops.sql.deliveries import DeliveryState, find_orphans_in_window, read_deliveries, read_row_ids_due_next
 from pillarbox.ops.sql.holds import HeldKey
 from pillarbox.ops.sql.repair import ordering_key_of
-from sqlalchemy import Connection
-from typing import Final
-import time
 
 MAX_DELIVERIES: Final = 2_000
 MAX_HELD_COUNTED: Final = 10_000
@@ -75,12 +70,12 @@ def preview_hold(connection: Connection, key: str, destination: str) -> tuple[He
     return hold, [delivery for delivery in deliveries if delivery.destination.name == destination]
 
 
-def preview_orphans(tables: Transactions) -> list[DeliveryState]:
+def preview_orphans(transactions: Transactions) -> list[DeliveryState]:
     """Return the oldest orphans (events that are neither queued nor published) from the `orphans` finding."""
-    known, deadline = tables.read(find_known_orphans), time.monotonic() + _SEARCH_TIMEOUT
+    known, deadline = transactions.read(find_known_orphans), time.monotonic() + _SEARCH_TIMEOUT
     row_ids = range(known.first_id, known.last_id + 1) if known else range(0)
     orphans: list[DeliveryState] = []
-    for _, batch in events.scan_oldest_first(tables, row_ids, find_orphans_in_window):
+    for _, batch in events.scan_oldest_first(transactions, row_ids, find_orphans_in_window):
         orphans += sorted(batch)
         if len(orphans) >= MAX_DELIVERIES or time.monotonic() > deadline:
             break

@@ -14,7 +14,7 @@ from pillarbox.db.raw_sql import chunked
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.reconcile.discrepancies import Discrepancy
 from pillarbox.ops.sql import events
-from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of, orphans_in
+from pillarbox.ops.sql.deliveries import DeliveryState, find_orphans_in_window, read_deliveries
 from pillarbox.ops.sql.repair import check_operator_name, requeue_deliveries
 
 _BATCH_SIZE: Final = 200
@@ -33,7 +33,7 @@ class RequeueResult:
 
 
 def find_orphans(
-    tables: Transactions,
+    transactions: Transactions,
     since: datetime | None = None,
     on_progress: Callable[[int, int], None] = lambda scanned, total: None,
 ) -> Batches:
@@ -41,13 +41,13 @@ def find_orphans(
 
     `on_progress` receives the number of row IDs scanned so far and the total.
     """
-    row_ids = tables.read(partial(events.row_ids_between, since=since))
-    for position, orphans in events.scan_oldest_first(tables, row_ids, orphans_in):
+    row_ids = transactions.read(partial(events.row_ids_between, since=since))
+    for position, orphans in events.scan_oldest_first(transactions, row_ids, find_orphans_in_window):
         yield sorted(orphan for orphan in orphans if since is None or orphan.event.recorded_at >= since)
         on_progress(position - row_ids.start, len(row_ids))
 
 
-def find_listed(tables: Transactions, discrepancies: Iterable[Discrepancy]) -> Iterator[Sequence[DeliveryState]]:
+def find_listed(transactions: Transactions, discrepancies: Iterable[Discrepancy]) -> Iterator[Sequence[DeliveryState]]:
     """Yield the listed deliveries that are orphans, or still have the receipt that `reconcile` examined.
 
     A receipt is the record that a delivery was published. Requeuing replaces the receipt, so using the same list twice
@@ -56,13 +56,15 @@ def find_listed(tables: Transactions, discrepancies: Iterable[Discrepancy]) -> I
     batch: list[Discrepancy] = []
     for discrepancy in discrepancies:
         if len(batch) >= _BATCH_SIZE and discrepancy.event_id != batch[-1].event_id:
-            yield tables.read(partial(_read_unchanged, discrepancies=batch))
+            yield transactions.read(partial(_read_unchanged, discrepancies=batch))
             batch = []
         batch.append(discrepancy)
-    yield tables.read(partial(_read_unchanged, discrepancies=batch))
+    yield transactions.read(partial(_read_unchanged, discrepancies=batch))
 
 
-def requeue(tables: Transactions, batches: Batches, *, by: str, reason: str, dry_run: bool = False) -> RequeueResult:
+def requeue(
+    transactions: Transactions, batches: Batches, *, by: str, reason: str, dry_run: bool = False
+) -> RequeueResult:
     """Requeue the deliveries from `find_orphans` or `find_listed`, and record each one in `outbox_replay`.
 
     It is safe to interrupt this, to repeat it, and to run it concurrently. A dry run needs only read privileges.
@@ -76,7 +78,7 @@ def requeue(tables: Transactions, batches: Batches, *, by: str, reason: str, dry
     for chunk in (chunk for batch in batches for chunk in chunked(batch, _BATCH_SIZE)):
         matched, examples = matched + len(chunk), (*examples, *chunk)[:_MAX_EXAMPLES]
         if not dry_run:
-            requeued += tables.write(partial(requeue_deliveries, deliveries=chunk, by=by, reason=reason))
+            requeued += transactions.write(partial(requeue_deliveries, deliveries=chunk, by=by, reason=reason))
     return RequeueResult(matched, requeued, examples)
 
 
@@ -85,7 +87,7 @@ def _read_unchanged(connection: Connection, discrepancies: Sequence[Discrepancy]
     rows = events.get_by_event_ids(connection, [*{listed.event_id for listed in discrepancies}])
     return [
         delivery
-        for delivery in deliveries_of(connection, sorted(rows))
+        for delivery in read_deliveries(connection, sorted(rows))
         if delivery.state == "ORPHAN"
         or (delivery.state == "SENT" and (delivery.event.event_id, delivery.destination_no, delivery.at) in receipts)
     ]

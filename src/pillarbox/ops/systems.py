@@ -43,7 +43,7 @@ class OutboxAccess:
     """An outbox and its broker, if one is configured. `keep` is the retention of published events in seconds."""
 
     name: str
-    tables: Transactions
+    transactions: Transactions
     broker: BrokerAccess | None = None
     keep: float = 7 * 86_400.0
 
@@ -53,7 +53,7 @@ class InboxAccess:
     """A database that holds an inbox. If `optional` is set, missing inbox tables are not an error."""
 
     name: str
-    tables: Transactions
+    transactions: Transactions
     optional: bool = False
 
 
@@ -100,7 +100,7 @@ def record_failure(system: str, gaps: list[Gap]) -> Iterator[None]:
         gaps.append(Gap(system, f"[{error.code}] {error.message}", failed=True))
 
 
-def unreadable_broker(broker: BrokerAccess | None) -> Gap:
+def build_unreadable_broker_gap(broker: BrokerAccess | None) -> Gap:
     """Return the gap for a broker whose topics cannot be read."""
     if broker is None:
         return Gap(BROKER, gettext("no broker is configured (--broker URL)"))

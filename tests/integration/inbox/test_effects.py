@@ -21,7 +21,7 @@ from pillarbox.inbox import (
     idempotency_key,
 )
 from pillarbox.inbox.effects_sql import delete_expired_effects
-from pillarbox.ops.effects import Decision, details, in_doubt, resolve
+from pillarbox.ops.effects import Decision, in_doubt, read_details, resolve
 from tests.integration.shop import Order, count_events, count_orders, on_drivers, unique_order_name
 from tests.payment_server import Bank, payment_server
 
@@ -318,7 +318,7 @@ def test_effects_in_doubt_are_listed_and_every_resolution_is_recorded(engine: En
         assert "anna" not in str(listed)
         assert not [effect for effect in in_doubt(connection, older_than=3_600) if effect.event_id == event]
         assert not in_doubt(connection, consumer="nobody")
-        assert "anna" in str(details(connection, effect_id).error)
+        assert "anna" in str(read_details(connection, effect_id).error)
     with engine.begin() as connection:
         resolve(connection, effect_id, Decision("not_done", "anna", "the provider has no such charge"))
     with pytest.raises(TimeoutError):
@@ -327,7 +327,7 @@ def test_effects_in_doubt_are_listed_and_every_resolution_is_recorded(engine: En
         resolve(connection, effect_id, Decision("done", "bert", "found it", '{"id": 11}'))
         with pytest.raises(EffectNotFoundError, match="not in doubt: its state is done"):
             resolve(connection, effect_id, Decision("refused", "carl", "no"))
-        effect_details = details(connection, effect_id)
+        effect_details = read_details(connection, effect_id)
     assert [
         (resolution.resolved_by, resolution.previous_state, resolution.verdict)
         for resolution in effect_details.resolutions
@@ -350,7 +350,7 @@ def test_resolving_a_started_effect_requires_force(engine: Engine, crash_at: Cal
             resolve(connection, effect_id, Decision("refused", "anna", "sold out"))
         resolve(connection, effect_id, Decision("refused", "anna", "sold out"), started=True)
         with pytest.raises(EffectNotFoundError):
-            details(connection, "nothing")
+            read_details(connection, "nothing")
     with pytest.raises(EffectRefusedError, match="sold out"):
         effects.call(event, "charge", Provider())
     for bad in ({"by": ""}, {"reason": ""}):
@@ -373,9 +373,9 @@ def test_expired_effects_are_deleted_unless_they_are_in_doubt(engine: Engine) ->
             sql = text("UPDATE inbox_effect SET started_at = '2020-01-01 00:00:00' WHERE effect_id = :id")
             connection.execute(sql, {"id": effect_id})
         assert delete_expired_effects(connection, keep=3_600, limit=10_000) == 1
-        assert details(connection, ids[1]).effect.state == "unknown"
+        assert read_details(connection, ids[1]).effect.state == "unknown"
         with pytest.raises(EffectNotFoundError):
-            details(connection, ids[0])
+            read_details(connection, ids[0])
 
 
 def test_sqlite_database_locked_by_the_handler_is_rejected_with_advice(shops: Any) -> None:

@@ -17,7 +17,7 @@ from pillarbox.ops.reconcile import Scope, reconcile
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql import inbox as inbox_sql
 from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter, iter_dead_rows
-from pillarbox.ops.sql.deliveries import deliveries_of
+from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import EventFilter
 from pillarbox.ops.sql.repair import replay_rows
 from pillarbox.ops.systems import InboxAccess, OutboxAccess, Systems
@@ -96,7 +96,7 @@ def test_event_that_is_pruned_during_the_search_is_not_an_orphan(outbox: SqlOutb
     ids = outbox.add([event()])
     rows = transactions.read(lambda c: events.get_by_row_ids(c, ids))
     outbox.run("DELETE FROM outbox_ready", "DELETE FROM outbox_event")
-    assert transactions.read(lambda c: deliveries_of(c, rows)) == []
+    assert transactions.read(lambda c: read_deliveries(c, rows)) == []
 
 
 def test_held_event_shows_its_head_and_is_unblocked_when_the_head_is_requeued(

@@ -56,10 +56,10 @@ def list_effects(
 def show_effect(context: CommandContext, effect_id: EffectId) -> Result:
     """Show an effect's last error, response and resolutions."""
     from pillarbox.db.transactions import Transactions
-    from pillarbox.ops.effects import details
+    from pillarbox.ops.effects import read_details
 
     with context.open_inbox() as engine:
-        record = Transactions(engine).read(lambda connection: details(connection, effect_id))
+        record = Transactions(engine).read(lambda connection: read_details(connection, effect_id))
     data = record._asdict() | {
         "effect": record.effect._asdict(),
         "resolutions": [resolution._asdict() for resolution in record.resolutions],

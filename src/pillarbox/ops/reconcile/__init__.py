@@ -92,7 +92,7 @@ def reconcile(
     with _prepare_output_paths(out) as (output_path, scratch_path, partial_path):
         if resume and not scratch_path.exists():
             raise InvalidFileError(f"There is nothing to resume: {scratch_path} does not exist.", fix="Omit --resume.")
-        systems.outboxes[0].tables.read(check_schema)
+        systems.outboxes[0].transactions.read(check_schema)
         with open_scratch_store(scratch_path) as store:
             since, until, row_ids = _determine_period(systems, scope, store, resume=resume)
             collector, rows_read = Collector(systems, scope, store, since, on_progress), Counter[str]()
@@ -127,10 +127,10 @@ def _determine_period(
     outbox = systems.outboxes[0]
     options = repr((scope, outbox.name, [inbox.name for inbox in systems.inboxes], systems.consumers))
     if not resume or store.checkpoint("period") is None:
-        since, until = resolve_time(outbox.tables, scope.since), outbox.tables.read(clock.read)
+        since, until = resolve_time(outbox.transactions, scope.since), outbox.transactions.read(clock.read)
         if since > until:
             raise ConfigError(f"{since} is in the future: the database's time is {until}.", fix="Times are in UTC.")
-        row_ids = outbox.tables.read(partial(events.row_ids_between, since=since))
+        row_ids = outbox.transactions.read(partial(events.row_ids_between, since=since))
         store.clear()
         store.save("period", [options, since.timestamp(), until.timestamp(), row_ids.start, row_ids.stop])
     stored_options, start_time, end_time, start_id, stop_id = store.checkpoint("period")
@@ -168,7 +168,9 @@ def _classify_unknown(
         return
     with record_failure(_GHOST_LOOKUP, gaps):
         for outbox in systems.outboxes:
-            for event in outbox.tables.read(partial(events.get_by_event_ids, event_ids=[*unknown])) if unknown else ():
+            for event in (
+                outbox.transactions.read(partial(events.get_by_event_ids, event_ids=[*unknown])) if unknown else ()
+            ):
                 unknown.pop(event.event_id, None)
         for observations in unknown.values():
             yield from classify_unknown_event(observations, expected)

@@ -105,7 +105,7 @@ def classify_event(observations: Sequence[Observation], expected: Expectations) 
 
 
 def classify_unknown_event(observations: Sequence[Observation], expected: Expectations) -> Results:
-    """Check an event ID that is not in any outbox. The caller has checked the outboxes again, after all other systems."""
+    """Check an event ID that is not in any outbox. The outboxes were queried again after all other systems."""
     event_id, added_no_later_than = observations[0].event_id, _latest_creation_time(observations)
     if _parse_uuid(event_id) is None and not _filter_by_system(observations, "business"):
         return  # outboxes use only UUIDs, so this is an inbox record with a custom key or another producer's message

@@ -24,10 +24,18 @@ from pillarbox.ops.find import TimeOrAge
 from pillarbox.ops.reconcile.classify import ConsumerState, Expectations, TopicState
 from pillarbox.ops.reconcile.scratch import Observation, ScratchStore
 from pillarbox.ops.sql import events, inbox
-from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of, oldest_published
+from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries, read_oldest_published
 from pillarbox.ops.sql.events import EventFilter, EventRow
 from pillarbox.ops.sql.user_query import stream_event_ids
-from pillarbox.ops.systems import BROKER, NO_INBOX, Gap, InboxAccess, Systems, record_failure, unreadable_broker
+from pillarbox.ops.systems import (
+    BROKER,
+    NO_INBOX,
+    Gap,
+    InboxAccess,
+    Systems,
+    build_unreadable_broker_gap,
+    record_failure,
+)
 
 _TIME_MARGIN: Final = timedelta(seconds=60)
 """Reading of the other systems starts this much earlier: a business row is older than its event, and clocks drift."""
@@ -86,7 +94,7 @@ class Collector:
     def collect(self, row_ids: range, started_at: float) -> Expectations:
         """Store the events with these row IDs and the contents of the other systems. `started_at` is a Unix time."""
         broker = self._outbox.broker
-        sample = self._outbox.tables.read(partial(_read_sample, below=row_ids.stop))
+        sample = self._outbox.transactions.read(partial(_read_sample, below=row_ids.stop))
         with broker.open_reader() if broker and broker.open_reader else nullcontext() as reader:
             self._read_outbox(row_ids, reader.topic_of if reader else lambda destination: destination.name)
             business_was_read = self._read_business_rows()
@@ -98,7 +106,7 @@ class Collector:
             self.gaps.append(Gap("business", "the query returns no event from this period"))
         return Expectations(
             in_flight_after=started_at - self._scope.grace,
-            pruned_before=self._outbox.tables.read(self._read_pruned_before),
+            pruned_before=self._outbox.transactions.read(self._read_pruned_before),
             topics=topics,
             consumers=consumers,
             business_routes=routes,
@@ -110,12 +118,12 @@ class Collector:
     def _read_outbox(self, row_ids: range, topic_of: Callable[[Destination], str]) -> None:
         def read_window(connection: Connection, window: range) -> list[Observation]:
             rows = events.search_window(connection, EventFilter(since=self._since), window, len(window), ascending=True)
-            deliveries = deliveries_of(connection, rows)
+            deliveries = read_deliveries(connection, rows)
             return [_observe_delivery(delivery, topic_of(delivery.destination)) for delivery in deliveries]
 
         def read_batches(first_id: int | None) -> _Batches:
             remaining = range(first_id or row_ids.start, row_ids.stop)
-            for next_id, observations in events.scan_oldest_first(self._outbox.tables, remaining, read_window):
+            for next_id, observations in events.scan_oldest_first(self._outbox.transactions, remaining, read_window):
                 yield observations, next_id
 
         self._read_resumable("outbox", read_batches)
@@ -125,7 +133,7 @@ class Collector:
 
         This is the start of the retention period, or a later time if the table shows that newer events were pruned too.
         """
-        oldest = oldest_published(connection)
+        oldest = read_oldest_published(connection)
         pruned_until = oldest[1].timestamp() if oldest and oldest[0] > 1 else 0.0
         return max(pruned_until, clock.read(connection).timestamp() - self._outbox.keep)
 
@@ -134,15 +142,15 @@ class Collector:
             self.gaps.append(Gap("business", "no query was given (--business SQL)"))
             return False
         with record_failure("business", self.gaps):
-            self._run_user_query(self._outbox.tables, self._scope.business, "business", "", "business")
+            self._run_user_query(self._outbox.transactions, self._scope.business, "business", "", "business")
             return True
         return False
 
-    def _run_user_query(self, tables: Transactions, sql: str, system: str, name: str, source: str) -> None:
+    def _run_user_query(self, transactions: Transactions, sql: str, system: str, name: str, source: str) -> None:
         """Store the rows of a query. It has no position to resume from, so an interrupted query starts again."""
         if self._store.checkpoint(source) is _FINISHED:
             return
-        since = self._compute_start_time(tables)
+        since = self._compute_start_time(transactions)
 
         def save(event_ids: list[str]) -> None:
             self._save(
@@ -154,14 +162,14 @@ class Collector:
                 self._store.delete_observations(system, source)
             stream_event_ids(connection, sql, since, save)
 
-        tables.read(run)
+        transactions.read(run)
         self._store.save(source, _FINISHED)
 
     # The broker
 
     def _read_topics(self, reader: TopicReader | None, sampled: set[Destination]) -> dict[str, TopicState]:
         if reader is None:
-            self.gaps.append(unreadable_broker(self._outbox.broker))
+            self.gaps.append(build_unreadable_broker_gap(self._outbox.broker))
             return {}
         receipt_offsets, topics = self._store.lowest_offsets(), {}
         required = {*receipt_offsets, *self._scope.topics}
@@ -222,31 +230,33 @@ class Collector:
                 self.gaps.append(NO_INBOX)
         for name, sql in self._scope.applied.items():
             # Run the query in the database that has the consumer's inbox records, or else in the last database.
-            tables = (databases.get(name) or (self._systems.inboxes or [self._outbox])[-1]).tables
+            transactions = (databases.get(name) or (self._systems.inboxes or [self._outbox])[-1]).transactions
             with record_failure(f"the query of {name}", self.gaps):
-                self._run_user_query(tables, sql, "applied", name, f"applied {name}")
+                self._run_user_query(transactions, sql, "applied", name, f"applied {name}")
         return is_related
 
     def _read_inbox(self, database: InboxAccess, sample_ids: Sequence[str]) -> dict[str, bool] | None:
-        consumers = database.tables.read(partial(inbox.list_consumers, optional=database.optional))
+        consumers = database.transactions.read(partial(inbox.list_consumers, optional=database.optional))
         if consumers is None:
             return None
         is_related = {}
         for name in filter(self._systems.includes_consumer, consumers):
             self._read_inbox_records(database, name)
             applied_sample = partial(inbox.has_applied_any, consumer=name, event_ids=sample_ids)
-            is_related[name] = name in self._systems.consumers or not sample_ids or database.tables.read(applied_sample)
+            is_related[name] = (
+                name in self._systems.consumers or not sample_ids or database.transactions.read(applied_sample)
+            )
         for state in (inbox.DEAD_LETTER_STATE, *inbox.IN_DOUBT_STATES):
             self._read_effects(database, state)
         return is_related
 
     def _read_inbox_records(self, database: InboxAccess, consumer: str) -> None:
-        scan = partial(inbox.scan_records, consumer=consumer, since=self._compute_start_time(database.tables))
+        scan = partial(inbox.scan_records, consumer=consumer, since=self._compute_start_time(database.transactions))
 
         def read_batches(after: str | None) -> _Batches:
             after = after or ""
             while after is not None:
-                records, after = database.tables.read(partial(scan, after=after))
+                records, after = database.transactions.read(partial(scan, after=after))
                 observations = [Observation(event_id, "inbox", consumer, at.timestamp()) for event_id, at in records]
                 yield observations, after or _FINISHED
 
@@ -254,12 +264,12 @@ class Collector:
 
     def _read_effects(self, database: InboxAccess, state: str) -> None:
         """Store the effects in this state. Effects that started within the grace period are still running."""
-        running_after = database.tables.read(clock.read) - timedelta(seconds=self._scope.grace)
+        running_after = database.transactions.read(clock.read) - timedelta(seconds=self._scope.grace)
         read_page = partial(inbox.read_effects_page, state=state)
 
         def read_batches(checkpoint: tuple[float, str] | None) -> _Batches:
-            since, after = checkpoint or (self._compute_start_time(database.tables).timestamp(), "")
-            while page := database.tables.read(
+            since, after = checkpoint or (self._compute_start_time(database.transactions).timestamp(), "")
+            while page := database.transactions.read(
                 partial(read_page, since=datetime.fromtimestamp(since, UTC), after=after)
             ):
                 since, after = page[-1].started_at.timestamp(), page[-1].effect_id
@@ -290,9 +300,9 @@ class Collector:
 
     # Checkpoints
 
-    def _compute_start_time(self, tables: Transactions) -> datetime:
+    def _compute_start_time(self, transactions: Transactions) -> datetime:
         """Return the time at which reading starts in another database, adjusted to that database's clock."""
-        clock_offset = tables.read(clock.read) - self._outbox.tables.read(clock.read)
+        clock_offset = transactions.read(clock.read) - self._outbox.transactions.read(clock.read)
         return self._since + clock_offset - _TIME_MARGIN
 
     def _read_resumable(self, source: str, read_batches: Callable[[Any], _Batches]) -> None:

@@ -25,7 +25,7 @@ from pillarbox.db.schema import outbox_event, outbox_meta, outbox_parked, outbox
 from pillarbox.db.status_view import STATUS_WITHOUT_ROWS, range_column
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import PARTITIONS
-from pillarbox.ops.sql.events import EventRow, first_event_from, get_by_row_ids, in_range
+from pillarbox.ops.sql.events import EventRow, get_by_row_ids, in_range, read_first_event_from
 
 _IDS_PER_STATEMENT: Final = 200  # each ID is looked up in 16 partitions; with many more lookups, MySQL scans the table
 _MAX_SPAN_PER_ID: Final = 8  # if the IDs are at most this far apart on average, read one range instead of a list
@@ -59,7 +59,7 @@ class DeliveryState(NamedTuple):
         return self.event.destinations[self.destination_no]
 
 
-def deliveries_of(connection: Connection, events: Sequence[EventRow]) -> list[DeliveryState]:
+def read_deliveries(connection: Connection, events: Sequence[EventRow]) -> list[DeliveryState]:
     """Return the deliveries in the order of `events`. Events that have been pruned in the meantime are omitted."""
     by_delivery = _read_states_from_rows(connection, [event.id for event in events])
     incomplete_ids = [
@@ -83,15 +83,15 @@ def deliveries_of(connection: Connection, events: Sequence[EventRow]) -> list[De
     ]
 
 
-def states_of(connection: Connection, row_ids: Sequence[int]) -> dict[int, list[str]]:
+def read_state_names(connection: Connection, row_ids: Sequence[int]) -> dict[int, list[str]]:
     """Return the distinct states of each event's deliveries, by row ID."""
     states: dict[int, set[str]] = {row_id: set() for row_id in row_ids}
-    for delivery in deliveries_of(connection, get_by_row_ids(connection, row_ids)):
+    for delivery in read_deliveries(connection, get_by_row_ids(connection, row_ids)):
         states[delivery.event.id].add(delivery.state)
     return {row_id: sorted(names) or ["ORPHAN"] for row_id, names in states.items()}
 
 
-def orphans_in(connection: Connection, window: range) -> list[DeliveryState]:
+def find_orphans_in_window(connection: Connection, window: range) -> list[DeliveryState]:
     """Return the deliveries in a window of row IDs that are neither queued nor published."""
     event, receipt = outbox_event.c, outbox_receipt.c
     # The server filters out the common case: an event with a single destination and a receipt.
@@ -107,24 +107,24 @@ def orphans_in(connection: Connection, window: range) -> list[DeliveryState]:
         rows = [row for row in rows if row[0] not in published_from_log]
     queued = {row[0] for row in _read_delivery_rows(connection, [row_id for row_id, more in rows if not more])}
     candidates = get_by_row_ids(connection, [row_id for row_id, more in rows if more or row_id not in queued])
-    return [delivery for delivery in deliveries_of(connection, candidates) if delivery.state == "ORPHAN"]
+    return [delivery for delivery in read_deliveries(connection, candidates) if delivery.state == "ORPHAN"]
 
 
-def row_ids_due_next(connection: Connection, state: str, limit: int) -> list[int]:
+def read_row_ids_due_next(connection: Connection, state: str, limit: int) -> list[int]:
     """Return the row IDs of the RETRY or SCHEDULED deliveries that are due first."""
     parked = outbox_parked.c
     query = with_index(select(parked.id), outbox_parked, "outbox_parked_due").where(parked.state == state)
     return list(connection.scalars(query.order_by(parked.due_at).limit(limit)))
 
 
-def oldest_published(connection: Connection) -> tuple[int, datetime] | None:
+def read_oldest_published(connection: Connection) -> tuple[int, datetime] | None:
     """Return the row ID and time of the oldest published event, or of the oldest event if none is published.
 
     Pruning has not deleted any event that was added after this one.
     """
     first_receipt = connection.scalar(select(func.min(outbox_receipt.c.id)))
     first_in_range = connection.scalar(select(outbox_range.c.first_id).order_by(outbox_range.c.last_id).limit(1))
-    return first_event_from(connection, min(filter(None, (first_receipt, first_in_range)), default=0))
+    return read_first_event_from(connection, min(filter(None, (first_receipt, first_in_range)), default=0))
 
 
 def read_partition_count(connection: Connection) -> int:

@@ -161,7 +161,7 @@ def in_list(column: ColumnElement[int], row_ids: Collection[int]) -> ColumnEleme
 # Scanning the table in windows
 
 
-def first_event_from(connection: Connection, row_id: int) -> tuple[int, datetime] | None:
+def read_first_event_from(connection: Connection, row_id: int) -> tuple[int, datetime] | None:
     """Return the row ID and time of the first event at or after `row_id`."""
     query = select(_event.id, _event.recorded_at).where(_event.id >= row_id).order_by(_event.id).limit(1)
     row = connection.execute(query).first()
@@ -183,7 +183,7 @@ def _bisect_by_time(connection: Connection, timestamp: datetime, row_ids: range)
     low, high = row_ids.start, row_ids.stop
     while low < high:
         middle = (low + high) // 2
-        event = first_event_from(connection, middle)
+        event = read_first_event_from(connection, middle)
         if event is not None and event[1] < timestamp:
             low = event[0] + 1
         else:
@@ -192,7 +192,7 @@ def _bisect_by_time(connection: Connection, timestamp: datetime, row_ids: range)
 
 
 def scan_newest_first(
-    tables: Transactions, row_ids: range, read_window: Callable[[Connection, range], T]
+    transactions: Transactions, row_ids: range, read_window: Callable[[Connection, range], T]
 ) -> Iterator[tuple[int, T]]:
     """Call `read_window` on descending windows of `row_ids`, each in its own transaction. Gaps in the IDs are skipped.
 
@@ -205,11 +205,11 @@ def scan_newest_first(
         window = range(max(row_ids.start, stop - size), stop)
         return window.start, read_window(connection, window)
 
-    return _scan(tables, read_next, row_ids.stop, row_ids.start) if row_ids else iter(())
+    return _scan(transactions, read_next, row_ids.stop, row_ids.start) if row_ids else iter(())
 
 
 def scan_oldest_first(
-    tables: Transactions, row_ids: range, read_window: Callable[[Connection, range], T]
+    transactions: Transactions, row_ids: range, read_window: Callable[[Connection, range], T]
 ) -> Iterator[tuple[int, T]]:
     """Call `read_window` on ascending windows of `row_ids`, each in its own transaction. Gaps in the IDs are skipped.
 
@@ -218,21 +218,21 @@ def scan_oldest_first(
     """
 
     def read_next(connection: Connection, position: int, size: int) -> tuple[int, T]:
-        first = first_event_from(connection, position)
+        first = read_first_event_from(connection, position)
         start = first[0] if first else row_ids.stop
         window = range(start, min(row_ids.stop, start + size))
         return window.stop, read_window(connection, window)
 
-    return _scan(tables, read_next, row_ids.start, row_ids.stop) if row_ids else iter(())
+    return _scan(transactions, read_next, row_ids.start, row_ids.stop) if row_ids else iter(())
 
 
 def _scan(
-    tables: Transactions, read_next: Callable[..., tuple[int, T]], position: int, end: int
+    transactions: Transactions, read_next: Callable[..., tuple[int, T]], position: int, end: int
 ) -> Iterator[tuple[int, T]]:
     size = FIRST_WINDOW_SIZE
     while position != end:
         started = time.monotonic()
-        position, result = tables.read(partial(read_next, position=position, size=size))
+        position, result = transactions.read(partial(read_next, position=position, size=size))
         size = next_window_size(size, time.monotonic() - started)
         yield position, result
 

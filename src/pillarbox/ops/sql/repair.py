@@ -1,8 +1,8 @@
 """Replay, discard, skip and requeue deliveries in the caller's transaction. Each change is recorded in `outbox_replay`.
 
-A replayed or requeued delivery becomes a row of `outbox_parked` that is due now. It is not inserted into `outbox_ready`,
-because a relay does not read ready rows below its low watermark (the row ID where its scan starts). When the relay
-moves the due row to `outbox_ready` itself, it also lowers the watermark.
+A replayed or requeued delivery becomes a row of `outbox_parked` that is due now. It is not inserted into
+`outbox_ready`, because a relay does not read ready rows below its low watermark (the row ID where its scan starts).
+When the relay moves the due row to `outbox_ready` itself, it also lowers the watermark.
 
 If the delivery is the head of a hold (the failed event that blocks later events), the hold is released. The relay then
 publishes the head before the later events.
@@ -32,7 +32,7 @@ from pillarbox.errors import ConfigError
 from pillarbox.events.partitions import hash_of, key_hash_of, partition_of
 from pillarbox.ops.sql import holds
 from pillarbox.ops.sql.dead_letters import PAGE_SIZE, DeadLetterRow, RelayDeadLetterFilter, iter_dead_rows
-from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of, read_partition_count
+from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries, read_partition_count
 from pillarbox.ops.sql.events import get_by_row_ids, in_list
 from pillarbox.relay.store import OrderingKey
 
@@ -225,7 +225,7 @@ def requeue_deliveries(connection: Connection, deliveries: Sequence[DeliveryStat
     # An orphan does not have a delivery row to lock. Lock its event instead, to block other operators and the pruner.
     query = select(outbox_event.c.recorded_at).where(outbox_event.c.id.in_(row_ids)).order_by(outbox_event.c.id)
     connection.execute(with_index(query, outbox_event).with_for_update()).all()
-    expected, current = set(deliveries), deliveries_of(connection, get_by_row_ids(connection, row_ids))
+    expected, current = set(deliveries), read_deliveries(connection, get_by_row_ids(connection, row_ids))
     if unchanged := [delivery for delivery in current if delivery in expected]:
         _insert_parked(connection, unchanged, partitions, state="RETRY", due_at=text(clock.now(connection)))
         _delete_receipts(connection, unchanged)

@@ -19,7 +19,7 @@ from pillarbox.db.inspection import check_schema
 from pillarbox.errors import SourceMissingError
 from pillarbox.i18n import gettext
 from pillarbox.ops.sql import events, inbox
-from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
+from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries
 from pillarbox.ops.sql.events import EventFilter, EventRow
 from pillarbox.ops.sql.facts import read_mode
 from pillarbox.ops.systems import (
@@ -29,8 +29,8 @@ from pillarbox.ops.systems import (
     BrokerDeadLetter,
     Gap,
     Systems,
+    build_unreadable_broker_gap,
     record_failure,
-    unreadable_broker,
 )
 
 NEIGHBOR_SEARCH_ROWS: Final = 20_000
@@ -109,7 +109,7 @@ def collect_facts(systems: Systems, event_id: str) -> TraceFacts:
     for outbox in systems.outboxes:
         broker = outbox.broker
         with record_failure(outbox.name, gaps):
-            facts = outbox.tables.read(partial(_read_outbox, name=outbox.name, event_id=event_id))
+            facts = outbox.transactions.read(partial(_read_outbox, name=outbox.name, event_id=event_id))
         if facts.outbox or facts.archived_at:
             break
     if facts.outbox is None:
@@ -125,7 +125,7 @@ def collect_facts(systems: Systems, event_id: str) -> TraceFacts:
 
 def _read_outbox(connection: Connection, name: str, event_id: str) -> TraceFacts:
     check_schema(connection)
-    deliveries = deliveries_of(connection, events.get_by_event_ids(connection, [event_id]))
+    deliveries = read_deliveries(connection, events.get_by_event_ids(connection, [event_id]))
     if not deliveries:
         return TraceFacts(event_id, archived_at=events.read_archived_at(connection, event_id))
     event = deliveries[0].event
@@ -137,7 +137,7 @@ def _read_outbox(connection: Connection, name: str, event_id: str) -> TraceFacts
         deliveries=tuple(deliveries),
         attempts=tuple(events.read_attempts(connection, event.id)),
         replays=tuple(events.read_replays(connection, event.id)),
-        neighbors=() if event.key is None else tuple(deliveries_of(connection, _with_neighbors(connection, event))),
+        neighbors=() if event.key is None else tuple(read_deliveries(connection, _with_neighbors(connection, event))),
         by_debezium=read_mode(connection) == modes.CDC,
     )
     return TraceFacts(event_id, record)
@@ -166,7 +166,7 @@ def _check_broker(
                 else:
                     presences.append((delivery, _check_position(reader, delivery, delivery.offset)))
     elif published:
-        gaps.append(unreadable_broker(broker))
+        gaps.append(build_unreadable_broker_gap(broker))
     return presences, topics
 
 
@@ -187,7 +187,7 @@ def _read_inboxes(systems: Systems, facts: TraceFacts, gaps: list[Gap]) -> list[
     for database in systems.inboxes:
         with record_failure(f"inbox {database.name}", gaps):
             read = partial(_read_inbox, optional=database.optional, systems=systems, facts=facts)
-            inbox_records, complete = database.tables.read(read)
+            inbox_records, complete = database.transactions.read(read)
             records += inbox_records or ()
             has_inbox.append(inbox_records is not None)
             if not complete:
