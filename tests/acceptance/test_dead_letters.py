@@ -164,7 +164,7 @@ def test_replayed_dead_letters_are_published_by_the_next_relay_on_each_server(
 
 
 @pytest.mark.skipif(not hasattr(os, "openpty"), reason="pseudo-terminals: POSIX only")
-@pytest.mark.parametrize(("answer", "code", "left"), [(b"n\n", 1, 12), (b"y\n", 0, 0)])
+@pytest.mark.parametrize(("answer", "code", "remaining"), [(b"n\n", 1, 12), (b"y\n", 0, 0)])
 def test_replay_on_a_terminal_asks_for_confirmation_and_shows_progress(
     dead_letters: DeadLetters, answer: bytes, code: int, remaining: int
 ) -> None:

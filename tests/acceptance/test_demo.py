@@ -57,7 +57,7 @@ def test_unknown_broker_is_rejected_without_a_traceback() -> None:
     assert "Traceback" not in result.stderr
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 @pytest.mark.matrix("once")
 def test_interrupted_demo_leaves_no_processes_or_files(tmp_path: Path, signal_number: signal.Signals) -> None:
     with running_demo(tmp_path) as (process, children):
