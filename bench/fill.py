@@ -10,7 +10,7 @@ from typing import Any
 from sqlalchemy import Connection, Table, insert, text
 
 from pillarbox.db.schema import outbox_event, outbox_metadata, outbox_ready
-from pillarbox.events.ids import EventIds
+from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.partitions import key_hash_of, partition_of
 
 AGGREGATES = 1000
@@ -59,7 +59,7 @@ def payload_of(size: int) -> bytes:
 
 def event_rows(ids: range, destination: str, payload: bytes, keys: int) -> Iterator[Row]:
     """Yield ``outbox_event`` rows that cycle through ``keys`` aggregates."""
-    new_id = EventIds().new
+    new_id = EventIdGenerator().new
     now = datetime.now(UTC)
     for number in ids:
         aggregate = f"order-{number % keys:04d}"

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
 from pillarbox.db import clock
-from pillarbox.events.ids import EventIds
+from pillarbox.events.ids import EventIdGenerator
 from pillarbox.inbox import Effects
 from pillarbox.outbox.sql import insert
 from pillarbox_lab.conformance.store_harness import event
@@ -36,7 +36,7 @@ class Pipeline:
 
     def __post_init__(self) -> None:
         self.engine = create_engine(self.shop.database)  # has no statement timeout
-        self.ids = EventIds()
+        self.ids = EventIdGenerator()
         self.sql("CREATE TABLE orders (event_id VARCHAR(36))", "CREATE TABLE reserved (event_id VARCHAR(36))")
 
     def run(self, *arguments: str) -> Finished:

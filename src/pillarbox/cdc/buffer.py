@@ -132,7 +132,8 @@ class Prefetcher:
 
 @dataclass(slots=True)
 class _BufferedChunk:
-    unrecorded: dict[int, LoggedEvent]  # By row ID: the events that have no range or ready row in the database yet.
+    # By row ID: the events that the database records neither as published (in an ID range) nor as ready.
+    unrecorded: dict[int, LoggedEvent]
     count: int
     size: int
     checkpoint: Checkpoint | None
@@ -176,12 +177,12 @@ class EventBuffer:
 
     @property
     def has_delayed(self) -> bool:
-        """True while a chunk that was buffered before the last :meth:`mark_delayed` call is not completed."""
+        """True until all chunks that :meth:`mark_delayed` has marked are completed."""
         return self._delayed_chunks > 0
 
     @property
-    def has_ranges(self) -> bool:
-        """True if completed chunks have published events that :meth:`pop_ranges` has not returned yet."""
+    def has_published_ranges(self) -> bool:
+        """True if completed chunks have published events that :meth:`pop_published_ranges` has not returned yet."""
         return bool(self._published)
 
     def mark_delayed(self) -> None:
@@ -249,7 +250,7 @@ class EventBuffer:
         return all(map(self._pending_ids.issuperset, ids.values()))
 
     def get(self, keys: Iterable[DeliveryKey]) -> list[LoggedEvent]:
-        """Return the events of those deliveries that are pending."""
+        """Return the event for each key. Ignore keys that are not pending."""
         return [self._queues[key.partition_no][key.id] for key in keys if self.contains(key)]
 
     def get_by_partition(self, partition_nos: Iterable[int]) -> list[LoggedEvent]:
@@ -285,7 +286,7 @@ class EventBuffer:
                 del chunk.unrecorded[row_id]
         self._drop_completed_chunks()
 
-    def pop_ranges(self, key_hashes: Iterable[int | None] | None = ()) -> list[Range]:
+    def pop_published_ranges(self, key_hashes: Iterable[int | None] | None = ()) -> list[Range]:
         """Remove and return the ranges of published events.
 
         By default, only completed chunks are included. Their row IDs have few gaps, so a few ranges cover them.

@@ -190,7 +190,7 @@ class LogReader:
         A new log position alone does not count, because writing a checkpoint itself advances the log.
         """
         has_read = self.buffer.checkpoint.seen_id != self._stored_checkpoint.seen_id
-        return has_read or self.buffer.has_ranges or bool(self._unwritten_ranges)
+        return has_read or self.buffer.has_published_ranges or bool(self._unwritten_ranges)
 
     def _advance(self, timeout: float) -> None:
         if self._may_have_failed_over:
@@ -308,10 +308,10 @@ class LogReader:
         """Commit the published ranges together with the position, and only then confirm the position to the server.
 
         Args:
-            key_hashes: Selects the ranges to record; see :meth:`.EventBuffer.pop_ranges`.
+            key_hashes: Selects the ranges to record; see :meth:`.EventBuffer.pop_published_ranges`.
             extra_work: Additional work for the same transaction.
         """
-        self._unwritten_ranges += self.buffer.pop_ranges(key_hashes)
+        self._unwritten_ranges += self.buffer.pop_published_ranges(key_hashes)
 
         def write(connection: Connection) -> Checkpoint:
             self.fence.lock(connection)

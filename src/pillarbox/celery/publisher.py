@@ -34,7 +34,7 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.errors import BrokerUnavailableError, ConfigError, SerializationError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.event import Event
-from pillarbox.events.ids import EventIds
+from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.message import CORRELATION_ID, PROPERTIES, AmqpProperties, Message
 from pillarbox.outbox.outbox import OutgoingEvent
 
@@ -80,7 +80,7 @@ class _SendTaskInterceptor:
     def __init__(self, app: Celery) -> None:
         self._app = app
         self._send_task = app.send_task
-        self._ids = EventIds()
+        self._ids = EventIdGenerator()
 
     def __call__(self, *args: Any, **options: Any) -> Any:
         events = _captured_events.get()

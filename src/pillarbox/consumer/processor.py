@@ -42,8 +42,8 @@ DecodedJob = tuple[Job, DecodedEvent]
 ProcessJobs = Callable[[Sequence[Job], InboxConnection], list[JobOutcome]]
 
 MAX_DISCONNECTS: Final = 10
-"""Dead-letter an event after its handlers have lost a working connection this many times in a row. The event is then
-the likely cause: for example, a statement that exceeds the server's packet size ends the connection every time."""
+"""Dead-letter an event if the database connection breaks this many times in a row while its handlers run. The event is
+then the likely cause: for example, a statement that exceeds the server's packet size ends the connection every time."""
 
 
 class Processor:
@@ -144,7 +144,7 @@ class Processor:
         ]
 
     def _apply_separately(self, decoded: Sequence[DecodedJob], inbox: InboxConnection) -> list[JobOutcome]:
-        """Apply each event in its own transaction. After an event fails, skip the later events of its key."""
+        """Apply each event in its own transaction. After a failure, later events with the same key must wait."""
         outcomes: list[JobOutcome] = []
         blocked_queues: set[int] = set()
         database_is_down = False

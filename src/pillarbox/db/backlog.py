@@ -24,8 +24,8 @@ OTHER_DESTINATIONS: Final = "(other)"
 """The name that groups all destinations beyond MAX_DESTINATIONS. It limits the size of tables and metrics."""
 
 PARKED_STATES: Final = ("RETRY", "HELD", "SCHEDULED", "DEAD", "DISCARDED")
-"""All states of parked rows. Listing them in a query lets the server use the index (state, id) to find an ID."""
-_WAITING_STATES: Final = ("READY", "RETRY", "HELD")  # SCHEDULED deliveries wait on purpose, so they are not late
+"""All states of parked rows. A lookup by ID must also list these, or it cannot use the index (state, id)."""
+_BACKLOG_STATES: Final = ("READY", "RETRY", "HELD")  # SCHEDULED deliveries are not due yet
 
 ROWS_READ_PER_END: Final = 1_000
 """How many rows are counted at each end of a partition. The number of rows between the two ends is estimated."""
@@ -45,7 +45,7 @@ class DestinationBacklog(NamedTuple):
 
 
 class IndexRange(NamedTuple):
-    """Queue rows that an index stores in ID order. `from_clause` is the SQL after FROM, including a WHERE clause."""
+    """Ready or parked rows that an index stores in ID order. `from_clause` is the SQL after FROM, including WHERE."""
 
     state: str
     from_clause: str
@@ -82,7 +82,7 @@ def select_first_ready_ids(connection: Connection) -> str:
 
 
 def combine_selects(selects: Iterable[str]) -> str:
-    """Combine queries with UNION ALL. Each becomes a derived table, because SQLite allows no LIMIT otherwise."""
+    """Combine queries with UNION ALL. Each becomes a derived table, because SQLite forbids LIMIT in a UNION's parts."""
     return " UNION ALL ".join(f"SELECT * FROM ({sql}) u{index}" for index, sql in enumerate(selects))
 
 
@@ -129,8 +129,8 @@ def read_destination_backlogs(
     If a range has more than 100 rows, each destination's share is extrapolated from the oldest 100.
     """
     if sizes is None:
-        sizes, _ = measure_ranges(connection, [r for r in index_ranges(connection) if r.state in _WAITING_STATES])
-    ranges = [index_range for index_range in sizes if index_range.state in _WAITING_STATES]
+        sizes, _ = measure_ranges(connection, [r for r in index_ranges(connection) if r.state in _BACKLOG_STATES])
+    ranges = [index_range for index_range in sizes if index_range.state in _BACKLOG_STATES]
     if not ranges:
         return []
     sample = combine_selects(

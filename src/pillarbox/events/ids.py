@@ -28,7 +28,7 @@ _IDENTITY_HEADERS: Final = frozenset({_ID, NAMES[_ID], SOURCE})
 _UNSAFE_CHARACTER: Final = re.compile(r"[^A-Za-z0-9.:/_-]")
 
 
-class EventIds:
+class EventIdGenerator:
     """Generates version 7 UUIDs that always increase, even if the clock moves backward (RFC 9562, section 6.2).
 
     The generator is thread-safe. A forked child process picks a new random counter, so it cannot repeat the parent's

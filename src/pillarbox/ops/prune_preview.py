@@ -52,7 +52,7 @@ def preview(database: Transactions, keep: RetentionPeriods, *, batch: int) -> Pr
     """Count the expired events, in short reads of 1,000 events each."""
     scope = database.read(partial(read_scope, keep=keep))
     prunable = {"SENT": _sum_pages(database, partial(_count_sent_page, scope=scope))}
-    if scope.has_ranges:
+    if scope.has_published_ranges:
         prunable["SENT"] += database.read(partial(_count_in_expired_ranges, scope=scope))
     if keep.dead is not None:
         for state in DEAD_STATES:

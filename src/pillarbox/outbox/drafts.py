@@ -13,7 +13,7 @@ from pillarbox.clock import Clock
 from pillarbox.errors import InvalidEventError, NoDestinationError
 from pillarbox.events.destination import Destination, To, destinations
 from pillarbox.events.event import Event, get_event_type, to_message
-from pillarbox.events.ids import EventIds
+from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.message import Message
 from pillarbox.events.types import declared_type
 from pillarbox.outbox.sql.insert import Row, build_row
@@ -41,7 +41,7 @@ class Drafter:
         self._routes = _normalize_routes(routes)
         self._max_payload_bytes = max_payload_bytes
         self._clock = clock
-        self._ids = EventIds()
+        self._ids = EventIdGenerator()
 
     def drafts(self, events: Iterable[Event[Any]], to: To | None) -> list[Draft]:
         """Return a draft for each event, or raise an EventError for the first invalid one (PB-010 to PB-015)."""

@@ -76,7 +76,7 @@ def _drop_event_partitions(
         if not dry_run:
             if not database.write(partial(_drop_partition, partition=partition, expected_rows=row_count)):
                 return
-            if scope.has_ranges:
+            if scope.has_published_ranges:
                 database.write(partial(delete_stale_ranges, after=0, to=partition.high - 1))
         yield partition
 
@@ -118,7 +118,7 @@ def _count_if_all_expired(database: Transactions, partition: TablePartition, sco
 def _read_page(connection: Connection, after: int, end: int, scope: PruneScope) -> list[tuple[int, bool]]:
     """Return ``(row ID, is expired)`` for the next events. An event is expired if all its receipts are expired."""
     receipts = f"(SELECT COUNT(*) FROM outbox_receipt r WHERE r.id = e.id AND r.sent_at <= '{scope.sent_until}')"
-    if scope.has_ranges:
+    if scope.has_published_ranges:
         receipts += f" + CASE WHEN {range_column('sent_at')} <= '{scope.sent_until}' THEN 1 ELSE 0 END"
     rows = fetch(
         connection,

@@ -189,7 +189,7 @@ class Pruner:
             self._must_create_archive = False
         scope = self._database.read(partial(read_scope, keep=self._settings.keep))
         self._scope, self._after_row_id = scope, 0
-        self._phases = [self._expand_ranges, self._prune_sent] if scope.has_ranges else [self._prune_sent]
+        self._phases = [self._expand_ranges, self._prune_sent] if scope.has_published_ranges else [self._prune_sent]
         if self._settings.keep.dead is not None:
             self._phases += [partial(self._prune_dead, state) for state in DEAD_STATES]
         return scope

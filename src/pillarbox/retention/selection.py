@@ -65,7 +65,7 @@ class PruneScope(NamedTuple):
             reuse its ID after a restart.
         end_id: Events with this row ID or a higher one are too recent to have an expired receipt.
         partitions: The number of partitions of the outbox.
-        has_ranges: Whether ``outbox_range`` has rows. They replace receipts for events read from the transaction log.
+        has_published_ranges: Whether ``outbox_range`` has rows. In CDC mode, they take the place of receipts.
         lock_clause: The SQL clause that locks rows.
     """
 
@@ -74,7 +74,7 @@ class PruneScope(NamedTuple):
     highest_id: int
     end_id: int
     partitions: int
-    has_ranges: bool
+    has_published_ranges: bool
     lock_clause: str
 
 

@@ -31,8 +31,8 @@ def assert_exactly_once_effect(
 
     Args:
         database: The engine, connection or session to query.
-        effects: Where the effect rows store their event ID: a column (``Payment.event_id``), a select of one column, or
-            a table or mapped class that has an ``event_id`` column.
+        effects: The column that holds the event ID in the rows that the handler writes (``Payment.event_id``). It can
+            also be a select of one column, or a table or mapped class that has an ``event_id`` column.
         expected: The IDs of the events that should have taken effect.
         within: How long to wait for missing effects, in seconds. A duplicated or unexpected effect fails immediately.
             Defaults to 0.

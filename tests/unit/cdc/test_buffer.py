@@ -43,7 +43,7 @@ def test_ranges_contain_exactly_the_confirmed_events_and_the_checkpoint_skips_no
     recorded: list[int] = []
 
     def record(early: list[int] | None) -> None:
-        for first, last, event_id in buffer.pop_ranges(early):
+        for first, last, event_id in buffer.pop_published_ranges(early):
             assert event_id == f"e{last}"
             recorded.extend(range(first, last + 1))
         assert set(log[: int(buffer.checkpoint.position)]) - in_tables <= set(recorded) <= sent

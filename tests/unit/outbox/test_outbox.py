@@ -21,7 +21,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.errors import EngineMismatchError, InvalidEventError, NoDestinationError, UndeclaredEventTypeError
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event, to_message
-from pillarbox.events.ids import EventIds
+from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.partitions import hash_of
 from pillarbox.events.types import event_type
 from pillarbox.outbox import AsyncOutbox, Outbox
@@ -89,7 +89,7 @@ def test_bind_takes_an_engine_and_nothing_else() -> None:
 
 
 def test_a_duplicate_id_in_one_list_is_refused_before_anything_is_written(engine: Engine) -> None:
-    event_id = EventIds().new()
+    event_id = EventIdGenerator().new()
     with engine.begin() as connection:
         with pytest.raises(InvalidEventError, match=f"twice.*{event_id}"):
             Outbox(engine).add_all(connection, [Event({}, type="t", id=event_id)] * 2, to="orders")
@@ -205,7 +205,7 @@ class RecordingExecutor:
 
 
 def rows(count: int, size: int = 100) -> list[Row]:
-    ids, moment = EventIds(), datetime(2026, 1, 1, tzinfo=UTC)
+    ids, moment = EventIdGenerator(), datetime(2026, 1, 1, tzinfo=UTC)
     template = Event(b"x" * size, type="t", content_type="application/x")
     to = Exchange("x", "k")
     limit = {"max_payload_bytes": 10**9}

@@ -17,7 +17,7 @@ from pillarbox.brokers.registry import make_source, open_publisher
 from pillarbox.consumer import Consumer, ConsumerSettings, Received
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event, to_message
-from pillarbox.events.ids import EventIds
+from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.types import event_type
 from pillarbox.outbox import Outbox
 from pillarbox.relay import RelaySettings
@@ -81,7 +81,7 @@ def _order_placer(
     strategy: Strategy, engine: Engine, to: Destination, publisher: Publisher | None, failing: frozenset[int]
 ) -> Callable[[int], None]:
     """Return a function that places one order and announces it with the given strategy."""
-    outbox, ids = Outbox(bind=engine), EventIds()
+    outbox, ids = Outbox(bind=engine), EventIdGenerator()
 
     def place(number: int) -> None:
         total = Decimal(number) + Decimal("0.90")

@@ -18,7 +18,7 @@ from pillarbox.db.engines import Timeouts, relay_engine, sqlite_engine
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event
-from pillarbox.events.ids import EventIds
+from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.types import event_type
 from pillarbox.logs import get_logger
 from pillarbox.outbox import Outbox
@@ -99,7 +99,7 @@ def writer(task: Task, lab: LabConnection) -> None:
 
 def transaction_writer(engine: Engine, to: Destination) -> Callable[..., None]:
     """Return a function that writes an alarm and its event for each given device, in one transaction."""
-    outbox, ids = Outbox(bind=engine), EventIds()
+    outbox, ids = Outbox(bind=engine), EventIdGenerator()
 
     def event(device: str, number: int) -> Event[NumberedAlarm]:
         headers = {KEY_HEADER: device, NUMBER_HEADER: str(number)}

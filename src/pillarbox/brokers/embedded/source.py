@@ -1,4 +1,4 @@
-"""The source, the dead-letter queue and the topic reader for the embedded log."""
+"""The consuming side of the embedded broker: the message source, the dead-letter queue and the topic reader."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class EmbeddedDeadLetters:
         self._log.append([NewRecord(self._retry_topic, message.key, list(headers.items()), message.handle.body)])
 
     def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
-        """Append a replay marker."""
+        """Mark the dead letter as replayed by appending a marker record."""
         self._log.append(
             [NewRecord(self._dead_letter_topic, message.key, replay_marker_headers(message, request), b"")]
         )

@@ -37,7 +37,7 @@ class AssignedPartition:
     unfinished: dict[int, None] = field(default_factory=dict)  # an ordered set of delivered, unacknowledged offsets
     first_offset: int = -1
     next_offset: int = -1
-    deleted: bool = False  # the topic was recreated, so these messages cannot be redelivered and must be finished here
+    deleted: bool = False  # the topic was recreated, so only this consumer can still process these messages
 
     @property
     def position(self) -> int:

@@ -61,7 +61,7 @@ _PAYLOAD_PREVIEW_BYTES: Final = 2_048
 _COUNT_TIMEOUT: Final = 10.0  # seconds
 _NO_MATCH: Final = "No dead letter matches."
 
-EventIds = Annotated[
+EventIdGenerator = Annotated[
     list[str] | None, typer.Argument(metavar="EVENT_ID", help="Event IDs. Omit them to select events with options.")
 ]
 Consumer = Annotated[
@@ -142,7 +142,7 @@ def show_dead_letter(
 @command(*OUTBOX_OPTIONS, "broker", *LOG_OPTIONS)
 def replay_dead_letters(
     context: CommandContext,
-    event_ids: EventIds = None,
+    event_ids: EventIdGenerator = None,
     consumer: Consumer = None,
     source: Source = None,
     event_type: EventType = None,
@@ -244,7 +244,7 @@ def replay_dead_letters(
 def discard_dead_letters(
     context: CommandContext,
     reason: Reason,
-    event_ids: EventIds = None,
+    event_ids: EventIdGenerator = None,
     key: Key = None,
     without_event: Annotated[bool, option("--without-event", "Select dead letters whose event was deleted.")] = False,
     dry_run: DryRun = False,

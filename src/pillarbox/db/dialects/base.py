@@ -156,7 +156,7 @@ class Dialect(ABC):
         return ""
 
     @abstractmethod
-    def estimate_row_count(self, table: str) -> str:
+    def row_count_estimate_sql(self, table: str) -> str:
         """Return a query for the approximate number of rows in a table. The result may be NULL or negative."""
 
     # Upserts

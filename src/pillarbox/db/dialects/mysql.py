@@ -46,7 +46,7 @@ class MysqlDialect(Dialect):
     def force_index(self, index: str = "PRIMARY") -> str:
         return f" FORCE INDEX ({index})"
 
-    def estimate_row_count(self, table: str) -> str:
+    def row_count_estimate_sql(self, table: str) -> str:
         return (
             "SELECT table_rows FROM information_schema.tables"
             f" WHERE table_schema = DATABASE() AND table_name = '{table}'"

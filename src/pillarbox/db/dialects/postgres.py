@@ -47,7 +47,7 @@ class PostgresDialect(Dialect):
         literals = ",".join(f"{row_id:d}" for row_id in ids)
         return f"{column} = ANY('{{{literals}}}'::bigint[])"
 
-    def estimate_row_count(self, table: str) -> str:
+    def row_count_estimate_sql(self, table: str) -> str:
         return f"SELECT CAST(reltuples AS bigint) FROM pg_class WHERE oid = '{table}'::regclass"
 
     def upsert(self, table: Table, rows: Sequence[Mapping[str, Any]], merge: Merge) -> Executable:
@@ -82,7 +82,7 @@ class PostgresDialect(Dialect):
         )
 
     def delete_by_keys(self, index: KeyIndex, keys: Keys) -> str:
-        """Return a DELETE for these keys. If the key starts with an ID, it deletes all rows with these IDs."""
+        """Return a DELETE for these keys. If the first key column is `id` or `seq`, the other columns are ignored."""
         first_column = index.columns[0]
         if first_column in ("id", "seq"):
             # Do not delete by ctid: these tables may be partitioned, and a ctid is unique only within one partition.

@@ -38,7 +38,7 @@ class SqliteDialect(Dialect):
     def greatest(self, *values: Any) -> Any:
         return func.max(*values)
 
-    def estimate_row_count(self, table: str) -> str:
+    def row_count_estimate_sql(self, table: str) -> str:
         return f"SELECT count(*) FROM {table}"
 
     def upsert(self, table: Table, rows: Sequence[Mapping[str, Any]], merge: Merge) -> Executable:

@@ -104,7 +104,7 @@ def count_published(connection: Connection, max_receipts: int) -> int:
     query = text(f"SELECT COUNT(*) FROM (SELECT id FROM outbox_receipt LIMIT {max_receipts + 1}) r")
     receipts = int(connection.execute(query).scalar_one())
     if receipts > max_receipts:
-        estimate = connection.scalar(text(dialect_of(connection).estimate_row_count("outbox_receipt")))
+        estimate = connection.scalar(text(dialect_of(connection).row_count_estimate_sql("outbox_receipt")))
         receipts = max(int(estimate or 0), receipts)
     return receipts + count_events_in_ranges(connection)
 

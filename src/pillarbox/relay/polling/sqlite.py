@@ -1,7 +1,7 @@
 """The polling store's SQL for SQLite.
 
-Statements handle one row or ID range at a time, because there are no round trips to save. Row locks are not needed,
-because a writing transaction locks the whole database.
+Statements handle one row or ID range at a time. SQLite runs in-process, so batching would not save any network calls.
+Row locks are not needed, because a writing transaction locks the whole database.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ class SqliteStatements(Statements):
     has_server = False
 
     def ready_from_clause(self, spans: Sequence[Span], limit: int, owner: str) -> tuple[str, tuple[Any, ...]]:
-        """Read exactly one span."""
-        ((partition_no, after, to),) = spans
+        """Return the FROM clause and its parameters. ``spans`` must contain exactly one ID range."""
+        ((partition_no, after_id, last_id),) = spans
         return (
             "outbox_ready r LEFT JOIN outbox_event e ON e.id = r.id"
             " WHERE r.partition_no = ? AND r.id > ? AND r.id <= ?"
             " AND (SELECT p.owner FROM outbox_partition p WHERE p.partition_no = ?) = ?"
             " ORDER BY r.partition_no, r.id, r.destination_no LIMIT ?",
-            (partition_no, after, to, partition_no, owner, limit),
+            (partition_no, after_id, last_id, partition_no, owner, limit),
         )
 
     def open_transactions(self, database: Database) -> frozenset[str]:
@@ -61,7 +61,7 @@ class SqliteStatements(Statements):
         return _execute_many(connection, sql, [(*duration, *state, *lease, terms.owner) for lease, *state in progress])
 
     def lock_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> set[Key]:
-        """Look up one row at a time."""
+        """Return the keys that exist. SQLite does not need row locks."""
         sql = f"SELECT 1 FROM {primary_key.table} WHERE {_match_key(primary_key)}"
         return {key for key in keys if connection.exec_driver_sql(sql, tuple(key)).first()}
 
@@ -85,8 +85,18 @@ class SqliteStatements(Statements):
         """Upsert one row at a time."""
         sql = f"{INSERT_PARKED} VALUES (?, ?, ?, ?, ?, {_NOW_PLUS}, ?, 0, ?, ?, {_NOW}){self.overwrite_parked}"
         values: list[tuple[Any, ...]] = [
-            (number, key_hash, row_id, destination_no, state, _time_modifier(due_in), attempts, destination_hash, error)
-            for (number, row_id, destination_no), (
+            (
+                partition_no,
+                key_hash,
+                row_id,
+                destination_no,
+                state,
+                _time_modifier(due_in),
+                attempts,
+                destination_hash,
+                error,
+            )
+            for (partition_no, row_id, destination_no), (
                 _,
                 key_hash,
                 destination_hash,
