@@ -355,7 +355,10 @@ class Pillarbox:
         return publisher_for(self.broker, self._relay_settings or RelaySettings(), self._options)
 
     def _command_settings(self, name: str) -> dict[str, Any]:
-        """Return the settings for ``pillarbox --app name``. As in a config file, objects appear as import paths."""
+        """Return the settings for ``pillarbox --app NAME``, where ``name`` is the import path of this object.
+
+        As in a configuration file, the engine and the publisher are given as import paths.
+        """
         is_plain_url = isinstance(self.broker, str) and not self._options
         settings, defaults = asdict(self._relay_settings or RelaySettings()), asdict(RelaySettings())
         return {
@@ -397,9 +400,10 @@ class Pillarbox:
         return test_mode.enabled and any(getattr(app, "dependency_overrides", None) for app in self._running_apps)
 
     def _on_engine_used(self, engine: Engine) -> None:
-        """Called with the engine of each added event.
+        """Handle a notification from the outbox that an event was added through ``engine``.
 
-        In test mode, restart the relay on that engine. Otherwise, warn once if it is not the configured database.
+        In test mode, restart the relay on that engine. Otherwise, warn once if the engine does not connect to the
+        configured database.
         """
         if engine is self._last_engine and not (self._running_apps and self._relay_url is not engine.url):
             return

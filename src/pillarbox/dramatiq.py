@@ -198,7 +198,10 @@ def _check_result_is_not_piped(message: dramatiq.Message[Any]) -> None:
 
 
 def _implements_actor(function: Function, actor_name: str) -> bool:
-    """Return whether the function belongs to this actor. If a decorator hides the function, assume that it does."""
+    """Return whether the function belongs to this actor.
+
+    Also return True if no actor has this function, because another decorator may have replaced it.
+    """
     names = [name for name, actor in dramatiq.get_broker().actors.items() if unwrap(actor.fn) is unwrap(function)]
     return not names or actor_name in names
 

@@ -113,7 +113,7 @@ class BrokerOutbox:
             available_at: Do not publish before this timezone-aware time. Defaults to publishing immediately.
 
         Returns:
-            The stored event's ID and destinations.
+            The stored event's ID.
 
         Raises:
             PillarboxError: The same errors as ``Outbox.add()``.
@@ -141,10 +141,12 @@ class BrokerOutbox:
 
     def _context_headers(self) -> dict[str, str]:
         """Return the correlation ID and the trace headers of the current message or span."""
-        current = self._broker.context.get_local("message")
-        headers = {CORRELATION_ID: current.correlation_id if current else str(uuid4())}
-        if current:
-            headers.update({name: current.headers[name] for name in _TRACE_HEADERS if name in current.headers})
+        current_message = self._broker.context.get_local("message")
+        headers = {CORRELATION_ID: current_message.correlation_id if current_message else str(uuid4())}
+        if current_message:
+            headers.update(
+                {name: current_message.headers[name] for name in _TRACE_HEADERS if name in current_message.headers}
+            )
         if "opentelemetry.trace" in sys.modules:  # otherwise there cannot be a span
             from opentelemetry.propagate import inject
 
@@ -248,9 +250,10 @@ class _OnceCallWrapper(HandlerCallWrapper[..., Any]):
 
     @property
     def __signature__(self) -> inspect.Signature:
-        """Raise an error, because the signature is read only if another decorator is placed directly above ``@once``.
+        """Raise an error. The signature is read only by mistake, when another decorator is directly above ``@once``.
 
-        FastStream would then call that decorator's function, and this wrapper would never receive the message.
+        FastStream would call the function that this other decorator returns, so this wrapper would never receive the
+        message.
         """
         raise self._no_subscriber_error()
 
@@ -267,7 +270,7 @@ class _OnceCallWrapper(HandlerCallWrapper[..., Any]):
 
     def set_wrapped(self, **options: Any) -> Any:
         for subscriber in self._subscribers:
-            self._recorder._outer_config = subscriber._outer_config  # test brokers compare bodies with its codec
+            self._recorder._outer_config = subscriber._outer_config  # test brokers need this config's codec
             if subscriber.ack_policy is AckPolicy.ACK_FIRST:
                 raise InvalidConsumerError(
                     f"{self._name} would acknowledge before it commits: its policy is ACK_FIRST, the default on Kafka.",
@@ -325,7 +328,10 @@ def _read_event_id(headers: Mapping[str, Any]) -> str:
 
 
 def _take_event_ids() -> list[str]:
-    """Return the current message's IDs and clear them, so that a nested direct call of a handler does not see them."""
+    """Return the current message's event IDs, and clear them.
+
+    If the handler calls another handler directly, that call must not record the same IDs again.
+    """
     ids = _current_event_ids.get([])
     _current_event_ids.set([])
     return ids
@@ -334,7 +340,8 @@ def _take_event_ids() -> list[str]:
 def _remove_duplicates(kwargs: dict[str, Any], ids: list[str], new_ids: list[str]) -> dict[str, Any]:
     """Return the arguments without the duplicates in a batch.
 
-    If nothing is new, raise AckMessage. Returning None instead would make FastStream publish it as a response.
+    If all events are duplicates, raise AckMessage. If the handler returned None, FastStream would publish None as a
+    response.
     """
     if new_ids == ids:
         return kwargs

@@ -3,7 +3,8 @@
 A fault point does nothing unless a hook is attached. Names have the form ``<component>.<step>``.
 
 In the comments below, to "settle" a batch means to record its outcomes in the database. The "log" is the database's
-transaction log, and a "checkpoint" is the stored position in that log.
+transaction log, and a "checkpoint" is the stored position in that log. The "lab" is the fault-testing tool
+``pillarbox lab``.
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ def mask_url(text: str, limit: int = MAX_TEXT) -> str:
     """
     head = text[:limit]
     if len(text) > limit and head[-1:].strip():
-        # The text may be cut in the middle of a URL. Without the "@", credentials look like a host, so mask the rest.
+        # The cut may remove the "@" of a URL, and its credentials would then look like a host. Mask that URL.
         _, separator, partial_url = head.rsplit(maxsplit=1)[-1].partition("://")
         head = head.removesuffix(partial_url) + (separator and MASK)
     return _POSSIBLE_SECRET.sub(_mask_match, head)[:limit]
@@ -121,7 +121,7 @@ def printable(text: str) -> str:
 
 
 def printable_json(text: str) -> str:
-    r"""Escape the control characters that ``json.dumps(ensure_ascii=False)`` leaves in. The value stays the same.
+    r"""Escape the control characters that ``json.dumps(ensure_ascii=False)`` leaves in. The JSON decodes the same.
 
     >>> print(printable_json('"caf\xe9\x9b"'))
     "café\u009b"

@@ -22,7 +22,7 @@ _SMALL_LIMIT: Final = 256 << 20
 _M_MMAP_THRESHOLD: Final = -3  # The mallopt() parameter of this name in glibc's malloc.h.
 
 _PAYLOAD_OVERHEAD: Final = 16
-"""A buffered payload exists in several copies: as a row, as bytes, as a network frame and as an object."""
+"""Buffers get 1/16 of the memory, because each payload has several copies: a row, bytes, a network frame, an object."""
 
 
 def cap_to_memory_limit(size: int, limit: int | None = None) -> int:
@@ -42,8 +42,8 @@ def memory_limit() -> int:
 def limit_malloc_caching() -> None:
     """Make glibc return large freed blocks to the system if the memory limit is small.
 
-    By default, glibc keeps the freed copies of large events separately for each thread. The setting affects the whole
-    process, so call this only in processes that Pillarbox's commands start.
+    By default, each thread keeps the memory that it has freed, which adds up with large events. The setting affects
+    the whole process, so call this only in processes that Pillarbox's commands start.
     """
     if sys.platform == "linux" and memory_limit() <= _SMALL_LIMIT:
         import ctypes

@@ -90,5 +90,5 @@ def _find_dead_letter(url: str, timeout: int, consumer: str, source: str, event_
 def _parse_time(text: str) -> datetime | None:
     try:
         return datetime.fromisoformat(text).astimezone(UTC)
-    except ValueError:  # the header is omitted if the message has no room for it
+    except ValueError:  # The time is missing if the dead letter was too large to add the header with the time.
         return None

@@ -85,7 +85,10 @@ def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[M
 
 
 def collect_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
-    """Read the backlog for the metrics on a new connection. An unavailable database is returned as a finding."""
+    """Read the backlog for the metrics, on a new connection.
+
+    If the database is unavailable, do not raise. Return an empty backlog with a finding (a diagnosed problem).
+    """
     from pillarbox.ops.diagnose.database import diagnose_database_error
     from pillarbox.ops.facts import Backlog
 
@@ -127,16 +130,18 @@ def build_relay(config: Config, relay_id: str | None = None, *, wait_for_databas
 
     Args:
         config: The configuration.
-        relay_id: The relay's ID in leases and receipts. Defaults to a newly generated ID.
+        relay_id: The ID stored in the relay's leases and receipts (records of published events). Defaults to a new ID.
         wait_for_database: If False, check the database and its tables now and raise any error. By default, the relay
             waits for them when it runs. An invalid URL raises an error in either case.
     """
     settings = relay_settings(config.relay)
     publisher = publisher_for(resolve_broker(config), settings)
     with open_engine(config) if wait_for_database else open_checked_engine(config) as engine:
-        # Events that have to be archived are left to the pruner, which archives them before it deletes them.
-        delete_sent = config.retention.by_relay and config.retention.keep == 0 and config.retention.archive is None
-        yield _create_relay(engine, publisher, settings, relay_id, keep_sent=not delete_sent)
+        # The relay deletes events right after sending them only without an archive, because only the pruner archives.
+        delete_after_sending = (
+            config.retention.by_relay and config.retention.keep == 0 and config.retention.archive is None
+        )
+        yield _create_relay(engine, publisher, settings, relay_id, keep_sent=not delete_after_sending)
 
 
 def relay_for(

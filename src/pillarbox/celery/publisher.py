@@ -88,12 +88,12 @@ class _SendTaskInterceptor:
             return self._send_task(*args, **options)
         event_id = self._ids.new()
         available_at = self._available_at(options.pop("countdown", None), options.pop("eta", None))
-        # Generate the event ID: a task ID chosen by the caller may be repeated, or may not be a UUID.
+        # The event always gets a generated ID, because a task ID chosen by the caller may repeat or may not be a UUID.
         options["task_id"] = options.get("task_id") or str(event_id)
         headers = {"eta": available_at and available_at.isoformat(), "ignore_result": options.get("ignore_result")}
         options["headers"] = headers | (options.get("headers") or {})
-        # The result backend may be unavailable, so do not contact it now. Workers read the real value from the header.
-        # The RPC backend is the exception: it must declare its reply queue before the task is sent.
+        # Set ignore_result so that Celery does not contact the result backend, which may be unavailable. Workers read
+        # the caller's ignore_result from the header. The RPC backend must be contacted, to declare its reply queue.
         if not isinstance(self._app.backend, RPCBackend):
             options["ignore_result"] = True
         options.pop("connection", None)
@@ -176,7 +176,7 @@ class CeleryPublisher:
         self._event_publisher_is_open = False
 
     def open(self) -> None:
-        """Connect, or raise BrokerUnavailableError (PB-005). With two brokers, each connects on first use instead."""
+        """Connect, or raise BrokerUnavailableError (PB-005). With ``events``, both brokers connect on first use."""
         if self._event_publisher is None:
             self._connect()
 
@@ -224,7 +224,7 @@ class CeleryPublisher:
                 subset = [messages[index] for index in indexes]
                 unordered_in_subset = [position for position, index in enumerate(indexes) if index in unordered]
                 outcomes.update(zip(indexes, publish(subset, unordered_in_subset), strict=True))
-        # Report an outage of one broker as an outage of its destinations, so that the relay keeps using the other.
+        # Report an outage of one broker as an outage of only its destinations, so the relay keeps using the other one.
         return [
             outcome._replace(broker_reachable=True) if isinstance(outcome, (Unavailable, Unknown)) else outcome
             for _, outcome in sorted(outcomes.items())

@@ -39,10 +39,10 @@ _USE_A_PLAIN_TASK: Final = "Send a plain task through the outbox, and let it cal
 
 _current_task_id: ContextVar[str | None] = ContextVar("pillarbox.celery.task_id", default=None)
 """The ID of the task that is running under ``@once``. If that task calls another task with ``other.run()``, both have
-the same request ID. The inner call must not be treated as a duplicate."""
+the same request ID. This variable identifies such an inner call, so that it is not treated as a duplicate."""
 
 InboxTransaction = Callable[[list[str]], AbstractContextManager[list[str]]]
-"""Records IDs in the inbox, yields the new ones, and commits at the end of the block."""
+"""Opens a transaction, records task IDs in the inbox, yields the IDs that are new, and commits when the block ends."""
 
 
 class _AppConfig(NamedTuple):
@@ -285,7 +285,11 @@ def _run_unless_duplicate(task: Task, consumer: str, transaction: InboxTransacti
 
 
 def _back_up_result(task: Task, backup_id: str, result: Any) -> None:
-    """Store the result before the commit, in case the worker crashes before Celery gives it to the next task."""
+    """Store the result before the commit.
+
+    The worker may crash after the commit, before Celery gives the result to the next task. The task is then delivered
+    again as a duplicate and does not run, so it returns this stored result.
+    """
     request = task.request
     if result is None or request.is_eager:
         return

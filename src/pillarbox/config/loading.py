@@ -93,7 +93,7 @@ def load(
         environ: The environment variables.
         file: The configuration file. Defaults to `PILLARBOX_CONFIG`, and then to `pillarbox.toml` in `folder`.
         folder: Where to look for `pillarbox.toml`. Defaults to the working directory.
-        application: The host application's settings, in the same structure as the file.
+        application: The settings of an application, such as a Django project, in the same structure as the file.
 
     Raises:
         ConfigError: A key is unknown or a value is invalid (PB-001).
@@ -129,11 +129,11 @@ def _validate(values: dict[str, Any], sources: Mapping[str, str]) -> Config:
     try:
         return Config(**values)
     except ValidationError as error:
-        first = error.errors(include_url=False)[0]
-        key = ".".join(str(part) for part in first["loc"])
+        first_error = error.errors(include_url=False)[0]
+        key = ".".join(str(part) for part in first_error["loc"])
         source = f" from {sources[key]}" if key in sources else ""
-        problem = first["msg"].removeprefix("Value error, ")
-        value = "" if isinstance(first["input"], Mapping) else f" (got {_mask(key, first['input'])!r})"
+        problem = first_error["msg"].removeprefix("Value error, ")
+        value = "" if isinstance(first_error["input"], Mapping) else f" (got {_mask(key, first_error['input'])!r})"
         raise ConfigError(f"Invalid setting `{key}`{source}: {problem}{value}.") from error
 
 
@@ -267,19 +267,22 @@ def _check_table(value: object, model: type[BaseModel], source: Path | str, key:
 
 
 def _check_owner(path: Path) -> None:
-    """Reject a file that anyone except the current user and root can change.
+    """Reject a file that a user other than the current user or root can change.
 
-    Even without running code, such a file could send events, or the contents of a password file, to another server.
+    Such a file is dangerous even if it does not run code: its settings could send events, or the contents of a
+    password file, to another server.
     """
     if sys.platform == "win32":  # os.stat() reports no owner on Windows.
         return
-    target = path.stat()
-    for owner in (path.lstat().st_uid, target.st_uid):
+    file_status = path.stat()
+    for owner in (path.lstat().st_uid, file_status.st_uid):
         if owner not in (0, os.geteuid()):
             raise UntrustedConfigFileError(f"{path.absolute()} is owned by another user (UID {owner}).")
-    if target.st_mode & stat.S_IWOTH or (target.st_mode & stat.S_IWGRP and not _is_private_group(target.st_gid)):
+    if file_status.st_mode & stat.S_IWOTH or (
+        file_status.st_mode & stat.S_IWGRP and not _is_private_group(file_status.st_gid)
+    ):
         raise UntrustedConfigFileError(
-            f"{path.absolute()} can be written by other users (mode {stat.S_IMODE(target.st_mode):o}).",
+            f"{path.absolute()} can be written by other users (mode {stat.S_IMODE(file_status.st_mode):o}).",
             fix=f"Check its contents, then run `chmod go-w {path}`, or pass --config {path}.",
         )
 

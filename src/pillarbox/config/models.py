@@ -190,7 +190,7 @@ def config_for_outbox(config: Config, name: str) -> Config:
 
 
 def config_for_only_outbox(config: Config) -> Config:
-    """Return the settings of the top-level database if there is one, and otherwise those of the only named outbox.
+    """Return the settings for a command that works on one outbox: the top-level database, or the only named outbox.
 
     Raises:
         ConfigError: There are several named outboxes and no top-level database (PB-001).
@@ -214,7 +214,7 @@ def config_by_outbox(config: Config) -> dict[str, Config]:
 
 
 def restrict_to_outbox(config: Config, name: str) -> Config:
-    """Remove all other outboxes from `[outboxes]`. Unlike `config_for_outbox`, keep this outbox in that section."""
+    """Return the settings with only this outbox in `[outboxes]`. The top-level settings do not change."""
     return config.model_copy(update={"outboxes": {name: _get_outbox(config, name)}})
 
 

@@ -51,7 +51,7 @@ class _DatabaseFilter(admin.SimpleListFilter):
         return list(super().choices(changelist))[1:]  # Omit "All".
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
-        return queryset  # The detail view ignores filters, so get_queryset selects the database instead.
+        return queryset  # get_queryset() selects the database instead, because the detail view ignores filters.
 
 
 class _ReadOnlyAdmin(admin.ModelAdmin):
@@ -89,7 +89,7 @@ class EventAdmin(_ReadOnlyAdmin):
         )
 
     def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> Any:
-        # MySQL raises an error if the ASCII ID column is compared with non-ASCII text. "?" matches no ID.
+        # MySQL fails if the ASCII ID column is compared with non-ASCII text. Search for "?" instead: no ID matches.
         return super().get_search_results(request, queryset, search_term if search_term.isascii() else "?")
 
     def get_changelist_instance(self, request: HttpRequest) -> Any:

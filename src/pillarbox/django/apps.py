@@ -55,11 +55,13 @@ def _find_relay_schema(connection: Connection) -> str:
     """
     if connection.dialect.name != "postgresql":
         return ""
-    path, current = connection.execute(text("SELECT current_setting('search_path'), current_schema()")).one()
+    search_path, current_schema = connection.execute(
+        text("SELECT current_setting('search_path'), current_schema()")
+    ).one()
     connection.execute(text("SET LOCAL search_path TO DEFAULT"))
-    default = connection.scalar(text("SELECT current_schema()"))
-    connection.execute(text("SELECT set_config('search_path', :path, true)"), {"path": path})
-    return "" if default in (None, current) else str(default)
+    default_schema = connection.scalar(text("SELECT current_schema()"))
+    connection.execute(text("SELECT set_config('search_path', :path, true)"), {"path": search_path})
+    return "" if default_schema in (None, current_schema) else str(default_schema)
 
 
 def _install_if_migrations_disabled(using: str, **kwargs: Any) -> None:

@@ -71,7 +71,7 @@ def delay_using(using: conf.Using, task: Any, /, *args: Any, **kwargs: Any) -> s
     db = require_atomic(using, "delay()")
     return submit(
         make_signature(task, args, kwargs),
-        lambda message: outbox.add(message.event, message.to, using=db.alias, available_at=message.available_at),
+        lambda outgoing: outbox.add(outgoing.event, outgoing.to, using=db.alias, available_at=outgoing.available_at),
         db.on_commit,
     )
 
@@ -120,8 +120,8 @@ def _inbox_transaction(consumer: str, alias: str, ids: list[str]) -> Iterator[li
     with transaction.atomic(alias):
         new_ids = [task_id for task_id in ids if inbox.once(consumer, task_id, using=alias)]
         yield new_ids
-        # If the task caught a database error, Django or the database may roll back silently. If an inbox record can be
-        # inserted a second time, the first insert was rolled back.
+        # If the task caught a database error, Django or the database may roll back silently. To detect that, insert
+        # the inbox records again. The second insert succeeds only if the first insert was rolled back.
         if connections[alias].needs_rollback or any(inbox.once(consumer, task_id, using=alias) for task_id in new_ids):
             raise HandlerEndedTransactionError(
                 "The task returned, but its transaction was broken or closed.",

@@ -1,4 +1,4 @@
-"""Django system checks. They report errors before they occur at run time, with the same error code and fix."""
+"""Django system checks. They report problems early, with the error code and fix that would be shown at run time."""
 
 from __future__ import annotations
 

@@ -70,7 +70,11 @@ class _DjangoConnection(InboxConnection):
         return connections[self.engine.dialect.alias]  # type: ignore[attr-defined]
 
     def is_outage(self, error: BaseException) -> bool:
-        """Classify the error of the last failed statement, even if the handler raised a different exception."""
+        """Return whether the database is unavailable.
+
+        If a statement of the handler failed, classify that statement's error. The handler may have caught it and
+        raised a different exception.
+        """
         failure, self._failure = self._failure, None
         cause = error.__cause__ if isinstance(error, Error) and failure is None else failure
         if isinstance(cause, self._db.Database.Error):
@@ -80,7 +84,7 @@ class _DjangoConnection(InboxConnection):
         return super().is_outage(error)
 
     def end(self, session: Session) -> None:
-        """End the transaction, and release pooled connections to other databases so that busy workers can use them."""
+        """End the transaction, and return connections to other databases to their pools, for other workers to use."""
         super().end(session)
         if not self._db.in_atomic_block:
             for other in connections.all(initialized_only=True):
@@ -96,7 +100,7 @@ class _DjangoConnection(InboxConnection):
             db.close()
 
     def _connect(self) -> Connection:
-        """Clean up connections as Django does between requests.
+        """Return the worker's connection, after cleaning up old connections as Django does between requests.
 
         Unlike Django, keep the worker's connection if CONN_MAX_AGE is 0, to avoid reconnecting for every event.
         """
@@ -169,7 +173,7 @@ class _DjangoRuntime(ConsumerRuntime):
         return standalone_engine(self._alias())
 
     def connect_and_consume(self, on_ready: Callable[[], None]) -> None:
-        """Refuse to run inside a transaction, because the handlers' writes would not be committed."""
+        """Start consuming. Fail inside a transaction, because the handlers' writes would not be committed."""
         db = connections[self._alias()]
         if db.in_atomic_block or not db.settings_dict["AUTOCOMMIT"]:
             raise InvalidConsumerError(
@@ -280,8 +284,8 @@ def discover(on_import_error: Callable[[ObjectImportError], None] | None = None)
             continue
         for value in values:
             if issubclass(type(value), consume.Consumer):  # isinstance would evaluate lazy objects
-                first, first_app = consumers.setdefault(value.name, (value, app.name))
-                if first is not value:
+                first_consumer, first_app = consumers.setdefault(value.name, (value, app.name))
+                if first_consumer is not value:
                     raise InvalidConsumerError(
                         f"{first_app} and {app.name} each have a consumer {value.name!r}. They would share one inbox, "
                         "so each would skip the events that the other has processed.",

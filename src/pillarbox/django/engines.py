@@ -19,7 +19,7 @@ _DRIVERS: Final = {
     "sqlite3": "sqlite",
 }
 _ORM_ONLY_PARAMETERS: Final = ("context", "conv", "cursor_factory", "prepare_threshold")
-"""Connection parameters that only the ORM needs. They are left out, and all other parameters are passed on."""
+"""Connection parameters that only Django's ORM needs. `standalone_engine` passes all other parameters to the driver."""
 
 
 def url_of(alias: str) -> URL:

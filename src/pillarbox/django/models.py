@@ -32,7 +32,7 @@ class _ReadOnlyModel(models.Model):
     dumped = _EmptyManager()
     """The default manager returns no rows, so that ``dumpdata`` skips these models.
 
-    The models omit some columns, so ``loaddata`` could not restore their rows.
+    A dump would be useless: the models omit some columns, so ``loaddata`` could not restore the rows.
     """
 
     save = delete = _reject_write
@@ -69,7 +69,7 @@ class OutboxEvent(_ReadOnlyModel):
 
 
 class DeadLetter(_ReadOnlyModel):
-    """A delivery that the relay has stopped retrying.
+    """A delivery (one event for one destination) that the relay has stopped retrying.
 
     ``id`` is the event's row ID. It is not unique, because an event can have a dead letter for each destination.
     """

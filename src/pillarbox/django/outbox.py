@@ -132,7 +132,8 @@ def add_all(
     with transaction.mark_for_rollback_on_error(db.alias), db.cursor() as cursor:
         if due_at is not None and due_at <= datetime.now(UTC):
             rows = guards.clear_expired_delay(_CursorExecutor(cursor), db.vendor, rows)
-        # write() may also query the outbox's mode. That query uses the raw cursor, so assertNumQueries ignores it.
+        # write() may also query how the outbox is published (its mode). That query uses the driver's cursor, so
+        # assertNumQueries does not count it.
         with db.wrap_database_errors:
             mode = tables.get_writer("").write(
                 _CursorExecutor(cursor), rows, totals.mode, _CursorExecutor(cursor.cursor)
@@ -173,9 +174,9 @@ class _TransactionTotals:
         # A TestCase wraps the test in atomic blocks. The first savepoint inside them counts as the transaction.
         test_depth = sum(block._from_testcase for block in db.atomic_blocks)
         savepoint = db.savepoint_ids[test_depth - 1] if test_depth else None
-        last = next((callback for _, callback, _ in reversed(db.run_on_commit) if isinstance(callback, cls)), None)
-        events, size = (last.events, last.size) if last and last.test_savepoint == savepoint else (0, 0)
-        mode = last.mode if last else modes.POLLING
+        previous = next((callback for _, callback, _ in reversed(db.run_on_commit) if isinstance(callback, cls)), None)
+        events, size = (previous.events, previous.size) if previous and previous.test_savepoint == savepoint else (0, 0)
+        mode = previous.mode if previous else modes.POLLING
         return cls(
             db.alias, savepoint, events + len(rows), size + guards.total_size(rows), is_first=not events, mode=mode
         )
@@ -187,7 +188,10 @@ class _TransactionTotals:
 
 
 def install_mysql_guard(connection: Any, **_: Any) -> None:
-    """Guard a new MySQL connection, because MySQL can end a transaction and start another without Django noticing."""
+    """Watch the statements of a new MySQL connection for implicit commits and for rollbacks by the server.
+
+    In both cases, MySQL ends the transaction and starts another without Django noticing.
+    """
     if connection.vendor == "mysql" and _guard_statement not in connection.execute_wrappers:
         # Insert at the front, because execute_wrapper() removes the last item of this list when its block ends.
         connection.execute_wrappers.insert(0, _guard_statement)

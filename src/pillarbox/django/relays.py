@@ -68,7 +68,7 @@ def start() -> None:
             for alias in conf.current().databases:
                 worker.relays[alias] = _start_relay(alias, worker.stack)
             atexit.register(stop)
-    except Exception:  # Reset the state, so that every request reports invalid settings, not only the first.
+    except Exception:  # Let the next request try again, so that every request reports invalid settings.
         stop()
         raise
 
@@ -119,7 +119,7 @@ def with_lifespan(application: AsgiApplication) -> AsgiApplication:
             message = await receive()
             try:
                 await asyncio.to_thread(start_or_stop)
-            except PillarboxError as error:  # The server interprets an exception as "lifespan is not supported".
+            except PillarboxError as error:  # Do not raise: the server would assume that lifespan is not supported.
                 await send({"type": f"{message['type']}.failed", "message": str(error)})
                 return
             await send({"type": f"{message['type']}.complete"})

@@ -42,8 +42,8 @@ def require_atomic(using: conf.Using, call_name: str) -> Any:
     if not is_atomic(db):
         raise _outside_atomic_error(db, call_name)
     # With transactions open on several databases, the caller must choose one. The business data may be in any of them,
-    # even in a database without an outbox. Watching the statements would not reveal which: the write may come after
-    # this call, or be hidden in a SELECT that calls a function.
+    # even in a database without an outbox. Pillarbox cannot find that database by watching the SQL statements: the
+    # write may come after this call, or be hidden in a SELECT that calls a function.
     if using is None and len(aliases := _find_atomic_aliases()) > 1:
         raise EngineMismatchError(
             f"{call_name} is inside transactions on {' and '.join(aliases)}, which commit separately.",

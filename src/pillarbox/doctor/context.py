@@ -67,7 +67,7 @@ class Options:
         lab_report: The output directory of `pillarbox lab run`. By default, fault tests are not checked.
         slow_threshold: Warn if a transaction has been open, or an event has waited, for this many seconds.
             Defaults to 5.
-        timeout: Stop sending requests to servers after this many seconds. Defaults to 60.
+        timeout: The time limit for the whole run, in seconds. No more requests are sent after that. Defaults to 60.
 
     Raises:
         ConfigError: A role is unknown, or `binlog_from` or `prometheus` is malformed (PB-001).
@@ -101,7 +101,7 @@ class Options:
 
 
 class CannotCheckError(Exception):
-    """Ends a check that cannot read the data it needs. The evidence collected so far is kept."""
+    """Raised to end a check that cannot read the data it needs. The evidence collected so far is kept."""
 
     def __init__(self, reason: str, fix: str = "") -> None:
         super().__init__(reason)
@@ -109,7 +109,7 @@ class CannotCheckError(Exception):
 
 
 class NotApplicableError(Exception):
-    """Skips a check that does not apply to this setup."""
+    """Raised to skip a check that does not apply to this setup."""
 
 
 class FailureTracker:
@@ -147,7 +147,8 @@ class Database:
 
     Attributes:
         dialect: `postgresql`, `mysql` (which includes MariaDB) or `sqlite`.
-        table_name: Adds the configured prefix to a table name.
+        table_name: A function that adds the configured prefix to a table name.
+        part: Whether this object reads the outbox tables or the inbox tables.
     """
 
     def __init__(self, engine: Engine, part: Literal["outbox", "inbox"], failures: FailureTracker) -> None:
@@ -263,7 +264,7 @@ class CheckContext:
         try:
             return function(str(self._broker_url), destinations)
         except AccessDeniedError as error:
-            if self.broker_scheme == "amqp":  # Not an error in the setup: relays do not need the management API.
+            if self.broker_scheme == "amqp":  # Only the management API denied access, and relays do not need that API.
                 raise CannotCheckError(error.message, error.how_to_fix) from error
             raise self.failures.record_unavailable(self._broker_url, error) from error
         except BrokerUnavailableError as error:

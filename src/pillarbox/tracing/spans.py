@@ -41,7 +41,7 @@ log = get_logger("pillarbox.tracing")
 Attributes = dict[str, str | int]
 
 MAX_LINKS: Final = 128
-"""The maximum number of links in a span. The OpenTelemetry SDK drops any more."""
+"""The maximum number of links in a span. The OpenTelemetry SDK drops links beyond this number."""
 
 # The limits for one relay, per second
 MAX_EVENT_SPANS: Final = 25
@@ -126,7 +126,8 @@ class ReceivedEvent(Protocol):
 def processing(scheme: str, consumer: str, events: Sequence[ReceivedEvent]) -> AbstractContextManager[Span]:
     """Start the span that covers a consumer's transaction, as the current span.
 
-    For a single event, the span continues that event's trace. For a batch, it starts a new trace with links.
+    For a single event, the span continues that event's trace. For a batch, it starts a new trace that links to the
+    traces of the events.
     """
     sources = {event.source for event in events}
     name, attributes = _name_and_attributes("process", scheme, sources.pop() if len(sources) == 1 else None)
@@ -150,7 +151,8 @@ class SendSpans:
     """Records the `send` spans of one relay. This class is not thread-safe.
 
     Creating a span takes as long as publishing several events, so the number of spans per second is limited. The spans
-    are created after the batch has finished. They do not change the messages, so consumers see the original context.
+    are created after the batch has finished. The messages are not changed, so consumers still receive the trace context
+    of the code that added the event.
     """
 
     def __init__(self, scheme: str, monotonic: Callable[[], float] = time.monotonic) -> None:

@@ -164,14 +164,16 @@ def _find_direct_sends_on_rabbitmq(context: CheckContext) -> Evidence:
         or context.outbox.query_tables(tables.outbox_mode) != modes.POLLING
     ):
         raise CannotCheckError("the outbox keeps no receipts to compare with RabbitMQ's counters")
-    received = context.query_broker(lambda url, destinations: published_within(url, destinations, _COMPARISON_SECONDS))
-    sent = context.outbox.query_tables(tables.count_recent_receipts, receipt_seconds, _MAX_RECEIPTS)
-    text = (
-        f"in about {age(_COMPARISON_SECONDS)}, the exchanges received {counted(received, 'message')}"
-        f" and this outbox sent {sent:,}"
+    received_count = context.query_broker(
+        lambda url, destinations: published_within(url, destinations, _COMPARISON_SECONDS)
     )
-    if sent == _MAX_RECEIPTS:
+    sent_count = context.outbox.query_tables(tables.count_recent_receipts, receipt_seconds, _MAX_RECEIPTS)
+    text = (
+        f"in about {age(_COMPARISON_SECONDS)}, the exchanges received {counted(received_count, 'message')}"
+        f" and this outbox sent {sent_count:,}"
+    )
+    if sent_count == _MAX_RECEIPTS:
         return unknown(f"{text} or more, which is too many to count")
-    if not received:
+    if not received_count:
         return unknown(text, "Run the doctor while events are being published.")
-    return passed(text) if received <= sent else warned(text, _USE_OUTBOX_FIX)
+    return passed(text) if received_count <= sent_count else warned(text, _USE_OUTBOX_FIX)

@@ -1,4 +1,4 @@
-"""Checks of the consumers' inbox and external effects."""
+"""Checks of the consumers' inbox and external effects (calls that a rollback cannot undo, such as payments)."""
 
 from __future__ import annotations
 

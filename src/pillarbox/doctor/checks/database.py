@@ -82,21 +82,25 @@ def _check_mysql_durability(database: Database) -> Iterator[Evidence]:
 def replicas(context: CheckContext) -> Iterator[Evidence]:
     outbox = context.outbox
     outbox.skip_on_sqlite()
-    names, is_synchronous, standby_names, has_wildcard = outbox.query_sessions(server.replication_status)
+    replica_names, is_synchronous, standby_names, has_wildcard = outbox.query_sessions(server.replication_status)
     if has_wildcard:
         yield warned(
             "synchronous_standby_names contains *, so a logical replication client such as Debezium can acknowledge"
             " commits in place of a standby",
             _standby_names_fix(outbox, standby_names),
         )
-    elif not names:
+    elif not replica_names:
         yield passed("no replica is connected, so none can be promoted with commits missing")
     elif is_synchronous:
-        yield passed(f"commits wait for a replica: {', '.join(names[:5])}")
-    elif outbox.dialect == "mysql" and len(names) == 1 and outbox.query_tables(tables.outbox_mode) != modes.POLLING:
-        yield unknown(f"the binary log has one reader, {names[0]}, which is probably a relay or a connector")
+        yield passed(f"commits wait for a replica: {', '.join(replica_names[:5])}")
+    elif (
+        outbox.dialect == "mysql"
+        and len(replica_names) == 1
+        and outbox.query_tables(tables.outbox_mode) != modes.POLLING
+    ):
+        yield unknown(f"the binary log has one reader, {replica_names[0]}, which is probably a relay or a connector")
     else:
-        text = f"commits do not wait for any replica: {', '.join(names[:5])}"
+        text = f"commits do not wait for any replica: {', '.join(replica_names[:5])}"
         yield warned(text, _synchronous_replication_fix(outbox, standby_names))
 
 
@@ -204,6 +208,7 @@ def privileges(context: CheckContext) -> Iterator[Evidence]:
 
 
 def _check_table_privileges(database: Database, user: str, roles: list[str], names: list[str]) -> Iterator[Evidence]:
+    """Compare the user's privileges on the tables in `names` with the privileges that its roles need."""
     actual = database.query(server.read_privileges, user, names, privilege="SELECT ON mysql.*")
     account, label = actual.account, f"{actual.account} ({', '.join(roles)})"
     if not actual.complete:

@@ -35,7 +35,7 @@ class ExpectedAlert(NamedTuple):
     """An alert that Prometheus should have.
 
     Attributes:
-        subject: A description for messages.
+        subject: What the alert is about, as shown in the report.
         query_pattern: A regular expression that matches the query of the alert's rule.
         metric: A metric that exists whenever Prometheus scrapes an outbox.
     """
@@ -61,11 +61,11 @@ def backlog(context: CheckContext) -> Iterator[Evidence]:
     outbox = context.outbox
     if outbox.query_tables(tables.outbox_mode) not in (modes.POLLING, modes.LOG, modes.LEAVING):
         yield unknown("the backlog is in the transaction log and cannot be read from a table", "pillarbox status")
-    elif (oldest := outbox.query_tables(oldest_age, len(outbox.query_tables(tables.partitions)))) is None:
+    elif (oldest_seconds := outbox.query_tables(oldest_age, len(outbox.query_tables(tables.partitions)))) is None:
         yield passed("no events are waiting")
     else:
-        text = f"the oldest event has waited for {age(oldest)}"
-        yield passed(text) if oldest < context.options.slow_threshold else warned(text, "pillarbox status")
+        text = f"the oldest event has waited for {age(oldest_seconds)}"
+        yield passed(text) if oldest_seconds < context.options.slow_threshold else warned(text, "pillarbox status")
     yield _check_alert(context, BACKLOG_ALERT)
 
 
@@ -88,13 +88,13 @@ def dead_letters(context: CheckContext) -> Iterator[Evidence]:
 )
 def pruning(context: CheckContext) -> Iterator[Evidence]:
     context.skip_without_relays()
-    oldest, keep = context.outbox.query_tables(tables.oldest_prunable_age), context.config.retention.keep
-    if oldest is None:
+    oldest_seconds, keep = context.outbox.query_tables(tables.oldest_prunable_age), context.config.retention.keep
+    if oldest_seconds is None:
         yield passed("there are no published events to prune")
         return
-    text = f"the oldest published event is {age(oldest)} old, and retention.keep is {age(keep)}"
+    text = f"the oldest published event is {age(oldest_seconds)} old, and retention.keep is {age(keep)}"
     fix = "pillarbox prune  # or set retention.by_relay = true"
-    yield passed(text) if oldest <= keep + _PRUNING_GRACE_SECONDS else warned(text, fix)
+    yield passed(text) if oldest_seconds <= keep + _PRUNING_GRACE_SECONDS else warned(text, fix)
 
 
 @check(
@@ -116,7 +116,8 @@ def fault_tests(context: CheckContext) -> Iterator[Evidence]:
         yield passed(text) if run.scenarios_run and seconds_ago < _MAX_LAB_RUN_AGE_SECONDS else warned(text, fix)
 
 
-# The `summary` object that pillarbox-lab writes to `run.json`. Pillarbox must not import the lab.
+# The `summary` object that pillarbox-lab writes to `run.json`. It is defined again here, because Pillarbox must not
+# import the lab.
 
 
 class _LabProblem(msgspec.Struct):

@@ -1,6 +1,7 @@
 """Checks of the relays and their tables.
 
-A receipt is the row that records a published event. A lease gives one relay a partition for a limited time.
+A receipt is the row that records a published event. A lease gives one relay a partition for a limited time. The
+lease's fencing token lets the database reject writes from the partition's previous owner.
 """
 
 from __future__ import annotations
@@ -59,30 +60,31 @@ def unique_event_id(context: CheckContext) -> Iterator[Evidence]:
 def indexes(context: CheckContext) -> Iterator[Evidence]:
     context.skip_without_relays()
     outbox = context.outbox
-    ready, expected_key = outbox.table_name("outbox_ready"), ", ".join(outbox_ready.primary_key.columns.keys())
+    ready_table, expected_key = outbox.table_name("outbox_ready"), ", ".join(outbox_ready.primary_key.columns.keys())
     actual_key = ", ".join(outbox.query_tables(tables.primary_key, "outbox_ready"))
     if actual_key == expected_key:
         plan = outbox.query_tables(tables.explain_relay_query)
-        analyze = f"ANALYZE {'TABLE ' if outbox.dialect == 'mysql' else ''}{ready};"
+        analyze = f"ANALYZE {'TABLE ' if outbox.dialect == 'mysql' else ''}{ready_table};"
         yield passed(f"EXPLAIN: {plan.step}") if plan.uses_index else warned(f"EXPLAIN: {plan.step}", analyze)
     else:
-        fix = f"ALTER TABLE {ready} ADD PRIMARY KEY ({expected_key});"
+        fix = f"ALTER TABLE {ready_table} ADD PRIMARY KEY ({expected_key});"
         fix += " -- drop the existing key first" if actual_key else ""
-        yield failed(f"the primary key of {ready} is {actual_key or 'missing'}", fix)
+        yield failed(f"the primary key of {ready_table} is {actual_key or 'missing'}", fix)
     yield from _check_parked_indexes(outbox)
     if outbox.dialect == "postgresql":
         enabled_for_table, dead_rows = outbox.query_tables(tables.autovacuum_status)
-        text = f"autovacuum is off, and {ready} has about {counted(dead_rows, 'dead row')}"
+        text = f"autovacuum is off, and {ready_table} has about {counted(dead_rows, 'dead row')}"
         if not enabled_for_table:
-            yield warned(text, f"ALTER TABLE {ready} RESET (autovacuum_enabled);")
+            yield warned(text, f"ALTER TABLE {ready_table} RESET (autovacuum_enabled);")
         elif outbox.query(server.read_variables, "autovacuum")["autovacuum"] == "off":
             yield warned(text, outbox.set_statement("autovacuum", "on"))
 
 
 def _check_parked_indexes(outbox: Database) -> Iterator[Evidence]:
-    table, existing = outbox.table_name("outbox_parked"), outbox.query_tables(inspection.indexes, "outbox_parked")
+    table = outbox.table_name("outbox_parked")
+    existing_indexes = outbox.query_tables(inspection.indexes, "outbox_parked")
     for name, columns in sorted((str(index.name), index.columns.keys()) for index in outbox_parked.indexes):
-        if name not in existing:
+        if name not in existing_indexes:
             index = outbox.table_name(name)
             yield failed(f"the index {index} is missing", f"CREATE INDEX {index} ON {table} ({', '.join(columns)});")
 
@@ -131,8 +133,8 @@ def leases(context: CheckContext) -> Iterator[Evidence]:
         yield warned(text, "pillarbox status  # rebalancing takes a second or two")
     else:
         yield passed(text)
-    if crashing := [str(partition.number) for partition in partitions if partition.crashes > 1]:
-        text = f"relays have crashed several times in a row in partition {', '.join(crashing)}"
+    if crashing_partitions := [str(partition.number) for partition in partitions if partition.crashes > 1]:
+        text = f"relays have crashed several times in a row in partition {', '.join(crashing_partitions)}"
         yield warned(text, "pillarbox status")
 
 

@@ -16,8 +16,8 @@ from pillarbox.wording import age, counted
 
 _NOT_ON_SQLITE: Final = "SQLite does not record which transaction wrote a row"
 
-# Writes to these tables do not count as business data. outbox_event is not listed, because adding an event may be a
-# handler's only write.
+# Writes to these tables do not count as business data. A write to outbox_event does count, because adding an event may
+# be a handler's only write.
 _INTERNAL_TABLES: Final = (*(NAMES - {"outbox_event"}), "inbox_effect")
 
 
@@ -59,7 +59,7 @@ def inbox_transaction(context: CheckContext) -> Iterator[Evidence]:
         raise CannotCheckError(_NOT_ON_SQLITE)
     consumers = context.require_consumers()
     if inbox.dialect == "mysql":
-        # If the outbox is on another MySQL server, --binlog-from refers to that server's log.
+        # --binlog-from is a position on the outbox's server. Do not use it if the inbox is on another MySQL server.
         other_server = outbox.dialect == "mysql" and (inbox.url.host, inbox.url.port) != (
             outbox.url.host,
             outbox.url.port,
@@ -88,7 +88,7 @@ def _check_binlog(database: Database, table: str, start: str | None, fix: str) -
             f"the part of the binary log that was read has no insert into {full_name}",
             "pillarbox doctor --binlog-from FILE:POSITION  # or run the doctor while the application writes",
         )
-    separate = [
+    separate = [  # The transactions that wrote no business data.
         commit for commit in inserts if all(name.endswith(_INTERNAL_TABLES) for name in commit.written - {full_name})
     ]
     text = f"binary log: {counted(len(inserts) - len(separate), 'transaction')} wrote {full_name} and another table"
@@ -118,10 +118,10 @@ def _read_binlog(database: Database, start: str | None) -> list[commits.BinlogTr
 )
 def small_transactions(context: CheckContext) -> Iterator[Evidence]:
     outbox, threshold = context.outbox, context.options.slow_threshold
-    if outbox.dialect == "postgresql" and (events := outbox.query_tables(commits.largest_transaction)):
-        text = f"the largest recent transaction added {counted(events, 'event')}"
+    if outbox.dialect == "postgresql" and (event_count := outbox.query_tables(commits.largest_transaction)):
+        text = f"the largest recent transaction added {counted(event_count, 'event')}"
         fix = f"Outbox(max_events={MAX_EVENTS})  # and split the transaction"
-        yield passed(text) if events <= MAX_EVENTS else warned(text, fix)
+        yield passed(text) if event_count <= MAX_EVENTS else warned(text, fix)
     else:
         yield built_in(f"add() rejects more than max_events ({MAX_EVENTS:,} by default) in one transaction (PB-025)")
     if outbox.dialect == "sqlite":

@@ -46,7 +46,7 @@ class AggregateComparison(NamedTuple):
         aggregate_type: The aggregate type of the events.
         table: The business table, or None if no table with a matching primary key was found.
         atomic_count: The number of rows that were written in the same transaction as their newest event.
-        separate_ids: The IDs of the rows that were written before their newest event.
+        separate_ids: The IDs of the rows that were written in an earlier transaction than their newest event.
         changed_count: The number of rows that were changed or deleted afterwards, and so cannot be compared.
     """
 
@@ -206,7 +206,8 @@ def read_binlog(connection: Connection, start: BinlogPosition | None) -> list[Bi
 def _seek_to_tail(connection: Connection, end: BinlogPosition) -> BinlogPosition:
     """Find an entry near `end`.
 
-    If that takes too long, return `end` itself. The caller then reads the commits that were made during the search.
+    If the search takes too long, return `end` itself. The caller then reads only the transactions that committed
+    during the search.
     """
     position, deadline = BinlogPosition(end.file, _FIRST_OFFSET), time.monotonic() + _SEEK_TIMEOUT
     while end.offset - position.offset > _TAIL_BYTES and (entries := _show_events(connection, position, _SEEK_STEP, 1)):

@@ -98,17 +98,17 @@ def explain_relay_query(connection: Connection) -> QueryPlan:
     """Run EXPLAIN on the query that a relay uses to read a partition."""
     arguments = [Span(0, 0, 2**62)], 2_000, ""
     if connection.dialect.name == "postgresql":
-        source, values = PostgresStatements().ready_from_clause(*arguments)
-        lines = connection.exec_driver_sql(f"EXPLAIN (COSTS OFF) SELECT * FROM {source}", values).scalars().all()
+        from_clause, values = PostgresStatements().ready_from_clause(*arguments)
+        lines = connection.exec_driver_sql(f"EXPLAIN (COSTS OFF) SELECT * FROM {from_clause}", values).scalars().all()
         step = next(line.strip(" ->") for line in lines if "outbox_ready" in line)
         return QueryPlan(step, step.startswith("Index") and not any("Sort" in line for line in lines))
     if connection.dialect.name == "sqlite":
-        source, values = SqliteStatements().ready_from_clause(*arguments)
-        steps = connection.exec_driver_sql(f"EXPLAIN QUERY PLAN SELECT * FROM {source}", values)
+        from_clause, values = SqliteStatements().ready_from_clause(*arguments)
+        steps = connection.exec_driver_sql(f"EXPLAIN QUERY PLAN SELECT * FROM {from_clause}", values)
         step = next(row.detail for row in steps if "r" in row.detail.split())  # `r` is the alias of outbox_ready.
         return QueryPlan(step, "PRIMARY KEY" in step)
-    source, values = MysqlStatements().ready_from_clause([Span(0, 0, 2**62), Span(1, 0, 2**62)], 2_000, "")
-    row = connection.exec_driver_sql(f"EXPLAIN FORMAT=TRADITIONAL SELECT * FROM {source}", values).all()[0]
+    from_clause, values = MysqlStatements().ready_from_clause([Span(0, 0, 2**62), Span(1, 0, 2**62)], 2_000, "")
+    row = connection.exec_driver_sql(f"EXPLAIN FORMAT=TRADITIONAL SELECT * FROM {from_clause}", values).all()[0]
     return QueryPlan(f"type {row.type}, key {row.key}", row.key == "PRIMARY" and "filesort" not in (row.Extra or ""))
 
 
