@@ -228,7 +228,8 @@ class Pillarbox:
         if broker is None:
             if not isinstance(self.broker, str):
                 raise InvalidConsumerError(
-                    f"The consumer {name!r} cannot read from a publisher.", fix="Pass broker=URL."
+                    f"The consumer {name!r} needs a broker URL, but the application's broker is a publisher object.",
+                    fix="Pass broker=URL.",
                 )
             broker = self.broker
             if broker_options is None and self._options and "config" in self._options:

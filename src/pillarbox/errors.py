@@ -197,7 +197,7 @@ class DeadlineTooLongError(SetupError, code="PB-030"):
 
 
 class InvalidTablePrefixError(SetupError, code="PB-033"):
-    """The table prefix is too long, or contains characters that some databases would need quoted."""
+    """The table prefix is too long, or contains characters that require quoting in SQL."""
 
     fix = 'Use at most 32 characters from a-z, 0-9 and _, starting with a letter: table_prefix = "shop_".'
 
@@ -666,7 +666,7 @@ class ConnectorFailedError(OperationError, code="PB-113"):
 
 
 class EventsSkippedError(OperationError, code="PB-135"):
-    """Debezium has read past events in the transaction log, but these events are not in Kafka."""
+    """Debezium's log position is beyond some events that are not in Kafka."""
 
     fix = "Remove the cause, then run `pillarbox cdc register --snapshot` and `pillarbox cdc settle`."
 

@@ -273,7 +273,8 @@ class _OnceCallWrapper(HandlerCallWrapper[..., Any]):
             self._recorder._outer_config = subscriber._outer_config  # test brokers need this config's codec
             if subscriber.ack_policy is AckPolicy.ACK_FIRST:
                 raise InvalidConsumerError(
-                    f"{self._name} would acknowledge before it commits: its policy is ACK_FIRST, the default on Kafka.",
+                    f"{self._name} uses ACK_FIRST (the default on Kafka),"
+                    " so it would acknowledge a message before the transaction commits.",
                     fix="Give the broker or subscriber ack_policy=AckPolicy.NACK_ON_ERROR, and on Kafka a group_id.",
                 )
         return super().set_wrapped(**options)
@@ -352,7 +353,7 @@ def _remove_duplicates(kwargs: dict[str, Any], ids: list[str], new_ids: list[str
         if isinstance(batch, (list, tuple)) and len(batch) == len(ids):
             return {**kwargs, name: type(batch)(batch[index] for index in indexes)}
     raise InvalidHandlerError(
-        "A batch contains duplicates, but its handler has no list parameter from which to remove them.",
+        "Duplicates cannot be removed from a batch, because the handler has no list parameter.",
         fix="Take the bodies as the first parameter: orders: list[Order].",
     )
 
@@ -374,6 +375,6 @@ def _check_one_session(function: Function, sessions: SessionFactory | None) -> N
 
 def _session_count_error(function: Function, count: str) -> InvalidHandlerError:
     return InvalidHandlerError(
-        f"{function.__name__} has {count} for its writes and the inbox record.",
+        f"{function.__name__} has {count}, but needs exactly one for its writes and the inbox record.",
         fix="Either pass a sessionmaker to @once, or inject the `session` parameter with Depends.",
     )

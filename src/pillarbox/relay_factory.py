@@ -197,7 +197,9 @@ def publisher_for(
 ) -> Publisher:
     """Create an unopened publisher from a URL, or validate a custom one. Raise ConfigError (PB-001) if that fails."""
     if not isinstance(broker, str):
-        if problem := _find_publisher_problem(broker) or (options and "takes no options here"):
+        if problem := _find_publisher_problem(broker) or (
+            options and "is an object, but options can only be used with a broker URL"
+        ):
             fix = "Pass a broker URL, or a fully configured object that implements pillarbox.brokers.Publisher."
             raise ConfigError(f"The publisher {type(broker).__name__} {problem}.", fix=fix)
         return broker

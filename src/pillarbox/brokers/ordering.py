@@ -97,7 +97,7 @@ class BlockedKeys(dict[OrderingKey | None, Withheld]):
 
 def withheld_behind(message: Message) -> Withheld:
     """Return the outcome for the messages that follow the unconfirmed ``message`` in its ordering key."""
-    return Withheld(f"not sent: it waits for event {message.event_id} of its key, which is not confirmed")
+    return Withheld(f"not sent: the earlier event {message.event_id} with the same key is not confirmed")
 
 
 def publish_one_by_one(

@@ -35,7 +35,9 @@ from pillarbox.outbox.outbox import OutgoingEvent, run_in_session
 DATABASE_RETRY_SECONDS: Final = 3
 """The delay before a task is sent again after its inbox record or its commit failed."""
 
-_USE_A_PLAIN_TASK: Final = "Send a plain task through the outbox, and let it call this task's delay() in the worker."
+_USE_A_PLAIN_TASK: Final = (
+    "Send a plain task through the outbox instead, and call this task's delay() from inside that task."
+)
 
 _current_task_id: ContextVar[str | None] = ContextVar("pillarbox.celery.task_id", default=None)
 """The ID of the task that is running under ``@once``. If that task calls another task with ``other.run()``, both have

@@ -103,7 +103,8 @@ RELAY_OPTIONS: Final = {
     "relay__broker_deadline": Annotated[
         float | None,
         option(
-            "--broker-deadline SECONDS", "Time to wait for the broker to confirm; below half the lease (default 20)."
+            "--broker-deadline SECONDS",
+            "Time to wait for the broker to confirm. Must be less than half the lease (default 20).",
         ),
     ],
     "relay__stop_deadline": Annotated[

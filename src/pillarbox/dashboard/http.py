@@ -21,7 +21,7 @@ FORM_TOKEN_SECONDS: Final = 1_800
 
 BAD_REQUEST: Final = gettext("The request is invalid.")
 NOT_FOUND: Final = gettext("This page does not exist.")
-INVALID_FORM: Final = gettext("This form was not issued to you by this dashboard. Nothing was changed.")
+INVALID_FORM: Final = gettext("This form is invalid or belongs to another user. Nothing was changed.")
 
 _DEFAULT_HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"

@@ -127,7 +127,9 @@ class Site:
         if len(reason) > 500 or not any(map(str.isalnum, reason)):
             raise HttpError(400, gettext("Give a reason, in at most 500 characters. Nothing was changed."))
         if action.irreversible and form["number"].strip().replace(",", "") != str(ticket.count):
-            raise HttpError(400, gettext("That is not the number of events. Nothing was changed."))
+            raise HttpError(
+                400, gettext("The number you typed does not match the number of events. Nothing was changed.")
+            )
         if not audit.start_action(transactions, action_id, action=name, subject=ticket.subject, by=by, reason=reason):
             self.sources.clear_cache()
             return redirect(link(action.screen, conflict=action_id))

@@ -197,7 +197,7 @@ def _translate_other_error(error: BaseException, safe_url: str, reason: str) -> 
     """Translate any other error. The advice to check the address is given only if the server did not answer."""
     code = _get_server_error_code(error)
     if code is None:
-        return DatabaseUnavailableError(f"{safe_url} does not answer as expected: {reason}.")
+        return DatabaseUnavailableError(f"Cannot communicate with {safe_url}: {reason}.")
     if classify_error(error) is ErrorKind.UNAVAILABLE:
         return DatabaseUnavailableError(
             f"{safe_url} reported error {code}: {reason}.",

@@ -108,7 +108,7 @@ class Listener:
                     self._listen(connection)
             except ConfigError as error:
                 self._connected.clear()
-                log.warning("not listening, the relay polls: %s", error)
+                log.warning("cannot listen for notifications, falling back to polling: %s", error)
                 return
             except Exception as error:  # noqa: BLE001 - Any other error is logged and retried.
                 self._connected.clear()

@@ -194,7 +194,9 @@ def _raise_wrong_type(target: object, api: ApiClass, expected: str) -> NoReturn:
         raise SessionTypeError(
             f"{api.name} takes {expected}, got {actual}.", fix=f"Use {api.counterpart} with this {actual}."
         )
-    raise SessionTypeError(f"{api.name} takes {expected} first, got {actual}.", fix="Pass the session, then the event.")
+    raise SessionTypeError(
+        f"The first argument of {api.name} must be {expected}, got {actual}.", fix="Pass the session, then the event."
+    )
 
 
 # Async sessions

@@ -73,7 +73,9 @@ class Transactions:
     def repeat(self, attempt: Callable[[], T]) -> T:
         """Call ``attempt`` with the same retry rules. It must end its own transaction, even when it fails."""
         if os.getpid() != self._pid:
-            raise UsedAfterForkError("A store that was opened before os.fork() is used in the child process.")
+            raise UsedAfterForkError(
+                "A database connection pool that was created before os.fork() is being used in the child process."
+            )
         has_reconnected = False
         for failures in range(self._tries):
             try:

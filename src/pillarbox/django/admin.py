@@ -148,7 +148,7 @@ class DeadLetterAdmin(_EventReferenceAdmin):
             count = replay(
                 connection, sorted(set(event_ids) - {None}), by=request.user.get_username(), reason="Django admin"
             )
-        self.message_user(request, f"{count} of {len(event_ids)} will be published again.")
+        self.message_user(request, f"{count} of {len(event_ids)} dead letters will be published again.")
 
 
 @admin.register(HeldKey)

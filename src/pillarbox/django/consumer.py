@@ -133,7 +133,7 @@ class _DjangoConnection(InboxConnection):
         if db.needs_rollback or len(db.atomic_blocks) != depth:
             raise HandlerEndedTransactionError(
                 f"The handler {handler.name!r} left its transaction broken, or an atomic() block open.",
-                fix="Catch database errors around an inner `with transaction.atomic():`, not inside it.",
+                fix="Wrap the statement in its own `with transaction.atomic():`, with try/except outside that block.",
             )
         # Log the errors of on_commit callbacks instead of raising them. Inside a TestCase (depth > 1), leave the
         # callbacks unchanged, so that their errors fail the test.

@@ -114,7 +114,7 @@ def add_all(
         )
     if db.vendor == "mysql" and any(callback is _rolled_back_marker for _, callback, _ in db.run_on_commit):
         raise BrokenAtomicError(
-            "A deadlock has rolled this atomic() block back, and its error was caught. Earlier writes may be lost.",
+            "A deadlock rolled back this atomic() block, but your code caught the error. Earlier writes may be lost.",
             fix="Catch the error outside the outermost block, and run the whole block again.",
         )
     due_at = None if available_at is None else to_utc("available_at", available_at)

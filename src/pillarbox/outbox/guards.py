@@ -228,7 +228,7 @@ def _translate_error(error: BaseException, connection: Connection) -> PillarboxE
         )
     if classify_error(error) is ErrorKind.NO_TABLE:  # The tables existed when this engine was first used.
         return TablesMissingError(
-            f"The outbox's tables are no longer found: {server_message(error, connection.engine.url)}.",
+            f"The outbox's tables can no longer be found: {server_message(error, connection.engine.url)}.",
             fix='If the search_path was changed, name their schema: Outbox(schema="public"). '
             "If they were dropped, run `pillarbox init`.",
         )

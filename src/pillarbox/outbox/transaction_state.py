@@ -101,7 +101,7 @@ class TransactionState:
     def find_error(self) -> PillarboxError | None:
         """Return the error that prevents the transaction from continuing, or None."""
         if self.partially_written:
-            return TransactionAbortedError("An add failed in this transaction, so it can no longer commit completely.")
+            return TransactionAbortedError("This transaction cannot be committed, because an earlier add() failed.")
         if self.was_still_open:
             return ImplicitCommitError(
                 "The server reported that no transaction was open, although one was. Pillarbox cannot detect implicit "

@@ -95,7 +95,7 @@ class Batch:
 
 def park_behind(hold: Hold, delivery: Delivery, ordering_key: OrderingKey) -> Parked:
     """Return the parked row for a delivery that ``hold`` blocks."""
-    reason = f"held: behind event row {hold.head_id} of its key"
+    reason = f"held: waiting for event row {hold.head_id}, which has the same key"
     return Parked(delivery.key, ordering_key, "HELD", None, delivery.attempts, reason)
 
 

@@ -65,7 +65,7 @@ def evaluate_health(inputs: HealthInputs, timeout: float, details: Mapping[str, 
         "the relay is starting": inputs.running and inputs.last_iteration_age is None,
         "the database is unreachable": not inputs.database_reachable,
         "the broker is unreachable": not inputs.broker_reachable,
-        "the relay owns no partition yet": inputs.owned == 0 and inputs.fair_share != 0,
+        "the relay does not own a partition yet": inputs.owned == 0 and inputs.fair_share != 0,
     }
     problems = tuple(problem for problem, applies in checks.items() if applies)
     return Health(inputs.running and age <= timeout, not problems, problems, details or {})

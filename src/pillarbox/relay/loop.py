@@ -424,7 +424,7 @@ class RelayLoop(Relay):
             reason = f"the broker has not confirmed a batch for more than {NOT_READY_AFTER:.0f} s"
             return RelayState("broker-outage", reason)
         if self._liveness.is_stalled(NOT_READY_AFTER):
-            return RelayState("stalled", f"it has waited for the database for more than {NOT_READY_AFTER:.0f} s")
+            return RelayState("stalled", f"the relay has waited for the database for more than {NOT_READY_AFTER:.0f} s")
         return RelayState("working")
 
     def _has_unsettled_batches(self) -> bool:

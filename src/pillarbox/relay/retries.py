@@ -224,7 +224,7 @@ class _DecisionBuilder:
         else:
             scope = destination
         whole_destination = scope == destination
-        reason = f"{'every event is refused' if was_rejected else 'destination-outage'}: {outcome.reason}"
+        reason = f"{'the destination rejects every event' if was_rejected else 'destination-outage'}: {outcome.reason}"
         due_in = self._rules.probe_delay(scope)
         self._decision.destination_outages.setdefault(scope, outcome.reason)
         blocks_key = self._rules.on_failure == "hold" and is_ordered(delivery.message.key, delivery.key_hash)

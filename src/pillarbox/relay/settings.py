@@ -63,7 +63,8 @@ class RelaySettings:
     def __post_init__(self) -> None:
         if self.broker_deadline <= 0 or self.broker_deadline >= self.lease / 2:
             raise DeadlineTooLongError(
-                f"The broker deadline of {self.broker_deadline:g} s does not fit the lease of {self.lease:g} s."
+                f"The broker deadline ({self.broker_deadline:g} s) must be above 0"
+                f" and less than half of the lease ({self.lease:g} s)."
             )
         if self.batch is not None and not 1 <= self.batch <= 10_000:
             raise ConfigError(f"The batch must be between 1 and 10,000 events, got {self.batch}.")

@@ -95,9 +95,7 @@ def _read_ids(database: Engine | Connection | Session, query: Select[Any]) -> li
             return list(connection.scalars(query))
     if isinstance(database, Connection | Session):
         return list(database.scalars(query))
-    raise SessionTypeError(
-        f"The effects are read through an Engine, Connection or Session, not {type(database).__name__}."
-    )
+    raise SessionTypeError(f"`database` must be an Engine, Connection or Session, not {type(database).__name__}.")
 
 
 def _normalize_id(value: object) -> str:

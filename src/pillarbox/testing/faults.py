@@ -189,7 +189,9 @@ def _inject(fault: PointFault) -> Iterator[PointFault]:
     finally:
         faultpoints.attach(previous_hook)
     if not fault.reached:
-        raise FaultPointNotReachedError(f"{fault.point} was never reached, so there was no fault.")
+        raise FaultPointNotReachedError(
+            f"The fault point {fault.point} was never reached, so the fault was not injected."
+        )
 
 
 _USAGE: Final = (

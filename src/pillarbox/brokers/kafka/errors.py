@@ -75,7 +75,7 @@ PURGED_IN_FLIGHT: Final = KafkaError._PURGE_INFLIGHT
 _PURGED: Final = {
     # This error does not prove that the message was never sent. The queue also holds messages that were sent once and
     # are waiting for the client's retry, so the broker may have stored the message.
-    KafkaError._PURGE_QUEUE: "not confirmed in time (it was waiting to be sent, perhaps again)",
+    KafkaError._PURGE_QUEUE: "not confirmed in time (it was waiting to be sent or resent)",
     PURGED_IN_FLIGHT: "sent and not confirmed in time",
 }
 

@@ -72,8 +72,8 @@ class TopicReplication(NamedTuple):
             return None
         if self.replication_factor <= 1:
             return (
-                f"topic {self.topic!r} has a single replica (replication factor 1): it acknowledges alone, and events "
-                "that were acknowledged are lost with its disk. Raise the replication factor to 3."
+                f"topic {self.topic!r} has a single replica (replication factor 1): acknowledged events "
+                "are lost if that replica's disk fails. Raise the replication factor to 3."
             )
         return (
             f"one replica of topic {self.topic!r} alone would acknowledge (min.insync.replicas {self.min_in_sync}, "
@@ -85,7 +85,7 @@ class TopicReplication(NamedTuple):
         needed = "unknown" if self.min_in_sync is None else self.min_in_sync
         return (
             f"topic {self.topic!r}: {len(self.replicas)} partitions, replication factor {self.replication_factor}, "
-            f"{MIN_IN_SYNC} {needed}, in sync now {self.fewest_in_sync} at least"
+            f"{MIN_IN_SYNC} {needed}, at least {self.fewest_in_sync} in sync now"
         )
 
 

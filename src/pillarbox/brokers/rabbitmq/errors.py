@@ -34,7 +34,7 @@ def unroutable(message: Message, routing_key: str, reply_text: str) -> Rejected:
     """Return the outcome for a Basic.Return: the exchange exists, but no queue is bound for the routing key."""
     exchange = f"exchange {message.destination!r}" if message.destination else "the default exchange"
     return Rejected(
-        f"unroutable ({reply_text}): {exchange} leads to no queue for routing key {routing_key!r}: bind one",
+        f"unroutable ({reply_text}): {exchange} has no queue for routing key {routing_key!r}; bind a queue to it",
         permanent=False,
         route_wide=True,
     )

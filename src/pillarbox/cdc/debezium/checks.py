@@ -121,7 +121,7 @@ def _find_database_problems(status: ConnectorStatus) -> Iterator[Problem]:
     if status.log.lost:
         yield Problem("position-lost", status.log.lost, _SNAPSHOT_FIX)
     if (behind := status.log.behind or 0) > _FAR_BEHIND_BYTES:
-        fix = "Make sure that it is running and catches up before the disk is full or the log expires."
+        fix = "Make sure that the connector is running and catches up before the disk is full or the log expires."
         yield Problem("far-behind", f"The connector still needs {behind / 2**30:.1f} GiB of log.", fix, fatal=False)
     if status.needs_relay:
         message = "Some events are parked, were replayed or have a second destination. Debezium will not publish them."

@@ -96,7 +96,7 @@ class ConnectClient:
         response = self.call("GET", "/connector-plugins?connectorsOnly=false")
         if not isinstance(response, list):
             raise KafkaConnectUnavailableError(
-                f"{self.redacted_url} lists no plugins. It is still starting, or it is not Kafka Connect."
+                f"{self.redacted_url} returned no list of plugins. It is still starting, or it is not Kafka Connect."
             )
         return {plugin["class"]: plugin.get("version", "") for plugin in response}
 

@@ -168,7 +168,10 @@ def _explain_lost_position(connection: Connection, stored: Position, end: Positi
     if stored.gtids and end.gtids and not is_mariadb(connection):
         missing = fetch(connection, "SELECT GTID_SUBTRACT(%s, %s)", (stored.gtids, end.gtids))[0][0]
         if missing:
-            return f"After a failover, a restore or a RESET, the server lacks transactions that were read ({missing})."
+            return (
+                f"The server no longer has transactions that the relay has read ({missing}),"
+                " because of a failover, a restore or a RESET."
+            )
     if stored.server != end.server:
         if stored.gtids and end.gtids:
             return ""

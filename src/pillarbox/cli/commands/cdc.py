@@ -157,7 +157,8 @@ def settle(
 def remove(context: CommandContext, connect: ConnectUrl, name: Name = None) -> Result:
     """Delete the connector and switch back to polling.
 
-    The connector's offset and replication slot are deleted too. Relays publish events without a receipt again.
+    The connector's offset and replication slot are deleted too. Relays then publish every event that has no
+    receipt, which may cause duplicates.
     """
     with _open_connector(context, connect, name) as manager:
         actions = manager.remove()

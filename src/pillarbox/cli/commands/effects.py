@@ -76,10 +76,13 @@ def resolve_effect(
         str | None, option("--done JSON", "The call succeeded with this response (null if there is none).")
     ] = None,
     not_done: Annotated[
-        bool, option("--not-done", "The call had no effect. Repeat it when the event is redelivered.")
+        bool, option("--not-done", "The call changed nothing. The consumer repeats it when the event is redelivered.")
     ] = False,
     refused: Annotated[
-        bool, option("--refused", "The call had no effect and must not be repeated. Undo the earlier steps.")
+        bool,
+        option(
+            "--refused", "The call changed nothing and must not be repeated. The consumer undoes its earlier steps."
+        ),
     ] = False,
     force: Annotated[
         bool, option("--force", "Also resolve an effect in the state `started`. Its process must have stopped.")

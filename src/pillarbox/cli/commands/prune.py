@@ -38,7 +38,11 @@ def prune(
     once: Annotated[bool, option("--once/--until-done", "Stop after one batch, or continue until done.")] = False,
     drop_slot_over: Annotated[
         int | None,
-        option("--drop-slot-over MIB", "Instead of pruning, drop the replication slot if it retains more WAL.", min=0),
+        option(
+            "--drop-slot-over MIB",
+            "Instead of pruning, drop the replication slot if it retains more WAL than this.",
+            min=0,
+        ),
     ] = None,
     consumer: Annotated[str | None, option("--consumer NAME", "Inbox: only the records of this consumer.")] = None,
     redelivery_window: Annotated[
@@ -53,7 +57,7 @@ def prune(
     """Delete old published events or inbox records.
 
     Rows are deleted in small batches, and events that are waiting to be published are never deleted. Only one pruner
-    can run on a database at a time. A second one exits with 4.
+    can run on a database at a time. A second pruner exits with code 4.
     """
     if part is Part.INBOX:
         outbox_only = {

@@ -52,7 +52,7 @@ def init(
     ] = None,
     source: Annotated[
         Source | None,
-        option("--source", "Switch between polling and the transaction log. Repeat `log` to recover from a log gap."),
+        option("--source", "Switch between polling and the transaction log. Run `--source log` again after a log gap."),
     ] = None,
 ) -> Result:
     """Create or migrate the database tables.

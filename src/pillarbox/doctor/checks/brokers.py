@@ -28,7 +28,10 @@ _MAX_RECEIPTS: Final = 100_000
 
 @check(
     title=gettext("Kafka topics are durable"),
-    why=gettext("acks=all waits only for in-sync replicas. Topic settings can also drop events or outlast the inbox."),
+    why=gettext(
+        "acks=all waits only for in-sync replicas. Topic settings can also drop events,"
+        " or keep them longer than their inbox records."
+    ),
 )
 def kafka_topics(context: CheckContext) -> Iterator[Evidence]:
     if context.broker_scheme != "kafka":

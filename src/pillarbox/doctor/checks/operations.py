@@ -98,7 +98,7 @@ def pruning(context: CheckContext) -> Iterator[Evidence]:
 
 
 @check(
-    title=gettext("Faults have been tested around a real COMMIT"),
+    title=gettext("Crashes before and after COMMIT have been tested"),
     why=gettext("A test that injects a fault only after the INSERT misses the moment at which events are lost."),
 )
 def fault_tests(context: CheckContext) -> Iterator[Evidence]:

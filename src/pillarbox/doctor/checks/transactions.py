@@ -36,14 +36,17 @@ def atomic_writes(context: CheckContext) -> Iterator[Evidence]:
     if not comparisons:
         yield unknown("none of the newest events has an aggregate", 'Event(..., aggregate=("order", order.id))')
     for aggregate_type, table, atomic_count, separate_ids, changed_count in comparisons:
-        text = f"xmin: {counted(atomic_count, 'row')} of {table} committed together with their newest event"
+        text = f"xmin shows that {counted(atomic_count, 'row')} of {table} committed together with their newest event"
         text += f", {changed_count:,} changed or deleted since" if changed_count else ""
         if table is None:
             text = f"no table was found for the aggregate type {aggregate_type!r}"
             yield unknown(text, f"pillarbox doctor --table {aggregate_type}=TABLE")
         elif separate_ids:
             examples = ", ".join(separate_ids[:5])
-            yield warned(f"{text}, {len(separate_ids):,} before the event or outside its savepoint: {examples}", fix)
+            separate = (
+                f"the write of {counted(len(separate_ids), 'row')} happened before the event or outside its savepoint"
+            )
+            yield warned(f"{text}; {separate}: {examples}", fix)
         else:
             yield passed(text) if atomic_count else unknown(text)
 
@@ -69,7 +72,7 @@ def inbox_transaction(context: CheckContext) -> Iterator[Evidence]:
     for name in consumers:
         records, atomic_count, complete = inbox.query_tables(commits.compare_inbox_with_rows, name)
         sample = f"the newest {counted(records, 'inbox record')} of {name}"
-        text = f"xmin: {atomic_count} of {sample} committed with other rows"
+        text = f"xmin shows that {atomic_count} of {sample} committed with other rows"
         if atomic_count:
             yield passed(text)
         else:
@@ -131,7 +134,7 @@ def small_transactions(context: CheckContext) -> Iterator[Evidence]:
         text = f"session {session} ({user}) has had a transaction open for {age(open_seconds)}"
         yield warned(text, f"{kill_statement} -- rolls it back; in future, commit in smaller batches")
     if not slow:
-        yield passed(f"no write transaction has been open for {age(threshold)}")
+        yield passed(f"no write transaction has been open for {age(threshold)} or longer")
 
 
 @check(

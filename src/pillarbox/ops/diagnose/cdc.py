@@ -54,7 +54,7 @@ def check_log_unreadable(facts: Facts) -> Iterator[Finding]:
             "log-unreadable",
             "critical",
             gettext("The server withholds its log from the relay until a standby has received it"),
-            gettext("Start that standby, or remove its slot from the setting. No event is lost."),
+            gettext("Start that standby, or remove its slot from synchronized_standby_slots. No event is lost."),
             commands=["pillarbox runbook log-unreadable"],
             evidence=[facts.log.withheld],
             events=facts.count("READY"),
@@ -105,7 +105,8 @@ def check_log_incomplete(facts: Facts) -> Iterator[Finding]:
             ),
             commands=["pillarbox ack log-incomplete --resolved --reason TEXT"],
             evidence=[
-                f"relay {incident.reported_by} found some in rows {incident.first_id:,} to {incident.last_id:,}"
+                f"relay {incident.reported_by} found missing events"
+                f" in rows {incident.first_id:,} to {incident.last_id:,}"
                 for incident in incidents[:3]
             ],
             since=min(incident.reported_at for incident in incidents),

@@ -32,7 +32,7 @@ _TITLE_AND_ADVICE: Final = {
     ),
     "wrong-broker": (
         gettext("A relay is configured for the wrong broker"),
-        gettext("It publishes nothing. Correct its broker URL, or switch the outbox to that broker."),
+        gettext("The relay publishes nothing. Correct its broker URL, or switch the outbox to that broker."),
     ),
     "access-denied": (
         gettext("A server denied access to the relay"),
@@ -167,7 +167,7 @@ def check_crash_loop(facts: Facts) -> Iterator[Finding]:
     yield Finding(
         "crash-loop",
         "critical",
-        gettext("Relays have crashed while publishing {count} times in a row", count=looping[0].crashes),
+        gettext("Relays have crashed {count} times in a row while publishing", count=looping[0].crashes),
         gettext("Keep restarting the relay. It isolates the event that causes the crash and makes it a dead letter."),
         commands=["pillarbox relay", "pillarbox dead-letters list --error crash-loop"],
         evidence=[

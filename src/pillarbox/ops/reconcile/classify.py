@@ -145,7 +145,7 @@ def _check_broker(
         return BenignReason.EXPIRED
     evidence = (
         f"the receipt points to {receipt.partition}/{receipt.offset};"
-        f" the watermarks are {retained.start} and {retained.stop}"
+        f" the partition's offsets range from {retained.start} to {retained.stop}"
     )
     return _build_discrepancy(DiscrepancyKind.LOST, receipt, receipt.name, evidence)
 
@@ -175,10 +175,10 @@ def _classify_unapplied(
         return BenignReason.IN_FLIGHT
     if sent_at < consumer.watermarks.get((receipt.name, receipt.partition), 0.0):
         return _build_discrepancy(
-            DiscrepancyKind.NOT_APPLIED, receipt, name, f"it has applied later events of {receipt.name}"
+            DiscrepancyKind.NOT_APPLIED, receipt, name, f"the consumer has applied later events of {receipt.name}"
         )
     return _build_discrepancy(
-        DiscrepancyKind.BEHIND, receipt, name, f"it has applied no later events of {receipt.name}"
+        DiscrepancyKind.BEHIND, receipt, name, f"the consumer has applied no later events of {receipt.name}"
     )
 
 

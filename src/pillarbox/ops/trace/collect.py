@@ -113,9 +113,7 @@ def collect_facts(systems: Systems, event_id: str) -> TraceFacts:
         if facts.outbox or facts.archived_at:
             break
     if facts.outbox is None:
-        gaps.append(
-            Gap(BROKER, gettext("there is no receipt with a position to check; `reconcile` reads whole topics"))
-        )
+        gaps.append(Gap(BROKER, gettext("the event's offset is not recorded; use `reconcile` to search whole topics")))
     at_broker, topics = _check_broker(broker, facts.outbox.deliveries if facts.outbox else (), gaps)
     consumers = _read_inboxes(systems, facts, gaps)
     if broker and not any(gap.failed and gap.system == BROKER for gap in gaps):
@@ -161,7 +159,7 @@ def _check_broker(
             topics += [reader.topic_of(delivery.destination) for delivery in published]
             for delivery in published:
                 if delivery.offset is None:
-                    reason = gettext("there is no receipt with a position to check; `reconcile` reads whole topics")
+                    reason = gettext("the event's offset is not recorded; use `reconcile` to search whole topics")
                     gaps.append(Gap(BROKER, reason))
                 else:
                     presences.append((delivery, _check_position(reader, delivery, delivery.offset)))

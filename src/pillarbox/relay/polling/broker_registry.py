@@ -57,16 +57,16 @@ def check_broker(record: BrokerRecord | None, broker: BrokerIdentity, *, connect
     if recorded.type != broker.type:
         raise _mismatch(recorded, broker, "The broker types differ.")
     if recorded.namespace and broker.namespace and recorded.namespace != broker.namespace:
-        raise _mismatch(recorded, broker, "Consumers of one cannot receive messages published to the other.")
+        raise _mismatch(
+            recorded, broker, "The namespaces differ, so the existing consumers would not receive the messages."
+        )
     if not connected or not broker.addresses:
         return record
     if not recorded.addresses:
         return BrokerRecord(broker)
     if set(recorded.addresses).isdisjoint(broker.addresses):
         if not (recorded.cluster_id and broker.cluster_id):
-            raise _mismatch(
-                recorded, broker, "The addresses differ, and no cluster ID shows that it is the same broker."
-            )
+            raise _mismatch(recorded, broker, "The addresses differ, and there is no cluster ID to compare.")
         if (recorded.cluster_id, recorded.version) != (broker.cluster_id, broker.version):
             raise _mismatch(recorded, broker, "Both the address and the cluster identity differ.")
     return _updated_record(record, broker)

@@ -107,7 +107,11 @@ class RewindDetector:
             self.lost = self.newest
             log.error("the database was rewound to before event %s in row %d; run `pillarbox status`", event_id, row_id)
         else:
-            log.warning("event %s is no longer in row %d (pruned?); acquiring the partitions again", event_id, row_id)
+            log.warning(
+                "event %s is no longer in row %d and may have been pruned; acquiring the partitions again",
+                event_id,
+                row_id,
+            )
         self.newest, self._newest_published, self.last_receipt = SeenEvent(), SeenEvent(), None
         return True
 

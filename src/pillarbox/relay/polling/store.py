@@ -351,7 +351,10 @@ class PollingStore:
         partition_nos = [lease.partition_no for lease in lost]
         owners = database.read(lambda connection: lease_sql.read_owners(connection, partition_nos))
         if unowned := sorted(number for number in partition_nos if not owners.get(number, ("", 0))[0]):
-            log.warning("partitions %s have no owner any more, as after `pillarbox init`", ", ".join(map(str, unowned)))
+            log.warning(
+                "partitions %s no longer have an owner; this is expected after `pillarbox init`",
+                ", ".join(map(str, unowned)),
+            )
         for lease in lost:
             if lease.partition_no not in unowned:
                 log.warning(

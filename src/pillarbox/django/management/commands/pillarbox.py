@@ -20,7 +20,10 @@ from pillarbox.masking import MASK
 
 
 class Command(BaseCommand):
-    help = "Run the relay or a consumer, inspect the outbox, or replay dead letters. Omit the arguments to list all."
+    help = (
+        "Run the relay or a consumer, inspect the outbox, or replay dead letters."
+        " Run it without arguments to list all commands."
+    )
     requires_system_checks = ("pillarbox",)
 
     def add_arguments(self, parser: CommandParser) -> None:
