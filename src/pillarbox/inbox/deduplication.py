@@ -205,7 +205,7 @@ class AsyncInbox:
             if await inbox.once(session, webhook["id"]):
                 session.add(Payment(amount=webhook["amount"]))
         """
-        return _run_async(session, "once()", lambda sync: self._inbox.once(sync, event_id))
+        return _run_async(session, "once()", lambda sync_session: self._inbox.once(sync_session, event_id))
 
     def once_by_key(self, session: AsyncTarget, key: str) -> Coroutine[Any, Any, bool]:
         """Record a business key. Use this instead of ``once()`` if one fact can arrive under several event IDs.
@@ -225,7 +225,7 @@ class AsyncInbox:
             if await inbox.once_by_key(session, f"invoice-{invoice.number}"):
                 session.add(Booking(invoice))
         """
-        return _run_async(session, "once_by_key()", lambda sync: self._inbox.once_by_key(sync, key))
+        return _run_async(session, "once_by_key()", lambda sync_session: self._inbox.once_by_key(sync_session, key))
 
     def once_each(self, session: AsyncTarget, event_ids: Iterable[AnyId]) -> Coroutine[Any, Any, list[AnyId]]:
         """Record many events, with one statement for every 400.
@@ -246,7 +246,7 @@ class AsyncInbox:
                 session.add(payments_by_id[event_id])
         """
         ids = list(event_ids)
-        return _run_async(session, "once_each()", lambda sync: self._inbox.once_each(sync, ids))
+        return _run_async(session, "once_each()", lambda sync_session: self._inbox.once_each(sync_session, ids))
 
 
 def _run_async(session: AsyncTarget, method_name: str, work: Callable[[Any], T]) -> Coroutine[Any, Any, T]:

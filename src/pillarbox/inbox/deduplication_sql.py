@@ -60,9 +60,9 @@ def insert_records_nowait(
 ) -> set[str]:
     """Insert inbox records as ``insert_records`` does, but raise a lock error instead of waiting for long.
 
-    The transaction that holds the lock may belong to a frozen process or an unreachable host. It then stays open until
-    the server ends it. The lock timeout is part of the INSERT, so it does not need an extra round trip. On MySQL 8, it
-    adds about 0.1 ms. The wait depends on the database:
+    Another transaction may have locked the same record. If its process is frozen or its host is unreachable, it keeps
+    the lock until the server ends it. The lock timeout is part of the INSERT, so it does not need an extra round trip.
+    On MySQL 8, it adds about 0.1 ms. The wait depends on the database:
 
     * PostgreSQL waits for one second. The server also ends this transaction after ``idle_timeout`` idle seconds.
     * MySQL 8 does not wait, and MariaDB waits for one second.
@@ -235,7 +235,7 @@ class _PostgresInserter(_Inserter):
 
     # A timeout is set only if the session does not have one. After the insert, the lock timeout is reset so that it
     # does not affect the handler. The unusual value of 1001 ms distinguishes it from a timeout that the user has set.
-    # If all records are duplicates, the reset may be skipped. That is harmless, because the handler is skipped too.
+    # If all records are duplicates, the reset may not run. That is harmless, because the handler does not run either.
     _SET_TIMEOUTS: Final = (
         _replace_setting("lock_timeout", "0", "'1001ms'")
         + " || "
@@ -297,7 +297,7 @@ class _PostgresInserter(_Inserter):
 
     @staticmethod
     def _uses_snapshot_isolation(connection: Connection) -> bool:
-        """Return whether the level is above READ COMMITTED. A level set with SET TRANSACTION is not detected."""
+        """Return whether the isolation level is above READ COMMITTED. SET TRANSACTION statements are not detected."""
         level = connection.get_execution_options().get("isolation_level") or get_engine_isolation_level(connection)
         return (level or connection.default_isolation_level) in ("REPEATABLE READ", "SERIALIZABLE")
 

@@ -1,8 +1,8 @@
 """Make one call to an external service at most once, or repeat it safely.
 
-The start of a call is committed before the call is made, and its outcome is committed afterwards. If the process
-crashes in between, or the response is lost, the effect is *in doubt*. The user chooses what happens then, because that
-depends on what the external service supports.
+Such a call is named an effect. Its start is committed before the call is made, and its outcome is committed afterwards.
+If the process crashes in between, or the response is lost, the effect is *in doubt*. The user chooses what happens
+then, because that depends on what the external service supports.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ T = TypeVar("T")
 
 MAX_NAME_LENGTH: Final = 100
 MAX_STEP_LENGTH: Final = 90
-"""Shorter than the ``step`` column, to leave space for the prefix that ``Steps`` adds to the name of an undo."""
+"""Shorter than the ``step`` column, because ``Steps`` adds a prefix to the name when it records the step's undo."""
 
 INTERNAL_PREFIX: Final = ":"
 """Step names that start with this are reserved for Pillarbox."""
@@ -87,7 +87,7 @@ def idempotency_key(consumer: str, event_id: str, step: str) -> str:
 
 
 def make_effect_key(consumer: str, event: EventOrId, step: str, *, internal: bool = False) -> EffectKey:
-    """Return the key of a step. Raise InvalidEventError (PB-010) if the event ID or the step's name is invalid."""
+    """Identify a step of an event. Raise InvalidEventError (PB-010) if the event ID or the step's name is invalid."""
     event_id = event if isinstance(event, str) else str(event if isinstance(event, UUID) else event.id)
     check_name("event id", event_id, max_length=MAX_NAME_LENGTH)
     check_name("step", step, max_length=MAX_NAME_LENGTH if internal else MAX_STEP_LENGTH)
@@ -117,8 +117,8 @@ class Lookup:
 
     Args:
         find: Takes the idempotency key. Returns the result of the earlier call, or None if the service has no record.
-        wait: The number of seconds after the start of the last attempt before a None from ``find`` is trusted. A
-            request sent just before a crash may still be in transit, so make this longer than the call's timeout
+        wait: How many seconds must pass after the last attempt started before None means that the call had no effect.
+            A request sent just before a crash may still be in transit, so make this longer than the call's timeout
             plus any delay in the network. Defaults to 60.
 
     Raises:
@@ -175,7 +175,7 @@ class EffectCaller:
         _check_strategy(in_doubt)
         _check_function(function, effect.step)
         faultpoints.reach("effect.before-start")
-        claim = secrets.token_hex(16)
+        claim = secrets.token_hex(16)  # identifies this attempt
         earlier_outcome = self._start_attempt(effect, claim, in_doubt)
         if earlier_outcome is not None:
             return _decode_result(earlier_outcome)
@@ -202,7 +202,7 @@ class EffectCaller:
         return _decode_result(record)
 
     def find(self, effect: EffectKey) -> EffectRecord | None:
-        """Return the effect's stored state, if it has any."""
+        """Return the effect's stored state, or None if the effect has never started."""
         return self._transactions.read(partial(effects_sql.find_effect, effect_id=effect.id))
 
     def record_refusal(self, effect: EffectKey, reason: str) -> None:
@@ -216,7 +216,7 @@ class EffectCaller:
         self._write(start_and_refuse)
 
     def _start_attempt(self, effect: EffectKey, claim: str, in_doubt: InDoubt) -> EffectRecord | None:
-        """Claim the effect and return None, or return its outcome if it already has one."""
+        """Start an attempt and return None. If the effect already has an outcome, return that outcome instead."""
         previous = self._write(partial(effects_sql.start_effect, effect=effect, claim=claim))
         if previous is None or previous.state == "done":
             return previous
@@ -300,7 +300,7 @@ def _check_strategy(in_doubt: object) -> None:
 
 
 def _check_function(function: object, step: str) -> None:
-    """Reject an unusable function before the start is recorded. A later error would leave the effect in doubt."""
+    """Reject an unusable function before the call is recorded as started. Failing later would leave it in doubt."""
     if not callable(function) or inspect.iscoroutinefunction(function):
         problem = "is async, so it would never run" if callable(function) else "is not callable"
         raise ConfigError(

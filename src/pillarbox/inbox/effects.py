@@ -41,7 +41,7 @@ class Effects:
         consumer: The consumer's name, which becomes part of each idempotency key.
         database: The Engine, AsyncEngine or URL of a database with the inbox tables. The records are written on a
             separate connection, so that they survive a rollback of the handler. On SQLite, use a separate file
-            (``pillarbox init --part inbox``): a file allows only one writer, and that is the handler's transaction.
+            (``pillarbox init --part inbox``): a file allows only one writer, and the handler is already writing.
 
     Raises:
         InvalidEventError: The name is empty or longer than 100 characters (PB-010).

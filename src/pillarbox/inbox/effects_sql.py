@@ -13,8 +13,8 @@ state         meaning
 Each attempt has a random token, the ``claim``. Only the attempt that holds the claim may update a row. There is one
 exception: any caller that knows the outcome may set the row to ``done``, and the first outcome is kept.
 
-Consumers also keep counters of attempts, starts and crashes in this table. These rows are ``done``, so they are pruned
-by age.
+Consumers also keep counters of attempts, starts and crashes in this table. These rows have the state ``done``, so that
+the pruner deletes them when they are old.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def _seconds_ago(connection: Connection, seconds: float) -> str:
 
 
 def find_effect(connection: Connection, effect_id: str) -> EffectRecord | None:
-    """Return the effect's stored state, if it has any."""
+    """Return the effect's stored state, or None if the effect has never started."""
     columns = _columns["state", "attempts", "claim", "answer", "refusal", "error"]
     row = connection.execute(select(*columns, _age(connection)).where(_columns.effect_id == effect_id)).one_or_none()
     if row is None:
@@ -148,7 +148,7 @@ def fail_attempt(connection: Connection, effect_id: str, claim: str, state: Effe
 
 
 class StoredCounter(NamedTuple):
-    """A counter that survives a crash. The process ``writer`` wrote it ``age`` seconds ago."""
+    """A counter that survives a crash. ``writer`` identifies the process that wrote it, ``age`` seconds ago."""
 
     value: int = 0
     age: float = 0.0
@@ -177,7 +177,7 @@ def write_counters(connection: Connection, values: Mapping[EffectKey, int], writ
 
 
 def count_attempt(connection: Connection, key: EffectKey, minimum: int, error: str) -> int:
-    """Add a failed attempt to an event's count, raise the count to ``minimum`` if it is lower, and return it."""
+    """Add a failed attempt to an event's count, and return the new count, which is at least ``minimum``."""
     existing = find_effect(connection, key.id)
     attempts = max(minimum, 1 if existing is None else existing.attempts + 1)
     values = {
@@ -195,7 +195,7 @@ def count_attempt(connection: Connection, key: EffectKey, minimum: int, error: s
 
 
 def record_dead_letter(connection: Connection, key: EffectKey, source: str, attempts: int, error: str) -> None:
-    """Record a dead letter for operators. Its topic or queue is stored in the ``answer`` column."""
+    """Record a dead letter for operators. ``source`` is its topic or queue, and is stored in the ``answer`` column."""
     count_attempt(connection, key, attempts, error)
     connection.execute(update(inbox_effect).where(_columns.effect_id == key.id).values(state="dead", answer=source))
 
@@ -276,7 +276,7 @@ def resolve(
     by: str,
     reason: str,
 ) -> bool:
-    """Apply and log an operator's verdict: ``done``, ``refused`` or ``not_done``.
+    """Apply an operator's verdict (``done``, ``refused`` or ``not_done``), and record it in ``inbox_resolution``.
 
     Return False, and change nothing, if the effect is no longer in ``expected_state``.
     """

@@ -26,14 +26,16 @@ _new_tuple: Any = tuple.__new__  # Faster than the constructor of a named tuple.
 
 @dataclass(slots=True)
 class Batch:
-    """Either rows from ``outbox_ready``, or a drain: rows from ``outbox_parked`` that were waiting behind due holds.
+    """The rows of one read, from either ``outbox_ready`` or ``outbox_parked``.
+
+    A batch from ``outbox_parked`` is called a drain. A hold blocked its rows, and that hold is now due.
 
     Attributes:
         partitions: The partitions that the rows belong to, by number.
         deliveries: The deliveries to publish, in the order in which they were read.
         parked: The rows to move to ``outbox_parked`` without publishing them.
-        read_up_to: A row ID for each partition. The read returned every ready row up to this ID. The ID is never above
-            the ``next_watermark`` that the partition had at the time of the read.
+        read_up_to: A row ID for each partition. The read returned every ready row up to this ID. The ID is at most the
+            partition's ``next_watermark`` at the time of the read.
         draining: None unless the batch is a drain. The keys are the holds that were read. The value is True if the
             hold has more rows than this batch contains.
         bytes: The total size of the payloads.
@@ -55,7 +57,7 @@ class Batch:
 
     @property
     def dead_lettered_keys(self) -> set[OrderingKey]:
-        """The ordering keys that :meth:`dead_letter` put on hold. They must not be released or drained."""
+        """The ordering keys that :meth:`dead_letter` put on hold. These holds must not be released or drained."""
         return {hold.ordering_key for hold in self.holds}
 
     def max_ids(self) -> dict[int, int]:

@@ -10,7 +10,7 @@ log = get_logger("pillarbox.relay")
 
 
 def identify_broker(publisher: Publisher) -> BrokerIdentity:
-    """Return the identity of the publisher's broker. Without an ``identity`` method, that is only the URL scheme."""
+    """Return the identity of the broker. If the publisher cannot report one, the identity is only the URL scheme."""
     if isinstance(publisher, IdentifiablePublisher):
         return publisher.identity()
     return BrokerIdentity(publisher.capabilities.scheme)

@@ -2,8 +2,8 @@
 
 Before a relay publishes, it stores an upper bound on the row IDs in flight (``in_flight_max_id``). If the relay
 crashes, the next owner of the partition publishes those rows again. It uses smaller groups after each further crash,
-until it publishes the events in isolation (one at a time). Such an event is called a suspect, and its ``claims`` column
-counts the relays that have tried to publish it. A suspect that keeps crashing relays becomes a dead letter.
+until it publishes the events in isolation (one at a time). An event that is published in isolation is called a suspect.
+Its ``claims`` column counts the relays that tried to publish it. A suspect that keeps crashing relays is dead-lettered.
 
 Crashes are counted per partition, and only for partitions that had events in flight. The relay recovers one partition
 at a time, so the count keeps growing only for the partition with the poison event.
@@ -42,8 +42,8 @@ BLAME_WINDOW_FRACTION: Final = 1 / 16
 MAX_ISOLATED_EVENTS: Final = 500
 """Recovery ends after this many events were published in isolation without a crash.
 
-At most four events were in flight during the previous crash. The limit is far higher than four because the relay may
-now read parked events in a different order, and so reach those four events later.
+At most four events were in flight during the previous crash. The limit is far higher because the relay may now read
+parked events in a different order. It may publish many other events before it reaches those four.
 """
 
 IN_FLIGHT_MARGIN: Final = 50_000
@@ -122,7 +122,7 @@ class CrashRecovery:
                 batch.dead_letter(delivery, self._ordering_keys.of(delivery), reason, hold=hold)
 
     def clear_suspects(self, now: float) -> None:
-        """Store that nothing is in flight once a suspect's blame window ends, so a later crash is not blamed on it."""
+        """Store "nothing is in flight" when a suspect's blame window ends, so a later crash does not count for it."""
         blame_window = self._settings.lease * BLAME_WINDOW_FRACTION
         for partition in self._partitions:
             if partition.isolated_at is None or now - partition.isolated_at <= blame_window:
@@ -133,7 +133,7 @@ class CrashRecovery:
                 self._store.settle(Settlement([partition.progress()]))
 
     def has_crash_loop(self) -> bool:
-        """Return True if a partition has had repeated crashes, or if its stored crash count still shows them."""
+        """Return True if a partition has a crash count above 1, either in memory or in the database."""
         return bool(self._stored_crash_loops) or any(partition.crashes > 1 for partition in self._partitions)
 
     def record_ended_crash_loops(self) -> None:
@@ -168,7 +168,7 @@ def warmup_seconds(crashes: int, lease: float) -> float:
     """Return how long a relay must have run before it publishes from a partition with this many crashes.
 
     The period doubles with each crash in isolation. A liveness probe or a job's time limit may kill every relay after
-    the same time. The growing period prevents all of those crashes from being attributed to one event.
+    the same run time. Because the period grows, those crashes cannot all fall into the blame window of one event.
     """
     return lease * WARMUP_FRACTION * 2 ** min(crashes - len(GROUP_SIZES), 2) if is_isolated(crashes) else 0.0
 
@@ -176,7 +176,7 @@ def warmup_seconds(crashes: int, lease: float) -> float:
 def next_to_recover(partitions: Iterable[OwnedPartition], now: float) -> OwnedPartition | None:
     """Return the only recovering partition that may be read now.
 
-    A partition in its warm-up period is returned only once, so the caller can check if it has events to recover.
+    A partition in its warm-up period is returned only once, so that the caller can check it for events to recover.
     """
     recovering = [partition for partition in partitions if partition.in_recovery and not partition.releasing]
     candidates = [partition for partition in recovering if partition.warmup_until <= now or not partition.was_checked]

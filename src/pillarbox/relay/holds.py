@@ -25,19 +25,18 @@ class HoldEntry(NamedTuple):
 class Holds:
     """The holds of one partition, with a schedule of when they are due.
 
-    There may be a million holds that are caused by dead letters. To save memory, only the dead letter's row ID is kept
-    for such a hold (about 100 bytes each). No hold keeps its destination or reason, because the relay never uses them.
+    Dead letters may cause a million holds. To save memory, such a hold keeps only the dead letter's row ID (about 100
+    bytes per hold). The destination and reason of every hold are dropped, because the relay never uses them.
     """
 
     def __init__(self, holds: Iterable[Hold], now: float) -> None:
         self._entries: dict[OrderingKey, HoldEntry] = {}  # All holds except those in mode "dead".
-        self._dead_head_ids: dict[
-            tuple[int, int], dict[int, int]
-        ] = {}  # (partition, destination hash) -> key hash -> row ID
+        # For holds in mode "dead": (partition, destination hash) -> key hash -> row ID of the dead letter.
+        self._dead_head_ids: dict[tuple[int, int], dict[int, int]] = {}
         self._schedule: list[tuple[float, OrderingKey]] = []  # A heap. It may contain outdated items.
         for hold in holds:
             self.put(hold, now)
-        # If the clock was ahead, that may have caused an outage, and the stored due times may be far in the future.
+        # A clock that was ahead may have caused an outage, and then stored due times that are far in the future.
         self.reschedule_outage_holds(MAX_PROBE_DELAY, now)
 
     def __len__(self) -> int:
@@ -94,7 +93,7 @@ class Holds:
                 heapq.heapify(self._schedule)
 
     def reschedule_outage_holds(self, max_delay: float, now: float) -> None:
-        """Reschedule outage holds that are due in more than ``max_delay`` seconds, evenly within that many seconds."""
+        """Spread outage holds evenly over the next ``max_delay`` seconds if they are due later than that."""
         late_holds = [
             hold for hold, due_at in self._entries.values() if hold.mode == "outage" and (due_at or 0) > now + max_delay
         ]

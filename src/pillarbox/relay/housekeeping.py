@@ -128,7 +128,7 @@ class Housekeeping:
             partition = self._partitions.by_number[number]
             partition.low_watermark = min(partition.low_watermark, lowest_id - 1)
             self._stats.came_due += 1
-            self._due_at["move_due"] = now
+            self._due_at["move_due"] = now  # More rows may be due, so check again at once.
 
     def _load_released_holds(self, now: float) -> None:
         for hold in self._store.holds([partition.number for partition in self._partitions], drain_only=True):

@@ -52,7 +52,7 @@ class Journal(Protocol):
         ...
 
     def run_leader_tasks(self) -> bool:
-        """Sample the backlog, search for orphans and prune old entries. Called every second, but only by one relay."""
+        """Sample the backlog, search for orphans and prune old entries. One relay, the leader, calls it each second."""
         ...
 
 
@@ -84,7 +84,7 @@ class JournalBuffer:
         if self._journal is None:
             return
         sent, dead = batch.deliveries, []
-        if len(decision.sent) + len(decision.sent_parked) != len(sent):
+        if len(decision.sent) + len(decision.sent_parked) != len(sent):  # Not every delivery was sent.
             sent_keys = {row.key for row in decision.sent} | {row.key for row in decision.sent_parked}
             dead_keys = {row.key for row in decision.parked if row.state == "DEAD"}
             sent = [delivery for delivery in batch.deliveries if delivery.key in sent_keys]

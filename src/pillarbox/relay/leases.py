@@ -197,7 +197,7 @@ class Rebalancer:
         assignment = assign(members, relay_id, kept_numbers)
         expected_numbers = kept_numbers.union(assignment.to_acquire)
         self._due_at = now + next_rebalance_delay(members, expected_numbers, REBALANCE_INTERVAL)
-        # An idle relay notices new relays when it polls for events. With a complete share, it rarely has to rebalance.
+        # An idle relay notices new relays when it polls for events. If it has its fair share, it can rebalance rarely.
         is_complete = len(expected_numbers) == self.fair_share and not assignment.to_acquire
         idle_interval = IDLE_REBALANCE_INTERVAL if is_complete else REBALANCE_INTERVAL
         self._idle_due_at = now + next_rebalance_delay(members, expected_numbers, idle_interval)
@@ -313,21 +313,21 @@ def fair_share(relay_ids: Collection[str], relay_id: str, partition_count: int) 
 def assign(members: Members, relay_id: str, owned: Collection[int]) -> Assignment:
     """Compare the partitions that a relay owns with its fair share.
 
-    Relays do not have to coordinate, because they all compute the same shares from the same members. Each relay starts
-    its search for free partitions at a different number, so two relays rarely compete for the same partition.
+    Relays do not have to coordinate, because they all compute the same shares from the same list of relays. Each relay
+    starts its search for free partitions at a different number, so two relays rarely compete for the same partition.
     """
     partition_count = len(members.partitions)
-    missing = fair_share(members.relays, relay_id, partition_count) - len(owned)
-    if missing <= 0:
-        return Assignment([], -missing)
+    missing_count = fair_share(members.relays, relay_id, partition_count) - len(owned)
+    if missing_count <= 0:
+        return Assignment([], -missing_count)
     free = [state.partition_no for state in members.partitions if state.free and state.partition_no not in owned]
     sorted_ids = sorted({*members.relays, relay_id})
     start = sorted_ids.index(relay_id) * partition_count // len(sorted_ids)
-    return Assignment(sorted(free, key=lambda number: number < start)[:missing], 0)
+    return Assignment(sorted(free, key=lambda number: number < start)[:missing_count], 0)
 
 
 def next_rebalance_delay(members: Members, owned: Collection[int], max_delay: float) -> float:
-    """Return the seconds until the next lease of another relay expires if it is not renewed, at most ``max_delay``.
+    """Return the seconds until the first lease of another relay could expire, but at most ``max_delay``.
 
     The leases of a crashed relay expire at different times, because settling a batch renews only that batch's leases.
     A free partition is checked again after a second, in case the relay that should acquire it never does.
@@ -342,7 +342,7 @@ class DuplicateIdDetector:
     A partition may be leased under this relay's ID although this process does not own it. Usually a previous process
     has crashed, and the lease soon expires. If the partition stays leased, another process is renewing the lease.
 
-    The detector waits half a lease longer than the expiry time. This relay may have dropped the partition while its own
+    The detector waits until half a lease after the expiry time. This relay may have dropped the partition while its own
     heartbeat was renewing the lease, and that renewal must not be mistaken for another process.
 
     Attributes:
@@ -356,7 +356,7 @@ class DuplicateIdDetector:
         self._deadlines: dict[int, float] = {}
 
     def check(self, members: Members, owned: Collection[int], now: float) -> Literal["none", "waiting", "duplicate"]:
-        """Return ``"duplicate"`` if this relay has to stop, or ``"waiting"`` if the other leases may still end.
+        """Return ``"duplicate"`` if this relay must stop, or ``"waiting"`` while the other process may still give up.
 
         If two relays with the same ID are running, the relay with fewer partitions stops. If both have equally many,
         the relay that owns the lowest partition number continues.

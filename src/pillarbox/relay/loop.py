@@ -49,8 +49,8 @@ _SLOW_BROKER_SECONDS: Final = 1.0
 _COALESCE_SECONDS: Final = 0.25
 """How long new events from the transaction log wait for the batch in flight, unless there is a backlog.
 
-The log wakes the relay for every event. Without this wait, many small batches would queue up at the broker. Each batch
-blocks its partitions until it is confirmed, so latency would double.
+The transaction log wakes the relay for every event. Without this wait, many small batches would queue up at the broker.
+Each batch blocks its partitions until it is confirmed, so latency would double.
 """
 
 
@@ -126,7 +126,7 @@ class RelayLoop(Relay):
         )
         self._batch_limit = settings.batch_size("log")  # Drops to 1 in an outage and then ramps up.
         self._renewal_needed_since: float | None = None
-        self._linger_until = 0.0
+        self._linger_until = 0.0  # Until this time, the relay keeps polling at the shortest interval.
 
     # The loop
 
@@ -161,7 +161,7 @@ class RelayLoop(Relay):
             except DatabaseUnavailableError as error:
                 self._wait_after_database_error(error)
             else:
-                # A step does not query the database until the leases are renewed, so ask the heartbeat thread instead.
+                # A step may succeed without any query while it waits for a renewal, so check the heartbeat's state.
                 reachable = self._renewal_needed_since is None and not self._heartbeat.failing
                 self._liveness.record_iteration(database_reachable=reachable)
                 if reachable:
@@ -241,12 +241,12 @@ class RelayLoop(Relay):
         from_log = self._transaction_log is not None and self._transaction_log.is_active()
         if from_log and not self._reader.has_backlog and 0 < self._sender.unanswered_seconds < _COALESCE_SECONDS:
             return None
-        # A slow broker takes so long to confirm a large batch that it would look unavailable and delay a shutdown.
-        large = from_log and self._sender.broker_is_fast
-        batch_size = self.settings.batch_size("log" if large else "polling")
+        # Large batches need a fast broker. A slow one would take so long that it looks unavailable and delays shutdown.
+        use_large_batch = from_log and self._sender.broker_is_fast
+        batch_size = self.settings.batch_size("log" if use_large_batch else "polling")
         limit = 1 if permit == "probe" else min(self._batch_limit, batch_size)
         max_bytes = self.settings.max_bytes - self._sender.bytes_in_flight
-        return self._reader.next_batch(limit, max_bytes, now, large=large) if max_bytes > 0 else None
+        return self._reader.next_batch(limit, max_bytes, now, large=use_large_batch) if max_bytes > 0 else None
 
     # Step 3: publish
 
@@ -283,8 +283,8 @@ class RelayLoop(Relay):
             try:
                 self._write_settlement(batch, decision)
             except DatabaseUnavailableError:
-                for later in published[index + 1 :]:
-                    self._settler.abandon(later.batch, len(later.batch.deliveries))
+                for unsettled in published[index + 1 :]:
+                    self._settler.abandon(unsettled.batch, len(unsettled.batch.deliveries))
                 raise
             faultpoints.reach("relay.after-settle")
         return bool(published)
@@ -390,7 +390,7 @@ class RelayLoop(Relay):
         self._sender.wake()
 
     def _report_delay_to_log(self) -> None:
-        """Tell the log reader that the broker is slow, so that it checks if buffered events were deleted meanwhile."""
+        """If the broker is slow, tell the transaction log's reader, which then checks that its events still exist."""
         if self._transaction_log is None:
             return
         if self._breaker.is_open or self._sender.unanswered_seconds > _SLOW_BROKER_SECONDS:

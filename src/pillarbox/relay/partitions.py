@@ -11,7 +11,7 @@ from pillarbox.relay.holds import Holds
 from pillarbox.relay.store import Delivery, DeliveryKey, Lease, OrderingKey, Partition, Progress, Span
 
 ALWAYS_READ_IDS: Final = 1_000
-"""Rows up to this ID are read even if they are below the watermark. This cheaply detects a reset ID sequence."""
+"""Rows up to this ID are read even if they are below the watermark. Finding one shows that the IDs were reset."""
 
 _MAX_CACHED_HASHES: Final = 10_000
 
@@ -62,7 +62,7 @@ class OwnedPartition:
     isolated_at: float | None = None  # When the current suspect was published.
     recovery_paused: bool = False  # All events left to recover are blocked by holds that are not due yet.
     warmup_until: float = 0.0  # No suspect is published before this time.
-    was_checked: bool = False  # The relay has checked whether anything is left to recover.
+    was_checked: bool = False  # The relay has checked at least once whether any events are left to recover.
 
     @property
     def number(self) -> int:

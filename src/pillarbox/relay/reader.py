@@ -20,7 +20,7 @@ ORPHAN_REASON: Final = "orphan: the event row is missing (deleted by hand?), so 
 _MAX_HOLDS_PER_BATCH: Final = 200
 
 _MAX_HELD_HASHES: Final = 1_000
-"""A read skips the payloads of held keys, because those events are only parked. This limits such keys per partition."""
+"""The most held keys per partition whose payloads a read leaves out. Their events are parked, and not published."""
 
 _MAX_CONSECUTIVE_DRAINS: Final = 4
 """After this many batches of parked events, a partition's ready events are read first."""
@@ -119,12 +119,14 @@ class BatchReader:
 
     def _next_ready_batch(self, limit: int, max_bytes: int, large: bool) -> Batch | None:
         available = self._partitions.available(lambda partition: not partition.in_recovery)
-        half = ceil(len(self._partitions) / 2)
+        half_of_partitions = ceil(len(self._partitions) / 2)
         start = self._next_ready_partition
-        if large:  # The log's buffer holds about two large batches, spread over all partitions.
-            reads = plan_reads(available, start, limit, has_backlog=self.has_backlog, partitions_per_read=half)
+        if large:  # The transaction log's buffer holds about two large batches, spread over all partitions.
+            reads = plan_reads(
+                available, start, limit, has_backlog=self.has_backlog, partitions_per_read=half_of_partitions
+            )
         else:
-            spread_over = half if self._one_in_flight_per_key else 1
+            spread_over = half_of_partitions if self._one_in_flight_per_key else 1
             reads = plan_reads(available, start, limit, has_backlog=self.has_backlog, spread_over=spread_over)
         batch = self._run_reads(reads, max_bytes)
         if not batch.partitions and sum(len(read.partitions) for read in reads) < len(available):
@@ -202,7 +204,7 @@ class BatchReader:
         return None
 
     def _read_parked(self, partition: OwnedPartition, holds: Sequence[Hold], limit: int, max_bytes: int) -> Batch:
-        """Read one event (the failed one) for each hold that is due for a retry. Draining holds share the rest."""
+        """Read parked events. A hold that is due for a retry gets one event. Draining holds share the rest."""
         deliveries: list[Delivery] = []
         parked: list[Parked] = []
         draining: dict[OrderingKey, bool] = {}
@@ -220,7 +222,7 @@ class BatchReader:
 
 
 class PayloadNeededError(Exception):
-    """A payload was skipped because its key has a hold, but that hold is for another destination, so it is needed."""
+    """A payload was left out because its key has a hold. But the hold is for another destination, so read again."""
 
 
 def build_ready_batch(
@@ -270,8 +272,8 @@ def _read_up_to(
     """Compute ``Batch.read_up_to``. Rows are sorted by partition, so only the last partition can be partly read."""
     if not more:
         return {number: partition.next_watermark for number, partition in partitions.items()}
-    last = max(row_ids)
-    bounds = {number: partition.next_watermark for number, partition in partitions.items() if number < last}
+    last_partition = max(row_ids)
+    bounds = {number: partition.next_watermark for number, partition in partitions.items() if number < last_partition}
     # The limit may have cut off other destinations of the last event.
-    bounds[last] = min(partitions[last].next_watermark, max(row_ids[last]) - 1)
+    bounds[last_partition] = min(partitions[last_partition].next_watermark, max(row_ids[last_partition]) - 1)
     return bounds

@@ -191,10 +191,10 @@ class _DecisionBuilder:
         if isinstance(outcome, Rejected):
             decision.attempts.append(Attempt(delivery.key, "rejected", outcome.reason))
         if self._batch.is_drain and state == "RETRY":
-            # Rows under a draining hold are published immediately. A new hold makes this retry wait for its backoff.
+            # The key's hold is draining, so the retry would be published at once. A new hold enforces the backoff.
             self._add_hold(delivery, ordering_key, "backoff", due_in, reason)
         elif not is_ordered(delivery.message.key, delivery.key_hash):
-            pass  # No event waits for an unordered event, and a hold for each one would fill the table and the memory.
+            pass  # An unordered event does not block others, and a hold for each would fill the table and the memory.
         elif rules.on_failure == "hold":
             self._add_hold(delivery, ordering_key, "backoff" if state == "RETRY" else "dead", due_in, reason)
         else:
@@ -214,7 +214,7 @@ class _DecisionBuilder:
         The whole destination is held, unless it accepted other events or the error concerns only one routing key.
 
         A permanently rejected event also gets its own hold, so that the relay tests the destination with a different
-        event next. If the destination accepts that event, it works, and the rejected event can become a dead letter.
+        event next. If the destination accepts that other event, the rejected event can become a dead letter.
         """
         destination = delivery.message.destination
         if isinstance(outcome, Rejected) and not outcome.destination_wide and outcome.route_wide:

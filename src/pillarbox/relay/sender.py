@@ -23,7 +23,7 @@ MAX_IN_FLIGHT: Final = 2
 """One batch is being published while a second one is ready to follow without a gap."""
 
 _QUEUE_CHECK_INTERVAL: Final = 0.002
-"""Seconds between checks for a new batch while the sender waits for confirmations and could start another one."""
+"""Seconds between checks for a new batch, while the sender waits for confirmations but has room for a second batch."""
 
 _WAIT_INTERVAL: Final = 1.0
 

@@ -1,4 +1,4 @@
-"""Settling a batch: writing its outcomes to the store, then updating the partitions, counters and log."""
+"""Settling a batch: writing its outcomes to the store, updating the partitions and counters, and logging failures."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ log = get_logger("pillarbox.relay")
 
 LOG_REPEAT_INTERVAL: Final = 60.0
 MAX_LOG_SUBJECTS: Final = 1_000
-"""How many subjects the rate limiter remembers. Above this number, a subject may be logged again too early."""
+"""How many subjects ``LogRateLimiter`` remembers. Above this number, a subject may be logged again too early."""
 
 _LOG_LEVELS: Final = {"HELD": logging.DEBUG, "RETRY": logging.INFO, "DEAD": logging.ERROR}
 _RETRY_DELAY: Final = 0.2  # Seconds between attempts to settle while the database is unavailable.
@@ -179,11 +179,12 @@ class Settler:
 
 
 def _cap_below_remaining(row_id: int, remaining_id: int | None) -> int:
+    """Limit ``row_id`` so that it is below ``remaining_id``, the first row that stays in ``outbox_ready``."""
     return row_id if remaining_id is None else min(row_id, remaining_id - 1)
 
 
 class LogRateLimiter:
-    """Allows one log line per minute for each subject, which is any key for similar lines. Not thread-safe.
+    """Allows one log line per minute for each subject. A subject is a value shared by similar lines. Not thread-safe.
 
     >>> limiter = LogRateLimiter()
     >>> [limiter.allow("no exchange", now) for now in (0.0, 1.0, 2.0, 61.0)]

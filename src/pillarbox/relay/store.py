@@ -25,7 +25,7 @@ EVERY_KEY: Final = -1
 ISOLATION_THRESHOLD: Final = 5
 """The number of consecutive crashes after which a partition's events are published one at a time.
 
-Once the count is this high, it is reset if a relay crashes with nothing in flight.
+If the count has reached this value and a relay crashes with nothing in flight, the count is reset.
 """
 
 
@@ -119,7 +119,7 @@ class Lease(NamedTuple):
 
     partition_no: int
     token: int  # The fencing token, which increases with each acquisition.
-    nonce: int  # A random number. It tells leases apart if a database that has lost commits reuses a token.
+    nonce: int  # A random number. It tells two leases apart if the database loses commits and reuses a token.
 
 
 class Partition(NamedTuple):
@@ -248,7 +248,7 @@ class Store(Protocol):
     another relay has taken over. Otherwise a stalled relay with outdated holds could publish events that have to wait.
 
     A batch that was read under a valid lease remains safe to publish after the lease is lost. It contains the oldest
-    unsent events of each key, so it can cause duplicates but cannot overtake an earlier event.
+    unsent events of each key, so publishing it can cause duplicates but cannot reorder events.
     """
 
     relay_id: str
@@ -300,7 +300,7 @@ class Store(Protocol):
         ...
 
     def find_stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
-        """Return the partitions that have a ready row at or below their span's ``after``."""
+        """Return the partitions that have a ready row at or below the low watermark, which is the span's ``after``."""
         ...
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
@@ -312,7 +312,7 @@ class Store(Protocol):
         ...
 
     def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
-        """Increment and commit a row's ``claims``. Return the new value, or 0 if the lease or the row is gone."""
+        """Increment and commit ``Delivery.claims``. Return the new value, or 0 if the lease or the row is gone."""
         ...
 
     def settle(self, settlement: Settlement) -> SettleResult:

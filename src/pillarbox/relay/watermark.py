@@ -7,8 +7,8 @@ A transaction with a lower row ID can commit after one with a higher ID. The wat
 
 1. Propose the highest row ID that has left ``outbox_ready`` as the candidate for each partition.
 2. A moment later, list the open transactions that may have added events.
-3. When all of them have ended, the candidate is safe.
-4. The next read still starts at the old watermark. If no rows remain up to the candidate, it becomes the watermark.
+3. When all of those transactions have ended, the candidate is safe.
+4. Read once more from the old watermark. If no rows remain up to the candidate, the candidate becomes the watermark.
 """
 
 from __future__ import annotations

@@ -91,8 +91,8 @@ def copy_to_archive(connection: Connection, ids: Sequence[int]) -> None:
     """
     dialect = dialect_of(connection)
     source_columns = ", ".join(f"e.{name}" for name in _EVENT_COLUMNS)
-    for part in chunked(ids, IDS_PER_STATEMENT):
-        condition = dialect.id_in(part, "e.id")
+    for chunk in chunked(ids, IDS_PER_STATEMENT):
+        condition = dialect.id_in(chunk, "e.id")
         connection.exec_driver_sql(
             f"INSERT INTO outbox_archive ({', '.join(_EVENT_COLUMNS)}, archived_at)"
             f" SELECT {source_columns}, {dialect.now} FROM outbox_event e WHERE {condition}"
@@ -116,9 +116,9 @@ def copy_to_archive(connection: Connection, ids: Sequence[int]) -> None:
 def load_for_archive(connection: Connection, ids: Sequence[int]) -> list[ArchivedEvent]:
     """Load the events with these row IDs (ascending) for an archive function."""
     events: list[ArchivedEvent] = []
-    for part in chunked(ids, IDS_PER_STATEMENT):
-        deliveries = _load_deliveries(connection, part)
-        rows = connection.execute(select(outbox_event).where(outbox_event.c.id.in_(part)).order_by(outbox_event.c.id))
+    for chunk in chunked(ids, IDS_PER_STATEMENT):
+        deliveries = _load_deliveries(connection, chunk)
+        rows = connection.execute(select(outbox_event).where(outbox_event.c.id.in_(chunk)).order_by(outbox_event.c.id))
         for row in rows:
             recorded_at, outcomes = clock.aware(row.recorded_at), sorted(deliveries[row.id])
             events.append(ArchivedEvent(row.id, _to_message(row), row.more_destinations, recorded_at, outcomes))

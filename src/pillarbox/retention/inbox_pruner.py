@@ -147,17 +147,17 @@ class InboxPruner:
         return count
 
     def _find_expired(self, connection: Connection, consumer: str) -> tuple[list[str], str | None]:
-        """Return up to one batch of event IDs, and the ID after which to continue, or None after the last record."""
+        """Return up to one batch of expired event IDs, and the ID after which to continue (None at the end)."""
         query = text(
             f"SELECT event_id, CASE WHEN applied_at < {self._cutoff(connection)} THEN 1 ELSE 0 END FROM inbox_event"
             " WHERE consumer = :consumer AND event_id > :after ORDER BY event_id LIMIT :limit"
         )
-        after, batch = self._after_event_id, self._throttle.batch
+        after, batch_size = self._after_event_id, self._throttle.batch
         for _ in range(_PAGES_PER_STEP):
             rows = connection.execute(query, {"consumer": consumer, "after": after, "limit": _PAGE_SIZE}).all()
             expired = [event_id for event_id, is_expired in rows if is_expired]
-            if len(expired) > batch:
-                return expired[:batch], expired[batch - 1]
+            if len(expired) > batch_size:
+                return expired[:batch_size], expired[batch_size - 1]
             if len(rows) < _PAGE_SIZE:
                 return expired, None
             after = rows[-1][0]

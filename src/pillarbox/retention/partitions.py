@@ -1,7 +1,7 @@
 """Drop whole table partitions, if a DBA has partitioned ``outbox_event`` or ``outbox_receipt`` by RANGE (id).
 
 Dropping a partition is cheap and does not write rows to the transaction log. However, it needs a brief exclusive lock
-on the table. It therefore waits for every open transaction that has used the table, up to the engine's lock timeout.
+on the table. The drop therefore waits for every open transaction that has used the table, up to the lock timeout.
 
 PostgreSQL and MySQL require every unique key of a partitioned table to contain the partition column. The unique key on
 ``event_id`` therefore has to become ``(event_id, id)``, which no longer rejects duplicate event IDs.
@@ -116,7 +116,7 @@ def _count_if_all_expired(database: Transactions, partition: TablePartition, sco
 
 
 def _read_page(connection: Connection, after: int, end: int, scope: PruneScope) -> list[tuple[int, bool]]:
-    """Return ``(row ID, is expired)`` for the next events. An event is expired if all its receipts are expired."""
+    """Return ``(row ID, is expired)`` for the next events. An event has expired if each destination's receipt has."""
     receipts = f"(SELECT COUNT(*) FROM outbox_receipt r WHERE r.id = e.id AND r.sent_at <= '{scope.sent_until}')"
     if scope.has_published_ranges:
         receipts += f" + CASE WHEN {range_column('sent_at')} <= '{scope.sent_until}' THEN 1 ELSE 0 END"
@@ -125,7 +125,10 @@ def _read_page(connection: Connection, after: int, end: int, scope: PruneScope) 
         f"SELECT e.id, e.more_destinations, {receipts} FROM outbox_event e"
         f" WHERE e.id > {after:d} AND e.id < {end:d} ORDER BY e.id LIMIT {_PAGE_SIZE}",
     )
-    return [(row_id, receipt_count == count_destinations(more)) for row_id, more, receipt_count in rows]
+    return [
+        (row_id, receipt_count == count_destinations(more_destinations))
+        for row_id, more_destinations, receipt_count in rows
+    ]
 
 
 def _needs_receipts(connection: Connection, partition: TablePartition, scope: PruneScope) -> bool:
@@ -139,9 +142,9 @@ def _needs_receipts(connection: Connection, partition: TablePartition, scope: Pr
 def _drop_partition(connection: Connection, partition: TablePartition, expected_rows: int | None = None) -> bool:
     """Drop the partition and return True, unless a late commit has changed its number of rows since the check."""
     dialect = dialect_of(connection)
-    count = f"SELECT COUNT(*) FROM {partition.table} WHERE id >= {partition.low:d} AND id < {partition.high:d}"
+    count_sql = f"SELECT COUNT(*) FROM {partition.table} WHERE id >= {partition.low:d} AND id < {partition.high:d}"
     with dialect.lock_table(connection, partition.table):
-        if expected_rows is not None and fetch(connection, count)[0][0] != expected_rows:
+        if expected_rows is not None and fetch(connection, count_sql)[0][0] != expected_rows:
             return False
         connection.exec_driver_sql(dialect.drop_table_partition(partition))
     return True

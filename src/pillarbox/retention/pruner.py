@@ -200,7 +200,7 @@ class Pruner:
             self._lock.release()
 
     def _expand_ranges(self, scope: PruneScope, after: int) -> _BatchResult:
-        """Write receipts for expired events that have only an ``outbox_range`` row, so the next phase finds them."""
+        """Write receipts for expired events that ``outbox_range`` records as sent, so the next phase finds them."""
         return 0, self._database.write(
             partial(expand_ranges, after=after, to=scope.end_id, sent_until=scope.sent_until)
         )
@@ -213,7 +213,7 @@ class Pruner:
             prunable = self._database.read(partial(find_prunable_sent, candidates=candidates, scope=scope, lock=False))
             ids, next_after = _limit_bytes(prunable.events, next_after)
             self._call_archive(self._settings.archive, ids)
-            # Other candidates may have become prunable since the check, but they have not been archived.
+            # Delete only the archived events. Other candidates may have become prunable since the check.
             allowed = {*ids, *prunable.orphans}
             candidates = [candidate for candidate in candidates if candidate.id in allowed]
         return self._database.write(partial(self._delete_sent, candidates=candidates, scope=scope, after=next_after))

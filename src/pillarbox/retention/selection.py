@@ -40,7 +40,7 @@ from pillarbox.relay.store import EVERY_KEY
 from pillarbox.retention.policy import RetentionPeriods
 
 _KEYS_PER_STATEMENT: Final = 250
-_MAX_READY_ROWS: Final = 500  # The number of ready rows per partition that are searched for a held key.
+_MAX_READY_ROWS: Final = 500  # How many ready rows per partition are searched for events of a held key.
 
 _PARKED: Final = KeyIndex("outbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
 _PARKED_BY_STATE: Final = KeyIndex("outbox_parked", ("id",), "outbox_parked_state")
@@ -164,7 +164,7 @@ def _read_time_ago(connection: Connection, seconds: float) -> str:
 
 
 def _find_first_id_after(connection: Connection, timestamp: str, highest_id: int) -> int:
-    """Find the first event recorded after ``timestamp``. That event and all later ones cannot have expired yet.
+    """Return the row ID of the first event recorded after ``timestamp``. Events from there on cannot have expired.
 
     ``recorded_at`` has no index, so this is a binary search with about 25 lookups. Slow transactions put IDs and times
     slightly out of order, so a few seconds' worth of events may have to wait for the next run. A timestamp in the
@@ -230,7 +230,7 @@ def find_prunable_sent(
 
 
 def _filter_deleted(connection: Connection, ids: set[int]) -> list[int]:
-    """Return the row IDs whose event is deleted. This needs its own query, because a locking read skips locked rows."""
+    """Return the row IDs whose event is deleted. A locking read cannot tell, because it also leaves out locked rows."""
     return sorted(ids - find_existing_ids(connection, sorted(ids)))
 
 
@@ -305,9 +305,9 @@ def _read_expired_parked(connection: Connection, ids: Sequence[int], scope: Prun
     columns = f"{_PARKED_KEY_COLUMNS}, CASE WHEN error_at <= '{scope.dead_until}' THEN 1 ELSE 0 END"
     parked: dict[int, set[ParkedKey]] = defaultdict(set)
     recent: set[int] = set()
-    for part in chunked(sorted(set(ids)), IDS_PER_STATEMENT):
+    for chunk in chunked(sorted(set(ids)), IDS_PER_STATEMENT):
         for state in DEAD_STATES:
-            sql = dialect.select_by_keys(_PARKED_BY_STATE, columns, as_keys(part), where=f"state = '{state}'")
+            sql = dialect.select_by_keys(_PARKED_BY_STATE, columns, as_keys(chunk), where=f"state = '{state}'")
             for *values, is_expired in fetch(connection, sql):
                 key = ParkedKey(*values)
                 parked[key.id].add(key)
@@ -320,8 +320,8 @@ def _lock_parked(connection: Connection, parked: dict[int, set[ParkedKey]], lock
     """Lock the parked rows. Keep only events whose rows could all be locked and are still dead or discarded."""
     is_dead = f"state IN ({quote_states(DEAD_STATES)})"
     locked: dict[int, set[ParkedKey]] = defaultdict(set)
-    for part in chunked(sorted(key for keys in parked.values() for key in keys), _KEYS_PER_STATEMENT):
-        sql = dialect_of(connection).select_by_keys(_PARKED, _PARKED_KEY_COLUMNS, part, where=is_dead, lock=lock)
+    for chunk in chunked(sorted(key for keys in parked.values() for key in keys), _KEYS_PER_STATEMENT):
+        sql = dialect_of(connection).select_by_keys(_PARKED, _PARKED_KEY_COLUMNS, chunk, where=is_dead, lock=lock)
         for key in map(ParkedKey._make, fetch(connection, sql)):
             locked[key.id].add(key)
     return {row_id: keys for row_id, keys in locked.items() if keys == parked[row_id]}
@@ -331,11 +331,11 @@ def _read_expired_receipts(connection: Connection, ids: Sequence[int], scope: Pr
     """Return the destination numbers with an expired receipt, by row ID."""
     dialect = dialect_of(connection)
     receipts: dict[int, set[int]] = defaultdict(set)
-    for part in chunked(ids, IDS_PER_STATEMENT):
+    for chunk in chunked(ids, IDS_PER_STATEMENT):
         for row_id, destination_no in fetch(
             connection,
             f"SELECT id, destination_no FROM outbox_receipt{dialect.force_index()}"
-            f" WHERE {dialect.id_in(part)} AND sent_at <= '{scope.sent_until}'",
+            f" WHERE {dialect.id_in(chunk)} AND sent_at <= '{scope.sent_until}'",
         ):
             receipts[row_id].add(destination_no)
     return receipts
@@ -362,24 +362,24 @@ def _check_holds(
     columns = f"{_HOLD_KEY_COLUMNS}, head_id, CASE WHEN {_BLOCKS_PARKED_ROWS} THEN 1 ELSE 0 END"
     blocking: set[int] = set()
     candidates: dict[HoldKey, int] = {}
-    for part in chunked(sorted(prefixes), _KEYS_PER_STATEMENT):
-        rows = fetch(connection, dialect.select_by_keys(_HOLDS_BY_KEY_HASH, columns, part))
+    for chunk in chunked(sorted(prefixes), _KEYS_PER_STATEMENT):
+        rows = fetch(connection, dialect.select_by_keys(_HOLDS_BY_KEY_HASH, columns, chunk))
         for *values, head_id, blocks_parked_rows in rows:
             hold = HoldKey(*values)
             if head_id in parked and (blocks_parked_rows or hold.key_hash == EVERY_KEY):
                 blocking.add(head_id)
             elif head_id in parked:
                 candidates[hold] = head_id
-    unused = _lock_holds(connection, sorted(candidates), lock) if lock else set(candidates)
-    unused -= _filter_with_ready_rows(connection, unused)
-    blocking.update(head_id for hold, head_id in candidates.items() if hold not in unused)
+    unused_holds = _lock_holds(connection, sorted(candidates), lock) if lock else set(candidates)
+    unused_holds -= _filter_with_ready_rows(connection, unused_holds)
+    blocking.update(head_id for hold, head_id in candidates.items() if hold not in unused_holds)
     return blocking, {hold: head_id for hold, head_id in candidates.items() if head_id not in blocking}
 
 
 def _lock_holds(connection: Connection, holds: Sequence[HoldKey], lock: str) -> set[HoldKey]:
     locked: set[HoldKey] = set()
-    for part in chunked(holds, _KEYS_PER_STATEMENT):
-        sql = dialect_of(connection).select_by_keys(_HOLDS, _HOLD_KEY_COLUMNS, part, lock=lock)
+    for chunk in chunked(holds, _KEYS_PER_STATEMENT):
+        sql = dialect_of(connection).select_by_keys(_HOLDS, _HOLD_KEY_COLUMNS, chunk, lock=lock)
         locked.update(map(HoldKey._make, fetch(connection, sql)))
     return locked
 

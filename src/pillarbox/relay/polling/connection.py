@@ -33,7 +33,7 @@ class Database(Protocol):
         ...
 
     def read(self, work: Callable[[Connection], T]) -> T:
-        """Run ``work`` in autocommit mode. It may only read, or else execute a single statement that writes."""
+        """Run ``work``, usually in autocommit mode. ``work`` must either only read, or execute a single statement."""
         ...
 
     def close(self) -> None:
@@ -139,7 +139,7 @@ class PersistentConnection:
         return self._connection
 
     def _open_replacement(self) -> None:
-        """Connect before closing the old connection, which is needed to record a denial after a password change."""
+        """Connect while the old connection is open. If the password has changed, only that one can record the error."""
         old_connection, on_access_denied = self._connection, self._on_access_denied
         if old_connection is None or on_access_denied is None:
             return

@@ -58,8 +58,8 @@ def delete_sent_events(connection: Connection, sent: Iterable[tuple[int, int]], 
     Call this in the settlement's transaction, after the ready rows were deleted under the lease and before receipts are
     written. Rows are locked by primary key, in the order: ready row, event, receipt.
 
-    An event is left for the pruner if it has the highest row ID, or if it has another delivery that is ready, parked or
-    being settled concurrently.
+    An event is left for the periodic pruner if it has the highest row ID, or if it has another delivery that is ready,
+    parked or being settled concurrently.
 
     Args:
         connection: The connection with the settlement's transaction.
@@ -72,8 +72,8 @@ def delete_sent_events(connection: Connection, sent: Iterable[tuple[int, int]], 
         settled[row_id].add(destination_no)
     highest_id = read_highest_id(connection)
     events = read_events(connection, sorted(row_id for row_id in settled if row_id < highest_id), lock=lock)
-    fan_out = {event.id: event.destinations for event in events if event.destinations > 1}
-    completed = _filter_completed(connection, fan_out, settled, partitions) if fan_out else {}
+    destination_counts = {event.id: event.destinations for event in events if event.destinations > 1}
+    completed = _filter_completed(connection, destination_counts, settled, partitions) if destination_counts else {}
     deleted = {event.id for event in events if event.destinations == 1} | completed.keys()
     delete_events(connection, sorted(deleted))
     delete_receipts(connection, completed)

@@ -1,6 +1,8 @@
 """Stores a relay's journal in ``outbox_relay``, ``outbox_attempt`` and ``outbox_stats``.
 
 Each write is tried only once, because it runs on the thread that has to renew the leases.
+
+An orphan is an event that is neither queued nor published. See ``pillarbox.db.orphans``.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ log = get_logger("pillarbox.db")
 
 
 _REWIND_REPORT_PERIOD: Final = 900.0
-"""Seconds for which a rewind (lost commits) is reported repeatedly. A running restore may overwrite a report."""
+"""Seconds for which a rewind (lost commits) is reported repeatedly, because a restore in progress may erase it."""
 
 _MIN_DELAY_AFTER_FAILURE: Final = 5.0
 _MAX_ERROR_LENGTH: Final = 1_000
@@ -53,7 +55,7 @@ class DatabaseJournal:
         self._stored_state: RelayState | None = None
         self._reported_rewind: SeenEvent | None = None
         self._report_rewind_until = 0.0
-        self._scanned_up_to: SeenEvent | None = SeenEvent()  # The relay's newest event at the end of the orphan scan.
+        self._scanned_up_to: SeenEvent | None = SeenEvent()  # The newest event read when the last orphan scan ended.
         now = time.monotonic()
         self._due_at = {"backlog": now + 10, "orphans": now + 10, "prune": now + 60, "idle_orphans": now + 900}
         self._retry_at: dict[str, float] = {}

@@ -1,7 +1,7 @@
 """Queries on ``outbox_relay`` and ``outbox_partition``: registering relays, and acquiring, renewing and ending leases.
 
 Only the database's clock is used. A partition is free if it has no owner or if its lease has expired. It is also free
-if the remaining time is longer than the whole lease, because that means that the clock was set back.
+if the remaining time is longer than the whole lease, which happens only if the clock was set back.
 """
 
 from __future__ import annotations
@@ -217,9 +217,9 @@ def _acquire_with_lock_timeout(
 ) -> list[Partition | None]:
     """Acquire partitions on a server without SKIP LOCKED.
 
-    A frozen relay may have locked any of the rows, and waiting for it would stall the partitions that this relay
-    already owns. So each lock wait is short, the attempt ends after two timeouts, and the next attempt skips those
-    rows. The rows must be in ascending order, or two relays could deadlock.
+    A frozen relay may have locked any of the rows. Waiting for that lock would stall the partitions that this relay
+    already owns. So each lock wait is short, the attempt ends after two timeouts, and the next attempt skips the rows
+    that timed out. The rows must be in ascending order, or two relays could deadlock.
     """
     if all(row.partition_no in timed_out for row in rows):
         timed_out.clear()
@@ -243,7 +243,7 @@ def _acquire_row(connection: Connection, claim: Claim, row: _PartitionRow, max_e
     """Acquire one partition with a compare-and-set. Return None if another relay was faster."""
     partition_no, owner, token, nonce, low_watermark, in_flight_max_id, recovery_max_id, crashes = row
     old_lease = Lease(partition_no, token, nonce)
-    if owner == claim.terms.owner and nonce == claim.nonces[partition_no]:
+    if owner == claim.terms.owner and nonce == claim.nonces[partition_no]:  # An earlier attempt has acquired it.
         return Partition(old_lease, low_watermark, recovery_max_id, crashes, ())
     if owner and in_flight_max_id:  # The previous owner crashed with events in flight.
         crashes, recovery_max_id = crashes + 1, max(recovery_max_id, min(in_flight_max_id, max_event_id))
@@ -298,16 +298,16 @@ def lock_lease(connection: Connection, owner: str, lease: Lease) -> bool:
 
 
 def increment_claims(connection: Connection, owner: str, lease: Lease, key: DeliveryKey, *, parked: bool) -> int:
-    """Increment a row's ``claims`` under its lease. Return the new value, or 0 if the lease or the row is gone."""
+    """Increment a row's ``claims`` (see ``crash_recovery``). Return the new value, or 0 if the lease or row is gone."""
     if not lock_lease(connection, owner, lease):
         return 0
     table, parameters = "outbox_ready", key._asdict()
     if parked:
         table, parameters["key_hash"] = "outbox_parked", find_key_hash(connection, key)
-    is_row = " AND ".join(f"{column} = :{column}" for column in parameters)
-    update = f"UPDATE {table} SET claims = claims + 1 WHERE {is_row} AND claims < {MAX_ATTEMPTS}"
+    row_condition = " AND ".join(f"{column} = :{column}" for column in parameters)
+    update = f"UPDATE {table} SET claims = claims + 1 WHERE {row_condition} AND claims < {MAX_ATTEMPTS}"
     connection.execute(text(update), parameters)
-    return connection.scalar(text(f"SELECT claims FROM {table} WHERE {is_row}"), parameters) or 0
+    return connection.scalar(text(f"SELECT claims FROM {table} WHERE {row_condition}"), parameters) or 0
 
 
 def release(connection: Connection, owner: str, progress: Sequence[Progress]) -> None:

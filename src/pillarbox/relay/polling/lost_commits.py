@@ -49,7 +49,7 @@ class RewindDetector:
         self.lost: SeenEvent | None = None
         self._owner = owner
         self._keep_sent = keep_sent
-        self._newest_published = SeenEvent()  # Unlike ``newest``, this excludes events buffered from the log.
+        self._newest_published = SeenEvent()  # Unlike ``newest``, this excludes events that are only buffered.
 
     def note_read(self, result: ReadResult) -> None:
         """Note deliveries that were read for publishing."""
@@ -74,7 +74,7 @@ class RewindDetector:
     def is_rewound_sql(self) -> str:
         """A SQL expression that is 1 if the database was certainly rewound.
 
-        Pruning cannot cause a false result, because it never deletes the event with the highest ID.
+        Pruning cannot make it 1 by mistake, because pruning never deletes the event with the highest ID.
         """
         row_id, event_id, _ = self.newest
         # There may be no event yet, or another program may have written an event ID that is unsafe to put into SQL.
@@ -88,9 +88,9 @@ class RewindDetector:
     def check(self, run: RunStatement, after_error: bool) -> bool:
         """Check for lost commits. If there may be any, end the relay's leases and return True.
 
-        If the ``newest`` event is missing but higher row IDs exist, the event may simply have been pruned. In that case
-        the leases end only after a connection error. A false alarm then duplicates at most one batch. The case is
-        reported as a rewind only if an older event still exists, because pruning would have deleted that event first.
+        If the ``newest`` event is missing but higher row IDs exist, the event may simply have been pruned. The leases
+        then end only after a connection error. If that is a false alarm, at most one batch is published twice. A rewind
+        is reported only if an older event still exists, because pruning would have deleted the older event first.
         """
         if not self.newest.row_id:
             return False
@@ -142,8 +142,8 @@ class RewindDetector:
             f"SELECT 1 FROM outbox_ready WHERE partition_no = {partition_no:d} AND {is_delivery}"
             f" AND NOT EXISTS (SELECT 1 FROM outbox_receipt WHERE {is_delivery})"
         )
-        # An operator may have replayed the event. This is a separate query, so that a relay that does not prune reads
-        # outbox_replay only in this rare case.
+        # A replay by an operator also makes the event ready again. This is a separate query, so that a relay that does
+        # not prune reads outbox_replay only in this rare case.
         was_replayed = f"SELECT 1 FROM outbox_replay WHERE {is_delivery}"
         return bool(fetch(connection, is_ready_again)) and not fetch(connection, was_replayed)
 

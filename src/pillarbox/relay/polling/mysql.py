@@ -1,6 +1,6 @@
 """The polling store's SQL for MySQL and MariaDB.
 
-Keys are written into the statements as literals, which is faster than any driver's parameters.
+Primary key values are written into the statements as literals, which is faster than any driver's parameters.
 
 If a table looks small, the optimizer prefers a full scan, which then waits for rows that writers have locked. UPDATE
 respects ``FORCE INDEX (PRIMARY)``, but on every server version SELECT and DELETE may still scan. These two statements
@@ -52,7 +52,7 @@ from pillarbox.relay.polling.statements import (
 from pillarbox.relay.store import Delivery, DeliveryKey, Hold, Lease, Parked, Progress, Span
 
 KEYS_PER_STATEMENT: Final = 2_000
-"""2,000 keys use 1.4 MB of ``range_optimizer_max_mem_size`` (8 MiB). Above that size, MySQL scans (warning 3170)."""
+"""2,000 keys use 1.4 MB of ``range_optimizer_max_mem_size`` (8 MiB). Above that limit, MySQL scans the whole table."""
 
 _MAX_STATEMENT_BYTES: Final = 900_000  # Fits into a max_allowed_packet of 1 MiB.
 _ROW_OVERHEAD_BYTES: Final = 200  # The maximum SQL size of a parked row or a hold, without its text columns.
@@ -86,9 +86,12 @@ class MysqlStatements(Statements):
         self._listed_at = -_TRANSACTION_LIST_INTERVAL
 
     def ready_from_clause(self, spans: Sequence[Span], limit: int, owner: str) -> tuple[str, tuple[Any, ...]]:
-        """Read several ranges of the primary key in key order. The subquery is uncorrelated, so it runs only once."""
+        """Select all spans as ranges of the primary key. The subquery is uncorrelated, so it runs only once."""
         ranges = " OR ".join(
-            [f"(r.partition_no = {number:d} AND r.id > {after:d} AND r.id <= {to:d})" for number, after, to in spans]
+            [
+                f"(r.partition_no = {number:d} AND r.id > {after:d} AND r.id <= {last_id:d})"
+                for number, after, last_id in spans
+            ]
         )
         return (
             "outbox_ready r FORCE INDEX (PRIMARY) LEFT JOIN outbox_event e ON e.id = r.id"
@@ -101,7 +104,7 @@ class MysqlStatements(Statements):
     def read_rows(
         self, connection: Connection, from_clause: str, parameters: tuple[Any, ...], held_hashes: Collection[int]
     ) -> list[SizedRow]:
-        """Read each row as one packed column."""
+        """Read deliveries with their events. Each row is transferred as one packed column."""
         rows = fetch(connection, f"SELECT STRAIGHT_JOIN {_packed_column(held_hashes)} FROM {from_clause}", parameters)
         try:
             return [_unpack_row(packed) for (packed,) in rows]
@@ -120,14 +123,21 @@ class MysqlStatements(Statements):
         marker = secrets.token_hex(8)
         session, rows = database.write(lambda connection: _query_transactions(connection, marker))
         # The list is fresh only if it contains this query. It is stale if another client read it a moment ago.
-        own_thread = next((own for _, thread, own, query in rows if thread == own and marker in (query or "")), None)
+        own_thread = next(
+            (
+                current_thread
+                for _, thread, current_thread, query in rows
+                if thread == current_thread and marker in (query or "")
+            ),
+            None,
+        )
         if own_thread is None:
             return None
         names = frozenset(str(name) for name, thread, _, _ in rows if thread != own_thread)
         return self._transaction_names.update((session, own_thread), names)
 
     def renew_all(self, connection: Connection, terms: LeaseTerms, leases: Sequence[Lease]) -> bool:
-        """Force the primary key, which makes the UPDATE lock the rows in key order."""
+        """Renew the leases. Forcing the primary key makes the UPDATE lock the rows in key order."""
         sql = (
             "UPDATE outbox_partition FORCE INDEX (PRIMARY)"
             f" SET leased_until = {self.dialect.now_plus(f'{terms.seconds:f}')}, lease_ms = :lease_ms"
@@ -138,7 +148,7 @@ class MysqlStatements(Statements):
 
     @contextmanager
     def short_lock_timeout(self, connection: Connection) -> Iterator[None]:
-        """Wait for at most one second, the lowest value that InnoDB allows."""
+        """Limit lock waits to one second, the lowest value that InnoDB allows."""
         connection.exec_driver_sql("SET @before = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = 1")
         try:
             yield
@@ -147,11 +157,11 @@ class MysqlStatements(Statements):
                 connection.exec_driver_sql("SET innodb_lock_wait_timeout = @before")
 
     def is_lock_timeout(self, error: exc.OperationalError) -> bool:
-        """Check the server's error code."""
+        """Return True if the error is InnoDB's lock wait timeout."""
         return error.orig is not None and error.orig.args[0] == _ER_LOCK_WAIT_TIMEOUT
 
     def write_progress(self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress]) -> int:
-        """Update all partitions in one statement."""
+        """Store the progress and renew the leases of all partitions in one statement."""
         return connection.exec_driver_sql(
             f"UPDATE outbox_partition FORCE INDEX (PRIMARY) SET leased_until = {_NOW_PLUS}, lease_ms = %s,"
             f" low_watermark = {_case_by_partition_sql(progress, lambda state: state.low_watermark)},"
@@ -163,7 +173,7 @@ class MysqlStatements(Statements):
         ).rowcount
 
     def lock_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> set[Key]:
-        """Look up each row by its key, whatever the size of the table."""
+        """Lock the rows. The join prevents a table scan, even if the table is small."""
         columns = ", ".join(f"r.{name}" for name in primary_key.columns)
         existing: set[Key] = set()
         for chunk in chunked(keys, KEYS_PER_STATEMENT):
@@ -172,7 +182,7 @@ class MysqlStatements(Statements):
         return existing
 
     def delete_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> int:
-        """Look up each row by its key, whatever the size of the table."""
+        """Delete the rows. The hint or the join prevents a table scan, even if the table is small."""
         table, deleted = primary_key.table, 0
         for chunk in chunked(keys, KEYS_PER_STATEMENT):
             if _is_mysql_8(connection):  # This form is parsed and planned in half the time.
@@ -185,7 +195,7 @@ class MysqlStatements(Statements):
     def write_receipts(
         self, connection: Connection, relay_id: str, receipts: Sequence[Receipt], *, overwrite: bool
     ) -> None:
-        """Use session variables to keep the statement short, because parsing is most of its cost."""
+        """Insert the receipts. Session variables keep the statement short, because parsing is most of its cost."""
         if receipts:
             connection.exec_driver_sql("SET @sent = UTC_TIMESTAMP(6), @relay = %s", (relay_id,))
         for chunk in chunked(receipts, KEYS_PER_STATEMENT):
@@ -198,7 +208,7 @@ class MysqlStatements(Statements):
             connection.exec_driver_sql(f"{INSERT_RECEIPTS} VALUES {values}{on_conflict}")
 
     def write_parked(self, connection: Connection, rows: Sequence[Parked]) -> None:
-        """Use as few statements as ``max_allowed_packet`` allows."""
+        """Upsert the parked rows in as few statements as ``max_allowed_packet`` allows."""
         row_sql = f"(%s,%s,%s,%s,%s,{_NOW_PLUS},%s,0,%s,%s,UTC_TIMESTAMP(6))"
         for chunk in chunked_by_weight(rows, KEYS_PER_STATEMENT, _parked_row_bytes, _MAX_STATEMENT_BYTES):
             values: list[Any] = []
@@ -209,7 +219,7 @@ class MysqlStatements(Statements):
             connection.exec_driver_sql(sql, tuple(values))
 
     def write_holds(self, connection: Connection, holds: Sequence[Hold]) -> None:
-        """Use as few statements as ``max_allowed_packet`` allows."""
+        """Upsert the holds in as few statements as ``max_allowed_packet`` allows."""
         row_sql = f"(%s,%s,%s,%s,%s,{_NOW_PLUS},UTC_TIMESTAMP(6),%s,%s)"
         for chunk in chunked_by_weight(holds, KEYS_PER_STATEMENT, _hold_bytes, _MAX_STATEMENT_BYTES):
             values: list[Any] = []

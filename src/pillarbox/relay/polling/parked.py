@@ -170,14 +170,15 @@ def find_key_hash(connection: Connection, key: DeliveryKey) -> int:
 class LostHoldScanner:
     """Finds HELD rows that have no hold, and so would never be published.
 
-    Each scan reads the next page of every partition. If a key's rows continue beyond the page, the rest are skipped.
+    Each scan reads the next page of every partition. The following page starts at the next key hash, so the scan may
+    see only the first rows of a key.
     """
 
     def __init__(self) -> None:
         self._last_key_hashes: dict[int, int] = {}  # Where the previous page of each partition ended.
 
     def scan(self, connection: Connection, partition_nos: Sequence[int]) -> list[tuple[int, int]]:
-        """Return the partition and key hash of such rows in the next pages. This is one query and takes no locks."""
+        """Return the partition and key hash of each HELD row without a hold. This is one query and takes no locks."""
         if not partition_nos:
             return []
         rows = fetch(connection, self._next_pages_sql(dialect_of(connection), partition_nos))

@@ -77,7 +77,7 @@ class PostgresStatements(Statements):
         self._transaction_names = TransactionNames()
 
     def ready_from_clause(self, spans: Sequence[Span], limit: int, owner: str) -> tuple[str, tuple[Any, ...]]:
-        """Read one range of the primary key after another, until the limit is reached.
+        """Select one span after another, as ranges of the primary key, until the limit is reached.
 
         PostgreSQL has no index scan over several ordered ranges. A nested loop keeps the order of the spans, and the
         relay's engine disables all other join methods.
@@ -110,7 +110,7 @@ class PostgresStatements(Statements):
         return self._transaction_names.update(server_start_time, frozenset(virtual_ids | real_ids))
 
     def renew_all(self, connection: Connection, terms: LeaseTerms, leases: Sequence[Lease]) -> bool:
-        """Lock the rows in a subquery, because an UPDATE alone locks them in whatever order it finds them."""
+        """Renew the leases. A subquery locks the rows in key order, which an UPDATE alone does not guarantee."""
         is_owned = f"owner = :owner AND ({match_leases(leases)})"
         locked = f"SELECT partition_no FROM outbox_partition WHERE {is_owned} ORDER BY partition_no FOR NO KEY UPDATE"
         sql = (
@@ -121,11 +121,11 @@ class PostgresStatements(Statements):
         return connection.execute(text(sql), parameters).rowcount == len(leases)
 
     def write_progress(self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress]) -> int:
-        """Update all partitions in one statement."""
+        """Store the progress and renew the leases of all partitions in one statement."""
         return connection.exec_driver_sql(_WRITE_PROGRESS, _progress_parameters(terms, progress)).rowcount
 
     def lock_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> set[Key]:
-        """Lock the rows by their addresses."""
+        """Lock the rows, which are located by ``ctid``."""
         if not keys:
             return set()
         columns = ", ".join(primary_key.columns)
@@ -133,7 +133,7 @@ class PostgresStatements(Statements):
         return set(fetch(connection, sql, _column_arrays(keys)))
 
     def delete_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> int:
-        """Delete the rows by their addresses."""
+        """Delete the rows, which are located by ``ctid``."""
         if not keys:
             return 0
         sql = f"DELETE FROM {primary_key.table} WHERE {_match_keys(primary_key)}"

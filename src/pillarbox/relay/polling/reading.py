@@ -121,15 +121,15 @@ def poll(connection: Connection, spans: Sequence[Span], extra_flag_sql: str) -> 
 
 
 def find_stragglers(connection: Connection, spans: Sequence[Span]) -> list[int]:
-    """Return the partitions that have a ready row at or below their span's ``after``, using one query."""
+    """Return the partitions that have a ready row at or below the low watermark, which is the span's ``after``."""
     if not spans:
         return []
     dialect = dialect_of(connection)
     # SQLite allows LIMIT inside a UNION only in a derived table.
     selects = [
-        f"SELECT partition_no FROM (SELECT partition_no FROM {_ready_range_sql(dialect, Span(number, 0, after))}"
+        f"SELECT partition_no FROM (SELECT partition_no FROM {_ready_range_sql(dialect, Span(number, 0, watermark))}"
         f" LIMIT 1) s{number}"
-        for number, after, _ in spans
+        for number, watermark, _ in spans
     ]
     return sorted(row[0] for row in fetch(connection, " UNION ALL ".join(selects)))
 

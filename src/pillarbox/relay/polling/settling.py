@@ -1,7 +1,8 @@
 """Settling a batch: writing its outcomes in one transaction, for each partition whose lease is still valid.
 
-The fast path assumes that every lease is valid, every row exists and no delivery has a receipt yet. If a row count or a
-constraint shows otherwise, the transaction is rolled back, and the slow path checks each row.
+The fast path assumes that every lease is valid, every row exists and no delivery has a receipt (the record that it was
+sent) yet. If a row count or a constraint shows otherwise, the transaction is rolled back. The slow path then checks
+each row.
 
 Tables are locked in this order: partitions, holds, ready and parked rows, receipts.
 """
@@ -77,12 +78,12 @@ class SettlementWriter:
 
     def _write_checked(self, connection: Connection, settlement: Settlement) -> SettleResult:
         statements = self.statements
-        lost = [
+        lost_leases = [
             state.lease
             for state in settlement.progress
             if not statements.write_progress(connection, self.terms, [state])
         ]
-        settlement = _without_partitions(settlement, {lease.partition_no for lease in lost})
+        settlement = _without_partitions(settlement, {lease.partition_no for lease in lost_leases})
         self._lock_holds(connection, [*settlement.freed, *(hold.ordering_key for hold in settlement.holds)])
         ready_keys = statements.lock_rows(connection, READY, _ready_keys(settlement))
         parked_keys = statements.lock_rows(connection, PARKED, _parked_keys(settlement))
@@ -91,8 +92,8 @@ class SettlementWriter:
         missing_sent = [row.key for row in settlement.sent if row.key not in ready_keys]
         missing_sent += [row.key for row in settlement.sent_parked if _parked_key(row) not in parked_keys]
         missing_parked = [row for row in settlement.parked if row.key not in ready_keys]
-        missing_again = [row for row in settlement.parked_again if _parked_key(row) not in parked_keys]
-        missing_failed = {row.key for row in (*missing_parked, *missing_again)}
+        missing_parked_again = [row for row in settlement.parked_again if _parked_key(row) not in parked_keys]
+        missing_failed = {row.key for row in (*missing_parked, *missing_parked_again)}
 
         # Skip a hold if its head (the failed event) is missing. An earlier attempt may have committed the hold, and an
         # operator may have released it since. Writing the hold again would block the key behind a missing event.
@@ -116,7 +117,7 @@ class SettlementWriter:
         return SettleResult(
             sent=len(settlement.sent) + len(settlement.sent_parked) - len(vanished_sent),
             parked=len(failed_rows) - len(vanished_failed),
-            lost=tuple(lost),
+            lost=tuple(lost_leases),
             vanished=tuple(sorted([*vanished_sent, *vanished_failed])),
             kept=tuple(kept),
         )
@@ -132,7 +133,7 @@ class SettlementWriter:
             self.statements.lock_rows(connection, HOLDS, sorted({tuple(key) for key in ordering_keys}))
 
     def _find_discarded(self, connection: Connection, settlement: Settlement) -> set[Key]:
-        """Find parked rows that an operator discarded during the publish. They must stay discarded if it failed."""
+        """Find parked rows that an operator discarded during the publish. A failed publish must not undo that."""
         keys = {_parked_key(row) for row in settlement.parked_again}
         if not keys:
             return set()

@@ -129,7 +129,7 @@ class Statements(ABC):
     def read_rows(
         self, connection: Connection, from_clause: str, parameters: tuple[Any, ...], held_hashes: Collection[int]
     ) -> list[SizedRow]:
-        """Read deliveries ``r`` with their events ``e``. Keys in ``held_hashes`` get an empty payload."""
+        """Read deliveries ``r`` and their events ``e``. The payload is empty if the key hash is in ``held_hashes``."""
         length = self.dialect.byte_length("e.payload")
         omitted_size = f"CASE WHEN {length} > {MAX_INLINE_PAYLOAD} THEN {length} END"
         payload = f"CASE WHEN {length} <= {MAX_INLINE_PAYLOAD} THEN e.payload END"
@@ -183,7 +183,7 @@ class Statements(ABC):
 
     @abstractmethod
     def write_progress(self, connection: Connection, terms: LeaseTerms, progress: Sequence[Progress]) -> int:
-        """Store the progress and renew the lease of each partition that is still owned. Return their number."""
+        """Store the progress and renew the lease of each partition that is still owned. Return how many there are."""
 
     @abstractmethod
     def lock_rows(self, connection: Connection, primary_key: PrimaryKey, keys: Sequence[Key]) -> set[Key]:
@@ -221,7 +221,7 @@ class TransactionNames:
     """Keeps the names of open transactions valid across a restart or failover of the server.
 
     A prepared transaction survives a restart, but gets a different name. Any transaction in the first list after the
-    restart could be such a transaction. The old names therefore stay listed until all of those have ended.
+    restart could be such a survivor. The old names therefore stay listed until all possible survivors have ended.
     """
 
     def __init__(self) -> None:

@@ -165,17 +165,17 @@ class PollingStore:
         """Return the running relays and the partitions, restoring partition rows that were deleted by hand."""
         self._check_for_rewind()
         members = self.database.read(lease_sql.read_members)
-        missing = self.partition_count - len(members.partitions)
-        if missing <= 0:
+        missing_count = self.partition_count - len(members.partitions)
+        if missing_count <= 0:
             return members
-        log.warning("%d of %d rows of outbox_partition are missing", missing, self.partition_count)
+        log.warning("%d of %d rows of outbox_partition are missing", missing_count, self.partition_count)
         self.database.write(lease_sql.add_missing_partitions)
         return self.database.read(lease_sql.read_members)
 
     def acquire(
         self, partition_nos: Sequence[int], on_claim: Callable[[Connection], None] | None = None
     ) -> Sequence[Partition]:
-        """Acquire free partitions. ``on_claim`` runs in the same transaction, and cancels the claim if it raises."""
+        """Acquire free partitions. ``on_claim`` runs in the same transaction. If it raises, nothing is acquired."""
         if not partition_nos:
             return []
         claim = lease_sql.Claim.for_partitions(partition_nos, self._terms)
@@ -233,7 +233,7 @@ class PollingStore:
         return pending
 
     def find_stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
-        """Find ready rows below the watermarks. Also scan the next page of parked rows for holds that were deleted."""
+        """Return the partitions with ready rows below their watermark. Also release parked rows that lost a hold."""
         partition_nos = [span.partition_no for span in spans]
         if keys := self.database.read(lambda connection: self._lost_hold_scanner.scan(connection, partition_nos)):
             released = self.database.write(lambda connection: parked_sql.release_unheld_rows(connection, keys))
@@ -252,13 +252,13 @@ class PollingStore:
         def move(connection: Connection) -> dict[int, int]:
             nonlocal attempts
             attempts += 1
-            valid = [lease for lease in sorted(leases) if lease_sql.lock_lease(connection, self.relay_id, lease)]
+            valid_leases = [lease for lease in sorted(leases) if lease_sql.lock_lease(connection, self.relay_id, lease)]
             lowest_ids = parked_sql.move_due(
-                connection, self._statements, [lease.partition_no for lease in valid], limit
+                connection, self._statements, [lease.partition_no for lease in valid_leases], limit
             )
             if attempts == 1:
                 return lowest_ids
-            # An earlier commit may have succeeded although its reply was lost. It has lowered the stored watermarks.
+            # An earlier commit may have succeeded although its reply was lost. It lowered the stored watermarks.
             watermarks = lease_sql.read_low_watermarks(connection, partition_nos)
             return {partition_no: watermark + 1 for partition_no, watermark in watermarks.items()} | lowest_ids
 
