@@ -59,8 +59,8 @@ class _RootGroup(CommandGroup):
 def make_app(requested: str | None = None) -> typer.Typer:
     """Build the Typer application.
 
-    If `requested` names a built-in command, only that command is loaded. Loading all commands takes longer than
-    most of them need to run.
+    If `requested` names a built-in command, only that command is loaded. Importing all commands would take longer than
+    running a typical command.
     """
     app = typer.Typer(
         name="pillarbox",
@@ -96,7 +96,7 @@ def _add_command(app: typer.Typer, name: str, command: typer.Typer | Callable[..
 
 
 def _add_plugin_commands(app: typer.Typer) -> None:
-    """Add the commands of the `pillarbox.commands` entry points, and placeholders if the lab is not installed."""
+    """Add the commands from the `pillarbox.commands` entry points. Without `pillarbox-lab`, add placeholders for it."""
     from importlib.metadata import entry_points
 
     plugins = entry_points(group="pillarbox.commands")

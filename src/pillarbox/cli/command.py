@@ -127,7 +127,7 @@ class CommandContext:
         """Return the settings of the outbox that the options select, or of the only configured outbox.
 
         Args:
-            require_outbox: If False and `--outbox` was not given, return the top-level settings.
+            require_outbox: If False, return the top-level settings unless `--outbox` was given.
 
         Raises:
             ConfigError: Several outboxes are configured and the options do not select one (PB-001).
@@ -140,7 +140,7 @@ class CommandContext:
         return config_for_only_outbox(config) if require_outbox and self.database is None else config
 
     def settings_by_outbox(self) -> dict[str, Config]:
-        """Return the settings of every configured outbox by name, or only of the outbox that the options select."""
+        """Return the settings of every configured outbox by name. If the options select one, return only that one."""
         from pillarbox.config import config_by_outbox
 
         if self.outbox is None and self.database is None:
@@ -220,7 +220,10 @@ def _print_and_exit(result: Result, *, as_json: bool) -> None:
 
 
 def confirm(context: CommandContext, question: str, usage_error: str) -> None:
-    """Ask for confirmation, and exit if the user declines. Without a terminal or with `--json`, raise `usage_error`."""
+    """Ask for confirmation, and exit if the user declines.
+
+    Without a terminal, or with `--json`, nobody can answer. A usage error with the text `usage_error` is then raised.
+    """
     if context.json or not sys.stdin.isatty():
         raise typer.BadParameter(usage_error)
     if not typer.confirm(question, err=True):

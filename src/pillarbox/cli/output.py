@@ -114,7 +114,7 @@ def discard_stdout() -> None:
 
 
 def is_disk_full_on_stdout(error: OSError) -> bool:
-    """Return whether the error means that stdout is redirected to a full disk."""
+    """Return whether the error means that stdout is redirected to a full disk. Such an error has no file name."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT) and error.filename is None
 
 

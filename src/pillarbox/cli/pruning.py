@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 log = get_logger("pillarbox.retention")
 
-_BACKGROUND_STOP_TIMEOUT: Final = 10.0  # Seconds to wait for the current step, which normally takes milliseconds.
+_BACKGROUND_STOP_TIMEOUT: Final = 10.0  # Seconds to wait for the pruner's current batch, which is normally very short.
 
 
 def load_archive_function(path: str | None) -> Callable[..., object] | None:

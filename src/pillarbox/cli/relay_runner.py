@@ -79,7 +79,8 @@ def plan_relays(config: Config, *, ignore_outboxes: bool = False) -> list[Planne
 def _validate(outbox: str, config: Config) -> Config:
     """Validate the settings of one outbox and return them.
 
-    `relay.listen` requires PostgreSQL. It is shared by all `[outboxes]`, so it is turned off for other databases.
+    `relay.listen` requires PostgreSQL. All `[outboxes]` share this setting, so it is turned off for those that use
+    another database. Without `[outboxes]`, using it with another database is an error.
     """
     dialect = dialect_name(resolve_database(config))
     broker_url(config)
@@ -95,7 +96,7 @@ def _validate(outbox: str, config: Config) -> Config:
 
 
 def _reject_shared_tables(relays: Sequence[PlannedRelay]) -> None:
-    """Reject two outboxes that use the same tables. Each of their brokers would receive only some of the events."""
+    """Reject two outboxes that use the same tables. Their relays would split the events between their two brokers."""
     outbox_by_tables: dict[tuple[str, str], str] = {}
     for relay in relays:
         other = outbox_by_tables.setdefault((database_url(relay.config), relay.config.table_prefix), relay.outbox)
@@ -165,7 +166,8 @@ class RelayRunner:
     def snapshot(self) -> RelaySnapshot:
         """Return the relay's current counters and health."""
         relay = self._relay
-        # Between restarts, report live but not ready, because restarting the whole process would not help.
+        # Between restarts, report live but not ready. A failed liveness probe would restart the whole process, which
+        # would not help.
         health = Health(True, False, (self._not_running_reason,)) if relay is None else relay.health()
         return RelaySnapshot(self.plan.outbox, self.plan.relay_id, self.counters(), health)
 

@@ -80,8 +80,8 @@ def _record_signals() -> Iterator[list[_ReceivedSignal]]:
     """Yield a list to which each SIGTERM and SIGINT is appended.
 
     The previous handlers are restored only if no signal arrived. After a signal, the process is shutting down, and a
-    late duplicate must not interrupt the shutdown. Both signals are therefore set to `SIG_IGN`. A handler that does
-    nothing would not be enough, because Python removes its handlers during interpreter shutdown.
+    late copy of that signal must not interrupt it. SIGTERM and SIGINT are therefore set to `SIG_IGN`. A handler that
+    does nothing would not be enough, because Python removes its handlers during interpreter shutdown.
     """
     signals: list[_ReceivedSignal] = []
 

@@ -2,6 +2,8 @@
 
 Each action has two functions. The first builds a preview for the confirmation form. The second performs the action when
 the form is submitted, on exactly the data that the preview showed.
+The links to the forms have these query fields: `id` is an event ID, `to` is a destination, and `why` is the `reason_id`
+of a group of dead letters. The form field `first` is set by the button "Try one first".
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ CANARY_TIMEOUT: Final = 6.0
 
 @dataclass(frozen=True, slots=True)
 class Preview:
-    """The effect that an action would have.
+    """What an action would change.
 
     Attributes:
         subject: A description of the affected events, for the audit log.
@@ -60,7 +62,7 @@ class Submission:
 
 
 class Outcome(NamedTuple):
-    """The result of an action: the number of changed items, a short name such as "failed", and any message."""
+    """The result of an action: the number of changed items, a short name such as "failed", and an optional message."""
 
     changed: int
     name: str = "done"
@@ -72,7 +74,7 @@ class Action:
     """An action and its settings.
 
     Attributes:
-        screen: The screen to return to.
+        screen: The screen to show after the action.
         subject_fields: The query fields that identify what the action changes. If two operators act on the same subject
             at the same time, only the first action is performed.
         irreversible: If True, the operator must confirm by typing the number of events.
@@ -112,18 +114,18 @@ def _close(sources: Sources, submission: Submission) -> Outcome:
     return _acknowledge(sources, submission, resolved=True)
 
 
-# The relays' dead letters and orphans
+# The relays' dead letters, and orphans (events that are neither queued nor published)
 
 
 def _preview_dead_letters(sources: Sources, query: Fields) -> Preview:
     criteria = RelayDeadLetterFilter(query.get("type"), query.get("to"), without_event=not query["to"])
     selection = [parse_event_id(query["id"])] if query["id"] else criteria
-    dead = sources.transactions.read(
+    preview = sources.transactions.read(
         lambda conn: previews.preview_dead_letters(conn, selection, query["to"], query["why"])
     )
-    data = [[*dead.letters.row_ids], [*dead.letters.destination_nos], dead.letters.last_failed_at]
+    data = [[*preview.letters.row_ids], [*preview.letters.destination_nos], preview.letters.last_failed_at]
     subject = " → ".join(filter(None, (query["id"] or query["type"], query["to"])))
-    return Preview(subject, len(dead.letters), data, {"dead": dead, "status": sources.status().result()})
+    return Preview(subject, len(preview.letters), data, {"dead": preview, "status": sources.status().result()})
 
 
 def _read_snapshot(submission: Submission) -> dead_letters.DeadLetterSnapshot:
@@ -132,7 +134,7 @@ def _read_snapshot(submission: Submission) -> dead_letters.DeadLetterSnapshot:
 
 
 def _replay(sources: Sources, submission: Submission) -> Outcome:
-    letters = _read_snapshot(submission)[: 1 if submission.form["first"] else None]  # the button "Try one first"
+    letters = _read_snapshot(submission)[: 1 if submission.form["first"] else None]
     replayed = sum(dead_letters.replay(sources.transactions, letters, by=submission.by, reason=submission.reason))
     if not replayed or len(letters) > 1:
         return Outcome(replayed)
@@ -224,7 +226,7 @@ def _redeliver(sources: Sources, submission: Submission) -> Outcome:
         list[consumer_dead_letters.DeadLetterMessage](),
     )
     started_at = resolve_time(transactions, timedelta(0))
-    limit = len(event_ids) if "" in event_ids else None  # all messages without an ID are listed as one entry
+    limit = len(event_ids) if "" in event_ids else None  # "" matches all messages without an ID, so limit the count
     criteria = consumer_dead_letters.DeadLetterFilter(
         frozenset(event_ids), limit=1 if submission.form["first"] else limit
     )

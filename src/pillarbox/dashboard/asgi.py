@@ -94,7 +94,7 @@ class Dashboard:
 
 
 class AsgiAdapter:
-    """Runs a `Site` with its own thread limit, so that a hung database cannot use up the host application's threads."""
+    """Runs a `Site` with its own thread limit, so that a slow database cannot use up the application's threads."""
 
     def __init__(self, site: Site) -> None:
         self.site = site

@@ -40,7 +40,7 @@ class QueryResult(Generic[T]):
 
 
 class CachedQuery(Generic[T]):
-    """One query and its latest result."""
+    """One query and its latest result. `idle` is set while the query is not running."""
 
     def __init__(self) -> None:
         self.idle = threading.Event()
@@ -81,7 +81,7 @@ class CachedQuery(Generic[T]):
 class QueryCache:
     """An LRU cache of queries.
 
-    If `max_running` queries are already running, a new query is not started. A later request starts it.
+    If `max_running` queries are already running, a new query is not started until it is requested again.
     """
 
     def __init__(self, max_running: int) -> None:

@@ -16,7 +16,7 @@ from pillarbox.dashboard.options import User
 from pillarbox.errors import ConfigError
 from pillarbox.i18n import gettext
 
-MAX_FORM_BYTES: Final = 512 * 1024  # large, because a form's ticket lists every event that the action affects
+MAX_FORM_BYTES: Final = 512 * 1024  # large, because a form's `Ticket` lists every event that the action affects
 FORM_TOKEN_SECONDS: Final = 1_800
 
 BAD_REQUEST: Final = gettext("The request is invalid.")

@@ -27,7 +27,7 @@ _CAUSES_BLOCKING_ONE_DESTINATION: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Graph:
-    """A metric's current value, its peak, and its SVG points in a box of 100 by 100."""
+    """A metric's current value (`now`), its peak, and the points of an SVG line in a box of 100 by 100."""
 
     now: float
     peak: float
@@ -39,9 +39,11 @@ class History:
     """The graphs of the last hour.
 
     Attributes:
-        minutes: The period shown. It is less than 60 if the outbox has a shorter history.
+        minutes: The length of the period shown. It is less than 60 if the outbox has a shorter history.
         problem_since: When the most severe problem began.
         problem_x: The x coordinate of `problem_since`, or None if that time is outside the graph.
+        oldest: The age of the oldest waiting event, in seconds.
+        rate: The number of events published per second.
     """
 
     minutes: int
@@ -55,6 +57,11 @@ class History:
 
 @dataclass(frozen=True, slots=True)
 class DestinationRow:
+    """A row of the destinations table.
+
+    `oldest` is an age in seconds, `rate` is in events per second, and `held` counts keys. The other counts are events.
+    """
+
     name: str
     stopped: bool
     waiting: int
@@ -94,7 +101,7 @@ def build_history(status: Status) -> History:
         points = " ".join(f"{100 - 100 * ago / span_seconds:.1f},{100 - 100 * value / top:.1f}" for ago, value in pairs)
         return Graph(current, max(*by_minute, current), points)
 
-    oldest_age, dead = status.oldest_age or 0.0, facts.count("DEAD")
+    oldest_age, dead_count = status.oldest_age or 0.0, facts.count("DEAD")
     # No statistics are written while no relay runs. To fill such gaps, compute how old the oldest waiting event was
     # in each earlier minute.
     ages = [
@@ -114,7 +121,9 @@ def build_history(status: Status) -> History:
         oldest=build_graph(ages, oldest_age),
         waiting=build_graph(waiting, facts.count("READY", "RETRY", "HELD")),
         rate=build_graph(rates, _publish_rate(facts, facts.stats)),
-        dead=build_graph([max(count, dead - sum(new_dead[index + 1 :])) for index, count in enumerate(new_dead)], dead),
+        dead=build_graph(
+            [max(count, dead_count - sum(new_dead[index + 1 :])) for index, count in enumerate(new_dead)], dead_count
+        ),
     )
 
 
@@ -131,10 +140,10 @@ def build_destination_rows(status: Status) -> list[DestinationRow]:
     """Return up to 50 destinations, longest wait first. Large dead letter counts are extrapolated from a sample."""
     facts = status.facts
     backlogs = {backlog.name: backlog for backlog in facts.backlog.destinations} if facts.backlog else {}
-    dead = [group for group in facts.failures if group.state == "DEAD"]
+    dead_groups = [group for group in facts.failures if group.state == "DEAD"]
     holds = [hold for hold in facts.holds if hold.mode in ("dead", "backoff")]
-    scale = max(1.0, facts.count("DEAD") / max(1, sum(group.events for group in dead)))
-    names = {*backlogs, *(group.destination for group in dead), *(row.destination for row in facts.stats)} - {""}
+    scale = max(1.0, facts.count("DEAD") / max(1, sum(group.events for group in dead_groups)))
+    names = {*backlogs, *(group.destination for group in dead_groups), *(row.destination for row in facts.stats)} - {""}
     rows = [
         DestinationRow(
             name,
@@ -143,7 +152,7 @@ def build_destination_rows(status: Status) -> list[DestinationRow]:
             oldest=backlogs[name].oldest_age if name in backlogs else None,
             rate=_publish_rate(facts, [row for row in facts.stats if row.destination == name]),
             held=sum(hold.keys for hold in holds if hold.destination == name),
-            dead=round(scale * sum(group.events for group in dead if group.destination == name)),
+            dead=round(scale * sum(group.events for group in dead_groups if group.destination == name)),
         )
         for name in names
     ]
@@ -153,7 +162,7 @@ def build_destination_rows(status: Status) -> list[DestinationRow]:
 def build_consumer_rows(inboxes: Sequence[InboxFacts], samples: Sequence[MetricSample]) -> list[ConsumerRow]:
     """Return one row for each consumer. The metrics of several processes of one consumer are combined."""
     latest_applied = {name: latest for inbox in inboxes for name, latest in inbox.latest_applied.items()}
-    dead = Counter(group.consumer for inbox in inboxes for group in inbox.dead_letters for _ in group.event_ids)
+    dead_counts = Counter(group.consumer for inbox in inboxes for group in inbox.dead_letters for _ in group.event_ids)
     in_doubt = Counter(effect.consumer for inbox in inboxes for effect in inbox.in_doubt)
     values = defaultdict(list)
     for metric, name, value in samples:
@@ -164,10 +173,10 @@ def build_consumer_rows(inboxes: Sequence[InboxFacts], samples: Sequence[MetricS
             latest_applied.get(name),
             lag=max(values["lag_seconds", name], default=None),
             duplicates=round(sum(values["duplicates_total", name])) if values["duplicates_total", name] else None,
-            dead_letters=dead[name],
+            dead_letters=dead_counts[name],
             in_doubt=in_doubt[name],
         )
-        for name in sorted({*latest_applied, *dead, *in_doubt, *(name for _, name, _ in samples)})
+        for name in sorted({*latest_applied, *dead_counts, *in_doubt, *(name for _, name, _ in samples)})
     ]
 
 

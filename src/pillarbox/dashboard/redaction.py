@@ -1,6 +1,6 @@
 """Make untrusted event data safe to display: escape control characters, mask secrets, and hide payloads.
 
-The message of an exception from a handler can quote the payload, so it is treated as part of the payload.
+An exception raised by a handler can quote the payload, so its message is hidden whenever the payload is hidden.
 """
 
 from __future__ import annotations

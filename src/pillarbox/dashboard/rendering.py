@@ -33,7 +33,7 @@ _SHARED_TEMPLATES: Final = {"close": "ack", "discard": "replay", "skip": "releas
 
 
 def render(screen: str, language: str, /, **context: Any) -> str:
-    """Render a screen. Its template has the same name, except where two similar actions share one."""
+    """Render a screen with the template of the same name. The exceptions are listed in `_SHARED_TEMPLATES`."""
     template = _environment(language).get_template(f"{_SHARED_TEMPLATES.get(screen, screen)}.html")
     return template.render(screen=screen, **context)
 

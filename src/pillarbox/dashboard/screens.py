@@ -53,6 +53,7 @@ def events(sources: Sources, query: Fields) -> Context:
 
 
 def event(sources: Sources, query: Fields) -> Context:
+    """Load an event's trace. If the broker or an inbox is slow, show only the outbox's part for now."""
     try:
         event_id = parse_event_id(query["id"])
     except InvalidEventIdError as error:
@@ -74,6 +75,7 @@ def dead(sources: Sources, query: Fields) -> Context:
 
 
 def waiting(sources: Sources, query: Fields) -> Context:
+    """Load the held keys, and the retries and scheduled events that are due next."""
     key = query.get("key")
     list_holds = partial(holds.list_holds, destination=None, limit=25, key=key)
     queries: dict[str, CachedQuery[Any]] = {
@@ -98,6 +100,7 @@ def doctor(sources: Sources, query: Fields) -> Context:
 
 
 def log(sources: Sources, query: Fields) -> Context:
+    """Load the audit log."""
     logs = _wait_for_results(sources.audit_logs())
     entries = audit.merge_entries(entry for result in logs.values() for entry in result.value or ())
     return {"logs": logs, "entries": entries}

@@ -94,12 +94,15 @@ class Site:
         context = SCREENS[name](self.sources, query) if name in SCREENS else self._preview_action(user, name, query)
         for field, action_id in banners.items():
             context[field] = self.sources.transactions.read(partial(audit.get_entry, action_id=action_id))
-        # A banner follows an action, which cleared the cache. Without a cached status, wait longer for a new one.
+        # A banner means that an action has just cleared the cache. In that case, wait longer for the new status.
         context.setdefault("status", status.result(None if banners else SHORT_WAIT_SECONDS))
         return self._render(request, name if context.get("count", 1) else "nothing", query=query, **context)
 
     def _as_event_id(self, search_term: str) -> str | None:
-        """Return the term as an event ID, unless no event has that ID. A UUID can also be a key or an aggregate ID."""
+        """Return the search term as an event ID, or None if no event has that ID.
+
+        A UUID that is not an event ID can still be a key or an aggregate ID, so the caller then runs a normal search.
+        """
         try:
             event_id = parse_event_id(search_term)
         except InvalidEventIdError:
@@ -111,8 +114,8 @@ class Site:
         _require_operator(user)
         action = ACTIONS[name]
         subject = link(action.screen, **{field: query[field] for field in action.subject_fields})
-        # Read the ID before building the preview. If another action runs after this point, it takes the ID, and this
-        # form is rejected.
+        # Read the next action ID before building the preview. If another action on this subject runs after this point,
+        # that action uses the ID, and this form is rejected.
         action_id, previous = self.sources.transactions.read(partial(audit.next_action_id, subject=subject))
         preview = action.preview(self.sources, query)
         ticket = Ticket(action_id, preview.subject, preview.count, preview.data)

@@ -68,7 +68,8 @@ class Sources:
         return {inbox.name: self._panels.get(inbox.name, partial(self.read_inbox, inbox)) for inbox in inboxes}
 
     def read_inbox(self, inbox: InboxAccess) -> consumers.InboxFacts:
-        # Hide dead letters from before an operator closed their finding. If the outbox does not respond, show them all.
+        # Hide the dead letters that existed when an operator last closed the finding `consumer-dead-letters`. That time
+        # is stored in the outbox. If the outbox does not respond, show all dead letters.
         closed_at = self.outbox("closed", _read_dead_letters_closed_at).result(WAIT_SECONDS / 2).value
         max_age = None if closed_at is None else time.monotonic() - closed_at
         return inbox.transactions.read(partial(consumers.read_inbox_facts, max_age=max_age, optional=inbox.optional))

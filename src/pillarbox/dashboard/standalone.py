@@ -65,13 +65,13 @@ class TokenLogin:
         await response(scope, receive, send)
 
     def _start_session(self) -> responses.Response:
-        session = secrets.token_urlsafe(32)
+        session_id = secrets.token_urlsafe(32)
         self._sessions = dict(
-            [*self._sessions.items(), (session, time.time() + self._session_seconds)][-_MAX_SESSIONS:]
+            [*self._sessions.items(), (session_id, time.time() + self._session_seconds)][-_MAX_SESSIONS:]
         )
         self._issue_token()
         response = to_starlette(redirect(f"{self._root}/"))
-        response.set_cookie("pillarbox", session, path=self._root, httponly=True, samesite="lax")
+        response.set_cookie("pillarbox", session_id, path=self._root, httponly=True, samesite="lax")
         return response
 
     def _issue_token(self) -> None:
@@ -88,7 +88,14 @@ def serving(
     announce: Callable[[str], None],
     session: float = SESSION_SECONDS,
 ) -> Iterator[None]:
-    """Serve the dashboard within the block. Raises AuthenticationRequiredError (PB-082), ListenError (PB-080)."""
+    """Serve the dashboard until the `with` block ends.
+
+    `announce` receives each new login URL. `session` is how long a browser stays logged in, in seconds.
+
+    Raises:
+        AuthenticationRequiredError: `address` is not a loopback address (PB-082).
+        ListenError: The server cannot listen on `address` (PB-080).
+    """
     if address.host not in _LOOPBACK_ADDRESSES:
         raise AuthenticationRequiredError(
             f"Without an application's login, the dashboard listens only on loopback, not on {address}."

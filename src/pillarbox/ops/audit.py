@@ -1,7 +1,8 @@
-"""The audit log of operator actions. It also prevents two operators from performing the same action twice.
+"""The audit log of operator actions. It also prevents two operators from both performing the same action.
 
-Dashboard actions on the same subject are numbered, and the number is part of the primary key of `outbox_incident`. Two
-operators who saw the same previous action both try to insert the same next number, and only one of them succeeds.
+Dashboard actions on the same subject (such as a key) are numbered, and the number is part of the primary key of
+`outbox_incident`. Two operators who saw the same previous action both try to insert the same next number, and only one
+of them succeeds.
 """
 
 from __future__ import annotations
@@ -60,15 +61,16 @@ def next_action_id(connection: Connection, subject: str) -> tuple[str, AuditEntr
     """Return the ID for the next action on this subject, and the previous action if there is one."""
     prefix = hashlib.sha256(subject.encode()).hexdigest()[:32]
     previous = _read_last_action(connection, prefix)
-    number = int(previous.incident_id[-_SEQUENCE_DIGITS:]) + 1 if previous else 1
-    return f"{prefix}{number:0{_SEQUENCE_DIGITS}}", _to_entry(previous) if previous else None
+    sequence_no = int(previous.incident_id[-_SEQUENCE_DIGITS:]) + 1 if previous else 1
+    return f"{prefix}{sequence_no:0{_SEQUENCE_DIGITS}}", _to_entry(previous) if previous else None
 
 
 def start_action(
     transactions: Transactions, action_id: str, *, action: str, subject: str, by: str, reason: str
 ) -> bool:
     """Record an action before it is performed. Return False if the ID is taken; the caller must then do nothing."""
-    # The insert is retried if the response to its commit is lost. The nonce then shows that this call wrote the row.
+    # If the connection fails during the commit, the insert is retried and may find its own row. The random nonce
+    # distinguishes that row from the row of another request.
     body = json.dumps({"action": action, "reason": reason, "outcome": "started", "nonce": secrets.token_hex(8)})
     transactions.write(partial(_insert_action, action_id=action_id, by=by, subject=subject, body=body))
     stored = transactions.read(partial(_read_last_action, id_prefix=action_id))
@@ -139,7 +141,7 @@ def _is_duplicate(entry: AuditEntry, dashboard_action: AuditEntry) -> bool:
 
 
 def _read_replay_entries(connection: Connection) -> Iterator[AuditEntry]:
-    """Yield one entry for consecutive rows of `outbox_replay` that have the same operator, reason and minute."""
+    """Yield one entry for each group of consecutive `outbox_replay` rows with the same operator, reason and minute."""
     columns = outbox_replay.c
     query = select(columns.replayed_at, columns.replayed_by, func.substr(columns.reason, 1, 600).label("reason"))
     rows = connection.execute(query.order_by(columns.seq.desc()).limit(_MAX_REPLAY_ROWS))

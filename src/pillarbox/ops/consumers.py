@@ -52,8 +52,8 @@ class InboxFacts:
     """The state of the consumers that use one inbox.
 
     Attributes:
-        latest_applied: For each consumer, when it applied its newest event, and the event's age in seconds at that
-            time. None if the event IDs do not contain a timestamp.
+        latest_applied: For each consumer, when it applied (processed) its newest event, and the event's age in seconds
+            at that time. None if the event IDs do not contain a timestamp.
         in_doubt: The external calls whose outcome is unknown.
     """
 
@@ -71,9 +71,10 @@ def seconds_since_dead_letters_closed(outbox: Connection) -> float | None:
 
 
 def read_inbox_facts(connection: Connection, max_age: float | None, *, optional: bool) -> InboxFacts:
-    """Read an inbox, including up to 1,000 dead letters of the last `max_age` seconds and the oldest effects in doubt.
+    """Read each consumer's latest event, the dead letters, and the oldest effects in doubt from an inbox.
 
-    If `optional` is set, a database without an inbox gives an empty result instead of an error.
+    At most 1,000 dead letters of the last `max_age` seconds are read. If `optional` is set, a database without an inbox
+    gives an empty result instead of an error.
     """
     consumers = inbox.list_consumers(connection, optional=optional)
     if consumers is None:

@@ -2,6 +2,7 @@
 
 A bulk action has two steps. `take_snapshot` records which dead letters match, so that the operator can confirm their
 number. `replay` or `discard` then changes exactly those dead letters. Events that fail after the snapshot are left out.
+The name of a dead letter is its event ID, or `row:<row ID>` if the event was deleted.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ _POLL_INTERVAL: Final = 0.2
 
 
 class DeadLetter(NamedTuple):
-    """A delivery that is no longer retried. `state` is DEAD or DISCARDED.
+    """A delivery (one event for one destination) that is no longer retried. `state` is DEAD or DISCARDED.
 
     If the event was deleted, `event_id` has the form `row:<row ID>`.
     """
@@ -179,7 +180,7 @@ class DeadLetterGroup:
     Attributes:
         event_type: None if the events were deleted.
         error: The error of the first dead letter.
-        event_id: The ID of the first dead letter.
+        event_id: The event ID of the first dead letter.
         error_prefix: The common prefix of all errors, which can be used as a filter.
     """
 
@@ -195,7 +196,7 @@ class DeadLetterGroup:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterGroups:
-    """The groups, largest first. If `complete` is False, they cover only the oldest `counted` dead letters."""
+    """The groups (`reasons`), largest first. If not `complete`, they cover only the oldest `counted` dead letters."""
 
     reasons: tuple[DeadLetterGroup, ...]
     counted: int
@@ -252,11 +253,11 @@ class NameLookup(NamedTuple):
 def look_up_names(connection: Connection, names: Sequence[str]) -> NameLookup:
     """Classify event IDs and `row:<row ID>` names before they are replayed or discarded."""
     event_ids = {row.name: row.event_id for row in iter_dead_rows(connection, names)}
-    others: dict[str, set[str]] = {name: set() for name in names if name not in event_ids}
-    for delivery in read_deliveries(connection, get_by_event_ids(connection, [*others])):
-        others.setdefault(delivery.event.event_id, set()).add(delivery.state.lower())
-    orphans = [name for name, states in others.items() if states == {"orphan"}]
-    descriptions = {name: " and ".join(sorted(states)) or "no such event" for name, states in others.items()}
+    states_by_name: dict[str, set[str]] = {name: set() for name in names if name not in event_ids}
+    for delivery in read_deliveries(connection, get_by_event_ids(connection, [*states_by_name])):
+        states_by_name.setdefault(delivery.event.event_id, set()).add(delivery.state.lower())
+    orphans = [name for name, states in states_by_name.items() if states == {"orphan"}]
+    descriptions = {name: " and ".join(sorted(states)) or "no such event" for name, states in states_by_name.items()}
     return NameLookup(
         {name: description for name, description in descriptions.items() if description != "orphan"},
         [name for name in names if name in event_ids and event_ids[name] is None],
@@ -265,7 +266,7 @@ def look_up_names(connection: Connection, names: Sequence[str]) -> NameLookup:
 
 
 def discard_by_name(transactions: Transactions, names: Sequence[str], *, by: str, reason: str) -> int:
-    """Discard these dead letters or orphans, release the events behind them, and return the number of deliveries."""
+    """Discard these dead letters or orphans, and release the events held behind them. Return the number discarded."""
     batches = chunked(names, BATCH_SIZE)
     return sum(transactions.write(partial(repair.discard, names=batch, by=by, reason=reason)) for batch in batches)
 
@@ -275,7 +276,7 @@ def discard_by_name(transactions: Transactions, names: Sequence[str], *, by: str
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterSnapshot:
-    """A fixed set of dead letters, stored in ten bytes each. It supports `len` and slicing.
+    """A fixed set of dead letters, stored compactly (ten bytes each). It supports `len` and slicing.
 
     Attributes:
         last_failed_at: The time of the latest failure in the set. To continue an interrupted action, even in another
@@ -299,7 +300,7 @@ class DeadLetterSnapshot:
 def take_snapshot(
     connection: Connection, selection: RelayDeadLetterFilter | Sequence[str], *, failed_by: datetime | None = None
 ) -> DeadLetterSnapshot:
-    """Record the dead letters that match a filter or a list of event IDs. `failed_by` excludes later failures."""
+    """Record the dead letters that match a filter or a list of event IDs. Omit any that failed after `failed_by`."""
     rows = iter_dead_rows(connection, selection)
     return build_snapshot(connection, (row for row in rows if failed_by is None or aware(row.error_at) <= failed_by))
 
@@ -346,7 +347,7 @@ def replay(
 
 
 def discard(transactions: Transactions, letters: DeadLetterSnapshot, *, by: str, reason: str) -> int:
-    """Discard the dead letters, release the events behind them, and return the number of deliveries."""
+    """Discard the dead letters, and release the events held behind them. Return the number discarded."""
     repair.check_operator_name(by)
     discard_batch = partial(_apply_to_unchanged, action=partial(repair.discard_rows, by=by, reason=reason))
     return sum(transactions.write(partial(discard_batch, letters=batch)) for batch in _split(letters, BATCH_SIZE))

@@ -54,7 +54,11 @@ class Finding:
 class RelayFacts(NamedTuple):
     """A registered relay.
 
-    `last_active_at` is when it last recorded a batch's outcome or renewed a lease. None if it does not own a partition.
+    Attributes:
+        alive_until: When the registration expires, unless the relay renews it.
+        reason: The error that explains `state`. Empty if there is none.
+        last_active_at: When the relay last recorded a batch's outcome or renewed a lease. None if it does not own a
+            partition.
     """
 
     relay_id: str
@@ -76,7 +80,7 @@ class PartitionFacts(NamedTuple):
         owner: The ID of the relay that holds the lease. Empty if the lease has expired.
         recovery_max_id: The highest row ID that was in flight when a relay crashed.
         first_id: The row ID of the first pending event.
-        oldest: When that event was added, or when a scheduled event became due, whichever is earlier.
+        oldest: When the first pending event was added, or when a scheduled event became due, whichever is earlier.
         in_flight: Whether the owner has events in flight.
     """
 
@@ -91,7 +95,10 @@ class PartitionFacts(NamedTuple):
 
 
 class HoldFacts(NamedTuple):
-    """The holds with the same mode and destination. `reason` and `key` are examples from the group."""
+    """The holds with the same mode and destination. A hold blocks later events after an event has failed.
+
+    `keys` is the number of holds. `reason` and `key` are examples from the group.
+    """
 
     mode: str
     destination: str
@@ -175,9 +182,11 @@ class Facts:
     """Everything that is known about an outbox at the time `now`.
 
     Attributes:
-        mode: How the outbox is published, from `outbox_meta`.
+        mode: How the outbox is published: by relays that poll or read the transaction log, or by Debezium.
         stats: The per-minute statistics of the last hour.
         write_rate: The number of events added per second in the last few seconds.
+        log: The status of the transaction log, if the outbox is published from it.
+        incidents: The problems that relays have recorded, and the operators' responses to them.
         read_errors: The error for each part that could not be read. Those parts have their default values here.
     """
 

@@ -22,7 +22,7 @@ _HOLDS_PER_TRANSACTION: Final = 500
 
 
 class HeldPage(NamedTuple):
-    """The oldest holds, and the total number of holds."""
+    """The oldest holds (`keys`), and the total number of holds."""
 
     keys: list[HeldKey]
     total: int
@@ -65,7 +65,7 @@ def skip(
     reason: str,
     expected: ExpectedHold | None = None,
 ) -> int:
-    """Discard the event that blocks a key, release the events behind it, and return the number of holds."""
+    """Discard the event that blocks a key, and release the events behind it. Return the number of holds released."""
     return transactions.write(
         lambda conn: skip_heads(conn, _find_holds(conn, key, destination, expected), by=by, reason=reason)
     )

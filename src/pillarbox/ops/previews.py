@@ -57,7 +57,7 @@ def preview_dead_letters(
 
 
 def preview_hold(connection: Connection, key: str, destination: str) -> tuple[HeldKey | None, list[DeliveryState]]:
-    """Return the hold on a key and its first deliveries: the blocking one, followed by those behind it."""
+    """Return the hold on a key and its first deliveries: the one that failed, followed by those held behind it."""
     hold = next(iter(holds.read_hold_of_key(connection, key, destination)), None)
     if hold is None:
         return None, []

@@ -1,4 +1,4 @@
-"""Count the events that a pruner would delete now. This uses the pruner's queries, but locks and changes nothing."""
+"""Count the events that a pruner would delete now. This uses the pruner's queries, without locks or changes."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Preview(NamedTuple):
 
 
 def preview(database: Transactions, keep: RetentionPeriods, *, batch: int) -> Preview:
-    """Count the expired events, in short reads of 1,000 events each."""
+    """Count the events whose retention period has expired, in short reads of 1,000 events each."""
     scope = database.read(partial(read_scope, keep=keep))
     prunable = {"SENT": _sum_pages(database, partial(_count_sent_page, scope=scope))}
     if scope.has_published_ranges:

@@ -42,9 +42,9 @@ def find_orphans(
     `on_progress` receives the number of row IDs scanned so far and the total.
     """
     row_ids = transactions.read(partial(events.row_ids_between, since=since))
-    for position, orphans in events.scan_oldest_first(transactions, row_ids, find_orphans_in_window):
+    for next_id, orphans in events.scan_oldest_first(transactions, row_ids, find_orphans_in_window):
         yield sorted(orphan for orphan in orphans if since is None or orphan.event.recorded_at >= since)
-        on_progress(position - row_ids.start, len(row_ids))
+        on_progress(next_id - row_ids.start, len(row_ids))
 
 
 def find_listed(transactions: Transactions, discrepancies: Iterable[Discrepancy]) -> Iterator[Sequence[DeliveryState]]:

@@ -90,12 +90,12 @@ class Status(NamedTuple):
 
 
 class Monitor:
-    """Reads the state of one outbox and of the inboxes, using only read privileges.
+    """Reads the state of one outbox and of the consumers' inboxes, using only read privileges.
 
     The inboxes are in the outbox's own database and in the databases listed in `inboxes`.
 
-    Its methods raise DatabaseUnavailableError (PB-004) or a subclass if the outbox cannot be read at all. If only some
-    queries fail, the result is partial and includes a finding that says so.
+    The monitor's methods raise DatabaseUnavailableError (PB-004) or a subclass if the outbox cannot be read at all. If
+    only some queries fail, the result is partial and includes a finding that says so.
     """
 
     def __init__(self, engine: Engine, inboxes: Sequence[Engine] = ()) -> None:
@@ -144,7 +144,7 @@ class Monitor:
         if is_late:
             facts = replace(facts, write_rate=reader.read("rate", partial(queries.read_write_rate, now=now), 0.0))
         if is_late or reader.errors or any(relay.state != "working" for relay in facts.active_relays()):
-            # A new reader has a new time budget: a lock may be the reason why the other reads failed.
+            # A lock may be why the other reads failed and used up `MAX_FAILED_READ_SECONDS`. So use a new reader.
             lock_reader = _PartialReader(self._engine, reader.errors)
             facts = replace(facts, locks=lock_reader.read("locks", find_blocking_sessions, []))
         return replace(self._add_consumer_facts(facts, reader), read_errors=dict(reader.errors))
@@ -185,6 +185,7 @@ class _PartialReader:
         default: T,
         tolerate: type[DatabaseUnavailableError] = DatabaseUnavailableError,
     ) -> T:
+        """Return the query's result. Return `default` if it raises `tolerate`, or if earlier failures took too long."""
         if self._failed_seconds < MAX_FAILED_READ_SECONDS:
             started = time.monotonic()
             try:

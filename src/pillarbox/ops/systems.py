@@ -78,7 +78,7 @@ class Systems:
 class Gap:
     """A system that could not be checked.
 
-    If `failed` is set, the query failed and `reason` is its error. Otherwise `reason` explains why it was not tried.
+    If `failed` is set, the query failed and `reason` is its error. Otherwise `reason` says why no check was possible.
     """
 
     system: str

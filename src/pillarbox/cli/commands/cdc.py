@@ -173,7 +173,7 @@ def _open_connector(context: CommandContext, url: str, name: str | None = None) 
     from pillarbox.relay_factory import open_checked_engine
 
     connect = ConnectClient(url)
-    # Keep the lock timeout short, because writers queue behind a waiting lock request.
+    # Keep the lock timeout short: while this command waits for a lock, the application's writes must wait too.
     with open_checked_engine(context.settings(), timeouts=Timeouts(lock=1)) as engine:
         yield ConnectorManager(engine, connect, name)
 

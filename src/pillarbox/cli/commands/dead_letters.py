@@ -2,6 +2,7 @@
 
 There are two kinds of dead letters. Events that a relay could not publish stay in the outbox's tables. Messages that a
 consumer could not process are in the consumer's dead-letter topic or queue. `--consumer` selects the second kind.
+An orphan is an event that is neither queued nor published. `replay` and `discard` also accept the IDs of orphans.
 """
 
 from __future__ import annotations
@@ -208,12 +209,12 @@ def replay_dead_letters(
         letters = transactions.read(
             lambda connection: dead_letters.take_snapshot(connection, selection, failed_by=cutoff)
         )
-        orphans = [
+        orphan_batches = [
             *requeue.find_listed(
                 transactions, [Discrepancy(DiscrepancyKind.ORPHAN, event_id) for event_id in lookup.orphans]
             )
         ]
-        matched, replayed, canary_error = len(letters) + sum(map(len, orphans)), 0, None
+        matched, replayed, canary_error = len(letters) + sum(map(len, orphan_batches)), 0, None
         if not context.json:
             _print_replay_hints(letters)
         if matched and not dry_run:
@@ -224,7 +225,7 @@ def replay_dead_letters(
                 transactions, letters, timeout, by, reason, 500.0 if rate is None else rate
             )
             if not canary_error:
-                replayed += requeue.requeue(transactions, orphans, by=by, reason=reason).requeued
+                replayed += requeue.requeue(transactions, orphan_batches, by=by, reason=reason).requeued
     data = {
         "matched": matched,
         "replayed": replayed,
@@ -347,7 +348,7 @@ def _describe_replay(replayed: int, matched: int) -> str:
 def _action_result(
     data: object, message: str, count: int, not_dead: Mapping[str, str], without_event: Sequence[str] = ()
 ) -> Result:
-    """Build the result of a replay or discard. It is a failure if nothing matched or a requested event was skipped."""
+    """Build the result of a replay or discard. The command fails if nothing matched or a named event was left out."""
     notes = []
     if not_dead:
         notes.append("not a dead letter: " + ", ".join(f"{event_id} ({state})" for event_id, state in not_dead.items()))

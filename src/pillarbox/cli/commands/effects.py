@@ -59,12 +59,12 @@ def show_effect(context: CommandContext, effect_id: EffectId) -> Result:
     from pillarbox.ops.effects import read_details
 
     with context.open_inbox() as engine:
-        record = Transactions(engine).read(lambda connection: read_details(connection, effect_id))
-    data = record._asdict() | {
-        "effect": record.effect._asdict(),
-        "resolutions": [resolution._asdict() for resolution in record.resolutions],
+        details = Transactions(engine).read(lambda connection: read_details(connection, effect_id))
+    data = details._asdict() | {
+        "effect": details.effect._asdict(),
+        "resolutions": [resolution._asdict() for resolution in details.resolutions],
     }
-    return Result(data, lambda: _render_details(record))
+    return Result(data, lambda: _render_details(details))
 
 
 @app.command("resolve")
@@ -101,14 +101,16 @@ def resolve_effect(
 
     decision = Decision("done" if done is not None else "refused" if refused else "not_done", by, reason, answer=done)
     with context.open_inbox() as engine:
-        before = Transactions(engine).write(lambda connection: resolve(connection, effect_id, decision, started=force))
+        previous = Transactions(engine).write(
+            lambda connection: resolve(connection, effect_id, decision, started=force)
+        )
     data = {
         "resolved": effect_id,
-        "previous_state": before.state,
+        "previous_state": previous.state,
         "verdict": decision.kind,
-        "event_id": before.event_id,
+        "event_id": previous.event_id,
     }
-    return Result(data, lambda: f"{effect_id}: {decision.kind}. Now replay event {before.event_id}.")
+    return Result(data, lambda: f"{effect_id}: {decision.kind}. Now replay event {previous.event_id}.")
 
 
 def _render_details(record: EffectDetails) -> object:

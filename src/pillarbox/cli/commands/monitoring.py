@@ -88,28 +88,29 @@ def metrics(
 
 
 class _Exporter:
-    """Refreshes the backlog metrics between scrapes, and logs each finding (detected problem) and its resolution."""
+    """Refreshes the backlog metrics between scrapes. Logs when a finding (a detected problem) appears or disappears."""
 
     def __init__(self, caches: Mapping[str, BacklogCache]) -> None:
         self._caches = caches
         self.stopping = threading.Event()
 
     def snapshots(self) -> Sequence[RelaySnapshot]:
+        """Return an empty sequence, because this process does not run a relay."""
         return ()
 
     def backlogs(self, *, wait: bool = True) -> Mapping[str, BacklogReading]:
         return {name: cache.latest(wait=wait) for name, cache in self._caches.items()}
 
     def run(self) -> None:
-        previous: dict[tuple[str, str], str] = {}
+        previous_titles: dict[tuple[str, str], str] = {}
         while not self.stopping.wait(0.5):
-            current = {
+            current_titles = {
                 (outbox, finding.cause): finding.title
                 for outbox, reading in self.backlogs().items()
                 for finding in reading.findings
             }
-            for outbox, cause in current.keys() - previous.keys():
-                log.warning("outbox %s: %s: %s", outbox, cause, current[outbox, cause])
-            for outbox, cause in previous.keys() - current.keys():
+            for outbox, cause in current_titles.keys() - previous_titles.keys():
+                log.warning("outbox %s: %s: %s", outbox, cause, current_titles[outbox, cause])
+            for outbox, cause in previous_titles.keys() - current_titles.keys():
                 log.info("outbox %s: %s is resolved", outbox, cause)
-            previous = current
+            previous_titles = current_titles

@@ -85,10 +85,10 @@ def _prune_outbox(config: Config, *, once: bool) -> Result:
     from pillarbox.relay_factory import open_pruning_engine, prune_settings
     from pillarbox.retention.pruner import Pruner
 
-    rules = prune_settings(config, load_archive_function(config.retention.archive))
+    settings = prune_settings(config, load_archive_function(config.retention.archive))
     started_at = time.monotonic()
     with open_pruning_engine(config) as engine:
-        pruner = Pruner(engine, rules)
+        pruner = Pruner(engine, settings)
         try:
             finished = run_pruner(pruner, once=once)
         finally:
@@ -103,9 +103,9 @@ def _preview(config: Config) -> Result:
     from pillarbox.ops.prune_preview import preview
     from pillarbox.relay_factory import open_pruning_engine, prune_settings
 
-    rules = prune_settings(config)
+    settings = prune_settings(config)
     with open_pruning_engine(config) as engine:
-        plan = preview(Transactions(engine), rules.keep, batch=rules.batch)
+        plan = preview(Transactions(engine), settings.keep, batch=settings.batch)
     states = {state: counts._asdict() for state, counts in plan.states.items()}
     data = {"dry_run": True, "states": states, "events": plan.events, "batches": plan.batches}
     return Result(data, lambda: _render_preview(plan))
@@ -157,7 +157,7 @@ def _prune_inbox(
     # These options normally override [retention], which configures only the outbox. Remove them from the context, so
     # that they are not loaded as outbox settings.
     keep, batch, rate = (context.values.pop(f"retention__{name}") for name in ("keep", "batch", "rate"))
-    rules = InboxPruneSettings(
+    settings = InboxPruneSettings(
         _parse_option(Duration, keep or "30d", "--keep"),
         _parse_option(Duration, redelivery_window, "--redelivery-window"),
         consumer,
@@ -166,7 +166,7 @@ def _prune_inbox(
     )
     started_at = time.monotonic()
     with context.open_inbox(lock_timeout=1) as engine:
-        pruner = InboxPruner(engine, rules, dry_run=dry_run)
+        pruner = InboxPruner(engine, settings, dry_run=dry_run)
         finished = run_pruner(pruner, once=once)
     removed, seconds = sum(pruner.removed.values()), round(time.monotonic() - started_at, 3)
     data = {

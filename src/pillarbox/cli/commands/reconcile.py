@@ -116,7 +116,10 @@ def reconcile(
 
 
 def _outboxes_to_read(context: CommandContext) -> dict[str, Config]:
-    """Return all outboxes, the selected one first. Without the others, their events would look like ghost messages."""
+    """Return all outboxes, the selected one first.
+
+    The other outboxes are needed so that their events are not reported as ghost messages (published, but in no outbox).
+    """
     from pillarbox.config import config_by_outbox
 
     selected = context.settings()

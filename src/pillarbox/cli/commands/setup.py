@@ -74,13 +74,13 @@ def init(
     if sql:
         name = dialect.value if dialect else dialect_name(resolve_database(config))
         # The outbox and the inbox have separate revisions. --since refers to the outbox, except with --part inbox.
-        text = ddl(name, parts if since is None else parts[:1], since=since, table_prefix=config.table_prefix)
-        return Result({"dialect": name, "sql": text}, lambda: text.split("\n"))
+        ddl_text = ddl(name, parts if since is None else parts[:1], since=since, table_prefix=config.table_prefix)
+        return Result({"dialect": name, "sql": ddl_text}, lambda: ddl_text.split("\n"))
     with open_engine(config, timeouts=MIGRATION_TIMEOUTS) as engine:
         actions = install(engine, parts)
     if source is not None:
-        # Keep the lock timeout short, because writers queue behind a waiting lock request. The statement timeout is
-        # long, because creating a replication slot waits for all open transactions.
+        # Keep the lock timeout short: while this command waits for a lock, the application's writes must wait too. The
+        # statement timeout is long, because creating a replication slot waits for all open transactions.
         with open_engine(config, timeouts=Timeouts(statement=120, lock=1)) as engine:
             actions += use_log(engine) if source is Source.LOG else use_polling(engine)
     return Result({"database": mask_whole_url(database_url(config)), "done": actions}, lambda: list(actions))

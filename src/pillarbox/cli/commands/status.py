@@ -133,11 +133,11 @@ def _render_status(outbox_status: Status) -> Iterator[str]:
     if facts.mode == "cdc":
         yield from ("Debezium publishes this outbox. Run `pillarbox cdc check` to check the connector.", "")
     elif not outbox_status.findings:
-        relays = sum(relay.alive_until > facts.now for relay in facts.relays)
-        yield from (_colorize(f"Healthy: {counted(relays, 'relay')}, no delayed events.", "green"), "")
+        relay_count = sum(relay.alive_until > facts.now for relay in facts.relays)
+        yield from (_colorize(f"Healthy: {counted(relay_count, 'relay')}, no delayed events.", "green"), "")
     for state, count in outbox_status.counts.items():
-        number = f"{'about ' if state in outbox_status.estimated else ''}{count:,}"
-        yield f" {state:<10} {number:>16}  {STATE_DESCRIPTIONS.get(state, '') if count else ''}".rstrip()
+        count_text = f"{'about ' if state in outbox_status.estimated else ''}{count:,}"
+        yield f" {state:<10} {count_text:>16}  {STATE_DESCRIPTIONS.get(state, '') if count else ''}".rstrip()
     if outbox_status.counts:
         yield f" oldest unconfirmed: {age(outbox_status.oldest_age)}"
 

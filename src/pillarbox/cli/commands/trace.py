@@ -189,7 +189,7 @@ def parse_consumers(values: Sequence[str] | None) -> dict[str, tuple[str, ...]]:
 
 
 def exit_code_with_gaps(gaps: Sequence[Gap], *, ok: bool) -> ExitCode:
-    """Return the exit code for a result. A gap is a server that was not checked; a failed one gives UNAVAILABLE."""
+    """Return the exit code for a result with gaps (unchecked servers). It is UNAVAILABLE if any server failed."""
     if any(gap.failed for gap in gaps):
         return ExitCode.UNAVAILABLE
     return ExitCode.OK if ok else ExitCode.FAILED

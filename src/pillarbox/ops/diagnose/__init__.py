@@ -1,6 +1,7 @@
-"""Derive findings from the facts about an outbox. The rules are pure functions: they use no database and no clock.
+"""Derive findings (detected problems) from the facts about an outbox. The rules do not use a database or a clock.
 
-To add a cause, write a rule, list it in `RULES` and `CAUSES`, and add a runbook with the same name as the cause.
+A cause is a kind of finding. To add one, write a rule and list it in `RULES`, add the cause to `CAUSES`, and write a
+runbook with the same name as the cause.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ def diagnose(facts: Facts) -> list[Finding]:
     findings = [finding for rule in RULES for finding in rule(facts)]
     if not any(finding.cause in _CAUSES_THAT_STOP_RELAYS for finding in findings):
         findings += relays.check_backlog(facts)
-    findings += relays.check_other_schemas(facts)  # added last: it does not explain this outbox's backlog
+    # Added after the check above: these findings have the cause "no-relay", but do not explain this outbox's backlog.
+    findings += relays.check_other_schemas(facts)
     findings.sort(key=lambda finding: get_args(Severity).index(finding.severity))
     return [_attach_ack(finding, facts) for finding in findings]
 

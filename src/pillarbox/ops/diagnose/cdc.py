@@ -1,4 +1,4 @@
-"""Findings for outboxes that are published from the transaction log, by a relay or by Debezium."""
+"""Findings for outboxes that a relay or Debezium publishes from the database's transaction log ("the log")."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def check_log_retention(facts: Facts) -> Iterator[Finding]:
 
 
 def check_log_incomplete(facts: Facts) -> Iterator[Finding]:
-    """Report events that were missing from the log and may be out of order, until an operator closes the finding."""
+    """Report events that were missing from the log and may be out of order. An operator must close this finding."""
     if incidents := facts.open_incidents("log-incomplete"):
         yield Finding(
             "log-incomplete",
@@ -115,7 +115,7 @@ def check_log_incomplete(facts: Facts) -> Iterator[Finding]:
 
 
 def check_position_recovered(facts: Facts) -> Iterator[Finding]:
-    """Report an automatic recovery for one day afterward. Publishing has resumed, so this is only a notice."""
+    """Report for one day that a relay recovered from a lost log position. Publishing has resumed, so it is a notice."""
     for incident in facts.incidents:
         if incident.kind == "log-recovered" and facts.now - incident.reported_at < timedelta(days=1):
             yield Finding(
@@ -131,7 +131,7 @@ def check_position_recovered(facts: Facts) -> Iterator[Finding]:
 
 
 def check_debezium_skipped(facts: Facts) -> Iterator[Finding]:
-    """Report skipped events until `cdc settle` finds them in Kafka, or the outbox is switched back to relays."""
+    """Report events that Debezium skipped, until `cdc settle` finds them in Kafka or relays take over again."""
     for incident in facts.incidents:
         if incident.kind == "cdc-skipped" and facts.mode == "cdc":
             yield Finding(

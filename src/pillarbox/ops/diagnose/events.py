@@ -109,8 +109,8 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
 
 def check_held_keys(facts: Facts) -> Iterator[Finding]:
     """Report events that are held behind a dead letter. They wait until an operator acts."""
-    waiting = {backlog.name: backlog.waiting for backlog in facts.backlog.destinations} if facts.backlog else {}
-    holds = [hold for hold in facts.holds if hold.mode == "dead" and hold.destination in waiting]
+    waiting_counts = {backlog.name: backlog.waiting for backlog in facts.backlog.destinations} if facts.backlog else {}
+    holds = [hold for hold in facts.holds if hold.mode == "dead" and hold.destination in waiting_counts]
     for hold in holds[:MAX_FINDINGS_PER_CAUSE] if facts.count("HELD") else ():
         if hold.keys == 1 and hold.key:
             selection = join(["--destination", hold.destination, "--key", hold.key])
@@ -138,7 +138,7 @@ def check_held_keys(facts: Facts) -> Iterator[Finding]:
             commands=[f"pillarbox holds list {selection}", f"pillarbox dead-letters replay {selection} --reason TEXT"],
             evidence=[hold.reason],
             since=hold.since,
-            events=min(waiting[hold.destination], facts.count("HELD")),
+            events=min(waiting_counts[hold.destination], facts.count("HELD")),
             keys=hold.keys,
             subject=hold.destination,
         )
@@ -191,7 +191,7 @@ def check_orphans(facts: Facts) -> Iterator[Finding]:
 
 
 def check_consumers(facts: Facts) -> Iterator[Finding]:
-    """Report the dead letters and the external effects in doubt that are recorded in the inboxes."""
+    """Report the consumers' dead letters, and their effects in doubt (external calls with an unknown outcome)."""
     for group in facts.consumer_dead_letters[:MAX_FINDINGS_PER_CAUSE]:
         selection = join(["--consumer", group.consumer, "--source", group.source])
         yield Finding(

@@ -46,10 +46,10 @@ _TITLE_AND_ADVICE: Final = {
 
 
 def check_reported_errors(facts: Facts) -> Iterator[Finding]:
-    """Report the errors that relays have recorded in their own rows.
+    """Report the errors that relays have recorded in `outbox_relay`.
 
     Normally only active relays are considered. But a relay that was denied database access cannot renew its
-    registration and becomes inactive, so its error is also reported while no other relay is active.
+    registration, so it becomes inactive. If no relay is active, the error of such a relay is therefore reported too.
     """
     relays_by_cause: dict[str, list[RelayFacts]] = defaultdict(list)
     for relay in facts.active_relays() or [relay for relay in facts.relays[:1] if relay.state == "refused"]:
@@ -94,8 +94,10 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
         return
     active = facts.active_relays()
     unresponsive = [relay for relay in active if is_unresponsive(relay, facts)]
-    late = [partition for partition in facts.partitions if facts.age(partition.oldest) > UNRESPONSIVE_SECONDS]
-    since = min((partition.oldest for partition in late if partition.oldest), default=None)
+    late_partitions = [
+        partition for partition in facts.partitions if facts.age(partition.oldest) > UNRESPONSIVE_SECONDS
+    ]
+    since = min((partition.oldest for partition in late_partitions if partition.oldest), default=None)
     evidence = [
         f"relay {relay.relay_id} has been unresponsive for {facts.age(relay.last_active_at):.0f} s (killed, frozen, or"
         f" disconnected from the database); its lease on partitions {format_ranges(relay.partitions)} expires in"
@@ -109,7 +111,7 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
         ]
         finding = Finding(
             "no-relay",
-            "critical" if late or facts.count("READY", "RETRY") else "warning",
+            "critical" if late_partitions or facts.count("READY", "RETRY") else "warning",
             gettext("No relay is running"),
             gettext("Start a relay. If one is already running, its log shows why it cannot reach this database."),
             commands=["pillarbox relay"],
@@ -120,7 +122,7 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
         return
     unowned = [
         partition.number
-        for partition in late
+        for partition in late_partitions
         if not partition.owner and facts.age(partition.leased_until) > UNRESPONSIVE_SECONDS
     ]
     if unowned and all(facts.age(relay.started_at) > UNRESPONSIVE_SECONDS for relay in active):
@@ -147,9 +149,9 @@ def check_other_schemas(facts: Facts) -> Iterator[Finding]:
 
 
 def check_crash_loop(facts: Facts) -> Iterator[Finding]:
-    """Report partitions whose relays crash repeatedly, with the range of rows that contains the poison event."""
+    """Report partitions whose relays crash repeatedly, with the range of rows that contains the event causing it."""
     # A crash is only recorded when the next relay claims the partition. So count one more crash if a partition has
-    # events in flight and its owner is gone or unresponsive.
+    # events in flight and its owner is gone ("") or unresponsive.
     unresponsive = (relay.relay_id for relay in facts.relays if is_unresponsive(relay, facts))
     crashed_owners = set() if facts.locks else {"", *unresponsive}
     partitions = [
@@ -187,10 +189,10 @@ def check_backlog(facts: Facts) -> Iterator[Finding]:
         return
     relays = facts.active_relays()
     recent_stats = [stats for stats in facts.stats if facts.age(stats.at) <= 120]
-    window = max(1.0, facts.age(recent_stats[0].at)) if recent_stats else 1.0
-    publish_rate = sum(stats.sent for stats in recent_stats) / window
-    # If a relay started or recovered during the window, the measured rate is lower than the real throughput.
-    ran_throughout = max((facts.age(relay.state_since) for relay in relays), default=1.0) >= window
+    window_seconds = max(1.0, facts.age(recent_stats[0].at)) if recent_stats else 1.0
+    publish_rate = sum(stats.sent for stats in recent_stats) / window_seconds
+    # If a relay started or recovered during this window, the measured rate is lower than the real throughput.
+    ran_throughout = max((facts.age(relay.state_since) for relay in relays), default=1.0) >= window_seconds
     if facts.write_rate > publish_rate > 0 and ran_throughout:
         advice = gettext("Add relays, unless the database or the broker is at its limit.")
         if facts.log is not None:

@@ -60,7 +60,7 @@ class Report:
 
     @property
     def balanced(self) -> bool:
-        """True if the run is complete and found nothing wrong. At-least-once delivery allows duplicates."""
+        """True if the run is complete and found nothing wrong. Duplicates in the broker do not count as wrong."""
         return self.complete and self.found.keys() <= {DiscrepancyKind.DUPLICATE}
 
 
@@ -75,7 +75,7 @@ def reconcile(
 ) -> Report:
     """Check the events of the first outbox against all other systems, without changing any of them.
 
-    The other outboxes are queried only to make sure that an unknown event is a ghost message.
+    The other outboxes are queried only to check whether an unknown event belongs to one of them.
 
     Args:
         out: The file that receives one line for each discrepancy. The scratch file `<out>.work` is kept until every
@@ -142,7 +142,7 @@ def _determine_period(
 def _classify_all(
     store: ScratchStore, expected: Expectations, systems: Systems, rows_read: Counter[str], gaps: list[Gap]
 ) -> Results:
-    unknown: dict[str, Sequence[Observation]] = {}
+    unknown_events: dict[str, Sequence[Observation]] = {}
     for observations in store.by_event():
         outbox_rows_before = rows_read["outbox"]
         for observation in observations:
@@ -150,11 +150,11 @@ def _classify_all(
         if rows_read["outbox"] > outbox_rows_before:
             yield from classify_event(observations, expected)
             continue
-        unknown[observations[0].event_id] = observations
-        if len(unknown) == _LOOKUP_BATCH_SIZE:
-            yield from _classify_unknown(unknown, expected, systems, gaps)
-            unknown = {}
-    yield from _classify_unknown(unknown, expected, systems, gaps)
+        unknown_events[observations[0].event_id] = observations
+        if len(unknown_events) == _LOOKUP_BATCH_SIZE:
+            yield from _classify_unknown(unknown_events, expected, systems, gaps)
+            unknown_events = {}
+    yield from _classify_unknown(unknown_events, expected, systems, gaps)
 
 
 def _classify_unknown(

@@ -1,11 +1,11 @@
-"""Decide whether the observations of one event are consistent. These functions do no I/O.
+"""Decide whether the observations of one event (its occurrences in each system) are consistent. This does no I/O.
 
 A receipt is the outbox's record that the broker confirmed an event. The outbox is read before the broker, so an event
 with a receipt had already reached the broker when the broker was read. If the broker does not have such an event, the
 event is lost and not merely in flight.
 
 A route is an event type together with its routing key. A consumer's watermark is the publish time of the latest event
-that the consumer has applied.
+that the consumer has applied (processed).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class TopicState:
     """A topic that was read to its end.
 
     Attributes:
-        retained: The offsets that each partition still had after it was read.
+        retained: The offsets that each partition still had after the topic was read.
         compacted: True if the broker compacts the topic.
         expired_before: Retention may have removed the records from before this Unix time.
     """
@@ -105,7 +105,7 @@ def classify_event(observations: Sequence[Observation], expected: Expectations) 
 
 
 def classify_unknown_event(observations: Sequence[Observation], expected: Expectations) -> Results:
-    """Check an event ID that is not in any outbox. The outboxes were queried again after all other systems."""
+    """Check an event ID that is not in any outbox. The caller has confirmed this after reading all other systems."""
     event_id, added_no_later_than = observations[0].event_id, _latest_creation_time(observations)
     if _parse_uuid(event_id) is None and not _filter_by_system(observations, "business"):
         return  # outboxes use only UUIDs, so this is an inbox record with a custom key or another producer's message

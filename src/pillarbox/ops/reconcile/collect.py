@@ -1,7 +1,8 @@
 """Read the outbox, the business table, the broker and the inboxes into the scratch store, in that order.
 
-Each source continues from its checkpoint, so an interrupted run can be resumed. A system that could not be read
-completely is left out of the expectations, and no event is reported as missing from it.
+A source is anything that is read separately: the outbox, a topic, a user's query, or a part of an inbox. Each source
+has its own checkpoint, so an interrupted run can be resumed. A system that could not be read completely is left out of
+the `Expectations`, and no event is reported as missing from it.
 """
 
 from __future__ import annotations
@@ -38,10 +39,10 @@ from pillarbox.ops.systems import (
 )
 
 _TIME_MARGIN: Final = timedelta(seconds=60)
-"""Reading of the other systems starts this much earlier: a business row is older than its event, and clocks drift."""
+"""The other systems are read from this long before the period: business rows precede their events, and clocks drift."""
 
 _SAMPLE_SIZE: Final = 500
-"""The number of newest and of oldest events that are sampled to find the outbox's topics and consumers.
+"""How many of the newest events, and how many of the oldest, are sampled to find the outbox's topics and consumers.
 
 The sample is needed because the period itself may be empty, for example after a restore.
 """
@@ -72,7 +73,7 @@ class Scope:
 
 
 class Collector:
-    """Reads all systems once. An error from the first outbox is raised; other errors are added to `gaps`.
+    """Reads all systems once. An error from the first outbox is raised. Other errors are recorded in `gaps`.
 
     Args:
         since: The start of the period, by the clock of the outbox's database.
@@ -131,7 +132,8 @@ class Collector:
     def _read_pruned_before(self, connection: Connection) -> float:
         """Return the Unix time before which events may have been pruned.
 
-        This is the start of the retention period, or a later time if the table shows that newer events were pruned too.
+        This is the start of the retention period. If the table shows that pruning has gone further, for example with a
+        shorter `--keep`, it is the time of the oldest published event that remains.
         """
         oldest = read_oldest_published(connection)
         pruned_until = oldest[1].timestamp() if oldest and oldest[0] > 1 else 0.0
@@ -147,7 +149,7 @@ class Collector:
         return False
 
     def _run_user_query(self, transactions: Transactions, sql: str, system: str, name: str, source: str) -> None:
-        """Store the rows of a query. It has no position to resume from, so an interrupted query starts again."""
+        """Store the rows of a user's query. Such a query cannot be resumed, so it starts again if interrupted."""
         if self._store.checkpoint(source) is _FINISHED:
             return
         since = self._compute_start_time(transactions)
@@ -215,14 +217,14 @@ class Collector:
 
     def _read_inboxes(self, sample_ids: Sequence[str]) -> dict[str, bool]:
         """Return the consumers that were read completely, and whether each is known to consume from this outbox."""
-        is_related, databases, has_inbox = dict[str, bool](), dict[str, InboxAccess](), list[bool]()
+        is_related, database_by_consumer, has_inbox = dict[str, bool](), dict[str, InboxAccess](), list[bool]()
         for database in self._systems.inboxes:
             with record_failure(f"inbox {database.name}", self.gaps):
                 consumers = self._read_inbox(database, sample_ids)
                 has_inbox.append(consumers is not None)
                 for name, related in (consumers or {}).items():
-                    is_related[name], databases[name] = related or is_related.get(name, False), database
-        # A consumer without inbox records can be reported only if every database has responded.
+                    is_related[name], database_by_consumer[name] = related or is_related.get(name, False), database
+        # A named consumer that was not found can be reported as having no records only if every database has responded.
         if len(has_inbox) == len(self._systems.inboxes):
             if any(has_inbox):
                 is_related |= dict.fromkeys(self._systems.consumers, True)
@@ -230,7 +232,9 @@ class Collector:
                 self.gaps.append(NO_INBOX)
         for name, sql in self._scope.applied.items():
             # Run the query in the database that has the consumer's inbox records, or else in the last database.
-            transactions = (databases.get(name) or (self._systems.inboxes or [self._outbox])[-1]).transactions
+            transactions = (
+                database_by_consumer.get(name) or (self._systems.inboxes or [self._outbox])[-1]
+            ).transactions
             with record_failure(f"the query of {name}", self.gaps):
                 self._run_user_query(transactions, sql, "applied", name, f"applied {name}")
         return is_related
@@ -263,7 +267,7 @@ class Collector:
         self._read_resumable(f"records of {consumer} in {database.name}", read_batches)
 
     def _read_effects(self, database: InboxAccess, state: str) -> None:
-        """Store the effects in this state. Effects that started within the grace period are still running."""
+        """Store the effects in this state. Omit "started" effects within the grace period: they may be running."""
         running_after = database.transactions.read(clock.read) - timedelta(seconds=self._scope.grace)
         read_page = partial(inbox.read_effects_page, state=state)
 
@@ -301,7 +305,7 @@ class Collector:
     # Checkpoints
 
     def _compute_start_time(self, transactions: Transactions) -> datetime:
-        """Return the time at which reading starts in another database, adjusted to that database's clock."""
+        """Return the time from which another database's rows are read, adjusted to that database's clock."""
         clock_offset = transactions.read(clock.read) - self._outbox.transactions.read(clock.read)
         return self._since + clock_offset - _TIME_MARGIN
 
@@ -324,7 +328,7 @@ def _read_sample(connection: Connection, below: int) -> list[EventRow]:
 
 
 def _read_expired_before(reader: TopicReader, topic: str, retained: Mapping[int, range]) -> float:
-    """Return a Unix time: retention may have removed older records. This is used for receipts without an offset."""
+    """Return the Unix time before which retention may have removed records. Used for receipts without an offset."""
     # NATS numbers its messages from 1, so only a higher first offset shows that records were removed.
     truncated = {partition: offsets[:1] for partition, offsets in retained.items() if offsets.start > 1}
     oldest = {record.partition: record.at for batch in reader.read(topic, truncated) for record in batch}

@@ -38,7 +38,7 @@ class Discrepancy:
     Attributes:
         where: The topic or consumer.
         destination_no: Identifies the delivery, if the discrepancy is about a single delivery.
-        sent_at: Identifies the receipt that was examined, if any.
+        sent_at: The publish time in the receipt that was examined, if any. `requeue` uses it to detect a newer receipt.
     """
 
     kind: DiscrepancyKind

@@ -31,7 +31,7 @@ class Observation(NamedTuple):
     """One occurrence of an event ID in one system.
 
     Attributes:
-        system: "outbox", "business", "broker", "inbox", "effect", or "applied" for a consumer's own query.
+        system: "outbox", "business", "broker", "inbox", "effect", or "applied" for a query on a consumer's own tables.
         name: The topic or the consumer.
         at: A Unix timestamp.
         route: The event type and routing key. Consumers select their events by these.
@@ -50,7 +50,7 @@ class Observation(NamedTuple):
 
 
 class RouteMatch(NamedTuple):
-    """A group of deliveries with the same topic, route and partition, whose events another system also has.
+    """A group of deliveries with the same topic, route and partition. Their events were also found in another system.
 
     `name` is the `Observation.name` in that other system, for example the consumer's name.
     """
@@ -80,7 +80,7 @@ class ScratchStore:
             self._database.execute("REPLACE INTO checkpoint VALUES (?, ?)", (name, json.dumps(checkpoint)))
 
     def delete_observations(self, system: str, detail: str) -> None:
-        """Delete the partial results of a source that cannot be resumed."""
+        """Delete the partial results of a query that cannot be resumed."""
         with self._database:
             self._database.execute("DELETE FROM observation WHERE system = ? AND detail = ?", (system, detail))
 

@@ -1,4 +1,4 @@
-"""Read dead letters by name or by filter, in the order of their row IDs. Nothing here takes a lock."""
+"""Read dead letters by name (usually the event ID) or by filter, in row ID order. Nothing here takes a lock."""
 
 from __future__ import annotations
 
@@ -130,9 +130,10 @@ def count_possibly_delivered(connection: Connection, rows: Sequence[DeadLetterRo
         replay.id.in_(row_ids), or_(*map(replay.error.startswith, _UNCONFIRMED_ERROR_PREFIXES))
     )
     attempts = select(attempt.id, attempt.destination_no).where(attempt.id.in_(row_ids), attempt.outcome == "unknown")
-    earlier = {tuple(key) for query in (replays, attempts.distinct()) for key in connection.execute(query)}
+    unconfirmed_earlier = {tuple(key) for query in (replays, attempts.distinct()) for key in connection.execute(query)}
     return sum(
-        row.error.startswith(_UNCONFIRMED_ERROR_PREFIXES) or (row.id, row.destination_no) in earlier for row in rows
+        row.error.startswith(_UNCONFIRMED_ERROR_PREFIXES) or (row.id, row.destination_no) in unconfirmed_earlier
+        for row in rows
     )
 
 

@@ -1,8 +1,8 @@
-"""Determine the state of each delivery of some events.
+"""Determine the state of deliveries. A delivery is one event for one destination.
 
 A delivery normally has a ready row (waiting for a relay), a parked row (such as a retry or a dead letter), or a receipt
-(published). Events that are published from the transaction log share one row of `outbox_range` instead of having
-receipts. A delivery that is neither queued nor published is an orphan.
+(published). Consecutive events that are published from the transaction log share one row of `outbox_range` instead of
+having receipts. A delivery that is neither queued nor published is an orphan.
 
 These queries use index lookups instead of the `outbox_status` view, which older servers would evaluate in full.
 Ready rows, parked rows and receipts are read in one statement, and therefore from one snapshot. With separate
@@ -68,12 +68,12 @@ def read_deliveries(connection: Connection, events: Sequence[EventRow]) -> list[
         if any((event.id, destination_no) not in by_delivery for destination_no in range(len(event.destinations)))
     ]
     by_event = _read_states_without_rows(connection, incomplete_ids)
-    # Check the orphans again: a range may have been expanded into receipts between the two statements.
+    # Check the orphans again: between the two statements, their `outbox_range` row may have been replaced by receipts.
     by_delivery |= _read_states_from_rows(
         connection, [row_id for row_id, state in by_event.items() if state == _ORPHAN]
     )
-    # A state from the transaction log applies only to whole events. So if one delivery of an event has a row, the
-    # event's deliveries without a row are orphans.
+    # A state in `by_event` is valid only if none of the event's deliveries has a row. If one of them has a row, the
+    # deliveries without a row are orphans.
     by_event |= {row_id: _ORPHAN for row_id, _ in by_delivery if row_id in by_event}
     return [
         DeliveryState(event, destination_no, *fields)
@@ -141,7 +141,7 @@ def _read_states_from_rows(connection: Connection, row_ids: Sequence[int]) -> di
 
 
 def _read_states_without_rows(connection: Connection, row_ids: Sequence[int]) -> dict[int, _StateFields]:
-    """Classify events without a delivery row like `outbox_status`: published from the log, pending, or orphaned."""
+    """Classify events without a delivery row, as `outbox_status` does: published from the log, pending, or orphaned."""
     columns = f"e.id, {STATUS_WITHOUT_ROWS}, {range_column('sent_at')}, {range_column('relay')}"
     states: dict[int, _StateFields] = {}
     for chunk in chunked(row_ids, 1_000):

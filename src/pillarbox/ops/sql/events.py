@@ -162,7 +162,7 @@ def in_list(column: ColumnElement[int], row_ids: Collection[int]) -> ColumnEleme
 
 
 def read_first_event_from(connection: Connection, row_id: int) -> tuple[int, datetime] | None:
-    """Return the row ID and time of the first event at or after `row_id`."""
+    """Return the row ID and the `recorded_at` time of the first event whose row ID is at least `row_id`."""
     query = select(_event.id, _event.recorded_at).where(_event.id >= row_id).order_by(_event.id).limit(1)
     row = connection.execute(query).first()
     return None if row is None else (row.id, clock.aware(row.recorded_at))
@@ -170,8 +170,8 @@ def read_first_event_from(connection: Connection, row_id: int) -> tuple[int, dat
 
 def row_ids_between(connection: Connection, since: datetime | None, until: datetime | None = None) -> range:
     """Return the row IDs of the events added in this period, with a margin of a few seconds on each side."""
-    first = connection.scalar(select(func.min(_event.id))) or 1
-    row_ids = range(first, (connection.scalar(select(func.max(_event.id))) or 0) + 1)
+    first_id = connection.scalar(select(func.min(_event.id))) or 1
+    row_ids = range(first_id, (connection.scalar(select(func.max(_event.id))) or 0) + 1)
     return range(
         row_ids.start if since is None else _bisect_by_time(connection, since - _TIME_MARGIN, row_ids),
         row_ids.stop if until is None else _bisect_by_time(connection, until + _TIME_MARGIN, row_ids),

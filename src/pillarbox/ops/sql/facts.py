@@ -140,8 +140,8 @@ def read_partitions(connection: Connection, now: datetime) -> list[PartitionFact
     """Return each partition with its first pending event, whether that is a ready row or in the transaction log."""
     first_ids = select_first_ready_ids(connection)
     if (pending_in_log := estimate_log_backlog(connection)).ids:
-        both = f"{first_ids} UNION ALL SELECT partition_no, id FROM {pending_in_log.select_oldest(SAMPLE_SIZE)}"
-        first_ids = f"SELECT partition_no, MIN(id) AS id FROM ({both}) b GROUP BY partition_no"
+        combined_sql = f"{first_ids} UNION ALL SELECT partition_no, id FROM {pending_in_log.select_oldest(SAMPLE_SIZE)}"
+        first_ids = f"SELECT partition_no, MIN(id) AS id FROM ({combined_sql}) b GROUP BY partition_no"
     query = text(
         f"SELECT f.partition_no, f.id, e.recorded_at FROM ({first_ids}) f LEFT JOIN outbox_event e ON e.id = f.id"
     )
@@ -179,12 +179,12 @@ def _read_overdue(connection: Connection) -> dict[int, datetime]:
         " AND NOT EXISTS (SELECT 1 FROM outbox_hold h WHERE h.partition_no = p.partition_no"
         " AND h.key_hash IN (p.key_hash, -1) AND h.destination_hash = p.destination_hash) GROUP BY partition_no"
     )
-    return {number: aware(due_at) for number, due_at in connection.execute(query.columns(due_at=DateTime))}
+    return {partition_no: aware(due_at) for partition_no, due_at in connection.execute(query.columns(due_at=DateTime))}
 
 
 def read_hold_groups(connection: Connection) -> list[HoldFacts]:
     """Return a sample of the holds, grouped by mode and destination, oldest first."""
-    # Holds on whole destinations have the lowest key hash, so they are always in the sample.
+    # Holds on whole destinations have the lowest key hash (-1), so they are always in the sample.
     sample = combine_selects(
         "SELECT mode, destination, since, head_id, SUBSTR(reason, 1, 500) AS reason FROM outbox_hold"
         f" WHERE partition_no = {partition_no} ORDER BY key_hash LIMIT {SAMPLE_SIZE // 2}"
@@ -239,7 +239,8 @@ def read_write_rate(connection: Connection, now: datetime) -> float:
 def find_schemas_without_relay(connection: Connection) -> list[str]:
     """Return other readable PostgreSQL schemas whose outbox has events but has never been read by a relay.
 
-    A writer follows its session's `search_path`, so it can store events in an unmonitored copy of the tables.
+    An application writes to the schema in its session's `search_path`, so it can store events in a copy of the tables
+    that nobody monitors.
     """
     if dialect_of(connection) is not POSTGRES:
         return []

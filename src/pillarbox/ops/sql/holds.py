@@ -36,7 +36,10 @@ _KEYS_PER_STATEMENT: Final = 500
 
 
 class HeldKey(NamedTuple):
-    """A hold as shown to operators. `key` is None if a whole destination is held. `waiting` excludes the head."""
+    """A hold as shown to operators.
+
+    `key` is None if a whole destination is held. `waiting` is the number of deliveries behind the head.
+    """
 
     partition_no: int
     key: str | None
@@ -149,7 +152,7 @@ def read_held_rows(connection: Connection, keys: Iterable[OrderingKey], limit: i
 
 
 def lock(connection: Connection, keys: Iterable[OrderingKey]) -> Heads:
-    """Lock the holds on these keys and on their whole destinations, and return the holds that exist."""
+    """Lock the holds on these keys and on their whole destinations. Return the head of each hold that exists."""
     heads: dict[OrderingKey, int] = {}
     wanted = {hold for key in keys for hold in _possible_holds(key)}
     for partition_no, group in groupby(sorted(wanted), attrgetter("partition_no")):

@@ -1,4 +1,6 @@
 """Read inbox records and external effects for the operator tools.
+An inbox record shows that a consumer has applied (processed) an event. An external effect is a consumer's call to
+another service. The effect is in doubt if the call's outcome is unknown.
 
 Inbox records have no index on time, and effects have no index on the event ID. Queries on those columns therefore scan
 at most `SCAN_SIZE` rows per statement.
@@ -83,6 +85,7 @@ def read_latest_applied(connection: Connection, consumer: str, now: datetime) ->
 
     This relies on UUIDv7 event IDs, which start with a timestamp. For other IDs the result is None.
     """
+    # Use an upper bound to pass over IDs that are not UUIDv7 and sort after the newest real timestamp.
     id_an_hour_from_now = f"{int(now.timestamp() + 3_600) * 1000:012x}"[:8]
     query = with_index(select(_record.event_id, _record.applied_at), inbox_event).where(
         _record.consumer == consumer, _record.event_id < id_an_hour_from_now
@@ -134,7 +137,7 @@ def find_effects(
 
 
 def read_effects_page(connection: Connection, state: str, since: datetime, after: str) -> list[EffectRow]:
-    """Return the next page of effects in a state. `since` and `after` are the last effect's start time and ID."""
+    """Return the next page of effects in a state. `since` and `after` are the start time and ID last read."""
     # SQLite stores timestamps as text with milliseconds, but SQLAlchemy sends parameters with microseconds.
     started_at = func.printf("%s000", _effect.started_at) if dialect_of(connection) is SQLITE else _effect.started_at
     query = _select_effects().where(
@@ -152,7 +155,7 @@ def _fetch_effects(connection: Connection, query: Any) -> list[EffectRow]:
 
 
 def read_dead_letter_rows(connection: Connection, now: datetime, max_age: float | None) -> list[Any]:
-    """Return the consumers' recent dead letters that have not been applied since, oldest first.
+    """Return the consumers' recent dead letters, oldest first. Events that were applied later are omitted.
 
     Args:
         max_age: Ignore dead letters older than this many seconds. None means no limit.

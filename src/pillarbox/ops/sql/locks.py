@@ -23,7 +23,8 @@ _TABLES: Final = ", ".join(
     f"'outbox_{name}'" for name in ("event", "ready", "parked", "partition", "hold", "relay", "receipt", "meta")
 )
 
-# Selects sessions whose table lock blocks writes to an outbox table, or that block a session which uses such a table.
+# Selects the sessions that hold a table lock which blocks writes to an outbox table, and the sessions that block
+# another session which uses an outbox table.
 # PostgreSQL shows the statements and times of other users' sessions only to members of pg_read_all_stats.
 _POSTGRES_BLOCKERS: Final = (
     "WITH table_locks AS (SELECT l.pid, l.mode, l.granted FROM pg_locks l JOIN pg_class c ON c.oid = l.relation"
@@ -42,8 +43,8 @@ _MYSQL_SESSIONS: Final = (
     "SELECT id, CONCAT(user, ' from ', host), time, info, state, db = DATABASE() FROM information_schema.processlist"
 )
 _IS_OUTBOX_TABLE: Final = f"object_schema = DATABASE() AND object_name IN ({_TABLES})"
-# Each query returns pairs of a blocking and a waiting session. InnoDB also reports a session as blocking if it is only
-# ahead in the queue for a lock.
+# Each query returns pairs of a blocking and a waiting session. InnoDB also reports a session as blocking if it is
+# itself waiting, but is ahead in the queue for the lock.
 _MYSQL_LOCK_WAITS: Final = (
     # Table locks: MySQL 8, and other versions if the metadata lock instrument is enabled.
     "SELECT t.processlist_id, NULL FROM performance_schema.metadata_locks l"

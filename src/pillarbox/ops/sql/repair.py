@@ -1,8 +1,8 @@
 """Replay, discard, skip and requeue deliveries in the caller's transaction. Each change is recorded in `outbox_replay`.
 
-A replayed or requeued delivery becomes a row of `outbox_parked` that is due now. It is not inserted into
-`outbox_ready`, because a relay does not read ready rows below its low watermark (the row ID where its scan starts).
-When the relay moves the due row to `outbox_ready` itself, it also lowers the watermark.
+A replayed or requeued delivery becomes a row of `outbox_parked` (the table of retries and dead letters) that is due
+now. It is not inserted into `outbox_ready`, because a relay does not read rows there that are below its low watermark
+(the row ID where its scan starts). When the relay itself moves the due row to `outbox_ready`, it lowers the watermark.
 
 If the delivery is the head of a hold (the failed event that blocks later events), the hold is released. The relay then
 publishes the head before the later events.
@@ -71,10 +71,10 @@ def replay(
 ) -> int:
     """Queue dead letters again under the same event IDs, and return the number of deliveries.
 
-    Deliveries that are no longer dead, or whose event was deleted, are skipped.
+    Deliveries that are no longer dead, or whose event was deleted, are left out.
 
     Args:
-        selection: A filter, or a list of event IDs, which may include orphans.
+        selection: A filter, or a list of event IDs. The list may include orphans (neither queued nor published).
         by: The operator's name, for the audit log.
         reason: The reason, for the audit log.
         limit: With a filter, replay only this many, oldest first. Repeat in new transactions until the result is 0.
@@ -152,7 +152,7 @@ def _update_dead_rows(
 
 
 def _lock_unchanged(connection: Connection, rows: Sequence[DeadLetterRow]) -> list[DeadLetterRow]:
-    """Lock and return the rows that are still dead from the same failure.
+    """Lock and return the rows that are still dead letters and have not failed again since they were read.
 
     If two operators replay a dead letter at the same time, it is therefore replayed only once.
     """
@@ -202,7 +202,7 @@ def skip_heads(connection: Connection, keys: Sequence[OrderingKey], *, by: str, 
             _parked.partition_no == key.partition_no,
             _parked.key_hash == key.key_hash,
             _parked.id == head_id,
-            # A relay stores 0 if it did not need the hash when it wrote the row.
+            # A relay stores 0 as the destination hash if it did not need the hash when it wrote the row.
             or_(_parked.destination_hash == key.destination_hash, _parked.destination_hash == 0),
             _parked.state.in_(("DEAD", "RETRY", "HELD")),
         )
@@ -218,7 +218,7 @@ def skip_heads(connection: Connection, keys: Sequence[OrderingKey], *, by: str, 
 
 
 def requeue_deliveries(connection: Connection, deliveries: Sequence[DeliveryState], *, by: str, reason: str) -> int:
-    """Queue the orphaned or published deliveries that have not changed since they were read. Return their number."""
+    """Queue orphaned or published deliveries again, unless they changed after they were read. Return their number."""
     partitions = read_partition_count(connection)
     heads = holds.lock(connection, [_delivery_key(delivery, partitions) for delivery in deliveries])
     row_ids = sorted({delivery.event.id for delivery in deliveries})
@@ -256,7 +256,8 @@ def _delete_receipts(connection: Connection, deliveries: Sequence[DeliveryState]
     published = [delivery for delivery in deliveries if delivery.state == "SENT"]
     if not published:
         return
-    # A row of outbox_range covers consecutive events and cannot exclude one. So first expand it into single receipts.
+    # A row of outbox_range stands for the receipts of consecutive events, and a single event cannot be removed from it.
+    # So first replace the row with individual receipts.
     for first_id, last_id in group_ids(sorted(delivery.event.id for delivery in published), gap=MAX_RANGE_LENGTH):
         after: int | None = first_id - 1
         while after is not None and after < last_id:

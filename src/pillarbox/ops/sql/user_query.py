@@ -20,8 +20,8 @@ _BATCH_SIZE: Final = 5_000
 _ENABLE_PLANS: Final = [
     f"SET LOCAL enable_{plan} = on" for plan in ("seqscan", "bitmapscan", "hashjoin", "mergejoin", "sort")
 ]
-# The statements that enter and leave read-only mode. On MySQL, the mode is set for the whole session, because a DDL
-# statement ends the current transaction and would then be allowed to write.
+# The statements that enter and leave read-only mode. On MySQL, the mode is set for the whole session. A read-only
+# transaction would not be enough, because a DDL statement ends the current transaction before it runs.
 _READ_ONLY_MODE: Final = {
     POSTGRES: (["SET TRANSACTION READ ONLY", *_ENABLE_PLANS], None),
     MYSQL: (["SET SESSION TRANSACTION READ ONLY"], "SET SESSION TRANSACTION READ WRITE"),
@@ -50,7 +50,7 @@ def stream_event_ids(connection: Connection, sql: str, since: datetime, on_batch
 
 
 def _normalize_event_id(value: object) -> str:
-    """Convert any representation of a UUID to text. Other values are kept, and reported as rows without an event."""
+    """Convert any representation of a UUID to text. Other values are kept, so that `reconcile` can report them."""
     if isinstance(value, (bytes, memoryview)):
         value = UUID(bytes=bytes(value)) if len(value) == 16 else bytes(value).decode(errors="replace")
     try:

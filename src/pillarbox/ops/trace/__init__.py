@@ -14,7 +14,7 @@ __all__ = ["Step", "Trace", "TraceFacts", "Verdict", "trace"]
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """An event's verdict and timeline, and the facts from which they were derived."""
+    """An event's verdict (the overall conclusion) and timeline, and the facts that both are based on."""
 
     verdict: Verdict
     timeline: tuple[Step, ...]

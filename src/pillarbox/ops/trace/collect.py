@@ -1,7 +1,7 @@
 """Query the outbox, the broker and the inboxes about one event.
 
-The systems are queried in that order, which is also the order of the event's path. So if one system reports that it has
-passed the event on, the event has reached the next system before that system is queried.
+The systems are queried in the order in which the event passes through them. So if one system reports that it has passed
+the event on, the next system already has the event when it is queried.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ class OutboxRecord:
         name: The name of the outbox.
         age: The time since the event was added, by the clock of the outbox's database.
         neighbors: The deliveries of this event and of the nearest events with the same key.
+        by_debezium: True if Debezium publishes this outbox instead of a relay.
     """
 
     name: str
@@ -67,7 +68,7 @@ class ConsumerRecord:
     """The event's state in one consumer.
 
     Attributes:
-        expected: True if the caller named this consumer, and so expects it to apply the event.
+        expected: True if the caller named this consumer, and so expects it to apply (process) the event.
         dead_letters: The event's entries in the consumer's dead-letter queues, each with its source topic or queue.
     """
 
@@ -151,7 +152,7 @@ def _with_neighbors(connection: Connection, event: EventRow) -> list[EventRow]:
 def _check_broker(
     broker: BrokerAccess | None, deliveries: tuple[DeliveryState, ...], gaps: list[Gap]
 ) -> tuple[list[tuple[DeliveryState, Presence]], list[str]]:
-    """Return the presence of each published delivery on the broker, and the names of their topics."""
+    """Return whether the broker still has each published delivery, and the names of their topics."""
     published = [delivery for delivery in deliveries if delivery.state == "SENT"]
     presences, topics = list[tuple[DeliveryState, Presence]](), list[str]()
     if published and broker and broker.open_reader:
@@ -191,7 +192,7 @@ def _read_inboxes(systems: Systems, facts: TraceFacts, gaps: list[Gap]) -> list[
             if not complete:
                 reason = f"only {inbox.SCAN_SIZE:,} effects after the commit and before each inbox record were searched"
                 gaps.append(Gap(f"inbox {database.name}", reason))
-    # A consumer without an inbox record can be reported only if every database has responded.
+    # A named consumer that was not found can be reported as having no record only if every database has responded.
     if len(has_inbox) == len(systems.inboxes):
         if any(has_inbox):
             without_records = systems.consumers.keys() - {record.name for record in records}
@@ -243,7 +244,7 @@ def _add_dead_letters(
         return consumer
     named_sources = systems.consumers.get(consumer.name)
     system, dead_letters = gettext("dead letters of {consumer}", consumer=consumer.name), []
-    # Reading a message from a queue counts as a delivery, so a queue is read only if the operator has named it.
+    # The broker counts each read from a queue as a delivery, so a queue is read only if the operator has named it.
     if not named_sources and not broker.open_reader:
         gaps.append(Gap(system, gettext("not read; specify its queue (--consumer {name}=QUEUE)", name=consumer.name)))
     for source in named_sources or topics:

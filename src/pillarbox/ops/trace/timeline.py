@@ -68,20 +68,20 @@ def build_verdict(facts: TraceFacts) -> Verdict:
         return problem
     if unavailable := ", ".join(dict.fromkeys(gap.system for gap in facts.gaps if gap.failed)):
         return Verdict("unknown", gettext("Unknown: no response from {systems}.", systems=unavailable))
-    applied = ", ".join(consumer.name for consumer in facts.consumers if consumer.applied_at)
+    applied_by = ", ".join(consumer.name for consumer in facts.consumers if consumer.applied_at)
     if facts.outbox is None:
-        return _verdict_without_event(facts, applied)
+        return _verdict_without_event(facts, applied_by)
     for delivery in facts.outbox.deliveries:
         if delivery.state == "SCHEDULED":
             summary = gettext("Scheduled for {time:%F %T} UTC.", time=delivery.due_at)
             return Verdict("scheduled", summary, ok=True)
-    if late := ", ".join(
+    if late_consumers := ", ".join(
         consumer.name for consumer in facts.consumers if consumer.expected and not consumer.applied_at
     ):
-        summary = gettext("Published, but not yet applied by {consumers}.", consumers=late)
+        summary = gettext("Published, but not yet applied by {consumers}.", consumers=late_consumers)
         return Verdict("not_applied", summary, _reconcile_command(facts.outbox))
-    if applied:
-        return Verdict("applied", gettext("Published, and applied by {consumers}.", consumers=applied), ok=True)
+    if applied_by:
+        return Verdict("applied", gettext("Published, and applied by {consumers}.", consumers=applied_by), ok=True)
     return Verdict("sent", gettext("The broker confirmed it. No consumer is known to have applied it."), ok=True)
 
 
@@ -129,24 +129,26 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
 
 
 def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
-    to, event_id, error = delivery.destination.name, delivery.event.event_id, delivery.error
+    destination, event_id, error = delivery.destination.name, delivery.event.event_id, delivery.error
     match delivery.state:
         case "ORPHAN":
-            summary = gettext("Not queued for {to} and has no receipt, so no relay will publish it.", to=to)
+            summary = gettext("Not queued for {to} and has no receipt, so no relay will publish it.", to=destination)
             return Verdict("orphan", summary, f"pillarbox requeue {event_id}")
         case "DEAD":
-            summary = gettext("Dead letter for {to}: {error}", to=to, error=error)
+            summary = gettext("Dead letter for {to}: {error}", to=destination, error=error)
             return Verdict("dead", summary, f"pillarbox dead-letters replay {event_id}")
         case "HELD":
-            summary = gettext("Held for {to}: {error}", to=to, error=error)
+            summary = gettext("Held for {to}: {error}", to=destination, error=error)
             return Verdict("held", summary, f"pillarbox holds list --key {shlex.quote(delivery.event.key or event_id)}")
         case "RETRY":
-            summary = gettext("Publishing to {to} will be retried. Last error: {error}", to=to, error=error)
+            summary = gettext("Publishing to {to} will be retried. Last error: {error}", to=destination, error=error)
             return Verdict("retry", summary, "pillarbox status")
         case "DISCARDED":
-            return Verdict("discarded", gettext("Discarded by an operator. It will not be published to {to}.", to=to))
+            return Verdict(
+                "discarded", gettext("Discarded by an operator. It will not be published to {to}.", to=destination)
+            )
         case _:
-            summary = gettext("Committed, and waiting for a relay to publish it to {to}.", to=to)
+            summary = gettext("Committed, and waiting for a relay to publish it to {to}.", to=destination)
             return Verdict("pending", summary, "pillarbox status")
 
 
@@ -169,28 +171,30 @@ def build_timeline(facts: TraceFacts) -> tuple[Step, ...]:
 
 def _outbox_steps(outbox: OutboxRecord) -> list[Step]:
     event = outbox.event
-    destinations = {number: destination.name for number, destination in enumerate(event.destinations)}
+    destination_names = {
+        destination_no: destination.name for destination_no, destination in enumerate(event.destinations)
+    }
     history = []
     for attempt in outbox.attempts:
-        to = destinations.get(attempt.destination_no)
+        destination = destination_names.get(attempt.destination_no)
         if attempt.outcome == "unknown":
-            description = gettext("no response from {to} (relay {relay})", to=to, relay=attempt.relay)
+            description = gettext("no response from {to} (relay {relay})", to=destination, relay=attempt.relay)
         else:
-            description = gettext("rejected by {to} (relay {relay})", to=to, relay=attempt.relay)
+            description = gettext("rejected by {to} (relay {relay})", to=destination, relay=attempt.relay)
         history.append(Step(attempt.attempted_at, outbox.name, description, attempt.error, "bad"))
     for action in outbox.replays:
-        to, user = destinations.get(action.destination_no), action.replayed_by
+        destination, user = destination_names.get(action.destination_no), action.replayed_by
         if action.reason.startswith(DISCARDED_PREFIX):
-            prefix, description = DISCARDED_PREFIX, gettext("discarded for {to} by {user}", to=to, user=user)
+            prefix, description = DISCARDED_PREFIX, gettext("discarded for {to} by {user}", to=destination, user=user)
         elif action.reason.startswith(REQUEUED_PREFIX):
-            prefix, description = REQUEUED_PREFIX, gettext("requeued for {to} by {user}", to=to, user=user)
+            prefix, description = REQUEUED_PREFIX, gettext("requeued for {to} by {user}", to=destination, user=user)
         else:
-            prefix, description = "", gettext("replayed for {to} by {user}", to=to, user=user)
+            prefix, description = "", gettext("replayed for {to} by {user}", to=destination, user=user)
         detail = f"{action.reason.removeprefix(prefix)} (was: {action.error})"
         history.append(Step(action.replayed_at, outbox.name, description, detail, "operator"))
     added = gettext("{type} added and committed, row {row}", type=event.event_type, row=event.id)
-    current = [_delivery_step(delivery, outbox.name) for delivery in outbox.deliveries]
-    return [Step(event.recorded_at, outbox.name, added), *_sort_by_time(history), *current]
+    current_steps = [_delivery_step(delivery, outbox.name) for delivery in outbox.deliveries]
+    return [Step(event.recorded_at, outbox.name, added), *_sort_by_time(history), *current_steps]
 
 
 def _delivery_step(delivery: DeliveryState, outbox_name: str) -> Step:
@@ -198,11 +202,11 @@ def _delivery_step(delivery: DeliveryState, outbox_name: str) -> Step:
         position = _format_position(delivery)
         description = gettext("published to {position} (relay {relay})", position=position, relay=delivery.relay)
         return Step(delivery.at, outbox_name, description)
-    state, to = _STATE_LABELS.get(delivery.state, delivery.state), delivery.destination.name
+    state, destination = _STATE_LABELS.get(delivery.state, delivery.state), delivery.destination.name
     if delivery.due_at:
-        description = gettext("{state} for {to}, due {time:%F %T}", state=state, to=to, time=delivery.due_at)
+        description = gettext("{state} for {to}, due {time:%F %T}", state=state, to=destination, time=delivery.due_at)
     else:
-        description = gettext("{state} for {to}", state=state, to=to)
+        description = gettext("{state} for {to}", state=state, to=destination)
     since = delivery.at if delivery.state in ("DEAD", "HELD") else None
     outcome: StepOutcome = "bad" if delivery.state in ("DEAD", "ORPHAN") else "open"
     return Step(since, outbox_name, description, delivery.error or "", outcome)
