@@ -142,9 +142,11 @@ class _BufferedChunk:
 class EventBuffer:
     """The events from the log that wait to be published, by partition. It is the in-memory ``outbox_ready``.
 
+    An event is *pending* until the broker confirms it or it is removed. A *chunk* is the result of one read of the log.
+
     Partitions progress independently, but there is only one log position. The checkpoint therefore moves past a chunk
-    only when the chunk is *completed*: neither it nor an earlier chunk has pending events. Until then, all events of
-    the chunk count towards the size limits.
+    only when the chunk is *completed*: there are no pending events in that chunk or in any earlier chunk. Until then,
+    all events of the chunk count towards the size limits.
 
     Args:
         partitions: The number of partitions of the outbox.

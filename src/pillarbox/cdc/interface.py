@@ -42,7 +42,8 @@ class Chunk(NamedTuple):
         events: The events, in commit order.
         position: A new stream that starts at this log position receives all later events. If the chunk ends in the
             middle of a transaction, this is the start of that transaction.
-        offset: How far the log has been read. It can be compared with :meth:`LogSource.end_offset`.
+        offset: How far the log has been read, as a number to compare with :meth:`LogSource.end_offset`. Unlike
+            ``position``, it cannot be used to start a stream.
         size: The size of the events in bytes, or 0 if it has not been computed.
     """
 
@@ -138,7 +139,7 @@ class LogSource(Protocol):
         ...
 
     def open(self, connection: Connection, slot: str, position: str) -> LogStream:
-        """Start reading at ``position``. If a slot allows only one reader, an earlier relay's stream is terminated."""
+        """Start reading at ``position``. If another relay still reads the slot, that relay is disconnected first."""
         ...
 
     def end_offset(self, connection: Connection) -> int:

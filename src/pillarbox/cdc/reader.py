@@ -53,7 +53,7 @@ class LogReader:
     Args:
         engine: The relay's engine.
         database: The connection of the relay's main thread.
-        fence: The relay's leases.
+        fence: The relay's leases. Each write first checks that the relay still holds them.
         wake: Called from another thread when events arrive.
         on_checkpoint: Called in the transaction of each checkpoint.
         enqueue_all: Insert ready rows for every event instead of buffering it.
@@ -61,9 +61,9 @@ class LogReader:
     Attributes:
         buffer: The events that wait in memory.
         partitions_to_poll: The partitions that may have ready rows.
-        seen_id: The highest row ID read from the log. Ready rows up to this ID can be published without breaking the
-            order of their key. Any earlier event of that key was committed before this ID was allocated, so the reader
-            has already received it.
+        seen_id: The highest row ID read from the log. Publishing ready rows up to this ID keeps each key in order:
+            any earlier event with the same key was committed before this ID was allocated, so the reader has already
+            received that event.
         paused_until: A ``time.monotonic()`` value. Until then, the log is read only if no partition needs polling.
         newest_event: The newest event of the last chunk. If its row disappears, the database has lost commits.
     """
@@ -123,7 +123,7 @@ class LogReader:
             raise
 
     def catch_up(self, timeout: float) -> bool:
-        """Read all events that are committed now. Return False if the buffer fills up or the timeout expires first."""
+        """Read all events committed so far. Return False if the buffer fills up or the timeout expires first."""
         self.paused_until = 0.0
         self.advance()
         audit = self._start_audit()
@@ -150,9 +150,9 @@ class LogReader:
         self.buffer.remove(moved)
 
     def drop_deleted(self, result: ReadResult, partition_nos: Sequence[int]) -> bool:
-        """If an event in ``result`` was deleted from the table, drop all deleted events of these partitions.
+        """If an event in ``result`` was deleted from the table, remove all deleted events of these partitions.
 
-        Return True if any events were dropped. The table is checked only if events have had to wait for the broker.
+        Return True if the buffer changed. The table is checked only if events have had to wait for the broker.
         """
 
         def find_deleted(connection: Connection) -> list[LoggedEvent]:
@@ -308,7 +308,8 @@ class LogReader:
         """Commit the published ranges together with the position, and only then confirm the position to the server.
 
         Args:
-            key_hashes: Selects the ranges to record; see :meth:`.EventBuffer.pop_published_ranges`.
+            key_hashes: Which published events to record besides those of completed chunks. ``()`` means none, None
+                means all, and otherwise those with these key hashes. See :meth:`.EventBuffer.pop_published_ranges`.
             extra_work: Additional work for the same transaction.
         """
         self._unwritten_ranges += self.buffer.pop_published_ranges(key_hashes)
@@ -320,7 +321,8 @@ class LogReader:
             state.write_ranges(connection, self.fence.owner, self._unwritten_ranges)
             if extra_work is not None:
                 extra_work(connection)
-            # After a failover, the buffer's position could skip unread events on the new server. Keep the stored one.
+            # After a failover, the buffer's position could skip unread events on the new server. Keep the stored
+            # checkpoint instead.
             if self._may_have_failed_over:
                 return state.read_checkpoint(connection)
             state.write_checkpoint(connection, self.buffer.checkpoint)

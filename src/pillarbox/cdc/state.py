@@ -54,12 +54,12 @@ class Fence:
     @property
     def condition(self) -> str:
         """A SQL condition that is true while the leases are held. Its only parameter is the owner."""
-        # Each lease has a random number (its nonce), so the sum identifies this set of leases.
+        # Each lease has a random number (its nonce), so the sum of the nonces identifies this set of leases.
         nonce_sum = sum(lease.nonce for lease in self.leases)
         return f"(SELECT SUM(nonce) FROM outbox_partition WHERE owner = %s) = {nonce_sum:d}"
 
     def check(self, connection: Connection) -> None:
-        """Raise StepDownError if a lease was lost. A passed check also covers all earlier reads under these leases."""
+        """Raise StepDownError if a lease was lost. Otherwise the leases were also held during all earlier reads."""
         if not fetch(connection, f"SELECT {self.condition}", (self.owner,))[0][0]:
             raise StepDownError
 

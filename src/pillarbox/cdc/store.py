@@ -3,6 +3,9 @@
 :class:`LogStore` and :class:`~pillarbox.relay.polling.store.PollingStore` are the two implementations of
 :class:`~pillarbox.relay.store.Store`, which documents the methods. A relay uses a :class:`ModeSwitchingStore`, which
 forwards each call to the implementation for the outbox's current mode.
+
+*Parked* deliveries are rows of ``outbox_parked``, such as retries and dead letters. To *settle* a batch is to record
+the outcomes of publishing it.
 """
 
 from __future__ import annotations
@@ -191,9 +194,10 @@ class ModeSwitchingStore(_SharedOperations):
         self._current = self._log_store if mode in modes.RELAY_READS_LOG else self._polling_store
 
     def _update_standby(self) -> bool:
-        """Read the mode. Return True if this relay was on standby and now takes part again.
+        """Read the mode and update the standby state. Return True if this relay has just left standby.
 
-        A relay goes on standby if its ``source`` does not allow the mode. Other relays then take its share.
+        A relay goes on standby if its ``source`` setting does not allow the mode. Other relays then take over its
+        share of the partitions.
         """
         try:
             self._polling_store.database.read(self._choose_store)
@@ -258,7 +262,7 @@ class LogStore(_SharedOperations):
     def as_single_relay(self, members: Members) -> Members:
         """Hide the other relays, and also hide the partitions unless this relay may claim all of them.
 
-        It may do so if it owns the first partition, or if no other relay owns a partition.
+        This relay may claim them if it owns the first partition, or if no other relay owns a partition.
         """
         is_leader = members.partitions[0].owner == self.relay_id or all(
             partition.free or partition.owner == self.relay_id for partition in members.partitions
@@ -278,7 +282,10 @@ class LogStore(_SharedOperations):
             self._reader, self._unwritten_progress = None, {}
 
     def adopt(self, partitions: Sequence[Partition]) -> Sequence[Partition]:
-        """Remember newly claimed partitions. Reset their low watermarks, because the log is not ordered by row ID."""
+        """Remember newly claimed partitions.
+
+        Their low watermarks (the row IDs where polling starts) are reset, because the log is not ordered by row ID.
+        """
         partitions = [partition._replace(low_watermark=0) for partition in partitions]
         self._claimed |= {partition.lease.partition_no: partition._replace(holds=()) for partition in partitions}
         return partitions
@@ -333,12 +340,14 @@ class LogStore(_SharedOperations):
                 else:
                     reader.paused_until = 0.0
                 return work._replace(ready=work.ready or len(reader.buffer) > 0, relays=1)
-        return work._replace(
-            relays=0
-        )  # The relay calls members() when the number of relays differs from its own count.
+        # Report 0 relays. That differs from the relay's own count, which makes the relay call members().
+        return work._replace(relays=0)
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
-        """Make due deliveries ready. Also read the log, because read() is not called during a broker outage."""
+        """Move due parked deliveries to the ready rows.
+
+        Also read the log here, because read() is not called during a broker outage.
+        """
         with self._handle_reader_errors():
             reader = self._advance_reader()
             moved = self._polling_store.move_due(leases, limit)
@@ -348,7 +357,10 @@ class LogStore(_SharedOperations):
         return {}
 
     def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
-        """Record that a suspect delivery is about to be published. The count needs a ready row, so insert one first."""
+        """Record that a delivery that is suspected of crashing the relay is about to be published.
+
+        The count is stored in the delivery's ready row, so that row is inserted first.
+        """
         with self._handle_reader_errors():
             if self._reader is not None:
                 self._reader.enqueue(self._reader.buffer.get([key]))
@@ -385,7 +397,8 @@ class LogStore(_SharedOperations):
         reader = self._reader = self._reader or self._create_reader()
         if reader is None:
             return None
-        # Read the whole log first. After an empty read, crash recovery would assume that all suspects were published.
+        # After a crash, read to the end of the log first. If read() returned nothing, the relay would wrongly assume
+        # that the events suspected of causing the crash were already published.
         if self._must_catch_up:
             reader.catch_up(_CATCH_UP_TIMEOUT)
             self._must_catch_up = False
@@ -461,7 +474,11 @@ class LogStore(_SharedOperations):
         return result._replace(sent=result.sent + sum(map(len, buffered_ids.values())))
 
     def _write_progress(self, connection: Connection) -> None:
-        """Write each progress entry only once, because writing it renews a lease that may have to expire."""
+        """Write the progress of batches that were settled in memory.
+
+        Each entry is written only once. Writing it also renews its lease, and repeated writes would keep a lease alive
+        that should expire.
+        """
         progress, self._unwritten_progress = sorted(self._unwritten_progress.values()), {}
         if progress:
             self._polling_store.write_progress(connection, progress)

@@ -1,8 +1,10 @@
 """Switch an outbox between polling, the transaction log and Debezium, and recover from a lost log position.
 
-Applications and relays can keep running. A step that changes where relays read events also ends all their leases, in
-the same transaction. If a switch is killed, no event is lost, and the next run continues from where it stopped. If two
-switches run at the same time, the one that started later wins.
+Applications and relays can keep running during a switch. A step that changes where relays read events also ends all
+their leases, in the same transaction. If a switch is killed, no event is lost, and the next run continues from where it
+stopped. If two switches run at the same time, the one that started later wins.
+
+To *queue* an event is to insert ready rows for it. A *writer* is an application transaction that adds events.
 """
 
 from __future__ import annotations
@@ -323,15 +325,15 @@ class _Switch:
 
     def _enqueue_unpublished(self) -> tuple[int, int]:
         """Queue each unpublished event that has no ready row. Return the number of events and the highest row ID."""
-        after = self._run_step(_validate_first_id)
+        after_id = self._run_step(_validate_first_id)
         self._wait_for_writers()  # A commit before the new log position may not be visible in the table yet.
         highest_id = self._read(read_highest_id)
         self._wait_for_writers()  # An open transaction may still commit a row ID below highest_id.
         queued = 0
-        while after < highest_id:
-            count, after = self._run_step(partial(_enqueue_page, after=after, highest_id=highest_id))
+        while after_id < highest_id:
+            count, after_id = self._run_step(partial(_enqueue_page, after=after_id, highest_id=highest_id))
             queued += count
-        self._run_step(partial(delete_stale_ranges, after=after, to=MAX_ROW_ID))
+        self._run_step(partial(delete_stale_ranges, after=after_id, to=MAX_ROW_ID))
         return queued, highest_id
 
 
@@ -349,8 +351,8 @@ def _enqueue_page(connection: Connection, after: int, highest_id: int) -> tuple[
 def _validate_first_id(connection: Connection) -> int:
     """Return the row ID up to which all events were written with ready rows, so that the scan can skip them.
 
-    The stored value is reset to 0 if row IDs may have been reused. The signs are a lost position, or that the event
-    with this ID is gone or was written without ready rows.
+    The stored value is reset to 0 if row IDs may have been reused. That is assumed if the log position is lost, if the
+    event with this row ID no longer exists, or if that event was written without ready rows.
     """
     sql = "SELECT e.id FROM outbox_log l JOIN outbox_event e ON e.id = l.first_id"
     rows = fetch(connection, f"{sql} WHERE e.log_key_hash IS NULL AND l.lost = ''")
@@ -362,8 +364,8 @@ def _validate_first_id(connection: Connection) -> int:
 def _start_polling(connection: Connection, after: int) -> int:
     """Set the polling mode, and queue the events that writers have added without ready rows since the scan.
 
-    Those writers had read and locked the previous mode (see :mod:`pillarbox.outbox.sql.writer`). Return the number of
-    queued events.
+    Those writers still used the previous mode, which they had read with a lock (see
+    :mod:`pillarbox.outbox.sql.writer`). Return the number of queued events.
     """
     _set_mode(connection, modes.POLLING)
     queued, highest_id = 0, read_highest_id(connection)
@@ -401,7 +403,10 @@ def _write_mode(connection: Connection, mode: str) -> None:
 
 
 def _end_leases(connection: Connection) -> None:
-    """End all leases. Also reset the low watermarks, because events with any row ID may now get ready rows."""
+    """End all leases.
+
+    Also reset the low watermarks (the row IDs where polling starts), because any event may now get ready rows.
+    """
     values = "owner = '', leased_until = '1970-01-01 00:00:00', in_flight_max_id = 0, low_watermark = 0"
     connection.exec_driver_sql(f"UPDATE outbox_partition SET {values}")
 

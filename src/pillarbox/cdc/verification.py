@@ -3,6 +3,8 @@
 :class:`CommitFilter` drops events that are in the log but not in the table. This prevents ghost messages: messages for
 transactions that did not commit. :class:`Auditor` detects events that are in the table but not in the log. This
 prevents lost messages.
+
+An event is *untracked* if the database records nothing about publishing it, such as a ready row or a published range.
 """
 
 from __future__ import annotations
@@ -58,22 +60,22 @@ class CommitFilter:
         Raises:
             StepDownError: The relay has lost a lease.
         """
-        selected = [event for event in events if event.key_hash is not None]
+        candidates = [event for event in events if event.key_hash is not None]
         ids = {event.id for event in events}
         sorted_ids = sorted(ids)
-        handled = self._buffered_ids & ids
+        handled_ids = self._buffered_ids & ids
         if old_ids := sorted_ids[: bisect(sorted_ids, self._highest_id_at_start)]:
-            handled |= set(old_ids).difference(filter_untracked(connection, old_ids, len(self._fence.leases)))
-        if handled:
-            selected = [event for event in selected if event.id not in handled]
+            handled_ids |= set(old_ids).difference(filter_untracked(connection, old_ids, len(self._fence.leases)))
+        if handled_ids:
+            candidates = [event for event in candidates if event.id not in handled_ids]
         if self._are_all_visible(connection, events, sorted_ids):
-            return selected
+            return candidates
         invisible = find_missing_rows(connection, events)
         self._source.wait_for_commits(connection, invisible)
         missing = {(event.id, event.message.event_id) for event in find_missing_rows(connection, invisible)}
         self._fence.check(connection)
-        log_skipped([event for event in selected if (event.id, event.message.event_id) in missing])
-        return [event for event in selected if (event.id, event.message.event_id) not in missing]
+        log_skipped([event for event in candidates if (event.id, event.message.event_id) in missing])
+        return [event for event in candidates if (event.id, event.message.event_id) not in missing]
 
     def _are_all_visible(self, connection: Connection, events: Sequence[LoggedEvent], ids: Sequence[int]) -> bool:
         """Return True if every event has its row and the relay still holds its leases.
@@ -154,7 +156,7 @@ class Auditor:
         self._cycle_last_id = start_id
 
     def start(self, connection: Connection, buffered_ids: set[int]) -> Audit:
-        """Start an audit. ``buffered_ids`` have already arrived from the log, but are not recorded in the database."""
+        """Start an audit. ``buffered_ids`` are not expected in the log, because the reader already has them."""
         highest_id = read_highest_id(connection)
         expected = set(find_untracked_events(connection, highest_id - _AUDIT_NEWEST_IDS, highest_id, self._partitions))
         older_ids, last_id = self._next_uncovered_ids(connection, highest_id)

@@ -192,9 +192,9 @@ class Consumer:
         On shutdown, the events in progress are finished and acknowledged. A handler that is still running after
         ``shutdown_timeout`` is interrupted and rolled back, and the broker delivers its event again.
 
-        The consumer waits while the database or the broker is unavailable, also at startup. It also waits for accounts,
-        tables and sources that do not exist yet, and logs what is missing. After an unexpected error, it logs the
-        error and reconnects.
+        The consumer waits while the database or the broker is unavailable, even at startup. It also waits for user
+        accounts, tables, topics and queues that do not exist yet, and logs what is missing. After an unexpected error,
+        it logs the error and reconnects.
 
         Raises:
             InvalidConsumerError: The consumer has no handlers, is already running, or is misconfigured (PB-041).

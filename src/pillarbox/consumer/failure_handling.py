@@ -36,7 +36,7 @@ _DEFAULT_ACTIONS: Final[Mapping[type[Exception], ErrorAction]] = MappingProxyTyp
 
 
 class Acknowledge(NamedTuple):
-    """The message is finished."""
+    """Acknowledge the message, because it needs no further processing."""
 
 
 class RetryLater(NamedTuple):
@@ -47,7 +47,7 @@ class RetryLater(NamedTuple):
 
 
 class MoveToRetryQueue(NamedTuple):
-    """Send the message to the retry topic or queue for ``seconds``. Later messages with the same key do not wait."""
+    """Send the message to the retry topic or queue, where it waits ``seconds``. Later messages of its key continue."""
 
     seconds: float
     reason: str
@@ -79,7 +79,7 @@ class WaitForDatabase(NamedTuple):
 
 
 class NotAttempted(NamedTuple):
-    """The message was not tried and can be taken again immediately."""
+    """The message was not tried. A worker can take it again immediately."""
 
 
 class Postpone(NamedTuple):
@@ -133,13 +133,14 @@ def decide_after_failure(
 ) -> RetryLater | MoveToDeadLetters | Drop:
     """Return the next step for an event that has failed ``attempts`` times.
 
-    ``jitter`` is a random number in [0, 1). A ``final`` failure is always dead-lettered.
+    ``jitter`` is a random number in [0, 1). ``final`` means that a retry is unsafe because the handler committed part
+    of its work. Such an event is always dead-lettered.
     """
     if action == "drop" and not final:
         return Drop(format_reason(error))
     if final or action == "dead_letter" or policy.exhausted(attempts):
         return MoveToDeadLetters(format_reason(error), attempts)
-    # A pending effect may still be running. A retry before its timeout has expired would only waste an attempt.
+    # An earlier attempt's external call may still be running. A retry before that call times out wastes an attempt.
     min_delay = error.seconds if isinstance(error, EffectPendingError) else 0.0
     return RetryLater(max(min_delay, policy.delay(attempts, jitter)), attempts)
 
@@ -188,13 +189,16 @@ def record_dead_letter(inbox: InboxConnection, consumer: str, job: Job, step: Mo
 
 
 def make_row_key(consumer: str, job: Job, step: str) -> EffectKey:
-    """Return the key of a message's row in ``inbox_effect``. All malformed messages without an ID share one key."""
+    """Return the key of a message's row in ``inbox_effect``. All malformed messages without an ID share one key.
+
+    Here, ``step`` is the name of the row, such as a counter's name. It is not a ``NextStep``.
+    """
     event_id = read_event_id(job.incoming.headers)
     return EffectKey(idempotency_key(consumer, event_id, step), consumer, event_id, step)
 
 
 def make_counter_name(base: str, job: Job) -> str:
-    """Return a step name that changes with each replay, so that a replayed event starts counting from zero."""
+    """Return a counter name that changes with each replay, so that a replayed event starts counting from zero."""
     incoming = job.incoming
     # A replay by Pillarbox has a due time. A dead letter that was moved back by hand keeps its timestamp header.
     replayed_at = f"{incoming.due:.6f}" if incoming.due else incoming.headers.get(dead_letters.AT, "")[:40]

@@ -135,7 +135,7 @@ class HandlerRegistry:
         """Add a handler. All handlers of an event type share one inbox record and one transaction.
 
         Raises:
-            InvalidHandlerError: Its session class is unrelated to that of the other handlers (PB-040).
+            InvalidHandlerError: The handler's session class is incompatible with that of other handlers (PB-040).
             DuplicateEventTypeError: Another class has the same event type and version (PB-053). The two classes
                 could disagree about the payload, and would not share their upcasters.
         """
@@ -267,7 +267,7 @@ def make_handler(
     local_names: Mapping[str, Any],
     kind: HandlerKind = HandlerKind(),
 ) -> Handler:
-    """Check a function and create its ``Handler``. ``local_names`` are the local variables where it was defined.
+    """Check a function and create its ``Handler``. ``local_names`` are the variables of the scope that defines it.
 
     Raises:
         InvalidHandlerError: A parameter cannot be supplied, or the payload class has another event type (PB-040).

@@ -188,7 +188,7 @@ class InboxConnection:
             self.engine.dispose()
 
     def close(self) -> None:
-        """Return the connection to its pool, or disconnect it if its session timeout was changed."""
+        """Return the connection to its pool. If an idle timeout was set on the connection, disconnect it instead."""
         connection, self._connection, self._guard, self._must_reconnect = self._connection, None, None, False
         if connection is None or connection.closed:
             return
@@ -258,7 +258,7 @@ class TransactionGuard:
     The guard rejects a commit before it reaches the server. It also rejects statements that would end the transaction,
     such as DDL on MySQL or the SQL text COMMIT. If a statement ends the transaction indirectly, the guard detects that
     afterwards, provided that the driver reports the transaction's state. A rollback cannot be rejected, because a
-    failed flush also rolls back. It is reported when the handler returns. Savepoints are allowed.
+    failed flush also rolls back. The guard reports a rollback when the handler returns. Savepoints are allowed.
 
     Attributes:
         left_open: SQLAlchemy considers the transaction finished, but it is still open on the server.

@@ -82,7 +82,10 @@ def apply_events(inbox: InboxConnection, consumer: str, events: Sequence[Decoded
 
 
 def _session_class(events: Sequence[DecodedEvent]) -> type[Any] | None:
-    """Return the most specific session class that any handler requires. Registration checks that it fits all."""
+    """Return the most specific session class that any handler requires.
+
+    Registration has checked that this class is compatible with all handlers.
+    """
     classes = {handler.signature.session_class for event in events for handler, _ in event.calls} - {None}
     return max(classes, key=lambda cls: len(cls.__mro__)) if classes else None  # type: ignore[union-attr]
 
@@ -244,8 +247,8 @@ def _recover_from_early_commit(
     """Correct the inbox after a handler has ended the transaction on the server.
 
     If the handler committed, the first ``completed_groups`` groups are fully applied. The current group may be partly
-    applied and must not be retried. Later groups were not attempted. The commit included all inbox records, so delete
-    those of the current and later groups, or their events would count as applied.
+    applied and must not be retried. Later groups were not attempted. However, the commit included the inbox records of
+    all groups. Delete the records of the current and later groups, so that their events do not count as applied.
     """
     try:
         session.close()

@@ -174,13 +174,15 @@ def shutdown_on_signals(stop: Callable[[], None], timeout: float) -> Iterator[No
         yield
         return
     handler = _SignalHandler(stop, timeout)
-    previous_handlers = {number: signal.signal(number, handler) for number in (signal.SIGTERM, signal.SIGINT)}
+    previous_handlers = {
+        signal_number: signal.signal(signal_number, handler) for signal_number in (signal.SIGTERM, signal.SIGINT)
+    }
     try:
         yield
     finally:
         handler.disable()
-        for number, previous in previous_handlers.items():
-            signal.signal(number, previous if previous is not None else signal.SIG_DFL)
+        for signal_number, previous in previous_handlers.items():
+            signal.signal(signal_number, previous if previous is not None else signal.SIG_DFL)
 
 
 class _SignalHandler:
@@ -207,9 +209,9 @@ class _SignalHandler:
 
 
 def _signal_main_thread() -> None:
-    """Send a real signal, because that also interrupts a handler that is blocked in a system call.
+    """Send SIGTERM to the main thread. A real signal also interrupts an event handler that is blocked in a system call.
 
-    The signal must be directed at the main thread. If the timer's thread received it, the call would stay blocked.
+    If the timer's thread received the signal instead, the system call would stay blocked.
     """
     main_thread_id = threading.main_thread().ident
     if main_thread_id is not None and hasattr(signal, "pthread_kill"):

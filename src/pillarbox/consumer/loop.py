@@ -14,7 +14,8 @@
       └────acknowledge───┘   finished messages, in groups
 
 "Settle" records a worker's results. "Forward" copies a failed message to the retry or dead-letter destination.
-Broker clients are not thread-safe, so only the thread that runs this loop (the polling thread) uses the source.
+Broker clients are not thread-safe, so only the thread that runs this loop (the polling thread) uses the broker client,
+which is called ``source`` here.
 """
 
 from __future__ import annotations
@@ -63,11 +64,11 @@ MAX_ACK_DELAY_SECONDS: Final = 1.0
 """The longest delay of an acknowledgment under constant load. This limits the redeliveries after a crash."""
 
 STALLED_ACK_DELAY_SECONDS: Final = 0.05
-"""The longest delay of an acknowledgment when polls are empty. The broker may send more only after it gets one."""
+"""The longest delay of an acknowledgment when polls are empty, since the broker may wait for it before sending more."""
 
 
 class ConsumerLoop:
-    """One run of a consumer, on an open source and a database that has been checked.
+    """One run of a consumer. The broker client must be open, and the database must have been checked.
 
     The loop waits for outages to end. It raises only errors that waiting cannot fix.
     """

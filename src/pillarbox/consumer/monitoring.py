@@ -43,8 +43,8 @@ class ConsumerStats:
     """The counters of a consumer since it was created. Any thread may read them.
 
     Attributes:
-        received: Messages that the broker delivered. Each message is later also counted in one of the next seven
-            counters, unless it is moved to a retry queue or is unfinished at shutdown.
+        received: Messages that the broker delivered. Each message is later also counted in one of the counters from
+            ``applied`` to ``revoked``, unless it is moved to a retry queue or is unfinished at shutdown.
         applied: Events whose handlers ran and committed.
         duplicates: Events that were already in the inbox.
         unhandled: Events that were skipped because their type has no handler.
@@ -128,7 +128,7 @@ class LoopState(NamedTuple):
     """A snapshot of the consumer loop.
 
     Attributes:
-        seconds_since_poll: None while the consumer is connecting.
+        seconds_since_poll: The time since the loop last polled the broker, or None while the consumer is connecting.
         errors: The current database and broker errors. Empty strings are ignored.
         buffered: The messages that are fetched but not finished.
     """

@@ -104,7 +104,9 @@ class OnceHandler:
 
     @contextmanager
     def transaction(self, session: Session, ids: Sequence[str]) -> Iterator[list[str]]:
-        """Record ``ids`` in the inbox, yield the new ones, and commit. Roll back on an error or if all are duplicates.
+        """Record the event ``ids`` in the inbox, yield those that are not duplicates, and commit.
+
+        The transaction is rolled back after an error, or if all IDs are duplicates.
 
         Raises:
             HandlerEndedTransactionError: The block committed or rolled back the transaction (PB-043).

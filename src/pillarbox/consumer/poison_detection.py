@@ -5,7 +5,8 @@
    the counter afterwards. If a counter still exists after a restart, a process crashed while handling that event.
 3. An event with several crashes is a suspect and runs in isolation, with no other event in progress.
 4. Processes also crash for unrelated reasons. Before it runs a suspect, the consumer therefore stays idle for longer
-   than the previous process took to crash. A crash while idle shows another cause, and resets the suspect's counter.
+   than the previous process took to crash. If the process crashes while idle, the suspect is not the cause, and its
+   counter is reset.
 5. A suspect that keeps crashing the process in isolation is dead-lettered.
 """
 
@@ -189,7 +190,10 @@ class PoisonDetector:
 
 
 def _try_transaction(consumer: str, inbox: InboxConnection, work: Callable[[Connection], T], default: T) -> T:
-    """Run ``work``, or return ``default`` if it fails. This is safe: processing an event will report an outage."""
+    """Run ``work``, or return ``default`` if it fails.
+
+    Ignoring the error is safe: if the database is unavailable, processing the next event will report that.
+    """
     try:
         return inbox.write(work)
     except (SQLAlchemyError, OSError, PillarboxError) as error:

@@ -127,7 +127,7 @@ class Processor:
     # Run the inbox transaction and the handlers
 
     def _apply_batch(self, decoded: Sequence[DecodedJob], inbox: InboxConnection) -> list[JobOutcome]:
-        """Apply all events in one transaction. If one of them may have caused a failure, apply them separately."""
+        """Apply all events in one transaction. If it fails and an event may be the cause, apply each one separately."""
         results = self._instruments.apply_events(inbox, [event for _, event in decoded])
         if isinstance(results, DatabaseFailure) and not (results.in_handler or results.lock_holder):
             (first_job, first_event), *others = decoded

@@ -88,7 +88,7 @@ class ConsumerRuntime:
         try:
             self._consume_with_reconnects(on_ready, retry_on_start=retry_on_start)
         finally:
-            self.stop_flag = Flag()  # a late stop request for this run must not stop the next run
+            self.stop_flag = Flag()  # use a new flag, so that a late stop request for this run cannot stop the next run
             self._run_lock.release()
 
     def _consume_with_reconnects(self, on_ready: Callable[[], None], *, retry_on_start: bool) -> None:

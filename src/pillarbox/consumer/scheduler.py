@@ -1,7 +1,8 @@
 """Decide which buffered message is handled next, while keeping the order of each key.
 
-Messages with the same source and key form a queue. A worker takes the first messages of a queue. The next messages
-wait until those are settled, that is, finished or requeued. A message without a key has a queue of its own.
+A *job* is a buffered message. Messages with the same source (topic or queue) and key form a ``KeyQueue``. A worker
+takes the first messages of such a queue. The next messages wait until those are settled, that is, finished or requeued.
+A message without a key has a queue of its own.
 
 ::
 
@@ -43,7 +44,8 @@ class Job:
     Attributes:
         sequence: Its position in the order of arrival.
         failures: The number of failed attempts, which count towards the retry limit.
-        database_waits: How often the message had to wait for the database while others could run. Sets the backoff.
+        database_waits: How often this message waited for the database while other messages could continue. Its backoff
+            grows with this count.
         disconnects: How many times in a row its handlers lost the database connection.
         isolated: True if it needs a transaction of its own, for example because it made a batch fail.
         due: The monotonic time before which it must not run, or 0.

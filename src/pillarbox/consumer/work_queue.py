@@ -190,7 +190,10 @@ class WorkQueue:
 
     @property
     def free_slots(self) -> int:
-        """The number of messages to fetch. This is 0 while the buffer is nearly full and jobs are ready to run."""
+        """The number of messages to fetch.
+
+        This is 0 while the buffer is nearly full and jobs are ready to run, so that messages are fetched in groups.
+        """
         with self._lock:
             return self._free_slots()
 
@@ -211,7 +214,7 @@ class WorkQueue:
             return self._scheduler.buffered()
 
     def seconds_until_due(self, limit: float) -> float:
-        """Return the time until a job or a forward is due, but no more than ``limit``."""
+        """Return the seconds until a job or a forward is due, but no more than ``limit`` seconds."""
         with self._lock:
             now = self._clock.monotonic()
             next_forward = min((forward.due for forward in self._forwards), default=now + limit)

@@ -40,7 +40,7 @@ JOIN_TIMEOUT_SECONDS: Final = 2.0
 """How long idle workers may take to exit."""
 
 ASYNC_CALL_TIMEOUT_SECONDS: Final = 60.0
-"""The timeout of ``AsyncWorkers.with_connection``. It is a last resort, because connecting has a shorter timeout."""
+"""The timeout of ``AsyncWorkers.with_connection``. It rarely expires, because the connection timeout is shorter."""
 
 ASYNC_CLOSE_TIMEOUT_SECONDS: Final = 3.0
 """How long async connections may take to close. They cannot close while a handler blocks the event loop."""

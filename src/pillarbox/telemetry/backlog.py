@@ -19,7 +19,7 @@ log = get_logger("pillarbox.telemetry")
 _MIN_INTERVAL: Final = 5.0  # seconds
 
 _INTERVAL_FACTOR: Final = 20
-"""The interval is at least this many times the query's duration, so the query uses at most 5% of one connection."""
+"""The refresh interval is at least this many times the query's duration, so queries use at most 5% of a connection."""
 
 
 class BacklogReading(NamedTuple):
@@ -30,7 +30,7 @@ class BacklogReading(NamedTuple):
         age: The number of seconds since that query.
         duration: How many seconds the last query took.
         errors: The total number of failed queries.
-        findings: The problems that the last query detected.
+        findings: The problems that the last query detected, each with a cause and a severity.
     """
 
     backlog: Backlog | None

@@ -41,7 +41,7 @@ RELAY_COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
     "crashes_seen": ("crash_recoveries", "Partitions taken over from a relay that crashed with deliveries in flight"),
     "pruned": ("pruned", "Events deleted by the relay's background pruner (retention.by_relay)"),
 }
-"""The name and help text for each of a relay's counters, exported as `pillarbox_relay_<name>_total`."""
+"""Maps each field of `RelayStats` to its metric's name and help text. Exported as `pillarbox_relay_<name>_total`."""
 
 NON_COUNTER_STATS: Final = frozenset({"partitions"})
 """The fields of `RelayStats` that can decrease, and are therefore exported as gauges instead of counters."""
@@ -260,7 +260,7 @@ def _outbox_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
 
 
 def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]:
-    """Return the values of each gauge, keyed by the value of its second label. A gauge without one uses the key "".
+    """Return the values of each gauge, keyed by the value of its second label, or by "" if it has only one label.
 
     Until a query has succeeded, the counts are omitted, because zeros would look like an empty outbox.
     """

@@ -97,7 +97,10 @@ def consumer_routes(collector: ConsumerCollector) -> Routes:
 
 
 def _list_findings(monitor: RelayMonitor) -> list[dict[str, Any]]:
-    """List the cached findings. They do not affect readiness, because a dead letter must not block a rolling update."""
+    """List the outbox problems (findings) from the cache.
+
+    They do not affect readiness, because a dead letter must not block a rolling update.
+    """
     if any(relay.health.details.get("moved_seconds_ago") is None for relay in monitor.snapshots()):
         return []  # A relay is still starting, so a query would wrongly report that no relay is running.
     return [

@@ -42,13 +42,13 @@ class ConnectorStatus:
         mode: The outbox's mode.
         state: The connector's state, or None if it does not exist in Kafka Connect.
         offset: The connector's stored offset, or None if it has none yet.
-        log: The server's view of the connector's log position.
+        log: The database server's view of the connector's position in the transaction log.
         unsettled: The approximate number of events without a receipt (the record that an event was published).
         changed_settings: The required settings that someone has changed, each with the value that it should have.
         needs_relay: Whether there are deliveries that only a relay can publish.
         misconfiguration: Why the database server's log cannot be read. Empty if it can.
         skipped: The events that the last `pillarbox cdc settle` did not find in Kafka.
-        counts_as_standby: Whether PostgreSQL may count the connector as a synchronous standby.
+        counts_as_standby: Whether PostgreSQL may treat the connector as a synchronous standby, and wait for it.
     """
 
     name: str

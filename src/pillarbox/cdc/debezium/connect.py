@@ -173,7 +173,7 @@ class Connector:
         return ConnectorState(connector["state"], task.get("state"), (task or connector)["worker_id"], failure)
 
     def offset(self) -> dict[str, Any] | None:
-        """Return the offset for resuming after a crash. Workers store it every ``offset.flush.interval.ms``."""
+        """Return the offset where the connector resumes after a crash. It is saved every offset.flush.interval.ms."""
         response = self._call("GET", "/offsets")
         return response["offsets"][0]["offset"] if response and response["offsets"] else None
 

@@ -49,7 +49,7 @@ class CapturedTable:
 
 @dataclass(frozen=True, slots=True)
 class ConnectorLog:
-    """The server's view of a connector's log position.
+    """The database server's view of a connector's position in the transaction log.
 
     Attributes:
         lost: Why the connector cannot continue from its offset. Empty if it can.
@@ -92,7 +92,10 @@ class DatabaseKind(ABC):
         """Check the connector's position on the server. Kafka Connect reports RUNNING even if the slot is lost."""
 
     def counts_as_standby(self, connection: Connection) -> bool:
-        """Return True if the server may count the connector as a synchronous standby. On MySQL, replicas opt in."""
+        """Return True if the server may treat the connector as a synchronous standby.
+
+        The default is False, because a MySQL replica is synchronous only if it asks to be.
+        """
         return False
 
 

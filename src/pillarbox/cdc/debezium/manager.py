@@ -140,9 +140,10 @@ class ConnectorManager:
             The number of new receipts.
 
         Raises:
+            ConnectorFailedError: The connector has a fatal problem, or has not caught up within ``timeout`` seconds.
             EventsSkippedError: Some events are not in Kafka. The other events have their receipts (PB-135).
         """
-        self._read_trusted_offset()
+        self._read_trusted_offset()  # Fail early if the connector has a fatal problem.
         highest_id = self._transactions.read(read_highest_id)
         # An open transaction may still commit an event with a row ID below highest_id.
         self._run_in_autocommit(lambda connection: self._source.wait_for_writers(connection, timeout))
@@ -208,7 +209,7 @@ class ConnectorManager:
 
 
 def _needs_relay(connection: Connection, settled_id: int) -> bool:
-    """Return True if some deliveries need a relay: parked ones (such as retries), replays or second destinations."""
+    """Return True if some deliveries need a relay: retries, dead letters, replays, second destinations and so on."""
     parked = "SELECT 1 FROM outbox_parked WHERE state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD') LIMIT 1"
     ready = f"SELECT 1 FROM outbox_ready WHERE destination_no > 0 OR id <= {settled_id:d} LIMIT 1"
     return bool(fetch(connection, parked) or fetch(connection, ready))

@@ -32,7 +32,7 @@ IS_UNSETTLED: Final = (
     " AND NOT EXISTS (SELECT 1 FROM outbox_parked p"
     " WHERE p.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'DISCARDED') AND p.id = e.id)"
 )
-"""The SQL condition that the event ``e`` has no receipt, is not in a published range, and is not parked."""
+"""The SQL condition that event ``e`` has no receipt, is not in a published range, and has no ``outbox_parked`` row."""
 
 CLOCK_SKEW: Final = timedelta(minutes=2)
 """Topics are searched by time. The clock of a Kafka Connect worker may be behind the database's clock by this much."""
@@ -62,7 +62,9 @@ class SkippedEvents:
 def write_receipts(
     transactions: Transactions, reader: TopicReader, highest_id: int
 ) -> tuple[int, SkippedEvents | None]:
-    """Write receipts for the events up to ``highest_id`` that are in Kafka. Wait for the connector before this call.
+    """Write receipts for the events up to ``highest_id`` that are in Kafka.
+
+    The caller must first wait until the connector has read all of these events from the log.
 
     Returns:
         The number of new receipts, and the events that are not in Kafka. Those are also recorded in the database, where
@@ -156,7 +158,7 @@ def _read_topics(reader: TopicReader, events: Iterable[UnsettledEvent]) -> Itera
 def _insert_receipts(connection: Connection, topic: str, records: Sequence[StoredRecord], highest_id: int) -> int:
     """Insert a receipt for each unsettled event up to ``highest_id`` that is in ``records``. Return their number."""
     _lock_log_state(connection)
-    # Skip invalid IDs, which other producers may have written. The database cannot compare them with its ASCII column.
+    # Ignore invalid IDs, which other producers may have written. The database cannot compare them with an ASCII column.
     by_id = {record.event_id: record for record in reversed(records) if _VALID_EVENT_ID.fullmatch(record.event_id)}
     if not by_id:
         return 0
@@ -190,7 +192,7 @@ def _insert_receipts(connection: Connection, topic: str, records: Sequence[Store
 
 
 def _write_progress(connection: Connection, highest_id: int, skipped: SkippedEvents | None) -> None:
-    """Record how far events are settled. ``first_id`` stays below any skipped event, so that the event is PENDING."""
+    """Record how far events are settled. ``first_id`` stays below any skipped event, so that event remains PENDING."""
     _lock_log_state(connection)
     settled_id = skipped.first_id - 1 if skipped else highest_id
     connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {settled_id:d} WHERE first_id < {settled_id:d}")

@@ -45,11 +45,11 @@ class Decoder:
 
     Attributes:
         file: The name of the current binary log file.
-        file_created_at: The Unix time at which that file was created, or 0 until its first event has been read.
+        file_created_at: The Unix time at which that file was created, or 0 until its first entry has been read.
         offset: How far the file has been read.
         boundary: The last offset between two transactions. A new stream can start there.
         altered: True after an ALTER TABLE. The caller must verify ``column_indexes`` and then reset this flag.
-        missing_bytes: The bytes of a large event that still have to be passed to :meth:`resume`.
+        missing_bytes: How many bytes of a large binary log event still have to be passed to :meth:`resume`.
     """
 
     def __init__(self, database: str, table: str, column_indexes: Sequence[int]) -> None:
@@ -67,7 +67,7 @@ class Decoder:
         self._compressed: _CompressedTransaction | None = None
 
     def decode(self, data: bytes, *, is_resumed: bool = False) -> Sequence[LoggedEvent]:
-        """Return the outbox events in one binary log event. For a large event, ``data`` may be just its beginning.
+        """Return the outbox events in one binary log event (an entry). ``data`` may be only the start of a large entry.
 
         Raises:
             LogPositionLostError: The entry cannot be read, or may contain outbox events that cannot be read (PB-102).
@@ -125,7 +125,7 @@ class Decoder:
             self._must_keep_parts = event_type in _INSERTS and data[_HEADER_BYTES : _HEADER_BYTES + 6] == self._table_id
 
     def _start_search(self, data: bytes) -> _CompressedTransaction:
-        """Search a compressed transaction for the table's name, which appears in it if it has changed the table."""
+        """Start searching a compressed transaction for the table's name. If it is absent, the table was not changed."""
         try:
             return _CompressedTransaction(data[_HEADER_BYTES:], self._encoded_names)
         except ImportError as error:
@@ -239,7 +239,7 @@ class _CompressedTransaction:
         return not self._may_contain_needle and self._unsearched_bytes == 0
 
     def feed(self, data: bytes) -> None:
-        """Search the next part of the event."""
+        """Search the next part of the compressed transaction."""
         while not (self._may_contain_needle or self._decompressor.eof) and (data or not self._decompressor.needs_input):
             try:
                 chunk = self._decompressor.decompress(data, _DECOMPRESS_BYTES)

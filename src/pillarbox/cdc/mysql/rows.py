@@ -120,7 +120,7 @@ class TableLayout:
 
 @lru_cache(maxsize=64)
 def _create_fast_decoder(columns: tuple[Column, ...], null_bitmap: bytes) -> RowDecoder | None:
-    """Return a decoder that uses :mod:`~pillarbox.cdc.short_text`, or None if rows with these columns do not allow it.
+    """Return a fast decoder based on :mod:`~pillarbox.cdc.short_text`, or None if these columns need the slow decoder.
 
     This fast path handles events with a key hash and one destination, in a table without additional columns.
     """
@@ -135,7 +135,10 @@ def _create_fast_decoder(columns: tuple[Column, ...], null_bitmap: bytes) -> Row
     widths = [-leading.get(index, 0) for index in indexes]
     # A text column has a length prefix, schema_version is a small 4-byte integer, and a NULL column has no bytes.
     patterns = [short_text_pattern(width) if width > 0 else "(.)\0\0\0" if width else "(){0}" for width in widths]
-    match, unpack_trailing = re.compile("".join(patterns), re.DOTALL).match, struct.Struct("<5s3s8xq").unpack_from
+    match_columns, unpack_trailing = (
+        re.compile("".join(patterns), re.DOTALL).match,
+        struct.Struct("<5s3s8xq").unpack_from,
+    )
     id_text, _, _, _, aggregate_id_text, key_text, _, routing_key_text, headers_text, _ = (
         slice(width, None) for width in widths
     )
@@ -143,8 +146,8 @@ def _create_fast_decoder(columns: tuple[Column, ...], null_bitmap: bytes) -> Row
     bytes_to_next_row = 24 + len(null_bitmap)
 
     def decode(data: bytes, text: str, offset: int, events: list[LoggedEvent]) -> int:
-        while (prefix := match(text, offset + 8)) and prefix[0].isascii():
-            start = prefix.end() + 4
+        while (matched := match_columns(text, offset + 8)) and matched[0].isascii():
+            start = matched.end() + 4
             end = start + _length(data, start - 4)[0]
             second, fraction, key_hash = unpack_trailing(data, end)
             (
@@ -158,7 +161,7 @@ def _create_fast_decoder(columns: tuple[Column, ...], null_bitmap: bytes) -> Row
                 routing_key,
                 headers,
                 content_type,
-            ) = prefix.groups()
+            ) = matched.groups()
             aggregate_id = raw_aggregate_id and raw_aggregate_id[aggregate_id_text]
             message = (
                 event_id[id_text],
@@ -229,9 +232,10 @@ def _to_event(values: list[Any]) -> LoggedEvent:
 
 
 def _decode_datetime(second: bytes, fraction: bytes) -> datetime:
-    """Decode a DATETIME(6) through the pickle format of ``datetime``, which is three times as fast as its fields.
+    """Decode a DATETIME(6). ``second`` holds the date and time in whole seconds, and ``fraction`` the microseconds.
 
-    MySQL already stores the fraction in that format, so only the whole seconds have to be converted.
+    Creating a ``datetime`` from its pickle format is three times as fast as passing the year, month and so on. MySQL
+    already stores the fraction in that format, so only the whole seconds have to be converted.
     """
     if len(fraction) != 3 or fraction >= _ONE_SECOND:
         raise ValueError("fraction")

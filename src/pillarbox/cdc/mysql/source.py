@@ -130,7 +130,7 @@ class MysqlSource:
         """Do nothing, because there is no slot that could get ahead of the checkpoint."""
 
     def wait_for_commits(self, connection: Connection, events: Sequence[LoggedEvent]) -> None:
-        """Wait by locking the events' rows.
+        """Wait until the events' transactions have ended, by requesting a lock on the events' rows.
 
         A transaction appears in the log before InnoDB commits it. An XA transaction appears when it is prepared.
         """
@@ -144,18 +144,21 @@ class MysqlSource:
                 )
 
     def wait_for_writers(self, connection: Connection, timeout: float) -> None:
-        """Wait by locking, page by page, all rows that were added since the outbox was switched to the log."""
+        """Wait for open transactions that have added events.
+
+        This locks, page by page, all rows that were added since the outbox was switched to the log.
+        """
         deadline = time.monotonic() + timeout
-        after = fetch(connection, "SELECT first_id FROM outbox_log")[0][0]
+        after_id = fetch(connection, "SELECT first_id FROM outbox_log")[0][0]
         connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")  # Only for the next statement.
         highest_id = fetch(connection, "SELECT MAX(id) FROM outbox_event")[0][0] or 0
-        while after < highest_id:
-            page = f"SELECT id FROM outbox_event FORCE INDEX (PRIMARY) WHERE id > {after:d} ORDER BY id"
+        while after_id < highest_id:
+            page = f"SELECT id FROM outbox_event FORCE INDEX (PRIMARY) WHERE id > {after_id:d} ORDER BY id"
             rows = _try_locking_read(
                 connection, f"SELECT MAX(id) FROM ({page} LIMIT {_PAGE_SIZE} LOCK IN SHARE MODE) p"
             )
             if rows is not None:
-                after = rows[0][0] or highest_id
+                after_id = rows[0][0] or highest_id
             elif time.monotonic() > deadline:
                 raise MigrationLockedError(
                     f"A transaction that has added events is still open after {timeout:g} s.",
@@ -260,8 +263,8 @@ def _check_write_is_logged(connection: Connection) -> None:
     """Reject ``binlog-do-db=a,b``, which MySQL interprets as the name of a single database.
 
     The server reports this value exactly like two separate options, so only a test write shows the difference. A
-    concurrent write to another database can make the test pass wrongly. The reader's audit then finds the missing
-    events.
+    concurrent write to another database can make the test pass wrongly. In that case, the periodic audit in
+    :mod:`pillarbox.cdc.verification` finds the missing events later.
 
     Args:
         connection: An autocommit connection to the outbox's database. ``outbox_log`` must have its row.

@@ -85,7 +85,7 @@ class MysqlStream:
         self._read_column_indexes = read_column_indexes
         self._packets = PacketSplitter()
         self._events: list[LoggedEvent] = []
-        # A recent end of the log, with its GTIDs. The stream adopts these GTIDs once it has read up to that offset.
+        # A recent end of the log, with its GTIDs. They are copied to self._position once the stream gets that far.
         self._gtid_sample: Position | None = end
         self._received_at = time.monotonic()
         try:
@@ -122,7 +122,10 @@ class MysqlStream:
         """Do nothing, because the server deletes log files by age, whether or not they were read."""
 
     def check(self, connection: Connection) -> bool:
-        """Return False after a failover. Also sample the GTIDs, which is cheaper than tracking each transaction."""
+        """Return False after a failover.
+
+        Also remember the server's current GTIDs, which is cheaper than tracking the GTID of each transaction.
+        """
         end = read_end_position(connection)
         if end.server == self._server and self._gtid_sample is None:
             self._gtid_sample = end

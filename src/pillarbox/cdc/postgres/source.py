@@ -98,7 +98,7 @@ class PostgresSource:
             raise LogMisconfiguredError.from_problems(problems)
 
     def slot_name(self, connection: Connection) -> str:
-        """Derive the name from the database, schema and table, because slot names are server-wide."""
+        """Return a slot name derived from the database, schema and table, because it must be unique on the server."""
         sql = "SELECT current_database(), relnamespace::regnamespace::text, relname::text FROM pg_class"
         qualified_name = fetch(connection, f"{sql} WHERE oid = 'outbox_event'::regclass")[0]
         return f"pillarbox_{sha256('.'.join(qualified_name).encode()).hexdigest()[:16]}"
@@ -178,7 +178,7 @@ class PostgresSource:
         return PostgresStream(_connection_parameters(connection), slot, position, Decoder(table_oid))
 
     def end_offset(self, connection: Connection) -> int:
-        """Write a logical message and return its LSN.
+        """Return an LSN after all commits so far, by writing a logical message to the WAL.
 
         The server's flush position cannot be used, because a commit can be visible before it is flushed. The message is
         transactional, so that the server flushes it soon.
@@ -194,7 +194,10 @@ class PostgresSource:
         fetch(connection, f"SELECT set_config('synchronous_commit', 'local', true) WHERE {is_off}")
 
     def wait_for_commits(self, connection: Connection, events: Sequence[LoggedEvent]) -> None:
-        """Wait for the events' transactions. A commit appears in the log before a synchronous standby confirms it."""
+        """Wait until the events' transactions have ended.
+
+        A commit appears in the log before a synchronous standby confirms it, and is not visible until then.
+        """
         sql = "SELECT 1 FROM pg_locks WHERE mode = 'ExclusiveLock' AND transactionid::text::bigint = ANY(%s::bigint[])"
         xids = (array_literal({event.xid for event in events}),)
         if not _wait_until(lambda: not fetch(connection, sql, xids), _WAIT_TIMEOUT):
@@ -270,7 +273,10 @@ def _explain_failover_risk(slot: dict[str, Any], synchronized_slots: str | None)
 
 
 def _explain_withheld_changes(connection: Connection, synchronized_slots: str) -> str:
-    """Explain that the server waits for a disconnected standby, if it does. The reader only sees an idle log."""
+    """Return an explanation if the server holds back changes for a disconnected standby, or else an empty string.
+
+    The reader cannot detect this from its stream, which only looks idle.
+    """
     active_slots = fetch(
         connection, "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'physical' AND active"
     )

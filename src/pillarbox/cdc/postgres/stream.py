@@ -39,7 +39,7 @@ _MAX_CHUNK_BYTES: Final = 1 << 20
 
 # All durations are in seconds.
 _RESPONSE_TIMEOUT: Final = 20.0
-_SILENCE_TIMEOUT: Final = 45.0  # Time in which the server process is busy does not count.
+_SILENCE_TIMEOUT: Final = 45.0  # Reconnect after this long without data, unless the server process is busy.
 _STATUS_INTERVAL: Final = 1.0
 _RECONNECT_AFTER: Final = 30.0  # The minimum time between two reconnections that advance the slot.
 _OPTIONS: Final = "-c wal_sender_timeout=60s -c statement_timeout=0 -c idle_in_transaction_session_timeout=0"
@@ -136,7 +136,11 @@ class PostgresStream:
         return Chunk(events, format_lsn(self._offset), self._offset)
 
     def confirm(self, position: str) -> None:
-        """Send a status message if one is due. A flush position is sent only after :meth:`check` has approved it."""
+        """Send a status message if one is due.
+
+        ``position`` is reported as flushed only after :meth:`check` has found that the reader cannot become a
+        synchronous standby.
+        """
         self._checkpointed, flushed, now = parse_lsn(position), self._approved_lsn, time.monotonic()
         if not self._is_streaming or (
             flushed == self._acknowledged_lsn and now - self._status_sent_at < _STATUS_INTERVAL
@@ -152,7 +156,7 @@ class PostgresStream:
 
     def check(self, connection: Connection) -> bool:
         """Return False if the server process is gone or silent, or if a reconnection has to advance the slot."""
-        # Read both values before the query, so that its result is not older than they are.
+        # Read these values first. The query's result approves only a checkpoint that was written before the query.
         checkpointed, was_streaming = self._checkpointed, self._is_streaming
         rows = fetch(connection, _SERVER_PROCESS_STATUS, (self._slot, self._pid))
         if not rows:
