@@ -1,6 +1,7 @@
 """Measure the backlog, and keep its per-minute history in `outbox_stats`. Relays and the operator tools both use this.
 
-The backlog consists of ready rows (deliveries that can be published now) and parked rows (those that cannot).
+The backlog consists of ready rows (deliveries that can be published now) and parked rows (those that cannot). A
+delivery is one event for one destination.
 The queries read only the first and last rows of an index range, so their cost does not grow with the backlog.
 """
 
@@ -21,7 +22,7 @@ from pillarbox.db.schema import outbox_meta, outbox_stats
 
 MAX_DESTINATIONS: Final = 50
 OTHER_DESTINATIONS: Final = "(other)"
-"""The name that groups all destinations beyond MAX_DESTINATIONS. It limits the size of tables and metrics."""
+"""All destinations beyond MAX_DESTINATIONS are grouped under this name, to limit the size of tables and metrics."""
 
 PARKED_STATES: Final = ("RETRY", "HELD", "SCHEDULED", "DEAD", "DISCARDED")
 """All states of parked rows. A lookup by ID must also list these, or it cannot use the index (state, id)."""
@@ -36,7 +37,14 @@ _MAX_STATS_ROWS: Final = 10_000
 
 
 class DestinationBacklog(NamedTuple):
-    """The backlog of one destination. `oldest_age` is in seconds. `keys` counts the ordering keys in a sample."""
+    """The backlog of one destination.
+
+    Attributes:
+        name: The destination's name.
+        waiting: The number of deliveries that are waiting to be published.
+        oldest_age: The age of the oldest one, in seconds.
+        keys: The number of different ordering keys in a sample of these deliveries.
+    """
 
     name: str
     waiting: int
@@ -59,6 +67,7 @@ class _RangeEnd(NamedTuple):
 
     @property
     def density(self) -> float:
+        """The fraction of the IDs from `min_id` to `max_id` that have a row."""
         return self.rows / (self.max_id - self.min_id + 1)
 
 
@@ -133,14 +142,14 @@ def read_destination_backlogs(
     ranges = [index_range for index_range in sizes if index_range.state in _BACKLOG_STATES]
     if not ranges:
         return []
-    sample = combine_selects(
+    sample_sql = combine_selects(
         f"SELECT {index} AS range_no, id, destination_no, key_hash FROM {index_range.from_clause}"
         f" ORDER BY id LIMIT {_DESTINATION_SAMPLE_SIZE}"
         for index, index_range in enumerate(ranges)
     )
     sql = (
         "SELECT s.range_no, s.destination_no, s.key_hash, e.destination, e.more_destinations,"
-        f" {clock.age(connection, 'e.recorded_at')} FROM ({sample}) s LEFT JOIN outbox_event e ON e.id = s.id"
+        f" {clock.age(connection, 'e.recorded_at')} FROM ({sample_sql}) s LEFT JOIN outbox_event e ON e.id = s.id"
     )
     rows = sorted((row for row in connection.execute(text(sql)) if row[5] is not None), key=lambda row: -row[5])
     oldest: dict[str, float] = {}
@@ -187,7 +196,10 @@ class MinuteStats(NamedTuple):
 
 
 def read_stats(connection: Connection, since: datetime) -> list[MinuteStats]:
-    """Return up to the newest 10,000 rows, oldest first. A minute has no row if it was idle or no relay was running."""
+    """Return the newest rows (at most 10,000), sorted oldest first.
+
+    A minute has no row if no events were published or waiting, or if no relay was running.
+    """
     start = outbox_stats.c.period_start
     rows = connection.execute(select(outbox_stats).where(start >= since).order_by(start.desc()).limit(_MAX_STATS_ROWS))
     return [
@@ -197,7 +209,7 @@ def read_stats(connection: Connection, since: datetime) -> list[MinuteStats]:
 
 
 def record_counts(connection: Connection, sent: Mapping[str, int], dead: Mapping[str, int]) -> None:
-    """Add one relay's counts, by destination, to the current minute."""
+    """Add a relay's numbers of published events and dead letters, by destination, to the current minute's rows."""
     counts = {name: {"sent": sent.get(name, 0), "dead": dead.get(name, 0)} for name in {*sent, *dead}}
     _upsert_stats(connection, counts)
 

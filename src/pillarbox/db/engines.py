@@ -25,9 +25,9 @@ BEGIN_OPTION: Final = "pillarbox_begin"
 """The execution option that overrides the ``begin`` mode of a :func:`sqlite_engine` for one connection."""
 
 MYSQL_IDLE_MARGIN: Final = 10
-"""How many seconds longer than the statement timeout a MySQL session may be idle.
+"""A MySQL session may be idle for the statement timeout plus this number of seconds. Then the server ends it.
 
-A relay sends a statement at least once per third of its lease. With the default settings, this timeout is longer.
+With the default settings, a working relay stays below that limit: it sends a statement at least three times per lease.
 """
 
 _DEFAULT_DRIVERS: Final = {
@@ -51,7 +51,7 @@ _POSTGRES_PLANNER_SETTINGS: Final = (
 _POSTGRES_RECYCLE_SECONDS: Final = 280  # Below the idle timeouts of common load balancers and NAT gateways.
 
 _DERIVED_FROM_URL: Final = ("options", "prepare_threshold")
-"""Connect arguments that are computed from the URL's value. For all other arguments, the URL overrides the default."""
+"""Connect arguments that already incorporate the URL's value. For all others, the URL's value replaces Pillarbox's."""
 
 _SQLITE_BUSY_OR_LOCKED: Final = (5, 6)
 
@@ -168,7 +168,7 @@ def _mysql_connect_args(timeouts: Timeouts) -> dict[str, Any]:
         # A frozen or unreachable client keeps its row locks until the server ends its session, by default after eight
         # hours. MySQL has no timeout just for open transactions, so this also ends idle sessions.
         f", wait_timeout = {timeouts.statement + MYSQL_IDLE_MARGIN}"
-        # If the server's default is autocommit = 0, it wrongly reports 1 to the driver until the value has changed.
+        # If the server's default is autocommit = 0, the server wrongly reports 1 until the setting has changed once.
         ", autocommit = 1, autocommit = 0"
         # Only MySQL runs the first SQL comment, and only MariaDB runs the second. MySQL's limit covers only SELECT.
         f" /*!50708 , max_execution_time = {timeouts.statement * 1000} */"

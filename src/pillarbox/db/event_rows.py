@@ -1,5 +1,7 @@
 """Look up, lock and delete events by row ID. The pruner, the relay and the CDC reader share these queries.
 
+The *row ID* is the auto-increment ``outbox_event.id``. It is different from the event ID, which is a UUID.
+
 A delivery (one event for one destination) has a *ready row* if it can be published now, a *parked row* if it cannot,
 and a *receipt* after the broker has confirmed it.
 """
@@ -55,7 +57,7 @@ def read_partition_count(connection: Connection) -> int:
 def detect_lock_clause(connection: Connection) -> str:
     """Return the clause that locks rows before they are deleted.
 
-    It skips locked rows if the server supports that. Otherwise the engine's lock timeout limits the wait.
+    The clause skips locked rows if the server supports that. Otherwise the engine's lock timeout limits the wait.
     """
     return dialect_of(connection).for_update(skip_locked=detect_capabilities(connection).skip_locked)
 
@@ -70,7 +72,9 @@ def read_events(connection: Connection, ids: Sequence[int], *, lock: str = "") -
     events: list[EventRow] = []
     for chunk in chunked(ids, IDS_PER_STATEMENT):
         rows = fetch(connection, dialect.select_by_keys(_EVENTS, columns, as_keys(chunk), lock=lock))
-        events += [EventRow(row_id, count_destinations(more), size) for row_id, more, size in rows]
+        events += [
+            EventRow(row_id, count_destinations(more_destinations), size) for row_id, more_destinations, size in rows
+        ]
     return sorted(events)
 
 
@@ -86,7 +90,9 @@ def find_existing_ids(connection: Connection, ids: Sequence[int]) -> set[int]:
 def find_queued_ids(
     connection: Connection, ids: Sequence[int], partitions: int, states: Sequence[str] = WAITING_STATES + DEAD_STATES
 ) -> set[int]:
-    """Return the row IDs in ``ids`` (ascending) that have a ready row, or a parked row in one of ``states``.
+    """Return the row IDs in ``ids`` that have a ready row, or a parked row in one of ``states``.
+
+    ``ids`` must be in ascending order.
 
     One statement reads both tables. Two statements could both miss a delivery that moves from one table to the other.
     """
@@ -114,7 +120,7 @@ def delete_events(connection: Connection, ids: Sequence[int]) -> int:
     for chunk in chunked(ids, IDS_PER_STATEMENT):
         replays += fetch(connection, dialect.select_by_keys(_REPLAYS_BY_EVENT, "seq", as_keys(chunk)))
     delete_rows(connection, _REPLAYS, sorted(replays))
-    # Few events have failed attempts, so one range lookup nearly always makes the DELETE unnecessary.
+    # Most events never had a failed attempt. One cheap range lookup usually shows that there is nothing to delete.
     if fetch(connection, f"SELECT id FROM outbox_attempt WHERE id BETWEEN {min(ids):d} AND {max(ids):d} LIMIT 1"):
         delete_rows(connection, _ATTEMPTS, as_keys(ids))
     return delete_rows(connection, _EVENTS, as_keys(ids))
@@ -187,7 +193,10 @@ def quote_states(states: Sequence[str]) -> str:
 
 
 def destination_of(destination_no: int, first: str | None, routing_key: str | None, more: str | None) -> Destination:
-    """Return one destination from an event's columns. An invalid ``destination_no`` gives an empty name."""
+    """Return an event's destination with this number, or one with an empty name if the number is invalid.
+
+    ``first`` and ``more`` are the values of the event's columns ``destination`` and ``more_destinations``.
+    """
     if destination_no == 0:
         return Destination(first or "", routing_key)
     try:

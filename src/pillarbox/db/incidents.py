@@ -11,12 +11,12 @@ from sqlalchemy import Connection, delete, insert, select, text, update
 from pillarbox.db import clock
 from pillarbox.db.schema import outbox_incident, sanitize_text
 
-# The kinds of incidents
+# The kinds of incidents. "Subject" and "body" are text columns whose meaning depends on the kind.
 
 DATABASE_REWOUND: Final = "database-rewound"
 """The database lost committed events with these row IDs. The subject is the start of the period to reconcile."""
 ORPHANS: Final = "orphans"
-"""Some events in this range of row IDs have no ready row, parked row or receipt."""
+"""Some events in this range of row IDs are orphans: they are neither queued nor recorded as published."""
 SWEPT: Final = "swept"
 """Not a problem, but a progress marker: relays have searched for orphans up to this row ID."""
 LOG_INCOMPLETE: Final = "log-incomplete"
@@ -26,7 +26,10 @@ BROKER: Final = "broker"
 BROKER_CHANGED: Final = "broker-changed"
 """The broker at the recorded address reported a new cluster ID."""
 LOG_RECOVERED: Final = "log-recovered"
-"""A relay replaced a lost log position. The body is the cause, and the subject is the number of events it queued."""
+"""A relay recovered from losing its position in the transaction log.
+
+The body is the cause, and the subject is the number of events that the relay queued.
+"""
 CDC_SKIPPED: Final = "cdc-skipped"
 """`cdc settle` found events in this range of row IDs that are not in Kafka. The subject is their number."""
 ACTION: Final = "action"

@@ -77,7 +77,7 @@ _SKIP_LOCKED_SINCE: Final = {"MySQL": (8, 0, 1), "MariaDB": (10, 6), "PostgreSQL
 
 @dataclass(frozen=True, slots=True)
 class Capabilities:
-    """The product and version of a database server. A URL does not reveal either.
+    """The product and version of a database server. Neither can be determined from the URL.
 
     Attributes:
         server: The product's name.
@@ -139,8 +139,8 @@ def check_server(connection: Connection) -> Capabilities:
 def can_be_synchronous(standby_names: str, application_name: str) -> bool:
     """Return True if PostgreSQL's ``synchronous_standby_names`` may match a replication client's name.
 
-    The setting applies to logical replication clients as well as to standbys. To be safe, a longer name that contains
-    ``application_name`` also counts as a match.
+    The setting applies to logical replication clients as well as to standbys. This check is cautious: it also returns
+    True if ``application_name`` is only a part of a name in the setting.
 
     >>> can_be_synchronous("ANY 1 (a, *)", "reader"), can_be_synchronous("ANY 1 (a, b)", "reader")
     (True, False)
@@ -230,9 +230,9 @@ def _check_row_security(
 ) -> None:
     """Raise AccessDeniedError if PostgreSQL's row level security hides all rows of a table from this user.
 
-    Without this check, a relay would see no events and report that it is healthy. By default, only tables without a
-    policy are reported, because they always hide all rows. Pass ``include_tables_with_policies`` after a query has
-    unexpectedly returned nothing.
+    Without this check, a relay would not see any events but would report that it is healthy. By default, only tables
+    without a policy are reported, because all their rows are always hidden. Pass ``include_tables_with_policies`` after
+    a query has unexpectedly returned nothing.
     """
     if dialect_of(connection) is not POSTGRES:
         return
@@ -266,8 +266,8 @@ def check_id_allocation(connection: Connection, naming: Naming = PLAIN) -> None:
     """Raise UnorderedIdsError (PB-156) if the database allocates event row IDs in blocks.
 
     Events with the same key are published in row ID order. If each session or node takes IDs from its own block, a
-    later event can get a lower ID than an earlier one and is published out of order. It is also delayed if its ID is
-    below the low watermark, the row ID up to which a relay does not expect new events.
+    later event can get a lower ID than an earlier one and is published out of order. The event is also delayed if its
+    ID is below the low watermark: a relay does not expect new events up to that row ID.
 
     Pass ``naming`` only if the connection does not add the outbox's table prefix by itself.
     """
@@ -284,8 +284,8 @@ def check_id_allocation(connection: Connection, naming: Naming = PLAIN) -> None:
         version = str(connection.exec_driver_sql("SELECT VERSION()").scalar_one())
         if "tidb" not in version.lower():
             return
-        table, definition = connection.exec_driver_sql(naming("SHOW CREATE TABLE outbox_event")).one()
-        if not _TIDB_SINGLE_ALLOCATOR.search(definition):
+        table, create_table_sql = connection.exec_driver_sql(naming("SHOW CREATE TABLE outbox_event")).one()
+        if not _TIDB_SINGLE_ALLOCATOR.search(create_table_sql):
             raise UnorderedIdsError(
                 f"The server is TiDB ({version}) and the table {table} does not have AUTO_ID_CACHE=1, so events "
                 "would be published out of order.",

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 log = get_logger("pillarbox.db")
 
 CHANNEL: Final = "pillarbox_outbox"
-"""The channel of an outbox without a prefix. Outboxes in different schemas share it. That only causes extra polls."""
+"""The channel of an outbox without a prefix. Outboxes in different schemas share it, which only causes extra polls."""
 
 # All in seconds. The delay between attempts to reconnect doubles each time.
 _FIRST_RECONNECT_DELAY: Final = 0.5

@@ -1,4 +1,7 @@
-"""The values of ``outbox_meta.mode``, which tells writers and relays how events reach the broker."""
+"""The values of ``outbox_meta.mode``, which tells writers and relays how events reach the broker.
+
+A *writer* is an application process that adds events.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ LEAVING: Final = "leaving"
 """The outbox is switching back to polling. Writers insert ready rows again, but a relay still reads the log."""
 
 LOG_ONLY: Final = frozenset({LOG, CDC})
-"""The modes in which writers do not insert ready rows."""
+"""The log-only modes. In these modes, writers do not insert ready rows."""
 
 RELAY_READS_LOG: Final = frozenset({LOG, LEAVING})
 

@@ -1,8 +1,8 @@
 """Check that a session with several engines commits its events together with its business data.
 
 Such a session, for example with a primary and a replica, commits one transaction for each engine. An event or inbox
-record must be in the same transaction as the business data. That transaction is only known after the session has
-flushed. So this module watches the statements, and checks them just before the first transaction commits.
+record must be in the same transaction as the business data. Which transaction that is becomes clear only after the
+session has flushed. So this module watches the statements, and checks them just before the first transaction commits.
 
 Sessions with a single engine are not watched.
 """
@@ -45,7 +45,7 @@ class _Branch:
     Attributes:
         engine: The connection's engine.
         siblings: All branches of the session's transaction, including this one.
-        connection: A weak reference. The pool keeps this object alive, so a strong reference would stop the garbage
+        connection: A weak reference. The pool keeps the branch alive, so a strong reference would stop the garbage
             collector from releasing the connection of a session that is never closed.
         called_names: On MySQL, the words in read statements that could be calls to stored functions.
         wrote_business_data: Whether the application has written on this connection.

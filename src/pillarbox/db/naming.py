@@ -158,7 +158,8 @@ def with_table_prefix(engine: Engine, prefix: str) -> Engine:
 def set_table_prefix(engine: Engine, prefix: str) -> None:
     """Make an engine insert this prefix from now on.
 
-    This is slightly faster than the copy from :func:`with_table_prefix`, which has two lists of listeners to merge.
+    Such an engine is slightly faster than a copy from :func:`with_table_prefix`, because a copy has to run both its
+    own listeners and those of the original engine.
     """
     if prefix:
         naming = Naming(prefix)

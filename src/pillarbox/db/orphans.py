@@ -20,7 +20,7 @@ from pillarbox.db.status_view import IS_PENDING_IN_LOG
 WINDOW_SIZE: Final = 5_000
 """The number of row IDs that one statement checks."""
 
-_MAX_RECORDED_WINDOWS: Final = 4  # the number of recorded windows that one call checks again
+_MAX_RECORDED_WINDOWS: Final = 4  # How many of the windows that have an incident are checked again in one call.
 
 
 class Orphans(NamedTuple):
@@ -33,12 +33,15 @@ class Orphans(NamedTuple):
 
 
 def find_known_orphans(connection: Connection) -> Orphans | None:
-    """Return the orphans among the newest events and in the most recently recorded windows. There may be more."""
+    """Return the orphans among the newest events and in the windows of the latest incidents. There may be more."""
     if not _is_read_by_relays(connection):
         return None
     last_id = _read_last_row_id(connection)
-    recorded = incidents.newest(connection, incidents.ORPHANS, _MAX_RECORDED_WINDOWS)
-    windows = [*((incident.first_id, incident.last_id) for incident in recorded), (last_id - WINDOW_SIZE + 1, last_id)]
+    latest_incidents = incidents.newest(connection, incidents.ORPHANS, _MAX_RECORDED_WINDOWS)
+    windows = [
+        *((incident.first_id, incident.last_id) for incident in latest_incidents),
+        (last_id - WINDOW_SIZE + 1, last_id),
+    ]
     row_ids = {row_id for window in windows for row_id in _find_orphan_ids(connection, *window)}
     if not row_ids:
         return None
@@ -88,8 +91,8 @@ def _find_orphan_ids(connection: Connection, first_id: int, last_id: int) -> lis
         f"SELECT id, 1 FROM outbox_receipt WHERE {in_window}",
         *(f"SELECT id, 1 FROM {index_range.from_clause} AND {in_window}" for index_range in index_ranges(connection)),
     ]
-    # Read outbox_range before the receipts. A pruner can replace a range with receipts at any time, and in the
-    # opposite order both reads could miss its events.
+    # Read outbox_range before the receipts. A pruner can replace a row of outbox_range with receipts at any time. In
+    # the opposite order, both reads could miss the events of that row.
     published = find_covered_ids(connection, first_id, last_id)
     query = text(f"SELECT id FROM ({' UNION ALL '.join(selects)}) a GROUP BY id HAVING MAX(known) = 0")
     return [row_id for row_id in connection.scalars(query) if row_id not in published]

@@ -72,14 +72,21 @@ class OutageTracker:
             self._attempts += 1
             self.reason = mask_url(str(error)) or type(error).__name__
             duration = now - self._started_at
-            # Log a different kind of error at once. A flapping connection is logged only once per reminder interval.
+            # Log at once if the type of error changes. Otherwise log once per interval, even across short outages.
             if now >= self._next_reminder_at or (type(error) is not self._logged_error_type and not is_first):
                 self._logged_error_type, self._start_was_logged = type(error), True
                 self._next_reminder_at = now + REMINDER_INTERVAL
                 so_far = "" if is_first else f" for {duration:.0f} s, {self._attempts} attempts"
-                unexpected = error if isinstance(error, Exception) and not isinstance(error, PillarboxError) else None
+                unexpected_error = (
+                    error if isinstance(error, Exception) and not isinstance(error, PillarboxError) else None
+                )
                 self._log.warning(
-                    "%s waits for %s%s: %s", self._waiter, self._dependency, so_far, self.reason, exc_info=unexpected
+                    "%s waits for %s%s: %s",
+                    self._waiter,
+                    self._dependency,
+                    so_far,
+                    self.reason,
+                    exc_info=unexpected_error,
                 )
         return min(max(min_delay, duration if isinstance(error, AccessDeniedError) else duration / 8), MAX_RETRY_DELAY)
 

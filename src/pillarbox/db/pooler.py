@@ -78,9 +78,9 @@ def support_poolers(engine: Engine, connect: Callable[..., Any] | None = None) -
 def apply_options_per_transaction(record: ConnectionPoolEntry, dbapi_connection: Any, options: str) -> None:
     """Apply startup options at the start of each transaction of a new connection, and disable prepared statements."""
     record.info[_SETUP_SQL_KEY] = _options_to_sql(options)
-    driver = getattr(dbapi_connection, "driver_connection", dbapi_connection)
-    if hasattr(driver, "prepare_threshold"):
-        driver.prepare_threshold = None
+    driver_connection = getattr(dbapi_connection, "driver_connection", dbapi_connection)
+    if hasattr(driver_connection, "prepare_threshold"):
+        driver_connection.prepare_threshold = None
 
 
 def transaction_setup_sql(connection: Connection) -> str:
@@ -98,11 +98,11 @@ def disable_prepare_behind_pooler(connection: Connection) -> None:
     if connection.dialect.name != "postgresql" or _CHECKED_KEY in connection.info:
         return
     connection.info[_CHECKED_KEY] = True
-    driver: Any = connection.connection.driver_connection
-    if getattr(driver, "prepare_threshold", None) is not None:
+    driver_connection: Any = connection.connection.driver_connection
+    if getattr(driver_connection, "prepare_threshold", None) is not None:
         actual_pid = connection.exec_driver_sql(_SELECT_PID).scalar_one()
-        if actual_pid != _get_announced_pid(driver):
-            driver.prepare_threshold = None
+        if actual_pid != _get_announced_pid(driver_connection):
+            driver_connection.prepare_threshold = None
 
 
 def is_pooled(dbapi_connection: Any) -> bool:
@@ -117,7 +117,7 @@ def is_pooled(dbapi_connection: Any) -> bool:
 
 
 def _get_announced_pid(driver: Any) -> int:
-    """Return the server's process ID that the driver received when it connected."""
+    """Return the server's process ID that the driver's connection object received when it connected."""
     pid: int = driver.get_server_pid() if hasattr(driver, "get_server_pid") else driver.info.backend_pid
     return pid
 

@@ -67,12 +67,12 @@ def add_timeout(connection: Any, response_timeout: float) -> None:
 @contextmanager
 def binary_rows(connection: Connection) -> Iterator[None]:
     """Fetch binary results inside the block, if the connection is a :class:`RelayConnection`."""
-    driver = connection.connection.driver_connection
-    if not isinstance(driver, RelayConnection):
+    driver_connection = connection.connection.driver_connection
+    if not isinstance(driver_connection, RelayConnection):
         yield
         return
-    driver.binary_rows = True
+    driver_connection.binary_rows = True
     try:
         yield
     finally:
-        driver.binary_rows = False
+        driver_connection.binary_rows = False

@@ -2,11 +2,11 @@
 
 A *receipt* records that the broker has confirmed a delivery. A *range* is one receipt for many consecutive row IDs.
 
-When relays read the transaction log, writers insert only the event, without ready rows. Such a *log-only* event is
-always in exactly one of three states:
+When relays read the transaction log, writers insert only the event, without ready rows (rows of ``outbox_ready``, the
+queue that relays poll). Such a *log-only* event is always in exactly one of three states:
 
 * *Untracked*: no other table refers to it. It has not been published yet.
-* In a range.
+* In a range: it has been published.
 * Tracked like any other event, by ready rows, parked rows or receipts.
 
 The tables therefore always show which events were published, even if the transaction log is lost.
@@ -31,7 +31,7 @@ from pillarbox.db.schema import MAX_RANGE_LENGTH
 
 MAX_ROW_ID: Final = 2**63 - 1
 
-# The backlog estimate checks this many row IDs before and after the last checkpoint of the CDC reader.
+# The backlog estimate checks this many row IDs before and after the CDC reader's checkpoint (outbox_log.seen_id).
 _IDS_BEFORE_CHECKPOINT: Final = 2_000
 _IDS_AFTER_CHECKPOINT: Final = 20_000
 _MAX_COUNTED_RANGES: Final = 20_000
@@ -109,9 +109,9 @@ def find_covered_ids(connection: Connection, first: int, last: int) -> set[int]:
 
 
 def filter_untracked(connection: Connection, ids: Sequence[int], partitions: int) -> list[int]:
-    """Return the row IDs in ``ids`` (ascending) that have no ready row, parked row, range or receipt.
+    """Return the row IDs in ``ids`` that have no ready row, parked row, range or receipt. ``ids`` must be ascending.
 
-    Events move through the tables in a fixed order. Reading them in that order cannot miss an event that is moving.
+    Events only move in one direction: queue, range, receipt. Reading in that order cannot miss a moving event.
     """
     untracked = set(ids) - find_queued_ids(connection, ids, partitions)
     for first, last in group_ids(sorted(untracked), gap=MAX_RANGE_LENGTH):
@@ -126,7 +126,7 @@ def filter_untracked(connection: Connection, ids: Sequence[int], partitions: int
 
 
 def filter_log_only(connection: Connection, ids: Sequence[int]) -> list[int]:
-    """Return the row IDs in ``ids`` (ascending) whose events exist and were written without ready rows."""
+    """Return the row IDs in ``ids`` whose events exist and are log-only. ``ids`` must be ascending."""
     dialect = dialect_of(connection)
     sql = f"SELECT id FROM outbox_event{dialect.force_index()} WHERE log_key_hash IS NOT NULL AND "
     log_only: list[int] = []
@@ -210,9 +210,9 @@ def estimate_log_backlog(connection: Connection) -> LogBacklog:
 
 def count_events_in_ranges(connection: Connection) -> int:
     """Return the number of events in all ranges. With many ranges, it is extrapolated from the newest ones."""
-    newest = f"SELECT first_id, last_id FROM outbox_range ORDER BY last_id DESC LIMIT {_MAX_COUNTED_RANGES}"
-    oldest = "SELECT first_id FROM outbox_range ORDER BY last_id LIMIT 1"
-    sql = f"SELECT SUM(last_id - first_id + 1), MIN(first_id), MAX(last_id), ({oldest}) FROM ({newest}) g"
+    newest_sql = f"SELECT first_id, last_id FROM outbox_range ORDER BY last_id DESC LIMIT {_MAX_COUNTED_RANGES}"
+    oldest_sql = "SELECT first_id FROM outbox_range ORDER BY last_id LIMIT 1"
+    sql = f"SELECT SUM(last_id - first_id + 1), MIN(first_id), MAX(last_id), ({oldest_sql}) FROM ({newest_sql}) g"
     ((counted, first_counted_id, last_id, first_id),) = fetch(connection, sql)
     if not counted:
         return 0

@@ -1,10 +1,11 @@
 """The definitions of all Pillarbox tables, and the limits of their columns. ``docs/tables.md`` describes their use.
 
-The queue tables have no foreign key to ``outbox_event``. With one, deleting an event would lock index gaps in the
-nearly empty ``outbox_ready`` and block writers.
+A *delivery* is one event for one destination. The queue tables, ``outbox_ready`` and ``outbox_parked``, have one row
+for each unpublished delivery. They do not have a foreign key to ``outbox_event``. With such a key, deleting an event
+would lock index gaps in the nearly empty ``outbox_ready`` and block writers.
 
-To avoid deadlocks, every transaction takes its locks in this order: partition, hold, ready and parked rows (by primary
-key), event, receipt.
+To avoid deadlocks, every transaction locks rows in this order: ``outbox_partition``, ``outbox_hold``, the queue tables
+(by primary key), ``outbox_event``, ``outbox_receipt``.
 """
 
 from __future__ import annotations
@@ -177,9 +178,9 @@ outbox_partition = Table(
     # A random number for each claim. The token is not enough: after a failover that loses commits, it can repeat.
     Column("nonce", BigInteger, nullable=False, server_default="0"),
     Column("leased_until", _TIMESTAMP, nullable=False, server_default=NEVER),
-    # The length of the lease. The lease is ignored if leased_until is more than this far in the future.
+    # The length of the lease. The lease is ignored if leased_until is further in the future than this length.
     Column("lease_ms", Integer, nullable=False, server_default="0"),
-    # No event with this row ID or a lower one can still become ready.
+    # Relays start reading after this row ID, because no event up to it can still get a ready row.
     Column("low_watermark", BigInteger, nullable=False, server_default="0"),
     # Events up to this row ID may be in flight (sent, but without a recorded outcome). 0 if there are none.
     Column("in_flight_max_id", BigInteger, nullable=False, server_default="0"),
@@ -305,10 +306,10 @@ outbox_log = Table(
     "outbox_log",
     outbox_metadata,
     Column("singleton", SmallInteger, primary_key=True, autoincrement=False),  # Always 1.
-    Column("epoch", BigInteger, nullable=False),  # Random for each `init --source`. Older runs stop when it changes.
+    Column("epoch", BigInteger, nullable=False),  # Random for each `init --source`. A new value stops older runs.
     Column("slot", _ascii(63), nullable=False),  # The name of PostgreSQL's replication slot and publication.
     Column("first_id", BigInteger, nullable=False),  # No event up to this row ID is waiting in the log.
-    Column("seen_id", BigInteger, nullable=False),  # The highest row ID that was read before log_position.
+    Column("seen_id", BigInteger, nullable=False),  # The highest row ID in the transaction log before log_position.
     Column("log_position", _LONG_TEXT, nullable=False),  # Empty while `init` switches modes or recovers.
     Column("read_at", _TIMESTAMP, nullable=False),
     Column("lost", _LONG_TEXT, nullable=False),  # Why reading cannot resume at the position, or empty if it can.

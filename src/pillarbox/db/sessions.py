@@ -134,7 +134,7 @@ def _get_session_connection(session: Session, bind: Engine | None, api: ApiClass
 
 
 def _choose_bind(session: Session, bind: Engine | None, api: ApiClass) -> dict[str, Any]:
-    """Return the ``bind_arguments`` that select the session's engine, preferring one that it has already written to."""
+    """Return the ``bind_arguments`` that select an engine. Prefer an engine that the session has already written to."""
     written_to = engines_written_to(session)
     candidates: Sequence[Engine | Connection]
     if bind is not None:
@@ -185,17 +185,18 @@ def _format_urls(binds: Sequence[Engine | Connection]) -> str:
 
 
 def _raise_wrong_type(target: object, api: ApiClass, expected: str) -> NoReturn:
-    actual = type(target).__name__
+    type_name = type(target).__name__
     if isinstance(target, (Engine, AsyncEngine)):
         raise NoTransactionError(
-            f"{api.name} got an {actual}, which has no transaction.", fix="Pass the session or connection."
+            f"{api.name} got an {type_name}, which has no transaction.", fix="Pass the session or connection."
         )
     if isinstance(target, (Session, scoped_session, Connection, AsyncSession, async_scoped_session, AsyncConnection)):
         raise SessionTypeError(
-            f"{api.name} takes {expected}, got {actual}.", fix=f"Use {api.counterpart} with this {actual}."
+            f"{api.name} takes {expected}, got {type_name}.", fix=f"Use {api.counterpart} with this {type_name}."
         )
     raise SessionTypeError(
-        f"The first argument of {api.name} must be {expected}, got {actual}.", fix="Pass the session, then the event."
+        f"The first argument of {api.name} must be {expected}, got {type_name}.",
+        fix="Pass the session, then the event.",
     )
 
 
@@ -210,7 +211,7 @@ class AsyncHandle(NamedTuple):
 
 
 def unwrap_async(target: AsyncTarget, api: ApiClass) -> AsyncHandle:
-    """Return the handle of an async session or connection. For other arguments, raise as :func:`connection_of` does."""
+    """Unwrap an async session or connection. For other arguments, raise the same errors as :func:`connection_of`."""
     if isinstance(target, async_scoped_session):
         target = target()
     if isinstance(target, AsyncSession):

@@ -1,19 +1,21 @@
-"""The view ``outbox_status``, which has one row for each delivery. It is for people and reports; relays never read it.
+"""The view ``outbox_status``. It is for people and reports; relays never read it.
+
+The view has one row for each delivery (one event for one destination).
 
 The column ``status`` is one of:
 
 * ``PENDING``: The delivery can be published now, from ``outbox_ready`` or from the transaction log.
-* ``PROCESSING``: It may be in flight. The relay ``locked_by`` has a lease on its partition until ``locked_until``.
+* ``PROCESSING``: It may be on its way to the broker. The relay ``locked_by`` owns its partition until ``locked_until``.
 * ``RETRY``: It failed with ``last_error`` and will be retried at ``next_retry_at``.
 * ``SCHEDULED``: It must not be published before ``next_retry_at``.
-* ``HELD``: It waits for an earlier event with the same key or destination, which ``last_error`` names.
+* ``HELD``: It waits for an earlier event with the same key or destination. ``last_error`` names that event.
 * ``DEAD``: It failed with ``last_error`` and will not be retried unless an operator replays it.
 * ``DISCARDED``: An operator discarded it.
 * ``SENT``: The broker confirmed it (it has a receipt). Some brokers report ``broker_partition`` and ``broker_offset``.
 * ``ORPHAN``: The event has no ready row, parked row or receipt. Another program wrote it, or a row was deleted by hand.
 
-A column is NULL where it does not apply. Filter by ``event_id`` or select only the columns that you need, because
-``payload_text`` is decoded for every row and finding orphans scans all events.
+A column is NULL where it does not apply. Filter by ``event_id`` or select only the columns that you need. Otherwise
+the server decodes ``payload_text`` for every row, and scans all events to find orphans.
 """
 
 from __future__ import annotations
@@ -42,8 +44,8 @@ def range_column(column: str, event: str = "e") -> str:
         column: A column of ``outbox_range``.
         event: The alias of ``outbox_event`` in the outer query.
     """
-    # The event is joined again because MySQL takes the bounds of an index range from a join, but not from an outer
-    # query. The COALESCE ignores ranges from before the row IDs were reused.
+    # The subquery joins outbox_event again, because MySQL can limit an index scan with values from a join, but not with
+    # values from an outer query. The COALESCE ignores outbox_range rows that were written before a row ID was reused.
     return (
         f"CASE WHEN {event}.log_key_hash IS NOT NULL THEN (SELECT g.{column} FROM outbox_event o JOIN outbox_range g"
         f" ON g.last_id BETWEEN o.id AND o.id + {MAX_RANGE_LENGTH} WHERE o.id = {event}.id AND g.first_id <= o.id"

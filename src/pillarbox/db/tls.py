@@ -107,8 +107,12 @@ def read_connection_tls(connection: Connection) -> Tls | None:
     """Return a connection's TLS configuration, or None for a MySQL connection that a ``creator`` opened."""
     engine = connection.engine
     if engine.dialect.name == "postgresql":
-        driver: Any = connection.connection.driver_connection
-        supplied = driver.info.dsn_parameters if engine.driver == "psycopg2" else driver.info.get_parameters()
+        driver_connection: Any = connection.connection.driver_connection
+        supplied = (
+            driver_connection.info.dsn_parameters
+            if engine.driver == "psycopg2"
+            else driver_connection.info.get_parameters()
+        )
         options = {
             name: value
             for name, value in supplied.items()
@@ -129,24 +133,26 @@ def read_mysql_tls(parameters: Mapping[str, Any], driver: str) -> Tls:
     >>> read_mysql_tls({"ssl": {"ca": "ca.pem"}, "ssl_verify_identity": "false"}, "pymysql").mode
     'verify-ca'
     """
-    supplied = _read_option_file(parameters) | {
+    tls_options = _read_option_file(parameters) | {
         name.removeprefix("ssl_"): value for name, value in parameters.items() if _is_tls_option(name)
     }
-    nested = supplied.pop("ssl") if isinstance(supplied.get("ssl"), Mapping) else {}
-    supplied = {
-        _SYNONYMS.get(name, name): value for name, value in [*supplied.items(), *nested.items()] if value is not None
+    ssl_dict = tls_options.pop("ssl") if isinstance(tls_options.get("ssl"), Mapping) else {}
+    tls_options = {
+        _SYNONYMS.get(name, name): value
+        for name, value in [*tls_options.items(), *ssl_dict.items()]
+        if value is not None
     }
-    if isinstance(context := supplied.get("ssl"), ssl.SSLContext):
-        if len(supplied) > 1:
+    if isinstance(context := tls_options.get("ssl"), ssl.SSLContext):
+        if len(tls_options) > 1:
             raise ConfigError("The database has an SSLContext and other TLS options.", fix="Pass only one of the two.")
         fallback_mode = "require" if context.verify_mode == ssl.CERT_NONE else "verify-ca"
         return Tls("verify-full" if context.check_hostname else fallback_mode, {"context": context})
-    options = {name: value for name in _TEXT_OPTIONS if (value := supplied.pop(name, None))}
+    options = {name: value for name in _TEXT_OPTIONS if (value := tls_options.pop(name, None))}
     enabled, disabled, verify_cert, verify_identity = (
-        _read_flag(name, supplied.pop(name, None)) for name in ("ssl", "disabled", "verify_cert", "verify_identity")
+        _read_flag(name, tls_options.pop(name, None)) for name in ("ssl", "disabled", "verify_cert", "verify_identity")
     )
-    explicit_mode = "disable" if disabled or enabled is False else _read_mode(supplied.get("mode"))
-    if unknown := sorted(supplied.keys() - {"mode"}):
+    explicit_mode = "disable" if disabled or enabled is False else _read_mode(tls_options.get("mode"))
+    if unknown := sorted(tls_options.keys() - {"mode"}):
         raise ConfigError(
             f"The database's TLS option {unknown[0]!r} is not supported.",
             fix=f"Use ssl_mode and {', '.join(f'ssl_{name}' for name in _TEXT_OPTIONS)}, or pass an SSLContext as ssl.",
@@ -156,12 +162,12 @@ def read_mysql_tls(parameters: Mapping[str, Any], driver: str) -> Tls:
         implied_mode = "verify-full"
     elif has_ca and explicit_mode is None and verify_cert is not False:
         # A CA in the ssl dictionary implies a check of the host name in PyMySQL, but not in mysqlclient.
-        implied_mode = "verify-full" if nested and verify_identity is None and driver != "mysqldb" else "verify-ca"
+        implied_mode = "verify-full" if ssl_dict and verify_identity is None and driver != "mysqldb" else "verify-ca"
     elif verify_cert:
         implied_mode = "verify-ca"
     else:
-        implied_mode = "require" if options or nested or enabled else "disable"
-    mode = max(implied_mode, _read_mode(supplied.get("mode")) or "disable", key=list(MYSQL_MODES).index)
+        implied_mode = "require" if options or ssl_dict or enabled else "disable"
+    mode = max(implied_mode, _read_mode(tls_options.get("mode")) or "disable", key=list(MYSQL_MODES).index)
     if explicit_mode in _MODES_WITHOUT_REQUIRED_TLS and mode not in _MODES_WITHOUT_REQUIRED_TLS:
         raise ConfigError(
             f"The database's options set TLS to {MYSQL_MODES[explicit_mode]}, but other options need TLS.",
@@ -212,8 +218,8 @@ def _read_option_file(parameters: Mapping[str, Any]) -> dict[str, Any]:
 
 def _build_ssl_context(tls: Tls) -> ssl.SSLContext:
     options = tls.options
-    if isinstance(supplied := options.get("context"), ssl.SSLContext):
-        return supplied
+    if isinstance(supplied_context := options.get("context"), ssl.SSLContext):
+        return supplied_context
     context = ssl.create_default_context(cafile=options.get("ca"), capath=options.get("capath"))
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would reject the certificates that MySQL generates
     context.check_hostname = tls.mode == "verify-full"

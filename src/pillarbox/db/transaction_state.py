@@ -41,7 +41,7 @@ def is_autocommit(connection: Connection) -> bool:
     """Return True if autocommit is enabled on the connection, its engine or its driver."""
     level = connection.get_execution_options().get("isolation_level")
     if level is None:
-        level = get_engine_isolation_level(connection)  # On SQLite, an open SAVEPOINT hides this from the driver.
+        level = get_engine_isolation_level(connection)  # With an open SAVEPOINT, SQLite's driver hides autocommit.
     return level == "AUTOCOMMIT" or driver_of(connection).autocommits(connection)
 
 
@@ -63,7 +63,7 @@ def _driver_connection(connection: Connection) -> Any:
 def _mysql_autocommits(connection: Connection) -> bool:
     if not _driver_connection(connection).get_autocommit():
         return False
-    # If the server's default is autocommit = 0, it wrongly reports 1 to the driver until the value has changed.
+    # Ask the server. If its default is autocommit = 0, the driver's flag is wrongly 1 until the setting has changed.
     with closing(_dbapi_connection(connection).cursor()) as cursor:
         cursor.execute("SELECT @@autocommit")
         return bool(cursor.fetchone()[0])
@@ -94,11 +94,11 @@ def _asyncpg_in_transaction(connection: Connection) -> bool:
 
 
 def _sqlite_autocommits(connection: Connection) -> bool:
-    driver = _driver_connection(connection)
-    if getattr(driver, "autocommit", None) is True:
+    driver_connection = _driver_connection(connection)
+    if getattr(driver_connection, "autocommit", None) is True:
         return True
     # Statements commit by themselves if no transaction is open and the driver will not begin one.
-    return not driver.in_transaction and not begins_implicitly(connection)
+    return not driver_connection.in_transaction and not begins_implicitly(connection)
 
 
 def _sqlite_in_transaction(connection: Connection) -> bool:
@@ -107,9 +107,9 @@ def _sqlite_in_transaction(connection: Connection) -> bool:
 
 def begins_implicitly(connection: Connection) -> bool:
     """Return True if SQLite's driver is in legacy mode. It sends BEGIN before writes, not before SAVEPOINT."""
-    driver = _driver_connection(connection)
-    control = getattr(driver, "autocommit", _SQLITE_LEGACY_TRANSACTION_CONTROL)
-    return driver.isolation_level is not None and control == _SQLITE_LEGACY_TRANSACTION_CONTROL
+    driver_connection = _driver_connection(connection)
+    control = getattr(driver_connection, "autocommit", _SQLITE_LEGACY_TRANSACTION_CONTROL)
+    return driver_connection.isolation_level is not None and control == _SQLITE_LEGACY_TRANSACTION_CONTROL
 
 
 def _generic_autocommits(connection: Connection) -> bool:
@@ -123,7 +123,7 @@ DRIVERS: Final[Mapping[str, Driver]] = {
     "pymysql": Driver(_mysql_autocommits, _mysql_in_transaction),
     "aiomysql": Driver(_mysql_autocommits, _mysql_in_transaction),
     "mysqldb": Driver(_mysql_autocommits),  # The C extension does not expose the server's status.
-    "asyncmy": Driver(_mysql_autocommits),  # It ignores a status of 0, which is what an implicit commit returns.
+    "asyncmy": Driver(_mysql_autocommits),  # This driver misses the status of 0 that follows an implicit commit.
     "psycopg": _LIBPQ,
     "psycopg_async": _LIBPQ,
     "psycopg2": _LIBPQ,

@@ -108,7 +108,7 @@ def _find_unencodable_field(value: Any, hook: Callable[[Any], object]) -> tuple[
     while len(path) < _MAX_PATH_LENGTH:
         is_model = hasattr(value, "model_dump")
         for name, child in (get_children(value) or {}).items():
-            try:  # A Pydantic model may have custom serializers for its fields.
+            try:  # Let a Pydantic model encode the field, because the model may have a custom serializer for it.
                 _to_json(value.model_dump(mode="json", include={name}) if is_model else child, hook)
             except _ENCODING_ERRORS:
                 path, value = (*path, name), child
@@ -278,7 +278,7 @@ def field_names(cls: Any) -> tuple[str, ...] | None:
     if issubclass(cls, tuple):
         return getattr(cls, "_fields", None)
     names = getattr(cls, "model_fields", getattr(cls, "__struct_fields__", None))
-    return tuple(names) if isinstance(names, (dict, tuple)) else None  # on a metaclass, these are descriptors
+    return tuple(names) if isinstance(names, (dict, tuple)) else None  # If cls is a metaclass, names is a descriptor.
 
 
 def get_children(value: Any) -> dict[Any, Any] | None:
@@ -307,12 +307,12 @@ def walk(value: object, path: tuple[object, ...] = ()) -> Iterator[tuple[tuple[o
 
 
 def find_difference(sent: Any, received: Any) -> tuple[object, ...] | None:
-    """Return the path of the first value that differs, or None if the two are equal.
+    """Return the path of the first value that differs, or None if the two are equal. ``()`` means the whole value.
 
     Objects are compared field by field, because their own ``==`` may skip fields or compare identity.
     """
     if isinstance(sent, datetime) and isinstance(received, datetime) and sent.tzinfo and received.tzinfo:
-        # Subtract instead of using ==, which is always false across time zones in the repeated hour when DST ends.
+        # Subtract instead of using ==. In the hour that repeats when DST ends, == is always false across time zones.
         return () if sent - received else None
     expected = get_children(sent)
     if expected is None or not _is_same_kind(sent, received):

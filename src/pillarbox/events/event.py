@@ -77,7 +77,7 @@ def to_message(
     occurred_at: datetime,
     max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES,
 ) -> Message:
-    """Validate and encode an event. ``event_id`` and ``occurred_at`` are the defaults for the event's own fields.
+    """Validate and encode an event. ``event_id`` and ``occurred_at`` are used if the event does not set them itself.
 
     Raises:
         EventError: The event is invalid or cannot be encoded (PB-010 to PB-015).
@@ -87,22 +87,22 @@ def to_message(
             f"add() takes an Event, got {type(event).__name__}.",
             fix="Wrap it: Event(payload, aggregate=(…)).",
         )
-    name, version = get_event_type(event)
-    aggregate_type, aggregate_id = _validate_aggregate(event, name)
+    type_name, version = get_event_type(event)
+    aggregate_type, aggregate_id = _validate_aggregate(event, type_name)
     body = event.payload
     if isinstance(body, (bytes, bytearray, memoryview)):
         payload = bytes(body)
-        content_type = check_name("content type", require_content_type(event.content_type, event_type=name))
+        content_type = check_name("content type", require_content_type(event.content_type, event_type=type_name))
     else:
         content_type = check_name("content type", event.content_type or JSON)
-        payload = encode_payload(body, content_type, event_type=name)
+        payload = encode_payload(body, content_type, event_type=type_name)
     if len(payload) > max_payload_bytes:
         raise PayloadTooLargeError(
-            f"The payload of {name!r} has {len(payload):,} bytes, the limit is {max_payload_bytes:,}."
+            f"The payload of {type_name!r} has {len(payload):,} bytes, the limit is {max_payload_bytes:,}."
         )
     return Message(
         str(_choose_id(event, event_id)),
-        name,
+        type_name,
         version,
         aggregate_type,
         aggregate_id,
@@ -156,7 +156,7 @@ def _choose_id(event: Event[object], default: UUID) -> UUID:
 def to_utc(name: str, value: object) -> datetime:
     """Convert the value of the argument ``name`` to UTC.
 
-    Raise InvalidEventError (PB-010) unless it is timezone-aware.
+    Raise InvalidEventError (PB-010) unless the value is a timezone-aware datetime.
     """
     if not isinstance(value, datetime) or value.utcoffset() is None:
         raise InvalidEventError(

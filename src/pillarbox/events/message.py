@@ -26,7 +26,7 @@ AGGREGATE_ID: Final = "aggregateId"
 OCCURRED_AT: Final = "occurredAt"
 CONTENT_TYPE: Final = "contentType"
 KEY: Final = "key"  # Only on brokers that have no message key (RabbitMQ, NATS).
-PACKED: Final = "packedHeaders"  # The user's headers as JSON. Debezium sends this if it lacks Pillarbox's transform.
+PACKED: Final = "packedHeaders"  # The user's headers as JSON. Sent by Debezium without Pillarbox's transform.
 ORIGINAL_ID: Final = "originalId"  # The ID that the producer sent, if the consumer replaced it with a derived ID.
 PROPERTIES: Final = "amqpProperties"  # AmqpProperties as JSON.
 CORRELATION_ID: Final = "correlation_id"  # On RabbitMQ, this header also sets the AMQP property of the same name.
@@ -78,7 +78,9 @@ class Message(NamedTuple):
 
 def to_headers(message: Message) -> list[tuple[str, str]]:
     """Return the headers that a publisher sends with the message. Fields that are None are left out."""
-    event_id, event_type, version, aggregate_type, aggregate_id, _, occurred_at, custom, content_type, _, _, _ = message
+    event_id, event_type, version, aggregate_type, aggregate_id, _, occurred_at, user_headers, content_type, _, _, _ = (
+        message
+    )
     headers = [
         (ID, event_id),
         (TYPE, event_type),
@@ -90,12 +92,12 @@ def to_headers(message: Message) -> list[tuple[str, str]]:
         headers.append((AGGREGATE_TYPE, aggregate_type))
     if aggregate_id is not None:
         headers.append((AGGREGATE_ID, aggregate_id))
-    if custom is not None:
+    if user_headers is not None:
         try:
             # msgspec is eight times faster than json, and with tracing enabled every event has headers.
-            headers.extend(_decode(custom).items())
+            headers.extend(_decode(user_headers).items())
         except (msgspec.DecodeError, UnicodeError):  # Another program wrote the row. The json module is more lenient.
-            headers.extend(json.loads(custom).items())
+            headers.extend(json.loads(user_headers).items())
     return headers
 
 
@@ -146,7 +148,7 @@ def from_wire(
     content_type = plain_headers.pop(CONTENT_TYPE, JSON)
     aggregate_type, aggregate_id = plain_headers.pop(AGGREGATE_TYPE, None), plain_headers.pop(AGGREGATE_ID, None)
     key = plain_headers.pop(KEY, key)
-    custom_headers = json.dumps(plain_headers, ensure_ascii=False, separators=(",", ":")) if plain_headers else None
+    user_headers = json.dumps(plain_headers, ensure_ascii=False, separators=(",", ":")) if plain_headers else None
     return Message(
         event_id,
         event_type,
@@ -155,7 +157,7 @@ def from_wire(
         aggregate_id,
         key,
         occurred_at,
-        custom_headers,
+        user_headers,
         content_type,
         body,
         source,

@@ -58,7 +58,7 @@ def event_type(name: str, *, version: int = 1, accept_newer: bool = False) -> Ca
 
 
 def declared_type(cls: type) -> EventType:
-    """Return the event type declared on the class itself, not a base, or raise UndeclaredEventTypeError (PB-015)."""
+    """Return the event type that the class declares, or raise UndeclaredEventTypeError (PB-015). Bases are ignored."""
     declared = cls.__dict__.get(_TYPE_ATTRIBUTE) if isinstance(cls, type) else None
     if not isinstance(declared, EventType):
         raise UndeclaredEventTypeError(f"{getattr(cls, '__qualname__', cls)!s} does not declare an event type.")

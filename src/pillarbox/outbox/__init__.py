@@ -1,4 +1,4 @@
-"""Adding events in the caller's transaction, with guards that keep them from committing separately."""
+"""Add events in the caller's transaction, and check that they commit together with the caller's data."""
 
 from pillarbox.outbox.drafts import Routes
 from pillarbox.outbox.outbox import AsyncOutbox, Outbox, Queued

@@ -84,6 +84,8 @@ def after_commit(session: AnySession, function: Callable[[], object], *, fallbac
 
 
 class _Hook(NamedTuple):
+    """A registered callback. ``is_async`` is True if the session is async, whether or not the function is."""
+
     function: Callable[[], object]
     fallback: Fallback
     is_async: bool
@@ -94,7 +96,13 @@ class _Hook(NamedTuple):
 
 
 class _SessionHooks:
-    """The callbacks of one session, each with the transaction or savepoint in which it was registered."""
+    """The callbacks of one session.
+
+    Attributes:
+        waiting: The callbacks that wait for a commit, each with the transaction or savepoint that it was registered in.
+        released: The savepoints that were released rather than rolled back.
+        committed: The callbacks whose transaction has committed, but which have not run yet.
+    """
 
     def __init__(self) -> None:
         self.waiting: list[tuple[_Hook, SessionTransaction]] = []
@@ -106,7 +114,7 @@ def _get_hooks(session: Session) -> _SessionHooks:
     hooks: _SessionHooks | None = session.info.get(_HOOKS_KEY)
     if hooks is None:
         hooks = session.info[_HOOKS_KEY] = _SessionHooks()
-        # Run first. If another listener ran earlier and raised, this one would never learn of the commit.
+        # Run first. If another listener ran earlier and raised, _on_commit would not be called.
         event.listen(session, "after_commit", _on_commit, insert=True)
         event.listen(session, "after_transaction_end", _on_transaction_end)
     return hooks
@@ -118,9 +126,9 @@ def _on_commit(session: Session) -> None:
     SQLAlchemy also calls this when it releases a savepoint.
     """
     hooks = _get_hooks(session)
-    nested = session.get_nested_transaction()
-    if nested is not None:
-        hooks.released.add(nested)
+    savepoint = session.get_nested_transaction()
+    if savepoint is not None:
+        hooks.released.add(savepoint)
         return
     hooks.committed = [hook for hook, _ in hooks.waiting]
     hooks.waiting.clear()

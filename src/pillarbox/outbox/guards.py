@@ -66,7 +66,8 @@ class TableInfo(NamedTuple):
         partitions: The outbox's number of partitions.
         is_utf8mb3: The connection uses MySQL's three-byte utf8, which can silently turn an emoji into ``????``.
         naming: The names of the outbox's tables.
-        get_writer: Returns the writer for a tenant ("" for none). Each tenant's outbox has its own mode.
+        get_writer: Returns the writer for a tenant: the database that a MySQL USE statement selected, or "" for none.
+            Each tenant's outbox has its own mode (see ``pillarbox.db.modes``).
     """
 
     partitions: int
@@ -97,7 +98,7 @@ def inspect_tables(connection: Connection, naming: Naming) -> TableInfo:
 
     @lru_cache(_MAX_CACHED_TENANTS)
     def get_writer(tenant: str) -> Writer:
-        # Another tenant's mode is unknown. Log mode is a safe guess: a writer reads that mode again before using it.
+        # Another tenant's mode is unknown. Assuming modes.LOG is safe, because it makes the writer query the real mode.
         return Writer(dialect, meta.mode if tenant == first_tenant else modes.LOG)
 
     return TableInfo(meta.partitions, _uses_utf8mb3(connection), naming, get_writer)
@@ -123,7 +124,7 @@ def write(
     if tables.is_utf8mb3:
         check_utf8mb3(rows)
     if not connection.in_transaction():
-        connection.begin()  # The first statement would do this too, but tracking has to start before it.
+        connection.begin()  # The first statement would also begin, but the transaction state is needed before then.
     state, driver = get_transaction_state(connection), driver_of(connection)
     _check_transaction(connection, driver, state)
     size = total_size(rows)

@@ -89,19 +89,22 @@ def _check_before_commit(connection: Connection, *_xid: object) -> None:
 def _check_events_exist(connection: Connection, state: TransactionState) -> None:
     """Check that the events still exist after a database error that the caller caught."""
     try:
-        lost = len(state.event_ids) - len(state.find_stored_events(connection))
+        lost_count = len(state.event_ids) - len(state.find_stored_events(connection))
     except DBAPIError:  # In an aborted transaction, PostgreSQL rejects all queries and turns COMMIT into ROLLBACK.
-        lost = len(state.event_ids)
-    if lost:
+        lost_count = len(state.event_ids)
+    if lost_count:
         raise TransactionAbortedError(
-            f"A statement failed in this transaction and its error was caught. The server has rolled back {lost} "
+            f"A statement failed in this transaction and its error was caught. The server has rolled back {lost_count} "
             "event(s) and the data that was written with them.",
             fix="Let that error end the transaction, or wrap the statement in session.begin_nested().",
         )
 
 
 def _on_error(context: ExceptionContext) -> None:
-    """Record errors that may have aborted the transaction without SQLAlchemy noticing. Drop read-only connections."""
+    """Record errors that may have aborted the transaction without SQLAlchemy noticing.
+
+    Also close the pool's connections if the server has become read-only.
+    """
     connection, error = context.connection, context.original_exception
     if classify_error(error) is ErrorKind.READ_ONLY and not context.is_disconnect:
         # After a failover, the pool is full of working connections to a server that no longer accepts writes.
@@ -111,8 +114,8 @@ def _on_error(context: ExceptionContext) -> None:
         return
     state.rolled_back_by_server |= rolled_back_transaction(error)
     from_server = (getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)) is not None
-    aborts = from_server and dialect_of(context.dialect.name).error_aborts_transaction
-    state.maybe_aborted |= aborts or classify_error(error) is ErrorKind.LOCK_CONFLICT
+    aborts_transaction = from_server and dialect_of(context.dialect.name).error_aborts_transaction
+    state.maybe_aborted |= aborts_transaction or classify_error(error) is ErrorKind.LOCK_CONFLICT
 
 
 def _on_rollback(connection: Connection, *_xid: object) -> None:
@@ -171,7 +174,7 @@ def _on_reset(_dbapi_connection: Any, record: Any, _state: Any) -> None:
 
 
 def _on_checkin(_dbapi_connection: Any, record: Any) -> None:
-    # A rollback normally clears the unawaited calls, but there is no rollback if a transaction never began.
+    # A rollback normally clears the list of async calls that were never awaited. Without a transaction, there is none.
     sessions.discard_pending_calls(record.info)
     _run_after_commit(record.info)
 

@@ -123,7 +123,7 @@ class Outbox:
         self._drafter = Drafter(routes or {}, max_payload_bytes, self._clock)
         # The key is the engine's dialect object, because copies made by execution_options() share it.
         self._table_info: WeakKeyDictionary[Dialect, guards.TableInfo] = WeakKeyDictionary()
-        # Keep connections inherited through a fork alive. Garbage collection would close the parent's sessions.
+        # Keep connections inherited through a fork alive. Garbage collection would also close them for the parent.
         self._inherited_connections: list[object] = []
         if self._bind is not None:
             install_listeners(self._bind)

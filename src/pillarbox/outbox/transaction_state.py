@@ -36,13 +36,13 @@ class TransactionState:
         tracked_from_begin: False if the listeners were installed on the engine after this transaction had begun.
         event_ids: The IDs of the events added so far.
         namings: For each event, the table names of the outbox that it was added to.
-        log_only: Maps (tenant, table prefix) to (index of the first log-only event, mode). It only has the outboxes
-            in which this transaction wrote events without ready rows.
+        log_only: Maps (tenant, table prefix) to (index of the first log-only event, mode). A log-only event is
+            published from the transaction log. Outboxes without such events in this transaction are not listed.
         size: The total size of the payloads and headers, in bytes.
         partially_written: An add failed after its first statement, so an event may exist without its delivery. This is
             also set if the failure aborted the transaction (always on PostgreSQL, and on SQLite when the disk is full).
         ended_by: A description of the statement after which the server reported that no transaction was open.
-        was_still_open: The server reported no open transaction although one was open, so Pillarbox rolled it back.
+        was_still_open: The server wrongly reported that no transaction was open. Pillarbox then rolled it back.
         maybe_aborted: A statement failed in a way that may have aborted the transaction: any error on PostgreSQL, or a
             lock conflict on MySQL.
         rolled_back_by_server: MySQL rolled the transaction back and silently continues in a new one.
@@ -120,10 +120,10 @@ class TransactionState:
         the events that still exist after a rollback count as committed. The commit is refused in either case.
         """
         self.ended_by = statement
-        visible = self.find_stored_events(connection)
+        visible_ids = self.find_stored_events(connection)
         connection.dialect.do_rollback(connection.connection)
         self.event_ids = self.find_stored_events(connection)
-        self.was_still_open = len(self.event_ids) < len(visible)
+        self.was_still_open = len(self.event_ids) < len(visible_ids)
         self.namings.clear()
 
     def find_stored_events(self, connection: Connection) -> list[str]:
@@ -178,7 +178,8 @@ def record_process(info: dict[str, object]) -> None:
 def check_process(connection: Connection, inherited: list[object]) -> None:
     """Raise UsedAfterForkError (PB-028) if another process opened or used this connection.
 
-    The DBAPI connection is then appended to ``inherited``, which must keep it alive so that it is never closed.
+    Before raising, append the DBAPI connection to ``inherited``. The caller must keep that list, so that the garbage
+    collector never closes the connection.
     """
     opened_by = connection.info.setdefault(_PROCESS_KEY, os.getpid())
     if opened_by != os.getpid():

@@ -27,6 +27,8 @@ def assert_exactly_once_effect(
 ) -> None:
     """Assert that each expected event has exactly one effect row, and that no other event has one.
 
+    An effect row is a row that your handler writes for an event, such as a payment.
+
     Event IDs can be UUIDs, strings or 16 bytes, both in the database and in ``expected``.
 
     Args:

@@ -216,7 +216,7 @@ def main(arguments: list[str]) -> None:
 
 
 def _check_point_name(point: str) -> None:
-    """Reject a misspelled Pillarbox point, because the program would run forever. Allow the application's points."""
+    """Reject a misspelled Pillarbox fault point, because the fault would never trigger. Allow all other names."""
     components = {name.partition(".")[0] for name in faultpoints.FAULT_POINTS}
     if point.partition(".")[0] in components and point not in faultpoints.FAULT_POINTS:
         sys.exit(f"There is no point {point!r}. Pillarbox's points are {', '.join(faultpoints.FAULT_POINTS)}.")

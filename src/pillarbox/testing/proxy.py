@@ -111,7 +111,7 @@ class FaultProxy:
         self._apply(self._cut)
 
     def cut_after(self, count: int, *, responses: bool = False) -> None:
-        """Forward a number of bytes, then reset every open connection once. New connections are still accepted.
+        """Forward a number of bytes, then reset the connections that are open. New connections are still accepted.
 
         Args:
             count: The number of bytes that still arrive, summed over all connections. With 0, the next byte is lost.
@@ -128,7 +128,7 @@ class FaultProxy:
         self._apply(lambda: setattr(self, "_delay", seconds))
 
     def freeze(self) -> None:
-        """Stop forwarding data and disconnects. Connections stay open, and new ones are still accepted."""
+        """Hold back all data and disconnect notifications. Connections stay open, and new ones are still accepted."""
         self._apply(lambda: self._flowing.clear())
 
     def thaw(self) -> None:
@@ -242,15 +242,15 @@ class FaultProxy:
         while data := await self._read(client):
             if proxied.is_half_open:
                 continue
-            allowed, cut_now = self._truncate_at_cut(data, responses=False)
+            data_before_cut, cut_now = self._truncate_at_cut(data, responses=False)
             try:
-                await server.send(allowed)
+                await server.send(data_before_cut)
             except OSError:
                 if not self._drops_responses(proxied):
                     raise
                 proxied.is_half_open = True
             else:
-                self.sent += len(allowed)
+                self.sent += len(data_before_cut)
             if cut_now:
                 await server.wait_until_delivered()
                 self._cut_once(responses=False)
@@ -263,9 +263,9 @@ class FaultProxy:
                     proxied.lost_data = True
                     self.lost += len(data)
                     continue
-                allowed, cut_now = self._truncate_at_cut(data, responses=True)
-                await client.send(allowed)
-                self.received += len(allowed)
+                data_before_cut, cut_now = self._truncate_at_cut(data, responses=True)
+                await client.send(data_before_cut)
+                self.received += len(data_before_cut)
                 if cut_now:
                     await client.wait_until_delivered()
                     self._cut_once(responses=True)
@@ -329,7 +329,7 @@ class FaultProxy:
         self._listener.listen(0)
         for _ in range(4):  # The queue has room for one or two connections.
             filler = socket.socket()
-            filler.settimeout(0.05)  # A local connect succeeds immediately or never. This wait blocks the event loop.
+            filler.settimeout(0.05)  # Short, as it blocks the event loop. A local connect succeeds at once or never.
             self._backlog_fillers.append(filler)
             try:
                 filler.connect(("127.0.0.1", self.port))
@@ -404,7 +404,7 @@ class ProxiedConnection:
         self._accepted: socket.socket | None = accepted  # None once asyncio owns the socket.
 
     async def connect(self, host: str, port: int) -> tuple[Endpoint, Endpoint]:
-        """Connect to the server and return the client and server endpoints. Raise OSError if it is unreachable."""
+        """Connect to the server and return both endpoints (client, server). Raise OSError if connecting fails."""
         accepted, self._accepted = self._accepted, None
         if accepted is not None:
             reset_on_close(accepted)  # If cut() is called during the next line, asyncio's close must send a reset.

@@ -31,7 +31,7 @@ from pillarbox.outbox.transaction_state import find_transaction_state
 
 P = TypeVar("P")
 
-_UNCONFIRMED_KEY: Final = "pillarbox.recorded"
+_UNCONFIRMED_KEY: Final = "pillarbox.recorded"  # In Connection.info: the recorded events whose COMMIT may still fail.
 _COLUMNS: Final = (
     "event_id", "event_type", "schema_version", "aggregate_type", "aggregate_id", "event_key", "occurred_at", "headers",
     "content_type", "payload", "destination", "routing_key",
@@ -165,20 +165,22 @@ class OutboxRecorder:
         if state is None or not state.has_pending_events or sessions.not_awaited_error(connection.info) is not None:
             return []  # There are no events, or the outbox will refuse the commit.
         with self._lock:
-            known = {message.event_id for recorded in self._stored for message in recorded.messages}
+            recorded_ids = {message.event_id for recorded in self._stored for message in recorded.messages}
         try:
-            stored = _read_events(connection, [event_id for event_id in state.event_ids if event_id not in known])
+            stored = _read_events(
+                connection, [event_id for event_id in state.event_ids if event_id not in recorded_ids]
+            )
         except DBAPIError:
-            return []  # A transaction that can no longer read cannot commit either.
+            return []  # If this query fails, the commit will fail too.
         with self._lock:
             self._stored += stored
         return stored
 
     def _on_error(self, context: ExceptionContext) -> None:
-        failed = context.connection.info.pop(_UNCONFIRMED_KEY, None) if context.connection is not None else None
-        if failed:  # The COMMIT itself failed.
+        failed_events = context.connection.info.pop(_UNCONFIRMED_KEY, None) if context.connection is not None else None
+        if failed_events:  # The COMMIT itself failed.
             with self._lock:
-                self._stored = [recorded for recorded in self._stored if recorded not in failed]
+                self._stored = [recorded for recorded in self._stored if recorded not in failed_events]
 
 
 def _read_events(connection: Connection, event_ids: Sequence[str]) -> list[StoredEvent]:

@@ -18,7 +18,7 @@ Merge = Callable[[Any], Mapping[str, Any]]
 
 
 class AdvisoryLock(NamedTuple):
-    """The queries for an advisory lock that a session holds until it releases the lock or disconnects.
+    """The SQL queries for an advisory lock. A session holds the lock until it releases it or disconnects.
 
     Attributes:
         try_acquire: Returns true if it acquired the lock. It does not wait.
@@ -75,12 +75,13 @@ class Dialect(ABC):
     """SQL fragments and capabilities of one kind of database.
 
     The fragments work both in ``text()`` and in ``exec_driver_sql()``. Optional clauses start with a space, and are
-    empty if the database has no such clause.
+    empty if the database has no such clause. A method that returns a ``str`` only builds SQL and does not run it,
+    except for :meth:`describe_lock_holder`.
 
     Attributes:
         name: ``postgresql``, ``mysql`` (also for MariaDB) or ``sqlite``.
-        now: The current time in UTC. It advances during a transaction.
-        begin: Starts a READ COMMITTED transaction on an autocommit connection of a relay engine.
+        now: SQL for the current time in UTC. The value advances during a transaction.
+        begin: The statement that starts a READ COMMITTED transaction on a relay engine's autocommit connection.
         placeholder: The parameter marker of the synchronous drivers.
         straight_join: The SELECT modifier that joins tables in the order in which they are listed.
         has_row_locks: False if a writer locks the whole database, so that there is only one writer at a time.
@@ -101,7 +102,7 @@ class Dialect(ABC):
     has_row_locks = True
     has_transactional_ddl = True
     has_binary_log = False
-    max_id_ranges = 60  # With 16 partitions, this stays below the size at which MySQL scans the table.
+    max_id_ranges = 60  # MySQL scans the whole table if (ranges x partitions) is too large. 60 x 16 is safe.
     has_notify = False
     error_aborts_transaction = False
     driver_delays_begin = False
@@ -110,7 +111,7 @@ class Dialect(ABC):
     # Time
 
     def now_as_index_bound(self) -> str:
-        """Return the current time in a form that can bound an index scan."""
+        """Return SQL for the current time that the server can use to limit an index scan."""
         return self.now
 
     @abstractmethod
@@ -229,7 +230,7 @@ class Dialect(ABC):
     # Access to rows by key
 
     def select_by_keys(self, index: KeyIndex, columns: str, keys: Keys, *, where: str = "true", lock: str = "") -> str:
-        """Return a query that reads the rows with these keys and touches no other row. The table's alias is ``t``.
+        """Return a query that reads the rows with these keys and does not scan others. The table's alias is ``t``.
 
         Two locking statements can deadlock if each scans the other's rows, and ``id IN (...)`` can cause such a scan.
         MySQL and MariaDB scan an index that has all selected columns if the table looks small, even with FORCE INDEX.
@@ -275,7 +276,7 @@ class Dialect(ABC):
         sql = f"DELETE FROM inbox_event WHERE consumer = ? AND event_id IN ({markers}) AND applied_at < {before}"
         return connection.exec_driver_sql(sql, (consumer, *event_ids)).rowcount
 
-    # Table partitions
+    # Table partitions (the database's own partitioning, which is unrelated to the outbox's partitions)
 
     def list_table_partitions(self, connection: Connection, table: str) -> list[TablePartition]:
         """Return the partitions of a table that is partitioned by RANGE (id), lowest first.

@@ -41,6 +41,7 @@ from pillarbox.events.partitions import HASH_NAME, PARTITIONS
 
 T = TypeVar("T")
 Part = Literal["outbox", "inbox"]
+"""A group of tables that has its own migrations and can be installed separately."""
 InstallTarget: TypeAlias = Engine | AsyncEngine | Connection | URL | str
 
 PARTS: Final[tuple[Part, ...]] = ("outbox", "inbox")
@@ -128,18 +129,22 @@ def _group_by_lock(parts: Sequence[Part], naming: Naming) -> list[tuple[Naming, 
 
 def _install_part(connection: Connection, part: Part, timeout: float) -> str:
     context = _migration_context(part, connection=connection, transactional_ddl=False)
-    current, head = context.get_current_revision(), load_scripts(part).get_current_head()
-    if current is None:
+    current_revision, latest_revision = context.get_current_revision(), load_scripts(part).get_current_head()
+    if current_revision is None:
         _check_no_name_collision(connection, part)
-    if current != head or (part == "outbox" and not has_view(connection, status_view.VIEW)):
+    if current_revision != latest_revision or (part == "outbox" and not has_view(connection, status_view.VIEW)):
         _run_migrations(connection, context, part, timeout)
-    repaired = _restore_initial_rows(connection) if part == "outbox" else []
-    if current is None:
-        return f"Created the {part} (revision {head})."
-    if current != head:
-        return f"Migrated the {part} from revision {current} to {head}."
-    summary = f"The {part} is up to date (revision {head})"
-    return f"{summary}; restored the missing rows of {' and '.join(repaired)}." if repaired else f"{summary}."
+    repaired_tables = _restore_initial_rows(connection) if part == "outbox" else []
+    if current_revision is None:
+        return f"Created the {part} (revision {latest_revision})."
+    if current_revision != latest_revision:
+        return f"Migrated the {part} from revision {current_revision} to {latest_revision}."
+    summary = f"The {part} is up to date (revision {latest_revision})"
+    return (
+        f"{summary}; restored the missing rows of {' and '.join(repaired_tables)}."
+        if repaired_tables
+        else f"{summary}."
+    )
 
 
 def _run_migrations(connection: Connection, context: MigrationContext, part: Part, timeout: float) -> None:
@@ -148,7 +153,8 @@ def _run_migrations(connection: Connection, context: MigrationContext, part: Par
     if part == "inbox":
         context.run_migrations(op=Operations(context))
         return
-    # PostgreSQL cannot change a column that a view uses, and dropping the view also drops its privileges.
+    # Drop the view and create it again, because PostgreSQL cannot change a column that a view uses. Dropping the view
+    # also drops its privileges, so they are granted again afterward.
     is_postgres = dialect_of(connection) is POSTGRES
     grantees = connection.scalars(text(status_view.SELECT_GRANTEES)).all() if is_postgres else ()
     connection.execute(text(status_view.DROP))
@@ -164,23 +170,23 @@ def _restore_initial_rows(connection: Connection) -> list[str]:
     Test suites that empty every table delete these rows, too. If the row of ``outbox_meta`` is gone, the number of
     partitions is inferred from the remaining rows of ``outbox_partition``.
     """
-    repaired = []
+    repaired_tables = []
     # Without an explicit LIMIT, MySQL's sql_select_limit could truncate the result.
-    existing = set(connection.scalars(select(outbox_partition.c.partition_no).limit(1 << 16)))
+    existing_partitions = set(connection.scalars(select(outbox_partition.c.partition_no).limit(1 << 16)))
     partitions = connection.scalar(select(func.max(outbox_meta.c.partitions)))
     if partitions is None:
-        partitions = max(existing, default=PARTITIONS - 1) + 1
+        partitions = max(existing_partitions, default=PARTITIONS - 1) + 1
         mode = modes.LOG if connection.scalar(select(outbox_log.c.singleton)) else modes.POLLING
         connection.execute(
             insert(outbox_meta).values(
                 singleton=1, schema_version=SCHEMA_VERSION, partitions=partitions, hash_name=HASH_NAME, mode=mode
             )
         )
-        repaired.append(outbox_meta.name)
-    if missing := sorted(set(range(partitions)) - existing):
+        repaired_tables.append(outbox_meta.name)
+    if missing := sorted(set(range(partitions)) - existing_partitions):
         connection.execute(insert(outbox_partition), [{"partition_no": number} for number in missing])
-        repaired.append(outbox_partition.name)
-    return repaired
+        repaired_tables.append(outbox_partition.name)
+    return repaired_tables
 
 
 # Checks before migrating
@@ -213,7 +219,10 @@ def _earlier_checkout_error(part: Part) -> SchemaMismatchError:
 
 
 def _check_no_name_collision(connection: Connection, part: Part) -> None:
-    """Raise if another application's table has one of the names. Accept tables from an interrupted installation."""
+    """Raise if another application's table has the name of a Pillarbox table.
+
+    Tables that an interrupted installation has left behind are accepted.
+    """
     for table in METADATA[part].sorted_tables:
         if not has_table(connection, table.name):
             continue

@@ -85,7 +85,7 @@ def migration_lock(target: MigrationTarget, timeout: float, naming: Naming) -> I
 
 @contextmanager
 def _without_schema_translation(connection: Connection) -> Iterator[None]:
-    """Disable the connection's ``schema_translate_map``. Writers and relays ignore it when they look for the tables."""
+    """Disable the connection's ``schema_translate_map``, because writers and relays do not apply that map either."""
     translation = connection.get_execution_options().get("schema_translate_map")
     connection.execution_options(schema_translate_map=None)
     try:
@@ -193,8 +193,10 @@ def _lock_mysql(connection: Connection, timeout: float, naming: Naming) -> Itera
         if connection.scalar(text(f"SELECT GET_LOCK({lock_name}, {seconds})")) != 1:
             raise _lock_timeout_error(timeout)
         # By default, DDL waits up to a year for the transactions that use a table.
-        lock_wait, safe_updates = connection.exec_driver_sql("SELECT @@lock_wait_timeout, @@sql_safe_updates").one()
-        connection.exec_driver_sql(f"SET lock_wait_timeout = {min(lock_wait, seconds)}, sql_safe_updates = 0")
+        previous_lock_wait, previous_safe_updates = connection.exec_driver_sql(
+            "SELECT @@lock_wait_timeout, @@sql_safe_updates"
+        ).one()
+        connection.exec_driver_sql(f"SET lock_wait_timeout = {min(previous_lock_wait, seconds)}, sql_safe_updates = 0")
     try:
         with connection.begin():  # Migrations also write rows, which must commit before the lock is released.
             yield
@@ -204,7 +206,9 @@ def _lock_mysql(connection: Connection, timeout: float, naming: Naming) -> Itera
         raise _tables_in_use_error("the tables", timeout) from error
     finally:
         with connection.begin():
-            connection.exec_driver_sql(f"SET lock_wait_timeout = {lock_wait}, sql_safe_updates = {safe_updates}")
+            connection.exec_driver_sql(
+                f"SET lock_wait_timeout = {previous_lock_wait}, sql_safe_updates = {previous_safe_updates}"
+            )
             connection.execute(text(f"SELECT RELEASE_LOCK({lock_name})"))
 
 

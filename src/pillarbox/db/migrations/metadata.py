@@ -1,7 +1,8 @@
 """Integration with an application's own SQLAlchemy ``MetaData`` and Alembic migrations.
 
 Table definitions alone are not enough, because an outbox also has initial rows, a view, storage settings and a
-migration history. So whenever SQLAlchemy or Alembic would create one of the tables, :func:`.install` runs instead.
+migration history. So :func:`tables` adds only *placeholder* tables to the metadata. Whenever SQLAlchemy or Alembic
+would create a placeholder, :func:`.install` creates the real tables instead.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ def include_object(item: Any, name: str | None, kind: str, reflected: bool, comp
     """
     if kind != "table":
         return getattr(getattr(item, "table", None), "name", None) not in _TABLE_NAMES
-    # An application's own table may have a name that looks prefixed, but such a table is also in the metadata.
+    # Exclude a prefixed name only if it is not in the metadata. Otherwise it could be the application's own table.
     only_in_database = reflected and compare_to is None
     return name not in _TABLE_NAMES and not (only_in_database and _PREFIXED_TABLE_NAME.fullmatch(name or ""))
 

@@ -1,7 +1,8 @@
 """The INSERT statements behind ``Outbox.add``. This module does not validate, encode or commit.
 
-Each event becomes one row in ``outbox_event``, plus one row for each destination in ``outbox_ready`` (or in
-``outbox_parked``, if the event is scheduled for later). Row IDs follow the order of the list on every database.
+Each event becomes one row in ``outbox_event``, plus one *delivery* row for each destination. Deliveries go to
+``outbox_ready``, or to ``outbox_parked`` if the event is scheduled for later. On every database, row IDs increase in
+the order in which the events are passed.
 
 ==========  ===========  ==================================================================
 Database    One event    Several events
@@ -55,14 +56,17 @@ _SCHEDULED_VALUES: Final = "(?, ?, ?, ?, 'SCHEDULED', ?, 0, ?, '', {now})"
 
 
 class Schedule(NamedTuple):
-    """When a scheduled event is due, in UTC. The relay uses the destination hashes to find the holds that apply."""
+    """When a scheduled event is due, in UTC.
+
+    The relay uses the destination hashes to check ``outbox_hold``, which lists the blocked keys and destinations.
+    """
 
     due: datetime
     destination_hashes: tuple[int, ...]
 
 
 class Row(NamedTuple):
-    """An event that is ready to be inserted. Rows that are inserted together have the same due time, or none."""
+    """An event with all the values to insert. Rows that are inserted together have the same due time, or none."""
 
     message: Message
     more_destinations: str | None
@@ -278,7 +282,7 @@ _PG_WITH_EVENT: Final = (
     f"WITH e AS (INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES ({PLACEHOLDERS}, clock_timestamp())"
     " RETURNING id) "
 )
-# This common case takes a third less server time than the general one with generate_series.
+# The common case has its own statement. It takes a third less server time than the one with generate_series.
 _PG_ONE_DESTINATION: Final = (
     f"{_PG_WITH_EVENT}{_INSERT_READY}SELECT CAST(? AS smallint), e.id, 0, CAST(? AS bigint) FROM e RETURNING id"
 )
@@ -317,8 +321,8 @@ _PG_MANY_LOG_ONLY: Final = (
 def _insert_postgres(executor: Executor, rows: Sequence[Row]) -> list[int]:
     if len(rows) > 1:
         return _insert_postgres_many(executor, rows)
-    message, more, destination_count, key_hash, partition_no, schedule = rows[0]
-    parameters = (*message, more, partition_no, key_hash)
+    message, more_destinations, destination_count, key_hash, partition_no, schedule = rows[0]
+    parameters = (*message, more_destinations, partition_no, key_hash)
     if schedule is not None:
         result = executor.fetch_all(_PG_ONE_SCHEDULED, (*parameters, schedule.due, list(schedule.destination_hashes)))
     elif destination_count == 1:
@@ -330,12 +334,12 @@ def _insert_postgres(executor: Executor, rows: Sequence[Row]) -> list[int]:
 
 def _insert_postgres_many(executor: Executor, rows: Sequence[Row]) -> list[int]:
     values: list[tuple[object, ...]] = []
-    for message, more, destination_count, key_hash, partition_no, schedule in rows:
+    for message, more_destinations, destination_count, key_hash, partition_no, schedule in rows:
         if schedule is None:
-            values.append((*message, more, partition_no, key_hash, destination_count))
+            values.append((*message, more_destinations, partition_no, key_hash, destination_count))
         else:
             hashes = ",".join(map(str, schedule.destination_hashes))
-            values.append((*message, more, partition_no, key_hash, schedule.due, hashes))
+            values.append((*message, more_destinations, partition_no, key_hash, schedule.due, hashes))
     sql = _PG_MANY if rows[0].schedule is None else _PG_MANY_SCHEDULED
     return _order_row_ids(rows, executor.fetch_all(sql, _as_arrays(values)))
 

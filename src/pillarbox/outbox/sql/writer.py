@@ -21,7 +21,7 @@ from pillarbox.errors import UnsupportedWithDebeziumError
 from pillarbox.outbox.sql.insert import Executor, Row, add_ready_rows, insert_log_only, insert_with
 
 MODE_REFRESH_INTERVAL: Final = 60.0
-"""How long a mode with ready rows is cached, in seconds."""
+"""How long a mode that is not log-only is cached, in seconds."""
 
 _SELECT_MODE: Final = "SELECT mode FROM outbox_meta WHERE singleton = 1"
 _MYSQL_SELECT_LATEST_MODE: Final = f"{_SELECT_MODE} LOCK IN SHARE MODE"  # A locking read bypasses the snapshot.
@@ -62,10 +62,10 @@ class Writer:
             mode_reader: Runs the queries for the mode. Defaults to ``executor``.
         """
         mode_reader = mode_reader or executor
-        has_log = self._dialect is not SQLITE
-        if has_log and any(row.schedule or row.more_destinations for row in rows):
+        supports_log_modes = self._dialect is not SQLITE
+        if supports_log_modes and any(row.schedule or row.more_destinations for row in rows):
             self._reject_if_debezium(mode_reader)
-        if not rows or rows[0].schedule is not None or not has_log:
+        if not rows or rows[0].schedule is not None or not supports_log_modes:
             insert_with(executor, self._dialect.name, rows, transaction_mode)
             return transaction_mode
         if transaction_mode in modes.LOG_ONLY:
@@ -88,7 +88,7 @@ class Writer:
             )
 
     def _start_log_only(self, executor: Executor, rows: Sequence[Row], mode: str) -> bool:
-        """Insert a transaction's first log-only events. Insert nothing and return False if the mode may differ."""
+        """Insert a transaction's first log-only events. If ``mode`` may be outdated, return False without inserting."""
         mode_is_current = f"({_SELECT_MODE}) = '{mode}' AND {_PG_SNAPSHOT_AGE} < {modes.CACHE_SECONDS}"
         return insert_log_only(executor, self._dialect.name, rows, mode_is_current)
 
@@ -96,15 +96,18 @@ class Writer:
         if not insert_log_only(executor, self._dialect.name, rows, f"({_SELECT_MODE}) <> '{modes.POLLING}'"):
             insert_with(executor, self._dialect.name, rows)
         elif self._dialect is not POSTGRES and self._get_mode(mode_reader) not in modes.LOG_ONLY:
-            # Normally the switch to polling waits for this transaction, because it already has events. But those may
-            # have been rolled back to a savepoint. So read the mode with a lock. Either the switch has finished and
-            # the rows need ready rows, or the switch now has to wait for this lock.
+            # Normally the switch to polling waits for this transaction, because the transaction already has events. But
+            # a rollback to a savepoint may have removed those events. So read the mode with a lock. If the switch has
+            # finished, add ready rows for the new events. If it has not, it now has to wait for this lock.
             latest = mode_reader.fetch_all(_MYSQL_SELECT_LATEST_MODE, ())
             if not latest or latest[0][0] == modes.POLLING:
                 add_ready_rows(executor, rows)
 
     def _get_mode(self, executor: Executor) -> str:
-        """Return the cached mode, refreshing it if necessary. Return ``modes.POLLING`` if the snapshot is too old."""
+        """Return the cached mode, refreshing it if necessary.
+
+        Return ``modes.POLLING``, which is always safe, if a log-only mode was read from an old transaction snapshot.
+        """
         mode, expires_at = self._cache
         now = self._monotonic()
         if now < expires_at:

@@ -46,8 +46,8 @@ def upgrade(op: Operations) -> None:
 def _tune_autovacuum(op: Operations, table: str, *, changed_rows: int, fillfactor: int | None = None) -> None:
     """Vacuum a busy table after a fixed number of changes, however large the table is.
 
-    A ``fillfactor`` leaves room in each page for HOT updates. Truncation is disabled because its exclusive lock would
-    block writers.
+    A ``fillfactor`` leaves room in each page for HOT (heap-only tuple) updates, which do not touch indexes. Vacuum's
+    truncation step is disabled, because its exclusive lock would block writers.
     """
     op.execute(
         f"ALTER TABLE {table} SET ({f'fillfactor = {fillfactor}, ' if fillfactor else ''}"
