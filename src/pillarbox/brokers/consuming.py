@@ -1,4 +1,8 @@
-"""The interfaces for reading from a broker: a source for consumers, and a topic reader for diagnostic tools."""
+"""The interfaces for reading from a broker: a source for consumers, and a topic reader for diagnostic tools.
+
+The word *source* has two uses. A :class:`Source` object receives messages from the broker. A ``source`` string is the
+name of a topic or queue that the object reads.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +28,8 @@ class IncomingMessage(NamedTuple):
         redelivered: True if the broker reported that it has delivered this message before.
         attempts: The number of failed attempts, for a message from the consumer's retry topic or queue. Otherwise 0.
         due: For a retry, the Unix time when it was due. This time also identifies the retry. 0 for other messages.
-        resumed: True for the first message after its partition was assigned, which may have been delivered before.
-            Only brokers that do not report redeliveries set this flag.
+        resumed: True for the first message that is read from a newly assigned partition. That message may have been
+            delivered before. This flag is set only for brokers that do not report redeliveries.
 
     Example:
         >>> headers = {"id": "42", "eventType": "order.created"}

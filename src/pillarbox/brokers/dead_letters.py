@@ -46,7 +46,7 @@ _MAX_LEFT_OUT_LENGTH: Final = 500
 _SHORT_REASON_LENGTH: Final = 100
 """A reason that does not fit is cut to this many characters."""
 _MAX_EVENT_HEADER_LENGTH: Final = 1_000
-"""An outbox never writes a longer header. A longer one is dropped like any other header, even with a reserved name."""
+"""An outbox never writes a longer header. :func:`fit_headers` treats a longer one as unrelated to the event."""
 
 
 def dead_letter_name(source: str, consumer: str) -> str:
@@ -104,11 +104,11 @@ def fit_headers(
     drop_order = [*other_headers, *diagnostics, LEFT_OUT, *sorted(event_headers, key=lambda name: name in (ID, TYPE))]
 
     def leave_out(count: int) -> dict[str, Any]:
-        names, dropped = (
+        left_out_names, dropped = (
             ", ".join(map(_to_text, other_headers[:count]))[:_MAX_LEFT_OUT_LENGTH],
             {retries.REASON, *drop_order[:count]},
         )
-        return {name: value for name, value in {**shortened, LEFT_OUT: names}.items() if name not in dropped}
+        return {name: value for name, value in {**shortened, LEFT_OUT: left_out_names}.items() if name not in dropped}
 
     # Find the fewest headers to drop. Use a binary search, because a message can have tens of thousands of headers
     # and ``fits`` encodes all of them.
@@ -170,7 +170,7 @@ class DeadLetterMessage(NamedTuple):
 
     @property
     def position(self) -> str:
-        """The position of the original message in its source."""
+        """The position of the original message in its topic or queue. For the dead letter's own, see ``location``."""
         return self.headers.get(POSITION, "")
 
 

@@ -25,14 +25,14 @@ def detect_monkey_patching() -> str | None:
     """Return ``"gevent"`` or ``"eventlet"`` if that library has patched threading, or else None."""
     patches = {"gevent": ("gevent.monkey", "is_module_patched", "threading")}
     patches["eventlet"] = ("eventlet.patcher", "is_monkey_patched", "thread")
-    for name, (module, check_name, subject) in patches.items():
-        if module in sys.modules and getattr(sys.modules[module], check_name)(subject):
+    for name, (module, check_name, patched_module) in patches.items():
+        if module in sys.modules and getattr(sys.modules[module], check_name)(patched_module):
             return name
     return None
 
 
 def adapt_to_greenlets(publisher: Publisher, driver: str) -> Publisher:
-    """Wrap the publisher if it would block greenlets.
+    """Wrap the publisher in a :class:`NativeThreadPublisher` if it would block gevent's greenlets.
 
     Log a warning if the publisher or the database ``driver`` can still block them.
     """

@@ -196,7 +196,7 @@ class ThreadedSource(ABC):
         """Convert one of ``client_errors`` to a Pillarbox error."""
 
     async def unsubscribe(self) -> None:
-        """Clean up when the source stops for any reason."""
+        """End the subscription for good. Called when the source stops for any reason."""
         await self.disconnect()
 
     async def close_extra_connections(self) -> None:  # noqa: B027 - optional hook

@@ -26,13 +26,13 @@ OrderingKey = tuple[str, str]
 """A destination and a message key."""
 
 INTERNAL_TIMEOUT_FRACTION: Final = 0.95
-"""The part of the timeout after which a connection's thread abandons a batch.
+"""The fraction of the publish timeout after which a connection's thread abandons a batch.
 
 The thread gives up shortly before the caller, because only the thread knows the precise reason for each outcome.
 """
 
 STOP_SENDING_FRACTION: Final = 0.7
-"""After this part of its timeout, a batch that is making progress stops sending and only waits for confirmations."""
+"""After this fraction of its timeout, a batch that is making progress stops sending and only awaits confirmations."""
 
 OUT_OF_TIME: Final = Withheld("not sent: all earlier messages were confirmed, but the publish call ran out of time")
 """Neither the message nor the destination is at fault. The relay sends the message in its next call."""
@@ -160,12 +160,12 @@ class ChainedBatch(AwaitedBatch):
     def ready(self) -> dict[str, list[int]]:
         """Link the messages of each key. Return the indexes that can be sent immediately, grouped by destination."""
         ready: dict[str, list[int]] = {}
-        last: dict[OrderingKey, int] = {}
+        last_index: dict[OrderingKey, int] = {}
         for index, message in enumerate(self.messages):
             key = self.ordering_key(index)
             if key is not None:
-                previous = last.get(key)
-                last[key] = index
+                previous = last_index.get(key)
+                last_index[key] = index
                 if previous is not None:
                     self.successors[previous] = index
                     continue
@@ -336,7 +336,7 @@ class SendQueue:
             queued.batch.blocked.block(queued.key, cause)
 
     def _blocked_outcome(self, key: OrderingKey) -> Outcome | None:
-        """Return ``Withheld`` if the key has failed in an unfinished batch. The caller does not know that yet."""
+        """Return ``Withheld`` if the key has failed in an unfinished batch. The relay has not seen that failure yet."""
         return next((batch.blocked[key] for batch in self.batches if key in batch.blocked), None)
 
     def _set_outcome(self, queued: QueuedMessage, outcome: Outcome) -> bool:

@@ -137,7 +137,8 @@ class BrokerIdentity(NamedTuple):
         namespace: The part of the broker that receives the messages, such as a virtual host. Empty if it has none.
         cluster_id: The ID or name that the broker reported on the latest connection. Empty if unknown.
         version: The server's version. Set it if ``cluster_id`` is a name rather than a unique ID. Unrelated brokers
-            often have the same default name, so the broker at a new address must also have the same version.
+            often have the same default name. A broker at a new address therefore counts as the same broker only if
+            both its name and its version match.
 
     Example:
         >>> print(BrokerIdentity("kafka", ("kafka-1:9092",), cluster_id="MkU3OEVB"))
@@ -258,11 +259,11 @@ class BrokerRegistry(Protocol):
     """Stores the identity of the broker that an outbox publishes to."""
 
     def check(self, broker: BrokerIdentity, *, connected: bool) -> None:
-        """Compare ``broker`` with the stored identity. If there is none and ``connected`` is true, store ``broker``.
+        """Compare ``broker`` with the stored identity. If none is stored and ``connected`` is true, store ``broker``.
 
         Raises:
-            BrokerMismatchError: This relay must not publish (PB-155). Until a later check passes, the other relays do
-                not leave a share of the partitions for this relay.
+            BrokerMismatchError: This relay must not publish (PB-155). Until a later check passes, the other relays
+                divide the outbox's partitions among themselves.
             DatabaseUnavailableError: The check did not finish and can be repeated (PB-004).
         """
         ...

@@ -1,6 +1,6 @@
 """Names and headers of a consumer's retry topics and queues, and a buffer for retries that are not due yet.
 
-Sources remove the retry headers again, so a handler sees a retried message exactly as it first arrived.
+A source removes the retry headers on delivery, so a handler sees a retried message exactly as it first arrived.
 """
 
 from __future__ import annotations

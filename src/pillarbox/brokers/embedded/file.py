@@ -147,10 +147,10 @@ class LogFile:
             connection.execute("COMMIT")
         except sqlite3.Error as error:
             _roll_back(connection)
-            reason = translate_error(error, self.path)
+            translated_error = translate_error(error, self.path)
             if _primary_code(error) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY, sqlite3.SQLITE_READONLY):
-                raise reason from error  # these errors occur before the commit is written
-            raise CommitUnknownError(reason.message, fix=reason.how_to_fix) from error
+                raise translated_error from error  # these errors occur before the commit is written
+            raise CommitUnknownError(translated_error.message, fix=translated_error.how_to_fix) from error
 
     def _connect(self) -> sqlite3.Connection:
         _check_path(self.path)
@@ -187,13 +187,13 @@ class LogFile:
     def _is_initialized(self, connection: sqlite3.Connection) -> bool:
         # Use a single statement. With two, another process could create the log between them.
         sql = "SELECT *, (SELECT count(*) FROM sqlite_master) FROM pragma_application_id, pragma_user_version"
-        application, version, tables = connection.execute(sql).fetchone()
-        if application == APPLICATION_ID and version == FORMAT:
+        application_id, version, table_count = connection.execute(sql).fetchone()
+        if application_id == APPLICATION_ID and version == FORMAT:
             return True
-        if application == APPLICATION_ID:
+        if application_id == APPLICATION_ID:
             message = f"The log {self.path} has format {version}, but this release reads format {FORMAT}."
             raise InvalidUrlError(message, fix="Upgrade Pillarbox.")
-        if tables or application or version:
+        if table_count or application_id or version:
             raise InvalidUrlError(
                 f"{self.path} is a SQLite database, but not a Pillarbox log.",
                 fix="Use a separate file for the log, not the application's database.",

@@ -93,17 +93,17 @@ class GroupMember:
         self._rotation = 0
 
     def read(self, limit: int) -> list[Record]:
-        """Return up to ``limit`` new records from the member's partitions. Each call starts at the next partition."""
+        """Return up to ``limit`` new records from the member's partitions. The partitions take turns being first."""
         with self._lock:
             if self.heartbeat_due():
                 self.heartbeat()
             records: list[Record] = []
-            order = sorted(self._assigned)
+            partition_ids = sorted(self._assigned)
             self._rotation += 1
-            for step in range(len(order)):
+            for step in range(len(partition_ids)):
                 if len(records) >= limit:
                     break
-                partition_id = order[(self._rotation + step) % len(order)]
+                partition_id = partition_ids[(self._rotation + step) % len(partition_ids)]
                 records.extend(self._read_partition(partition_id, self._assigned[partition_id], limit - len(records)))
             return records
 
@@ -153,7 +153,7 @@ class GroupMember:
             return len(lost)
 
     def owns(self, record: Record) -> bool:
-        """Return whether the record is uncommitted and its partition was still assigned at the last heartbeat."""
+        """Return whether the record is in flight and this member had its partition at the last heartbeat."""
         with self._lock:
             for partition in self._assigned.values():
                 if (partition.topic, partition.number) == (record.topic, record.partition):
@@ -171,11 +171,11 @@ class GroupMember:
             self._assigned.clear()
 
     def _commit_offset(self, db: sqlite3.Connection, partition_id: int, partition: AssignedPartition) -> bool:
-        position = min(partition.in_flight, default=partition.next_offset)
+        offset = min(partition.in_flight, default=partition.next_offset)
         changed = db.execute(
             "UPDATE group_partition SET committed = ?"
             " WHERE group_name = ? AND partition_id = ? AND owner = ? AND token = ?",
-            (position, self._group, partition_id, self._member, partition.token),
+            (offset, self._group, partition_id, self._member, partition.token),
         )
         return changed.rowcount == 1
 
@@ -205,10 +205,10 @@ class GroupMember:
 
     def _balance(self, db: sqlite3.Connection, topic: str) -> None:
         partitions = db.execute(_SELECT_PARTITIONS, (topic,)).fetchall()
-        (members,) = db.execute(
+        (member_count,) = db.execute(
             "SELECT count(*) FROM group_member WHERE group_name = ? AND topic = ?", (self._group, topic)
         ).fetchone()
-        fair_share = -(-len(partitions) // members)
+        fair_share = -(-len(partitions) // member_count)
         assigned_ids = [id_ for id_, partition in self._assigned.items() if partition.topic == topic]
         # Release only partitions without in-flight records, because the new owner would deliver such records again.
         for partition_id in [id_ for id_ in assigned_ids if not self._assigned[id_].in_flight][
@@ -276,8 +276,8 @@ class EmbeddedLog:
     """A log that several processes on one machine can share.
 
     ``partitions`` applies to new topics. ``lease`` is the number of seconds until the partitions of a crashed group
-    member are reassigned. Each instance is one member of every group that it reads for. The file is opened on first
-    use, which raises InvalidUrlError, AccessDeniedError or BrokerUnavailableError if it is unusable.
+    member are reassigned. An instance joins each group that it reads for as a single member. The file is opened on
+    first use. If the file is unusable, that call raises InvalidUrlError, AccessDeniedError or BrokerUnavailableError.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder, EmbeddedLog(f"{folder}/events.log") as log:
@@ -353,23 +353,23 @@ class EmbeddedLog:
     def _assign_positions(
         self, db: sqlite3.Connection, records: Sequence[NewRecord], ids: dict[str, list[int]]
     ) -> tuple[list[Position], list[tuple[int, int, str | None, str, bytes]], list[dict[str, int]]]:
-        ends: dict[int, int] = {}
+        next_offsets: dict[int, int] = {}
         positions, rows = [], []
         for topic, key, headers, body in records:
             partition_ids = ids[topic]
-            number = (
+            partition_number = (
                 next(self._round_robin) % len(partition_ids)
                 if key is None
                 else partition_of_key(key, len(partition_ids))
             )
-            partition_id = partition_ids[number]
-            offset = ends.get(partition_id)
+            partition_id = partition_ids[partition_number]
+            offset = next_offsets.get(partition_id)
             if offset is None:
                 (offset,) = db.execute(_SELECT_NEXT_OFFSET, (partition_id,)).fetchone()
-            ends[partition_id] = offset + 1
-            positions.append(Position(number, offset))
+            next_offsets[partition_id] = offset + 1
+            positions.append(Position(partition_number, offset))
             rows.append((partition_id, offset, key, json.dumps(dict(headers), ensure_ascii=False), body))
-        return positions, rows, [{"id": partition_id, "end": end} for partition_id, end in ends.items()]
+        return positions, rows, [{"id": partition_id, "end": end} for partition_id, end in next_offsets.items()]
 
     def create_topic(self, topic: str, partitions: int | None = None) -> None:
         """Create a topic, unless it exists. ``partitions`` overrides the log's default."""
@@ -402,8 +402,8 @@ class EmbeddedLog:
         pause = 0.005
         while True:
             changes = self._change_counter()
-            due = member.heartbeat_due()
-            records = member.read(limit) if due or changes != seen_changes else []
+            heartbeat_due = member.heartbeat_due()
+            records = member.read(limit) if heartbeat_due or changes != seen_changes else []
             remaining = deadline - time.monotonic()
             if records or remaining <= 0:
                 return records

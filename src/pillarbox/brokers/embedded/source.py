@@ -101,9 +101,9 @@ class EmbeddedTopicReader:
         return False
 
     def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[StoredRecord]]:
-        for number, wanted in offsets.items():
-            for start in range(0, len(wanted), 1_000):
-                headers_by_offset = self._log.headers(topic, number, wanted[start : start + 1_000])
+        for number, offset_range in offsets.items():
+            for start in range(0, len(offset_range), 1_000):
+                headers_by_offset = self._log.headers(topic, number, offset_range[start : start + 1_000])
                 yield [
                     StoredRecord(headers.get(ID, ""), number, offset, None)
                     for offset, headers in headers_by_offset.items()
@@ -198,7 +198,7 @@ class EmbeddedSource:
         self._append(dead_letter_name(incoming.source, self._consumer), incoming, added, "dead letter")
 
     def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Append the record to the consumer's retry topic."""
+        """Schedule a retry by appending a copy of the record to the consumer's retry topic."""
         added = retry_headers(self._original_position(incoming), seconds, reason, attempts)
         self._append(retry_name(incoming.source, self._consumer), incoming, added, "copy for the retry")
 
@@ -212,7 +212,7 @@ class EmbeddedSource:
             ) from error
 
     def _original_position(self, incoming: IncomingMessage) -> str:
-        """Return the message's ``partition/offset``. For a retry, return that of the original message."""
+        """Return the message's ``partition/offset``. For a retry, return the position of the original message."""
         record = _record_of(incoming)
         retried_position = read_retry_headers(record.headers).position if record.topic in self._retry_sources else ""
         return retried_position or f"{record.partition}/{record.offset}"

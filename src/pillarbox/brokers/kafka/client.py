@@ -31,17 +31,19 @@ from pillarbox.logs import get_logger
 _log = get_logger("pillarbox.brokers.kafka")
 
 PRIMED_SECONDS: Final = 300.0
-"""Brokers forget a producer that is idle for ``producer.id.expiration.ms``, which is one day by default."""
+"""How long a partition stays primed. This must be less than ``producer.id.expiration.ms`` (one day by default), after
+which brokers forget an idle producer."""
 
 
 class PrimedPartitions:
     """Tracks the *primed* partitions: those where the broker has confirmed a message from the gapless producer.
 
-    A broker enforces sequence numbers only after it has accepted a first message from the producer. The client builds a
-    partition's next request while the first is still in flight, regardless of ``max.in.flight``. If the broker rejects
-    the first request, it still accepts the second, so a message can be stored although an earlier one is missing. The
-    producer's fatal error comes too late to prevent this gap. In an unprimed partition, the first message of a key must
-    therefore be confirmed before the next message is produced.
+    The gapless producer (see ``ProducerKind``) relies on the broker to check sequence numbers. A broker checks them
+    only after it has accepted a first message from the producer. The client builds a partition's second request while
+    the first is still in flight, regardless of ``max.in.flight``. If the broker rejects the first request, it still
+    accepts the second, so a message can be stored although an earlier one is missing. The producer's fatal error comes
+    too late to prevent this gap. In an unprimed partition, the first message of a key must therefore be confirmed
+    before the key's next message is produced.
 
     ``uses_murmur2`` means that the client maps keys to partitions like Kafka's Java client.
     """
@@ -132,11 +134,11 @@ class KafkaClients:
             return TrackedProducer({**self._url.config, **callbacks}, logger=_log)
         if kind == "isolated":
             return TrackedProducer({**isolated_config(self._url), **callbacks}, logger=_log)
-        # Every rejected message is a fatal error for this producer. Do not log it: the delivery reports describe it.
-        silent = logging.Logger("pillarbox.brokers.kafka.gapless", logging.CRITICAL + 1)
+        # Every rejected message is a fatal error for this producer. Turn off its log: delivery reports have the errors.
+        silent_logger = logging.Logger("pillarbox.brokers.kafka.gapless", logging.CRITICAL + 1)
         batch_limit = {} if self._max_batch_messages is None else {"batch.num.messages": self._max_batch_messages}
         return TrackedProducer(
-            {**gapless_config(self._url, self._batch_size), **batch_limit, **callbacks}, logger=silent
+            {**gapless_config(self._url, self._batch_size), **batch_limit, **callbacks}, logger=silent_logger
         )
 
     @property
@@ -156,7 +158,7 @@ class KafkaClients:
         return self._url.fingerprint != self._fingerprint
 
     def renew(self) -> None:
-        """Replace the clients if they are outdated. Call only with nothing in flight."""
+        """Replace the clients if a certificate or the password has been rotated. Call only with nothing in flight."""
         fingerprint = self._url.fingerprint
         if fingerprint == self._fingerprint:
             return
@@ -173,8 +175,8 @@ class KafkaClients:
 
     def make_batches_smaller(self) -> bool:
         """Reduce the record batch size for the next gapless producer. Return False if it is already minimal."""
-        before, self._batch_size = self._batch_size, max(1, self._batch_size // 8)
-        return before > 1
+        previous_size, self._batch_size = self._batch_size, max(1, self._batch_size // 8)
+        return previous_size > 1
 
     def admin(self) -> AdminClient:
         """Return the shared admin client."""
@@ -269,8 +271,8 @@ class KafkaClients:
         reason = self.reason(error)
         if self._errors.keys() & _AUTHENTICATION:
             return AccessDeniedError(f"Kafka at {self._url.redacted} refused the user name or password: {reason}.")
-        # Also check the text. The code is not _SSL if the connection was closed, or if the client certificate was
-        # rejected after a TLS 1.3 handshake.
+        # Check the error's text too. librdkafka uses a code other than _SSL if the connection was closed, or if the
+        # client certificate was rejected after a TLS 1.3 handshake.
         if KafkaError._SSL in self._errors or "SSL" in reason:
             return BrokerUnavailableError(
                 f"Kafka at {self._url.redacted}: the TLS handshake failed: {reason}.",
@@ -307,7 +309,7 @@ _CONSUMER_DEFAULTS: Final[Mapping[str, Setting]] = {
     "topic.metadata.refresh.interval.ms": 30_000,  # how soon a recreated topic is read again
 }
 STATIC_SESSION_MS: Final = 45_000
-"""A static member that restarts within this time keeps its partitions."""
+"""A static member (one with a ``group.instance.id``) that restarts within this time keeps its partitions."""
 _STATIC_STRATEGY: Final = "roundrobin"
 """Static members do not use the cooperative strategy. A cooperative rebalance has two steps, and if a member is killed
 between them, some partitions have no owner. A restarted static member receives the group's last assignment without a
@@ -356,9 +358,9 @@ def create_consumer(url: KafkaUrl, group: str, fetching: FetchSettings, override
         fetch_settings |= {"group.instance.id": fetching.instance_id, "session.timeout.ms": STATIC_SESSION_MS}
     if "group.instance.id" in fetch_settings | url_settings:
         fetch_settings["partition.assignment.strategy"] = _STATIC_STRATEGY
-    fixed = {"group.id": group, "enable.auto.commit": False, "enable.auto.offset.store": False, **overrides}
+    fixed_settings = {"group.id": group, "enable.auto.commit": False, "enable.auto.offset.store": False, **overrides}
     try:
-        return Consumer({**_CONSUMER_DEFAULTS, **fetch_settings, **url_settings, **fixed}, logger=_log)
+        return Consumer({**_CONSUMER_DEFAULTS, **fetch_settings, **url_settings, **fixed_settings}, logger=_log)
     except KafkaException as error:
         raise InvalidUrlError(
             f"{url.redacted}: {error.args[0].str()}.",

@@ -118,8 +118,8 @@ class ConsumerTopics:
     def wait_until_known(self, names: set[str]) -> None:
         """Wait until every broker's metadata contains the topics, or until the timeout.
 
-        If the group leader asks a broker that does not have a topic yet, it assigns that topic to no member, and
-        nothing triggers a new assignment later.
+        If the group leader gets its metadata from a broker that does not know a topic yet, the leader does not assign
+        that topic to any member. Nothing triggers a new assignment later.
         """
         deadline_at = time.monotonic() + self._deadline
         try:
@@ -243,7 +243,7 @@ class KafkaDeadLetters:
         self._topics.write(self._retry_topic, record.key(), record.value(), [*kept, *replay_headers(dead, request)])
 
     def remove(self, dead: DeadLetterMessage, request: ReplayRequest) -> None:
-        """Append a replay marker to the dead letter's partition."""
+        """Mark the dead letter as replayed by appending a replay marker to its partition. Nothing is deleted."""
         record: Message = dead.handle
         partition = cast("int", record.partition())
         self._topics.write(

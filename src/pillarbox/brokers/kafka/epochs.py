@@ -6,6 +6,8 @@ same partition. (For the exception, see ``PrimedPartitions``.) The lifetime of o
 One rejected message (the *offender*) ends the epoch, and many valid messages fail with it. A new producer resends the
 valid messages in the same ``publish`` call, except for those that follow the offender in its ordering key. If the
 broker does not identify the offender, all messages of the rejected record batch are *suspects*.
+
+A *batch* is the messages of one ``publish`` call. A *record batch* is Kafka's unit of writing to one partition.
 """
 
 from __future__ import annotations
@@ -40,16 +42,18 @@ _MAX_SINGLE_SENDS: Final = 64
 """Up to this many suspects are resent with one message per record batch."""
 
 _INVALID_PER_TOPIC_LIMIT: Final = 2
-"""If a topic has rejected this many messages as invalid and accepted none, its other messages are rejected unsent."""
+"""Once a topic has rejected this many messages as invalid and accepted none, reject the rest without sending them."""
 
 
 class EpochSender:
     """Sends the messages of a batch that have no outcome yet, unless their ordering keys are blocked.
 
     A broker rejects a whole record batch, so a rejection identifies the offender only if the record batch had a single
-    message. A message that exceeds the topic's size limit normally exceeds the record batch size too, so the client
-    sends it alone. If the topic's limit is lower, the record batch size is reduced until the message is sent alone. An
-    invalid record can be any of thousands of suspects, so they are resent in smaller and smaller record batches.
+    message. There are two cases:
+
+    * A message exceeds the topic's size limit. It normally exceeds the record batch size too, so the client sends it
+      alone. If it does not, the record batch size is reduced until the message is sent alone.
+    * A record is invalid. It can be any of thousands of suspects, so they are resent in ever smaller record batches.
     """
 
     def __init__(
@@ -62,13 +66,11 @@ class EpochSender:
         self._blocked = BlockedKeys(batch.blocked)
         self._largest_payload = max(len(message.payload) for message in batch.messages)
         self._rejected_sizes: dict[str, int] = {}  # per topic, the smallest payload size that was rejected as too large
-        # Messages that failed because of another message. That message may have been in another batch.
+        # Messages that failed only because another message was rejected, possibly in another batch.
         self._to_resend: set[int] = set()
         self._suspects: set[int] = set()  # the messages of the last rejected record batch; at least one is invalid
-        self._invalid_counts: Counter[str] = (
-            Counter()
-        )  # per topic, the number of messages that were identified as invalid
-        self._accepting_topics: set[str] = set()  # topics that have found at least one message valid
+        self._invalid_counts: Counter[str] = Counter()  # per topic, the number of messages identified as invalid
+        self._accepting_topics: set[str] = set()  # topics for which the broker reported at least one message as valid
         self._rejected_topics: dict[str, Rejected] = {}  # the outcome for all remaining messages of a topic
         self._broker_responded = False
         for index in list(batch.failures):
@@ -77,14 +79,14 @@ class EpochSender:
     def run(self) -> None:
         """Send until every message has a delivery report, the deadline passes, or the broker has an outage."""
         while time.monotonic() < self._batch.deadline_at:
-            bulk, isolated = self._split_by_producer(self._pending())
-            if bulk:
-                self._send(bulk)
+            gapless, isolated = self._split_by_producer(self._pending())
+            if gapless:
+                self._send(gapless)
             elif isolated:
                 self._send_isolated(isolated)
             else:
                 return
-            if not self._handle_failures(was_isolated=not bulk):
+            if not self._handle_failures(was_isolated=not gapless):
                 return
 
     def finish(self) -> None:
@@ -123,26 +125,26 @@ class EpochSender:
             and self._largest_payload < max_bytes
         ):
             return pending, ()
-        bulk: list[int] = []
+        gapless: list[int] = []
         isolated: list[int] = []
-        deferred: set[OrderingKey] = set()  # the remaining messages of these keys wait for a later round
-        pipelined: set[OrderingKey] = set()  # later messages of these keys can follow, unless they are oversized
+        deferred_keys: set[OrderingKey] = set()  # the remaining messages of these keys wait for a later round
+        pipelined_keys: set[OrderingKey] = set()  # later messages of these keys can follow, unless they are oversized
         for index in pending:
             key = batch.ordering_key(index)
-            if key in deferred or key in self._blocked:
+            if key in deferred_keys or key in self._blocked:
                 continue
             if self._suspects and index not in self._suspects:
-                deferred |= {key} if key is not None else set()
+                deferred_keys |= {key} if key is not None else set()
                 continue
             message = batch.messages[index]
-            small = len(message.payload) < self._rejected_sizes.get(message.destination, max_bytes)
-            (bulk if small else isolated).append(index)
-            if key is None or (small and key in pipelined):
+            is_small = len(message.payload) < self._rejected_sizes.get(message.destination, max_bytes)
+            (gapless if is_small else isolated).append(index)
+            if key is None or (is_small and key in pipelined_keys):
                 continue
             # The key's next message can be sent without waiting only in a primed partition (see PrimedPartitions).
             primed = key[0] not in unprimed or self._topics.partition(*key) in unprimed[key[0]]
-            (pipelined if small and primed else deferred).add(key)
-        return bulk, isolated
+            (pipelined_keys if is_small and primed else deferred_keys).add(key)
+        return gapless, isolated
 
     def _send(self, indexes: Sequence[int]) -> None:
         batch, producer = self._batch, self._client.producer("gapless")
@@ -225,12 +227,12 @@ class EpochSender:
         batch_too_large = False
         for indexes in by_partition.values():
             # Recent brokers and clients identify invalid records (KIP-467). Valid records get INVALID_DIFFERENT_RECORD.
-            blamed = [index for index in indexes if failures[index].code != INVALID_DIFFERENT_RECORD]
+            blamed_indexes = [index for index in indexes if failures[index].code != INVALID_DIFFERENT_RECORD]
             topic = messages[indexes[0]].destination
-            if len(blamed) < len(indexes):
+            if len(blamed_indexes) < len(indexes):
                 self._accepting_topics.add(topic)
-            if len(indexes) == 1 or len(blamed) < len(indexes) or topic in self._rejected_topics:
-                offenders += blamed
+            if len(indexes) == 1 or len(blamed_indexes) < len(indexes) or topic in self._rejected_topics:
+                offenders += blamed_indexes
             elif failures[indexes[0]].code in TOO_LARGE:
                 batch_too_large = True
             else:

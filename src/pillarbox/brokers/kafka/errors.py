@@ -37,7 +37,7 @@ _ADVICE: Final = {
     KafkaError.UNSUPPORTED_FOR_MESSAGE_FORMAT: "raise the topic's message.format.version",
     KafkaError.UNSUPPORTED_COMPRESSION_TYPE: "choose another compression.type in the relay's URL",
 }
-"""The broker rejects every message for the topic until an operator follows this advice."""
+"""After one of these errors, the broker rejects every message for the topic until an operator follows the advice."""
 
 _CAUSE: Final = {
     KafkaError.INVALID_RECORD: "a compacted topic rejects events without a key, or the broker validates records",
@@ -73,8 +73,8 @@ _OUTAGE: Final = frozenset(
 PURGED_IN_FLIGHT: Final = KafkaError._PURGE_INFLIGHT
 
 _PURGED: Final = {
-    # This error does not prove that the message was never sent. The queue also holds messages that were sent once and
-    # are waiting for the client's retry, so the broker may have stored the message.
+    # This error does not prove that the message was never sent. The client's queue also holds messages that were sent
+    # once and are waiting for a retry, so the broker may have stored the message.
     KafkaError._PURGE_QUEUE: "not confirmed in time (it was waiting to be sent or resent)",
     PURGED_IN_FLIGHT: "sent and not confirmed in time",
 }

@@ -159,7 +159,7 @@ class OffsetCommits:
         """Commit the final offsets of revoked partitions, wait for at most ``seconds``, and forget the partitions."""
         final_offsets: dict[TopicAndPartition, int] = {}
         for partition_id in partition_ids:
-            # Pending offsets are the newest. Resend in-flight offsets too, because the rebalance may make them fail.
+            # A pending offset is newer, so it wins. Include in-flight offsets: the rebalance may make them fail.
             for offsets in (self._in_flight, self._pending):
                 if partition_id in offsets:
                     final_offsets[partition_id] = offsets.pop(partition_id)

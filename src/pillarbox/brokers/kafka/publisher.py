@@ -66,9 +66,10 @@ class KafkaPublisher:
 
         ``config`` holds additional librdkafka settings, including callbacks such as ``oauth_cb``.
         """
-        parts = parse_kafka_url(url, deadline=deadline, config=config or {})
-        gapless_config(parts, parts.batch_size)  # reject settings that break ordering now, not at the first event
-        return cls(parts, deadline=deadline)
+        parsed_url = parse_kafka_url(url, deadline=deadline, config=config or {})
+        # Raise now, not at the first event, if a setting would break ordering.
+        gapless_config(parsed_url, parsed_url.batch_size)
+        return cls(parsed_url, deadline=deadline)
 
     def open(self) -> None:
         """Connect, or raise InvalidUrlError (PB-002), BrokerUnavailableError (PB-005) or AccessDeniedError (PB-008)."""
@@ -142,7 +143,7 @@ class KafkaPublisher:
         check_not_forked(self._pid, "This Kafka publisher")
 
     def _precheck_topics(self, batch: KafkaBatch, timeout: float) -> None:
-        """Detect missing topics and an unavailable cluster before sending. A send would only report a timeout."""
+        """Detect missing topics and an unavailable cluster before sending. Sending would only report a timeout."""
         if self._check_cluster_first:
             self._topics.forget_all()
         outcomes: dict[str, Outcome] = {}
@@ -202,11 +203,13 @@ class KafkaPublisher:
 
     def _should_stop_waiting(self, batch: KafkaBatch, long_silence: bool, seconds: float) -> bool:
         """Return whether the cluster's metadata shows that the missing delivery reports will not arrive."""
-        names = batch.pending_topics()
+        topic_names = batch.pending_topics()
         try:
-            batch.states = {name: self._topics.fetch_state(name, seconds / max(1, len(names))) for name in names}
+            batch.states = {
+                name: self._topics.fetch_state(name, seconds / max(1, len(topic_names))) for name in topic_names
+            }
         except KafkaException as error:
-            batch.states = dict.fromkeys(names, self._unreachable_state(error))
+            batch.states = dict.fromkeys(topic_names, self._unreachable_state(error))
             # The request may have gone to a single frozen broker while the others still work.
             return long_silence or self._client.all_down
         return all(state.rejection is not None or state.unwritable for state in batch.states.values())

@@ -44,9 +44,9 @@ def readable_headers(message: Message) -> Headers:
 def _repair_headers(message: Message) -> Headers:
     """Replace the client's cached headers after it failed to decode a name.
 
-    confluent-kafka raises on the first call. It also caches the list of headers, with a NULL pointer in place of that
-    name, and reading the name crashes the interpreter. ``gc.get_referents`` skips NULL pointers, so it returns only one
-    object for an affected pair.
+    confluent-kafka raises on the first call to ``headers()``. It also caches the list of headers, with a NULL pointer
+    in place of that name, and reading the name crashes the interpreter. ``gc.get_referents`` finds such a (name, value)
+    pair safely: it skips NULL pointers, so it returns one object instead of two.
     """
     try:
         cached = cast("Headers", operator.call(message.headers) or [])
@@ -101,8 +101,8 @@ def read_ranges(
     Raises:
         KafkaException: The client reported an error, or no record arrived for ``timeout`` seconds.
     """
-    remaining = {number: wanted for number, wanted in offsets.items() if wanted}
-    consumer.assign([TopicPartition(topic, number, wanted.start) for number, wanted in remaining.items()])
+    remaining = {number: offset_range for number, offset_range in offsets.items() if offset_range}
+    consumer.assign([TopicPartition(topic, number, offset_range.start) for number, offset_range in remaining.items()])
     deadline_at = time.monotonic() + timeout
     while remaining:
         assigned = set(remaining)
@@ -116,19 +116,19 @@ def read_ranges(
 
 
 def _select_in_range(messages: Sequence[Message], remaining: dict[int, range]) -> Iterator[Message]:
-    """Yield the messages whose offsets are in ``remaining``. Remove a partition from ``remaining`` at its end."""
+    """Yield the messages whose offsets are in ``remaining``. Remove each fully read partition from ``remaining``."""
     for message in messages:
-        number, offset, error = cast("int", message.partition()), cast("int", message.offset()), message.error()
+        partition, offset, error = cast("int", message.partition()), cast("int", message.offset()), message.error()
         if error is not None and error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
             continue  # reading assigned partitions does not need the group
         if error is not None and error.code() != KafkaError._PARTITION_EOF:
             raise KafkaException(error)
-        if number not in remaining:
+        if partition not in remaining:
             continue
-        if error is None and offset in remaining[number]:
+        if error is None and offset in remaining[partition]:
             yield message
-        if error is not None or offset >= remaining[number][-1]:
-            del remaining[number]
+        if error is not None or offset >= remaining[partition][-1]:
+            del remaining[partition]
 
 
 class KafkaTopicReader:

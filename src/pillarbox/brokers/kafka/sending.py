@@ -1,4 +1,7 @@
-"""Passes batches to a Kafka producer and collects their delivery reports. This is the relay's hot path."""
+"""Passes batches to a Kafka producer and collects their delivery reports. This is the relay's hot path.
+
+``client.ProducerKind`` describes the gapless producer and the isolated producer.
+"""
 
 from __future__ import annotations
 
@@ -166,7 +169,8 @@ def send_isolated(
 def await_reports(producer: Producer, batches: Sequence[KafkaBatch], should_stop: ShouldStopWaiting) -> WaitResult:
     """Wait until the first batch is confirmed. After a failure, wait only for the requests that are in flight.
 
-    ``batches`` must include every batch in the producer. Unless the result is ``"ok"``, discard the producer.
+    ``batches`` must include every batch in the producer. Unless the result is ``"ok"``, the caller must discard the
+    producer.
     """
 
     def failed() -> bool:
@@ -346,14 +350,17 @@ class Pipeline:
         return [batch for batch in self._batches if batch.producer is not None]
 
     def end_epoch(self) -> None:
-        """Discard the gapless producer and detach all batches from it."""
+        """End the gapless producer's epoch (its lifetime): discard the producer and detach all batches from it."""
         self._client.discard("gapless")
         for batch in self._batches:
             batch.producer = None
             batch.producer_failed = batch.has_failure_report = False
 
     def finish_first(self, deadline: float) -> None:
-        """Remove the first batch. In the later batches, restart the deadlines and block its unconfirmed keys."""
+        """Remove the first batch. In the later batches, block the keys that it left unconfirmed.
+
+        Each later batch gets a new timeout of ``deadline`` seconds.
+        """
         finished = self._batches.popleft()
         finished.finished = True
         for batch in self._batches:

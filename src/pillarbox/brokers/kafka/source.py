@@ -55,7 +55,7 @@ class KafkaRecord(NamedTuple):
 
     position: RecordPosition
     message: Message  # kept for exact dead-letter and retry copies
-    original: str  # the message's "partition/offset"; for a retry, that of the original message
+    original: str  # the message's "partition/offset"; for a retry, the "partition/offset" of the original message
 
 
 class KafkaSource:
@@ -128,10 +128,10 @@ class KafkaSource:
         self._subscribe(client)
 
     def _new_client(self) -> Consumer:
-        number = self._client_generation + 1
-        callbacks = {"error_cb": partial(self._on_client_error, number), "on_commit": self._commits.on_commit}
+        generation = self._client_generation + 1
+        callbacks = {"error_cb": partial(self._on_client_error, generation), "on_commit": self._commits.on_commit}
         client = create_consumer(self._url, self._consumer, self._fetching, callbacks)
-        self._client_generation = number
+        self._client_generation = generation
         return client
 
     def _subscribe(self, client: Consumer) -> None:
@@ -191,7 +191,7 @@ class KafkaSource:
         self._copy(self._dead_letter_topic(incoming.source), incoming, added)
 
     def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Copy the record to the consumer's retry topic and wait for the delivery report."""
+        """Schedule a retry: copy the record to the consumer's retry topic and wait for the delivery report."""
         added = retry_headers(_record_of(incoming).original, seconds, reason, attempts)
         self._copy(retry_name(incoming.source, self._consumer), incoming, added)
 
@@ -279,7 +279,7 @@ class KafkaSource:
         for partition_id in [partition_id for partition_id in self._partitions.assignment if partition_id[0] in topics]:
             self._partitions.reset(partition_id)
             self._commits.lost([partition_id])
-            with suppress(KafkaException):  # seek() fails before fetching starts; it then starts at the group's offset
+            with suppress(KafkaException):  # seek() fails if fetching has not started; the group's offset then applies
                 self._open_client.seek(TopicPartition(*partition_id, OFFSET_BEGINNING))
 
     # Backpressure
@@ -299,16 +299,16 @@ class KafkaSource:
         """Pause the partitions whose buffer is full, and resume the others."""
         assignment = self._partitions.assignment
         if self._buffered.full:
-            wanted = set(assignment)
+            to_pause = set(assignment)
         elif self._delayed.full:
-            wanted = {partition_id for partition_id in assignment if partition_id[0] in self._retry_sources}
+            to_pause = {partition_id for partition_id in assignment if partition_id[0] in self._retry_sources}
         else:
-            wanted = set()
-        if wanted != self._paused or self._maybe_paused:
-            self._open_client.pause(_topic_partitions(wanted - self._paused))
-            self._open_client.resume(_topic_partitions((self._paused | self._maybe_paused) - wanted))
+            to_pause = set()
+        if to_pause != self._paused or self._maybe_paused:
+            self._open_client.pause(_topic_partitions(to_pause - self._paused))
+            self._open_client.resume(_topic_partitions((self._paused | self._maybe_paused) - to_pause))
             self._paused_when_revoked -= self._maybe_paused
-            self._paused, self._maybe_paused = wanted, set()
+            self._paused, self._maybe_paused = to_pause, set()
 
     # Converting records
 
@@ -324,13 +324,13 @@ class KafkaSource:
                     return None  # the topic is new, and not every broker has it yet
             self._on_error(error)
             return None
-        topic, number = cast("str", message.topic()), cast("int", message.partition())
+        topic, partition = cast("str", message.topic()), cast("int", message.partition())
         offset = cast("int", message.offset())
-        position = self._partitions.record_delivery((topic, number), offset)
+        position = self._partitions.record_delivery((topic, partition), offset)
         if position is None:
             return None
         self._logged_codes.clear()
-        headers, location = text_headers(message), f"{number}/{offset}"
+        headers, location = text_headers(message), f"{partition}/{offset}"
         incoming = IncomingMessage(topic, headers, message.value() or b"", text_key(message), None, redelivered=False)
         if offset == position.partition.first_offset:
             incoming = incoming._replace(resumed=True)

@@ -257,7 +257,10 @@ class TopicCache:
         return self._client.primed.partition_of(key, self.partitions(name))
 
     def unprimed(self, names: Iterable[str]) -> dict[str, frozenset[int]]:
-        """Return the primed partitions of each topic that is not fully primed yet. See ``PrimedPartitions``."""
+        """Find the topics that still have unprimed partitions, and map each to the partitions that *are* primed.
+
+        See ``PrimedPartitions``.
+        """
         primed = {name: self._client.primed.partitions(name) for name in names}
         return {name: numbers for name, numbers in primed.items() if len(numbers) < max(1, self.partitions(name))}
 
@@ -319,8 +322,8 @@ TOPIC_ID_CHECK_SECONDS: Final = 5.0
 class TopicIdMonitor:
     """Detects topics that were deleted and recreated, by periodically fetching their IDs. Needs Kafka 2.8 or later.
 
-    The offsets of a recreated topic restart at 0, and neither the broker nor the client reports that. Once the new
-    topic is longer than the old one was, a consumer would silently continue in the middle of it.
+    The offsets of a recreated topic restart at 0, and neither the broker nor the client reports that. If the new topic
+    has already grown past the consumer's offset, the consumer silently skips the records before that offset.
     """
 
     def __init__(

@@ -98,8 +98,8 @@ def parse_kafka_url(url: str, *, deadline: float, config: Mapping[str, Any] = _N
         "enable.idempotence": True,
         # Matches the Java client and Debezium. librdkafka's default would map a key to a different partition.
         "partitioner": "murmur2_random",
-        # Lingering does not add latency, because every batch is flushed right after it is produced. Without it, a busy
-        # machine splits a large batch into many small requests, which takes a third longer.
+        # Lingering does not add latency, because every batch is flushed right after it is produced. Without lingering,
+        # a busy machine splits a large batch into many small requests, and publishing takes a third longer.
         "linger.ms": 50,
         # Requests to a frozen broker are stuck until this timeout expires. They are then retried on another broker.
         "socket.timeout.ms": 6_000,
@@ -108,7 +108,7 @@ def parse_kafka_url(url: str, *, deadline: float, config: Mapping[str, Any] = _N
         "reconnect.backoff.ms": 250,
         "reconnect.backoff.max.ms": 1_000,
         "log_level": 2,  # important errors still reach the error callback, which logs each of them only once
-        # Only a fallback. The publisher purges the queue at its own deadline, and learns from that what was in flight.
+        # Only a fallback. The publisher purges the queue at its own deadline, which shows what was still in flight.
         "message.timeout.ms": int(deadline * 1_000) + 1_000,
         # Let the broker enforce the size limit, which differs per topic.
         "message.max.bytes": 1_000_000_000,

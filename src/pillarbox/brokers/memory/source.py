@@ -35,7 +35,10 @@ class MemoryRecord(NamedTuple):
 
 
 class MemoryPosition(NamedTuple):
-    """The ``position`` of an IncomingMessage. For a retry, ``original`` is the position of the original message."""
+    """The ``position`` of an IncomingMessage.
+
+    ``number`` is the message's index in the topic. For a retry, ``original`` is the position of the original message.
+    """
 
     topic: str
     number: int
@@ -185,7 +188,7 @@ class MemorySource:
                 raise SourceMissingError(f"The topic {name!r} does not exist.")
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
-        """Return the next messages that are not delivered to another member."""
+        """Return the next messages, except those that another source with the same consumer name is processing."""
         until = time.monotonic() + timeout
         with self._broker.changed:
             while True:
@@ -221,7 +224,7 @@ class MemorySource:
         self._copy(dead_letter_name(incoming.source, self._consumer), incoming, added)
 
     def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Append a copy to the consumer's retry topic."""
+        """Schedule a retry by appending a copy to the consumer's retry topic."""
         self._check_available()
         now = datetime.fromtimestamp(self._broker.now(), UTC)
         added = retry_headers(str(incoming.position), seconds, reason, attempts, now)
@@ -235,8 +238,8 @@ class MemorySource:
         with self._broker.changed:
             for name in self._topics:
                 group = self._broker._group(self._consumer, name)
-                for number in [number for number, member in group.delivered_to.items() if member is self]:
-                    del group.delivered_to[number]
+                for index in [index for index, member in group.delivered_to.items() if member is self]:
+                    del group.delivered_to[index]
             self._broker.changed.notify_all()
 
     def _take(self, limit: int) -> list[IncomingMessage]:
@@ -244,18 +247,18 @@ class MemorySource:
         self._next_due_in = math.inf
         for name, source in self._topics.items():
             group = self._broker._group(self._consumer, name)
-            for number, record in enumerate(self._broker.records(name)):
+            for index, record in enumerate(self._broker.records(name)):
                 if len(messages) >= limit:
                     return messages
                 if (
-                    number not in group.delivered_to
-                    and number not in group.acknowledged
+                    index not in group.delivered_to
+                    and index not in group.acknowledged
                     and self._is_due(record, name, source)
                 ):
-                    redelivered = number in group.delivered_before
-                    group.delivered_to[number] = self
-                    group.delivered_before.add(number)
-                    messages.append(_to_incoming(record, name, source, number, redelivered=redelivered))
+                    redelivered = index in group.delivered_before
+                    group.delivered_to[index] = self
+                    group.delivered_before.add(index)
+                    messages.append(_to_incoming(record, name, source, index, redelivered=redelivered))
         return messages
 
     def _is_due(self, record: MemoryRecord, name: str, source: str) -> bool:
@@ -316,7 +319,7 @@ class MemoryDeadLetters:
         self._broker.publish(self._retry_topic, message.handle.body, headers, message.key)
 
     def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
-        """Append a replay marker."""
+        """Mark the dead letter as replayed by appending a replay marker. Nothing is deleted."""
         self._broker.publish(self._dead_letter_topic, b"", dict(replay_marker_headers(message, request)), message.key)
 
     def close(self) -> None:

@@ -113,10 +113,10 @@ async def connect(
     If all servers fail, raise BrokerUnavailableError or AccessDeniedError with the last server's error.
     """
     error: BaseException = OSError("no server")
-    for number in range(first, first + len(url.hosts)):
+    for server_index in range(first, first + len(url.hosts)):
         connection = Connection(url, on_violation)
         try:
-            await connection.open(number, name, seconds)
+            await connection.open(server_index, name, seconds)
             return connection
         except CLIENT_ERRORS as failed:
             error = failed

@@ -43,7 +43,7 @@ MAX_HEADER_BYTES: Final = 64 * 1024 - 1_000
 def copy_id(subject: str, original: NatsDelivery) -> str:
     """Return the message ID for a copy. Repeated copies of one message get the same ID, so the server stores only one.
 
-    The ID is shorter than the one that a relay gave the original, so it cannot make the copy too large.
+    The ID is shorter than the original's message ID, so it cannot make the copy too large.
     """
     return blake2b(f"{subject} {original.position} {original.stored_at}".encode(), digest_size=16).hexdigest()
 
@@ -64,9 +64,9 @@ async def publish_copy(
     """
     id_header = {} if msg_id is None else {MSG_ID: msg_id}
     max_bytes = connection.max_payload - len(body) - (encoded_size(id_header) - encoded_size({}))
-    wire = fit_and_escape_headers(headers, added, min(MAX_HEADER_BYTES, max_bytes)) | id_header
+    wire_headers = fit_and_escape_headers(headers, added, min(MAX_HEADER_BYTES, max_bytes)) | id_header
     try:
-        response = await connection.request(subject, body, timeout=seconds, headers=wire)
+        response = await connection.request(subject, body, timeout=seconds, headers=wire_headers)
         outcome = classify_ack(json.loads(response.data), subject)
     except nats.errors.NoRespondersError as error:
         raise BrokerUnavailableError(f"No stream has the subject {subject!r}: was it deleted?") from error
@@ -113,19 +113,19 @@ class NatsDeadLetters:
 
     def messages(self) -> Iterator[DeadLetterMessage]:
         """Yield the messages that are in the stream now, oldest first. The location is the sequence number."""
-        last = int(self._api.api(f"STREAM.INFO.{DEAD_STREAM}", None)["state"]["last_seq"])
+        last_sequence = int(self._api.api(f"STREAM.INFO.{DEAD_STREAM}", None)["state"]["last_seq"])
         sequence = 0
-        while sequence < last:
+        while sequence < last_sequence:
             request = {"seq": sequence + 1, "next_by_subj": self._dead_letter_subject}
             record = self._api.api(f"STREAM.MSG.GET.{DEAD_STREAM}", request, allow_missing=True).get("message")
-            if record is None or record["seq"] > last:
+            if record is None or record["seq"] > last_sequence:
                 return
             sequence = int(record["seq"])
-            stored = parse_header_block(base64.b64decode(record.get("hdrs") or ""))
-            headers = unescape_headers(stored)
+            stored_headers = parse_header_block(base64.b64decode(record.get("hdrs") or ""))
+            headers = unescape_headers(stored_headers)
             body = base64.b64decode(record.get("data") or "")
             yield DeadLetterMessage(
-                str(sequence), headers.get(KEY), headers, len(body), (unescape_headers_losslessly(stored), body)
+                str(sequence), headers.get(KEY), headers, len(body), (unescape_headers_losslessly(stored_headers), body)
             )
 
     def send(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
@@ -138,7 +138,7 @@ class NatsDeadLetters:
         )
 
     def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
-        """Delete the message. The audit information is already in the log and in the copy's ``retryReason``."""
+        """Delete the message. The audit information has been kept in the copy's ``retryReason`` header."""
         self._api.api(f"STREAM.MSG.DELETE.{DEAD_STREAM}", {"seq": int(message.location), "no_erase": True})
 
     def close(self) -> None:

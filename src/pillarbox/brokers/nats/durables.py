@@ -104,7 +104,7 @@ class JetStreamApi:
                 "max_bytes": -1,
             }
             response = await self._connection.api_request(f"STREAM.CREATE.{name}", stream_config, self._seconds)
-            if _error_code(response) != _STREAM_EXISTS:  # another process has just created it with other settings
+            if _error_code(response) != _STREAM_EXISTS:  # not an error: another process has just created the stream
                 self._check(response, f"Creating the stream {name!r}")
 
     async def ensure_durable(
@@ -182,7 +182,7 @@ PREFETCH_BYTES: Final = 16 * 1024 * 1024
 """The size limit of a pull request and of all unacknowledged messages. A single larger message is still delivered."""
 
 PAUSE_SECONDS: Final = 0.1
-"""The pause after a refused request. Also the wait for more free slots, if fewer than half of them are free."""
+"""The pause after a refused pull request. A puller also waits this long if fewer than half of its slots are free."""
 
 _HEARTBEAT, _NOT_FOUND, _TIMEOUT, _CONFLICT, _NO_RESPONDERS = "100", "404", "408", "409", "503"
 
@@ -190,8 +190,9 @@ _HEARTBEAT, _NOT_FOUND, _TIMEOUT, _CONFLICT, _NO_RESPONDERS = "100", "404", "408
 class Puller:
     """Pulls messages from one durable, with at most one open request. It runs on the event loop's thread.
 
-    ``free_slots`` returns how many more messages the source can hold, and ``deliver`` receives each message. nats-py's
-    ``fetch`` is not used: it sends two requests per batch, and it leaves requests open but never reads their messages.
+    ``free_slots`` returns how many more messages the source can hold (one slot per message). ``deliver`` receives each
+    message. nats-py's ``fetch`` is not used: it sends two requests per batch, and it leaves requests open but never
+    reads their messages.
     """
 
     def __init__(
@@ -224,7 +225,7 @@ class Puller:
             while True:
                 await self._pull_once()
         finally:
-            # Drain the subscription. If a message in transit were dropped, its redelivery would wait for its ack_wait.
+            # Drain the subscription. The server would redeliver a dropped message only after ack_wait has expired.
             if not self._connection.ended.is_set():
                 await subscription.drain()  # type: ignore[no-untyped-call]
 
@@ -233,11 +234,11 @@ class Puller:
         self._changed.set()
 
     async def _pull_once(self) -> None:
-        wanted = await self._wait_for_free_slots()
+        requested_count = await self._wait_for_free_slots()
         loop = asyncio.get_running_loop()
-        self._remaining, self._last_response_at, self._end_status = wanted, loop.time(), None
+        self._remaining, self._last_response_at, self._end_status = requested_count, loop.time(), None
         request = {
-            "batch": wanted,
+            "batch": requested_count,
             "max_bytes": self._max_bytes,
             "expires": int(EXPIRES_SECONDS * 1e9),
             "idle_heartbeat": int(HEARTBEAT_SECONDS * 1e9),
@@ -248,7 +249,7 @@ class Puller:
         ):
             await self._wait_for_change(HEARTBEAT_SECONDS)
         if self._end_status is not None:
-            await self._handle_end_status(self._end_status, received_nothing=self._remaining == wanted)
+            await self._handle_end_status(self._end_status, received_nothing=self._remaining == requested_count)
 
     async def _handle_end_status(self, status: str, *, received_nothing: bool) -> None:
         exceeded_max_bytes = "maxbytes" in status.lower()
@@ -351,7 +352,7 @@ class UnackedMessages:
             self._entries[delivery.reply] = _UnackedEntry(delivery, seconds, self._clock() + seconds, size)
 
     def owns(self, delivery: NatsDelivery) -> bool:
-        """Return False if the delivery was released, or if the server may have redelivered it."""
+        """Return False if the delivery is no longer tracked, or if the server may have redelivered it."""
         entry = self._entries.get(delivery.reply)
         return entry is not None and self._clock() < entry.expires_at
 

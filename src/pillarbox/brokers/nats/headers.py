@@ -69,8 +69,10 @@ def parse_header_block(block: bytes) -> dict[str, str]:
     """Parse a raw header block, which has a version line followed by ``Name: value`` lines."""
     fields = [line.partition(b":") for line in block.split(b"\r\n")[1:]]
     headers = [(_decode(name), _decode(value)) for name, colon, value in fields if colon and name.strip()]
-    last = {name: index for index, (name, _) in enumerate(headers)}
-    return {name if last[name] == index else _RepeatedName(name): value for index, (name, value) in enumerate(headers)}
+    last_index = {name: index for index, (name, _) in enumerate(headers)}
+    return {
+        name if last_index[name] == index else _RepeatedName(name): value for index, (name, value) in enumerate(headers)
+    }
 
 
 def _decode(text: bytes) -> str:

@@ -209,12 +209,15 @@ class PublisherSession:
         return sent
 
     def _on_violation(self, text: str) -> None:
-        """Reject the messages whose subject appears (in lower case) in a permission error. No response will come."""
+        """Reject the messages whose subject appears (in lower case) in a permission error.
+
+        The server does not send any other response for these messages.
+        """
         for reply_id, sent in list(self._in_flight.items()):
             if f'"{sent.subject.lower()}"' in text:
                 self._complete(reply_id, forbidden(text))
 
-    # Subjects without responders
+    # Explaining "no responders": either the subject has no stream, or its stream has no leader
 
     def _diagnose_later(self, sent: InFlightMessage) -> None:
         waiting = self._undiagnosed.setdefault(sent.subject, [])
@@ -250,7 +253,8 @@ class PublisherSession:
     async def _diagnose_missing_responses(self, batch: QueuedBatch) -> None:
         """Find out why responses are missing.
 
-        Either the server is down, or a subject has no stream and only core NATS subscribers, which do not acknowledge.
+        Either the server is down, or a subject has no stream but has core NATS (non-JetStream) subscribers. Those
+        subscribers receive the message, but do not acknowledge it.
         """
         connection = self._connection
         if connection is None:

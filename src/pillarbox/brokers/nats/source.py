@@ -40,7 +40,10 @@ Start = Literal["all", "new"]
 
 MAX_PREFETCH: Final = 10_000
 MAX_ACK_PENDING: Final = 20_000
-"""The maximum number of unacknowledged messages across all members. The server's default of 1,000 is too low."""
+"""The limit on unacknowledged messages across all members (the processes that share a durable).
+
+The server's default of 1,000 is too low.
+"""
 
 _DUE_TOLERANCE_SECONDS: Final = 0.005
 """A retry that is due within this time is delivered immediately."""
@@ -131,7 +134,11 @@ class NatsSource(ThreadedSource):
         self._copy(dead_letter_subject(incoming.source, self.consumer), incoming, added)
 
     def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Publish a copy to the retry stream. A copy that arrives before it is due is returned with a delayed NAK."""
+        """Schedule a retry by publishing a copy to the retry stream.
+
+        If the copy is delivered before it is due, the source returns it with a NAK (negative acknowledgement) that
+        tells the server how long to wait.
+        """
         added = retry_headers(_delivery_of(incoming).original, seconds, reason, attempts)
         self._copy(retry_subject(incoming.source, self.consumer), incoming, added)
 
@@ -144,10 +151,12 @@ class NatsSource(ThreadedSource):
         if self._connection is None:
             raise BrokerUnavailableError("The connection to NATS is lost.")
         delivery = _delivery_of(incoming)
-        name, headers = copy_id(subject, delivery), unescape_headers_losslessly(delivery.headers)
+        msg_id, headers = copy_id(subject, delivery), unescape_headers_losslessly(delivery.headers)
         if delivery.stream == RETRY_STREAM:
             headers = without_retry_headers(headers)
-        await publish_copy(self._connection, subject, incoming.body, headers, added, msg_id=name, seconds=self.deadline)
+        await publish_copy(
+            self._connection, subject, incoming.body, headers, added, msg_id=msg_id, seconds=self.deadline
+        )
 
     async def _acknowledge(self, deliveries: Sequence[NatsDelivery]) -> None:
         # Also acknowledge messages that have been redelivered to another member: their transaction has committed.
@@ -234,15 +243,20 @@ class NatsSource(ThreadedSource):
         async def deliver(message: Msg) -> None:
             await self._on_message(connection, durable, message)
 
-        share = max(1, self._prefetch // len(self._sources))
+        prefetch_per_source = max(1, self._prefetch // len(self._sources))
 
         def free_slots() -> int:
             if self._closing or self._unacked.size >= PREFETCH_BYTES:
                 return 0
-            return max(0, share - self._unacked.count(durable.stream, durable.name))
+            return max(0, prefetch_per_source - self._unacked.count(durable.stream, durable.name))
 
         return Puller(
-            connection, durable.stream, durable.name, max_messages=share, free_slots=free_slots, deliver=deliver
+            connection,
+            durable.stream,
+            durable.name,
+            max_messages=prefetch_per_source,
+            free_slots=free_slots,
+            deliver=deliver,
         )
 
     # Receiving messages
@@ -279,21 +293,24 @@ class NatsSource(ThreadedSource):
 
     async def _report_progress(self, connection: Connection) -> None:
         """Report all unacknowledged messages as in progress, three times per ``ack_wait``."""
-        wait = min(durable.ack_wait for durable in self._durables)
+        ack_wait = min(durable.ack_wait for durable in self._durables)
         while True:  # report first and sleep afterwards, because a reconnect has already used some of the time
             if unacked := self._unacked.snapshot():
                 since = time.monotonic()
-                async with asyncio.timeout(wait / 3):
+                async with asyncio.timeout(ack_wait / 3):
                     for delivery in filter(self._is_from_current_durable, unacked):
                         await connection.publish(delivery.reply, _PROGRESS)
                     await connection.flush()  # returns after the server has read the reports
                 self._unacked.extend(unacked, since)
-            await asyncio.sleep(wait / 3)
+            await asyncio.sleep(ack_wait / 3)
 
     # Closing
 
     async def unsubscribe(self) -> None:
-        """Return the unacknowledged messages, so that other members receive them immediately and in order."""
+        """Return the unacknowledged messages to the server, and disconnect.
+
+        Other members then receive those messages immediately and in order.
+        """
         self._closing = True
         connection = self._connection
         unacked = self._unacked.snapshot()

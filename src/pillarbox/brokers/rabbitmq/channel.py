@@ -99,7 +99,7 @@ class ExchangeChannel:
         self._suspects: deque[int] = deque()  # resent one at a time, to find the message that closed the channel
         self._suspect_in_flight = False  # the in-flight message is a suspect
         self._returned: dict[int, Rejected] = {}
-        self._by_address: dict[tuple[str | None, str], deque[int]] = {}
+        self._by_address: dict[tuple[str | None, str], deque[int]] = {}  # message indexes by event ID and routing key
         self._reset_channel()
 
     def publish(self, batch: ChainedBatch, indexes: Iterable[int]) -> None:
@@ -211,18 +211,18 @@ class ExchangeChannel:
         if channel is not self._channel:
             return
         method = frame.method
-        confirmed_indexes = self._tags.answered(method.delivery_tag, multiple=method.multiple)
-        self._fail_returned(confirmed_indexes)
+        answered_indexes = self._tags.answered(method.delivery_tag, multiple=method.multiple)
+        self._fail_returned(answered_indexes)
         batch = self._batch
         if isinstance(method, spec.Basic.Ack):
-            self._enqueue(batch.confirm(confirmed_indexes, _CONFIRMED))
+            self._enqueue(batch.confirm(answered_indexes, _CONFIRMED))
         else:
             self._had_nack = True
-            batch.fail(confirmed_indexes, NACKED)
-        batch.responses += len(confirmed_indexes)
+            batch.fail(answered_indexes, NACKED)
+        batch.responses += len(answered_indexes)
         self._exchange_seen = True
         if self._waiting or self._suspects or batch.successors:  # the byte count only matters if more will be sent
-            self._in_flight_bytes -= sum(len(batch.messages[index].payload) for index in confirmed_indexes)
+            self._in_flight_bytes -= sum(len(batch.messages[index].payload) for index in answered_indexes)
             self.send_pending()
         elif not self._tags:
             self._in_flight_bytes = 0
@@ -270,11 +270,11 @@ class ExchangeChannel:
         self.send_pending()
 
     def _handle_missing_exchange(self, in_flight: list[int], *, exchange_seen: bool) -> None:
-        missing = no_such_exchange(self.exchange)
+        missing_outcome = no_such_exchange(self.exchange)
         # If the exchange existed earlier, messages that were sent just before its deletion may have reached a queue.
-        deleted = Unknown(f"{missing.reason} any more", destination_healthy=True)
-        self._batch.fail(in_flight, deleted if exchange_seen else missing)
-        self._fail_waiting(missing)
+        deleted_outcome = Unknown(f"{missing_outcome.reason} any more", destination_healthy=True)
+        self._batch.fail(in_flight, deleted_outcome if exchange_seen else missing_outcome)
+        self._fail_waiting(missing_outcome)
 
     def _index_by_address(self, indexes: Iterable[int]) -> None:
         for index in indexes:
@@ -314,7 +314,10 @@ class ExchangeChannel:
 
 
 RECHECK_SECONDS: Final = 30.0
-"""How long an exchange that was found is assumed to exist. If it is deleted sooner, the broker closes its channel."""
+"""How long an exchange that was found is assumed to exist.
+
+If the exchange is deleted sooner, the broker closes the channel that publishes to it.
+"""
 
 _MAX_CACHED_TARGETS: Final = 10_000
 
@@ -343,7 +346,7 @@ class Topology:
         return self._declare is not None
 
     def ensure(self, exchange: str, queues: Collection[str], done: EnsureCallback) -> None:
-        """Check the exchange, and call ``done`` with None if it is usable. Otherwise pass the messages' outcome.
+        """Check the exchange, and call ``done`` with None if it is usable, or else with the outcome for its messages.
 
         The default exchange always exists, so ``queues`` are checked instead. If the connection is lost or the batch is
         abandoned, ``done`` is never called.
@@ -428,7 +431,7 @@ class Topology:
                 channel.close()
 
         def on_close(_channel: Any, reason: Exception) -> None:
-            # Otherwise the channel was closed on purpose, or PublisherSession handles the lost connection.
+            # Ignore other reasons: the channel was closed on purpose, or PublisherSession handles the lost connection.
             if isinstance(reason, ChannelClosedByBroker):
                 on_refused(reason)
 

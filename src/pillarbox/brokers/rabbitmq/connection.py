@@ -56,9 +56,9 @@ class Channel:
     def __init__(self, raw: Any, lost: asyncio.Future[BaseException]) -> None:
         self.raw = raw
         self.closed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
-        close = make_resolver(self.closed)
-        raw.add_on_close_callback(lambda _channel, reason: close(reason))
-        lost.add_done_callback(lambda done: close(done.result()) if not done.cancelled() else None)
+        resolve_closed = make_resolver(self.closed)
+        raw.add_on_close_callback(lambda _channel, reason: resolve_closed(reason))
+        lost.add_done_callback(lambda done: resolve_closed(done.result()) if not done.cancelled() else None)
 
     async def call(self, method: Callable[..., object], *args: Any, **kwargs: Any) -> Any:
         """Call a pika method that takes a ``callback``, and return the value that the callback receives.
@@ -100,13 +100,13 @@ async def _connect(parameters: pika.ConnectionParameters) -> Connection:
         if not opened.done():
             opened.set_exception(error if isinstance(error, BaseException) else OSError(error))
 
-    ready, close = make_resolver(opened), make_resolver(lost)
+    resolve_opened, resolve_lost = make_resolver(opened), make_resolver(lost)
     # No timeout is needed here: pika applies the socket and stack timeouts of the parameters.
     raw = LosslessAsyncioConnection(
         parameters,
-        on_open_callback=lambda _raw: ready(None),
+        on_open_callback=lambda _raw: resolve_opened(None),
         on_open_error_callback=failed,
-        on_close_callback=lambda _raw, reason: close(reason),
+        on_close_callback=lambda _raw, reason: resolve_lost(reason),
         custom_ioloop=loop,
     )
     try:

@@ -45,12 +45,13 @@ MIN_DELAY_SECONDS: Final = 0.03
 
 QUORUM_ARGUMENTS: Final[Mapping[str, Any]] = {"x-queue-type": "quorum"}
 """The default arguments of dead-letter and retry queues. A classic queue is unsafe, because it is on a single node.
-While that node is down, the consumer cannot start or write to the queue. If its disk fails, the queue is lost."""
+While that node is down, the consumer cannot start or write to the queue. If the node's disk fails, the queue is lost.
+"""
 
 DELAY_ARGUMENTS: Final[Mapping[str, Any]] = {
     "x-queue-type": "quorum",
     # By default, the broker forwards expired messages without a confirm, and loses them if the target queue is missing
-    # or a node stops. This strategy requires a quorum queue and reject-publish.
+    # or a node stops. The at-least-once strategy prevents that. It requires a quorum queue and reject-publish.
     "x-dead-letter-strategy": "at-least-once",
     "x-overflow": "reject-publish",
 }
@@ -81,8 +82,8 @@ def delay_queue(retry: Queue, seconds: float, arguments: Mapping[str, Any]) -> Q
 class ConsumerQueues:
     """Declares a consumer's queues, and publishes message copies to them one at a time. Reconnects on demand.
 
-    It does not share the subscription's connection. A broker that is low on memory blocks every connection that
-    publishes, which would also block the subscription's acknowledgements. All methods run on the event loop's thread.
+    This class has its own connection. A broker that is low on memory blocks every connection that publishes, so sharing
+    the subscription's connection would block the acknowledgements too. All methods run on the event loop's thread.
     """
 
     def __init__(self, url: RabbitUrl, consumer: str) -> None:
@@ -253,13 +254,13 @@ class RabbitDeadLetters:
         """Yield the messages that are in the queue now, starting at its head."""
         try:
             message_count = self._get_channel.queue_declare(self._dead_letter_queue, passive=True).method.message_count
-            for number in range(message_count):
+            for index in range(message_count):
                 method, properties, body = self._get_channel.basic_get(self._dead_letter_queue)
                 if method is None:
                     return
                 headers = text_headers(properties.headers)
                 handle = (method.delivery_tag, properties, body)
-                yield DeadLetterMessage(str(number), headers.get(KEY), headers, len(body), handle)
+                yield DeadLetterMessage(str(index), headers.get(KEY), headers, len(body), handle)
         except (AMQPError, OSError) as error:
             raise self._unavailable_error(error) from error
 
@@ -279,7 +280,7 @@ class RabbitDeadLetters:
             raise self._unavailable_error(error) from error
 
     def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
-        """Acknowledge the message. The audit information is already in the log and in the copy's ``retryReason``."""
+        """Remove the message by acknowledging it. The audit information has been kept in the copy's ``retryReason``."""
         tag, _, _ = message.handle
         try:
             self._get_channel.basic_ack(tag)

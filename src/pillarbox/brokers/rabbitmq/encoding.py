@@ -68,15 +68,15 @@ def publish_frames(
     field.
     """
     header = pack(">BHIHHQ", _HEADER, channel, 12 + len(properties), _BASIC, 0, len(body))
-    first = (_publish_method(channel, exchange, routing_key), header, properties, _END)
+    leading_parts = (_publish_method(channel, exchange, routing_key), header, properties, _END)
     max_body = frame_max - FRAME_OVERHEAD
     if not body:
-        return [b"".join(first)]
+        return [b"".join(leading_parts)]
     if len(body) <= max_body:
-        return [b"".join((*first, pack(">BHI", _BODY, channel, len(body)), body, _END))]
+        return [b"".join((*leading_parts, pack(">BHI", _BODY, channel, len(body)), body, _END))]
     parts = [memoryview(body)[start : start + max_body] for start in range(0, len(body), max_body)]
     frames = [b"".join((pack(">BHI", _BODY, channel, len(part)), part, _END)) for part in parts]
-    return [b"".join(first), *frames]
+    return [b"".join(leading_parts), *frames]
 
 
 @lru_cache(maxsize=1_024)
@@ -259,9 +259,9 @@ class LosslessProperties(BasicProperties):  # type: ignore[misc]
                 pieces.append(value.raw)
             else:
                 data.encode_value(pieces, value)
-        table, others = b"".join(pieces), copy(self)
-        others.headers = {}
-        encoded = b"".join(BasicProperties.encode(others))
+        table, without_headers = b"".join(pieces), copy(self)
+        without_headers.headers = {}
+        encoded = b"".join(BasicProperties.encode(without_headers))
         start = _find_table(encoded)
         assert start is not None
         return [encoded[:start], _LENGTH.pack(len(table)), table, encoded[start + 4 :]]
@@ -316,7 +316,7 @@ _DEATH_HEADERS: Final = frozenset(
     {"x-death", *(f"x-{when}-death-{what}" for when in ("first", "last") for what in ("queue", "reason", "exchange"))}
 )
 """RabbitMQ reads and rewrites these headers when it moves a message from a delay queue to the retry queue. It drops the
-message if ``x-death`` looks like a cycle. If the original message has these headers, they are renamed in the retry."""
+message if ``x-death`` looks like a cycle. A retry therefore renames these headers if the original has them."""
 
 _HIDDEN_NAMES: Final = {name: f"retry-{name}" for name in _DEATH_HEADERS}
 _ORIGINAL_NAMES: Final = {hidden: name for name, hidden in _HIDDEN_NAMES.items()}

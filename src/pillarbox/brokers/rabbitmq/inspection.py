@@ -26,8 +26,8 @@ from pillarbox.logs import get_logger
 
 # Delivery limits
 #
-# Since RabbitMQ 4, a quorum queue drops a message by default when it is returned for the 21st time. Every consumer
-# restart returns all prefetched messages, so healthy messages can reach that limit.
+# Since RabbitMQ 4, a quorum queue drops a message by default when it is returned to the queue for the 21st time. Every
+# consumer restart returns all prefetched messages, so even messages that never failed can reach that limit.
 
 _FIRST_VERSION_WITH_DEFAULT_LIMIT: Final = 4
 DEFAULT_LIMIT: Final = 20
@@ -180,23 +180,25 @@ def _inspect_queue(api: ManagementApi, name: str) -> QueueInfo | None:
 
 def _queue_warnings(queue: Mapping[str, Any], kind: str, members: int) -> Iterator[str]:
     policy = queue.get("effective_policy_definition") or {}
-    limits = {name.removeprefix("x-"): value for name, value in {**policy, **queue["arguments"]}.items()}
+    settings = {name.removeprefix("x-"): value for name, value in {**policy, **queue["arguments"]}.items()}
     if not queue["durable"]:
         yield "it is not durable: the queue and its events are lost when the broker restarts"
     if queue["auto_delete"] or queue.get("exclusive"):
         yield "it is deleted with its last consumer"
-    if kind == "classic" and "ha-mode" not in limits:
+    if kind == "classic" and "ha-mode" not in settings:
         yield "it is a classic queue: its events are stored on one node only"
     elif kind != "classic" and members == 1:
         yield "it has one member: its events are stored on one node only"
-    max_deliveries = delivery_limit(queue, None) if kind == "quorum" and "dead-letter-exchange" not in limits else None
+    max_deliveries = (
+        delivery_limit(queue, None) if kind == "quorum" and "dead-letter-exchange" not in settings else None
+    )
     if max_deliveries is not None:
         yield f"it drops events that are returned more than {max_deliveries} times, which consumer restarts can cause"
-    limited = "max-length" in limits or "max-length-bytes" in limits
-    if limited and limits.get("overflow", "drop-head") == "drop-head":
+    limited = "max-length" in settings or "max-length-bytes" in settings
+    if limited and settings.get("overflow", "drop-head") == "drop-head":
         yield "when it is full it drops its oldest events, even confirmed ones (set overflow to reject-publish)"
-    if "message-ttl" in limits:
-        yield f"events are dropped from it after {limits['message-ttl']} ms"
+    if "message-ttl" in settings:
+        yield f"events are dropped from it after {settings['message-ttl']} ms"
 
 
 def binding_matches(exchange_type: str, pattern: str, key: str | None) -> bool:
@@ -301,7 +303,10 @@ _log = get_logger("pillarbox.consumer")
 
 _API_SECONDS: Final = 10.0
 _OPTIONAL_API_SECONDS: Final = 1.0
-"""The timeout if the probe did not find a limit. It is short, so that a firewalled API does not delay every start."""
+"""The management API's timeout if :func:`_probe_queue` did not find a limit.
+
+It is short, so that an API behind a firewall does not delay every start.
+"""
 
 _MAX_ARGUMENTS: Final = 20
 _PROBE_ARGUMENTS: Final = {
@@ -327,7 +332,7 @@ async def refuse_delivery_limits(
         url: The broker URL. Queues named in its option ``allow_delivery_limit`` are not checked.
         queues: The names of existing queues.
         accepted: The result of the previous check. It lets a consumer reconnect while the management API is
-            unavailable. A queue is not accepted again if its arguments or the broker's version have changed its limit.
+            unavailable. It is ignored for a queue whose limit was changed by new arguments or a broker upgrade.
 
     Returns:
         A description of each queue's limit, ignoring policies. Pass it as ``accepted`` next time.

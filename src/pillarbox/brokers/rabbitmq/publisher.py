@@ -322,8 +322,8 @@ class RabbitPublisher:
     @classmethod
     def from_url(cls, url: str, *, deadline: float) -> RabbitPublisher:
         """Create a publisher from ``amqp://user:password@host:5672/vhost``. Comma-separated hosts are tried in turn."""
-        hosts = url.count(",") + 1
-        return cls(parse_rabbitmq_url(url, connect_timeout=min(5.0, deadline / (2 * hosts))), deadline=deadline)
+        host_count = url.count(",") + 1
+        return cls(parse_rabbitmq_url(url, connect_timeout=min(5.0, deadline / (2 * host_count))), deadline=deadline)
 
     def open(self) -> None:
         """Connect, or raise BrokerUnavailableError (PB-005) or AccessDeniedError (PB-008)."""

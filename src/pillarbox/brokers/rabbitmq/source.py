@@ -108,7 +108,7 @@ class RabbitSource(ThreadedSource):
         }
         self._retry_queues = {name: _make_queue(retry_name(name, consumer), retry_queue_arguments) for name in sources}
         self._delay_arguments = dict(delay_queue_arguments)
-        # Maps each queue that is read to its source. A retry queue maps to the original queue.
+        # Maps each queue that is read to the source queue that its messages came from. A source queue maps to itself.
         self._queues = {retry_queue.name: name for name, retry_queue in self._retry_queues.items()} | {
             name: name for name in sources
         }
@@ -179,18 +179,18 @@ class RabbitSource(ThreadedSource):
     async def _consume(self, channel: Channel) -> None:
         """Start consuming all queues at once, and wait only for the last Basic.ConsumeOk.
 
-        If messages fill the buffer first, reading pauses and that response is not read. :meth:`deliver` then ends the
-        wait, because the messages show that consuming has started.
+        Messages can fill the buffer before Basic.ConsumeOk is read, and reading then pauses. In that case
+        :meth:`deliver` ends the wait, because the messages show that consuming has started.
         """
-        *others, last = self._queues
+        *other_queues, last_queue = self._queues
         callbacks = {
             name: partial(self._on_message, self._generation, name, source) for name, source in self._queues.items()
         }
-        for queue in others:
+        for queue in other_queues:
             consume_nowait(channel.raw, queue, callbacks[queue])
         self._consume_ok = consume_ok = asyncio.get_running_loop().create_future()
-        channel.raw.basic_consume(last, callbacks[last], callback=make_resolver(consume_ok))
-        await self._await_queue_request(last, channel.wait_for(consume_ok))
+        channel.raw.basic_consume(last_queue, callbacks[last_queue], callback=make_resolver(consume_ok))
+        await self._await_queue_request(last_queue, channel.wait_for(consume_ok))
 
     async def _check_queues(self) -> None:
         self._connection = await self._connect()
