@@ -184,7 +184,7 @@ class EventBuffer:
 
     @property
     def has_published_ranges(self) -> bool:
-        """True if completed chunks have published events that :meth:`pop_published_ranges` has not returned yet."""
+        """True if there are published ID ranges that :meth:`pop_published_ranges` has not returned yet."""
         return bool(self._published)
 
     def mark_delayed(self) -> None:
