@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
+import asyncpg.connection
 import pytest
 from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -111,10 +112,12 @@ def test_an_async_consumer_works_behind_a_pooler(pooled_url: str, tmp_path: Path
 
 @pytest.mark.parametrize("pooled_url", [REFUSES_OPTIONS], indirect=True, ids=["refuses-options"])
 def test_a_prepared_statement_conflict_names_the_pooler_as_the_cause(pooled_url: str) -> None:
+    # asyncpg numbers its prepared statements with one counter per process, which earlier tests have advanced.
+    first = asyncpg.connection._uid
     engine = client_engine(pooled_url)
     with engine.begin() as connection:
         connection.exec_driver_sql(
-            "DO $$ BEGIN FOR n IN 0..999 LOOP"
+            f"DO $$ BEGIN FOR n IN {first}..{first + 999} LOOP"
             """ EXECUTE 'PREPARE "__asyncpg_stmt_' || to_hex(n) || '__" AS SELECT 1'; END LOOP; END $$"""
         )
     engine.dispose()
