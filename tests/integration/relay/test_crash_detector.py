@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from pillarbox.db.engines import relay_engine
-from pillarbox.relay.polling.crash_detector import CHECKS_BEFORE_REVOKING, LockSession
+from pillarbox.relay.polling.crash_detector import CHECK_INTERVAL, CHECKS_BEFORE_REVOKING, LockSession
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.testing.proxy import FaultProxy
 from tests.crash.relay_harness import RelayHarness
@@ -88,6 +88,17 @@ def test_leases_are_revoked_only_after_the_connection_has_closed(harness: RelayH
     assert b.store.members().relays == ["b"]
     assert harness.rows("SELECT status FROM outbox_status") == [("PENDING",)]
     assert [partition.crashes for partition in b.store.acquire([0])] == [1]
+
+
+def test_relay_checks_less_often_only_while_it_is_alone(join: Join) -> None:
+    def next_interval(member: Member) -> float:
+        member.check(1)
+        return member.session.check_interval
+
+    a = join("a", 0)
+    assert CHECK_INTERVAL < next_interval(a) < (CHECKS_BEFORE_REVOKING - 1) * CHECK_INTERVAL
+    b = join("b", 1)
+    assert next_interval(a) == next_interval(b) == CHECK_INTERVAL
 
 
 def test_relay_revokes_the_leases_of_a_crashed_process_with_its_own_id(harness: RelayHarness, join: Join) -> None:

@@ -162,12 +162,21 @@ class LockSession:
         self._registered_ids: set[str] = set()
         self._retry_at = 0.0
         self._failures = self._unregistered_checks = 0
-        self._is_behind_pooler = self.has_lock = False
+        self._is_behind_pooler = self._is_alone = self.has_lock = False
         self._has_stored_lock = self._has_stored_lock_on_connection = False
+
+    @property
+    def check_interval(self) -> float:
+        """The seconds until the next check.
+
+        A relay that is alone checks half as often, to save CPU time. It still notices the loss of its own lock before a
+        new relay could revoke its leases.
+        """
+        return 2 * CHECK_INTERVAL if self._is_alone else CHECK_INTERVAL
 
     def run(self, stopping: threading.Event) -> None:
         try:
-            while not self._is_behind_pooler and not stopping.wait(CHECK_INTERVAL):
+            while not self._is_behind_pooler and not stopping.wait(self.check_interval):
                 self.check()
         finally:
             self.close()
@@ -183,7 +192,7 @@ class LockSession:
 
     def check(self) -> None:
         """Run one check. Errors are logged and not raised, because the relay works without the detector."""
-        was_connected = self._connection is not None
+        was_connected, self._is_alone = self._connection is not None, False
         if time.monotonic() >= self._retry_at and not self._try_check() and was_connected:
             self._try_check()
         if self._has_stored_lock and not self.has_lock:
@@ -224,6 +233,7 @@ class LockSession:
         if self.has_lock and not self._has_stored_lock_on_connection:
             self._store_lock(connection)
 
+        self._is_alone = self.has_lock and [row.lock for row in rows if row.is_registered] == [self._lock]
         registered_ids = {row.relay_id for row in rows if row.is_registered}
         self._unregistered_checks = 0 if self._relay_id in registered_ids else self._unregistered_checks + 1
         if self._unregistered_checks == 1 or self._relay_id in revoked:

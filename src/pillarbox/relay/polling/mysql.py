@@ -50,6 +50,7 @@ from pillarbox.relay.polling.statements import (
     Statements,
     TransactionNames,
     build_message,
+    in_span_sql,
     match_leases,
     new_tuple,
     sql_list,
@@ -92,12 +93,7 @@ class MysqlStatements(Statements):
         self, spans: Sequence[Span], limit: int, owner: str, only_if: Condition = ALWAYS
     ) -> tuple[str, tuple[Any, ...]]:
         """Select the row ID ranges `spans` from `owner`'s partitions. The uncorrelated subquery runs only once."""
-        ranges = " OR ".join(
-            [
-                f"(r.partition_no = {number:d} AND r.id > {after:d} AND r.id <= {last_id:d})"
-                for number, after, last_id in spans
-            ]
-        )
+        ranges = " OR ".join(map(in_span_sql, spans))
         return (
             "outbox_ready r FORCE INDEX (PRIMARY) LEFT JOIN outbox_event e ON e.id = r.id"
             f" WHERE ({ranges}) AND FIND_IN_SET(r.partition_no,"
@@ -105,6 +101,11 @@ class MysqlStatements(Statements):
             f" AND {only_if.sql} ORDER BY r.partition_no, r.id, r.destination_no LIMIT {limit:d}",
             (owner, *only_if.parameters),
         )
+
+    def any_ready_sql(self, spans: Sequence[Span]) -> str:
+        """Use one subquery for all spans. Planning a subquery costs the server more than running it."""
+        ranges = " OR ".join(map(in_span_sql, spans))
+        return f"EXISTS (SELECT 1 FROM outbox_ready r FORCE INDEX (PRIMARY) WHERE {ranges})"
 
     def read_rows(
         self, connection: Connection, from_clause: str, parameters: tuple[Any, ...], held_hashes: Collection[int]

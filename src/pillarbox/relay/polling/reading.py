@@ -12,10 +12,10 @@ from typing import Final, cast
 
 from sqlalchemy import Connection
 
-from pillarbox.db.dialects import Dialect, dialect_of
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import fetch
 from pillarbox.relay.polling.parked import any_due_sql
-from pillarbox.relay.polling.statements import ALWAYS, Condition, SizedRow, Statements, sql_list
+from pillarbox.relay.polling.statements import ALWAYS, Condition, SizedRow, Statements, in_span_sql, sql_list
 from pillarbox.relay.store import EVERY_KEY, Delivery, OrderingKey, OrphanDelivery, PendingWork, ReadResult, Span
 
 _INITIAL_PAYLOAD_ESTIMATE: Final = 65_536.0
@@ -114,15 +114,17 @@ class DeliveryReader:
         return ReadResult(deliveries, orphans, more)
 
 
-def poll(connection: Connection, spans: Sequence[Span], extra_flag_sql: str) -> tuple[PendingWork, bool]:
+def poll(
+    connection: Connection, statements: Statements, spans: Sequence[Span], extra_flag_sql: str
+) -> tuple[PendingWork, bool]:
     """Check for work with one query, in which each subquery stops at its first row.
 
     To save a round trip, the query also evaluates the caller's boolean expression ``extra_flag_sql``. The value of
     that expression is the second return value.
     """
-    dialect = dialect_of(connection)
+    dialect = statements.dialect
     partition_nos = sorted({span.partition_no for span in spans})
-    any_ready = " OR ".join(f"EXISTS (SELECT 1 FROM {_ready_range_sql(dialect, span)})" for span in spans) or "1 = 0"
+    any_ready = statements.any_ready_sql(spans) if spans else "1 = 0"
     any_released_hold = (
         f"EXISTS (SELECT 1 FROM outbox_hold{dialect.force_index('outbox_hold_mode')}"
         f" WHERE mode = 'drain' AND partition_no IN ({sql_list(partition_nos)}))"
@@ -142,15 +144,8 @@ def find_stragglers(connection: Connection, spans: Sequence[Span]) -> list[int]:
     dialect = dialect_of(connection)
     # SQLite allows LIMIT inside a UNION only in a derived table.
     selects = [
-        f"SELECT partition_no FROM (SELECT partition_no FROM {_ready_range_sql(dialect, Span(number, 0, after_id))}"
-        f" LIMIT 1) s{number}"
+        f"SELECT partition_no FROM (SELECT r.partition_no FROM outbox_ready r{dialect.force_index()}"
+        f" WHERE {in_span_sql(Span(number, 0, after_id))} LIMIT 1) s{number}"
         for number, after_id, _ in spans
     ]
     return sorted(row[0] for row in fetch(connection, " UNION ALL ".join(selects)))
-
-
-def _ready_range_sql(dialect: Dialect, span: Span) -> str:
-    return (
-        f"outbox_ready{dialect.force_index()}"
-        f" WHERE partition_no = {span.partition_no:d} AND id > {span.after:d} AND id <= {span.to:d}"
-    )

@@ -144,6 +144,10 @@ class Statements(ABC):
         the relay ``owner``. It returns no rows if ``only_if`` is false in that snapshot.
         """
 
+    def any_ready_sql(self, spans: Sequence[Span]) -> str:
+        """Return a condition that is true if one of the spans has a ready row. ``spans`` must not be empty."""
+        return " OR ".join(f"EXISTS (SELECT 1 FROM outbox_ready r WHERE {in_span_sql(span)})" for span in spans)
+
     def read_rows(
         self, connection: Connection, from_clause: str, parameters: tuple[Any, ...], held_hashes: Collection[int]
     ) -> list[SizedRow]:
@@ -266,6 +270,11 @@ class TransactionNames:
         if not self._possible_survivors:
             self._before_restart = frozenset()
         return names | self._before_restart
+
+
+def in_span_sql(span: Span) -> str:
+    """Return a condition that matches the rows of ``outbox_ready`` (alias ``r``) in a span."""
+    return f"(r.partition_no = {span.partition_no:d} AND r.id > {span.after:d} AND r.id <= {span.to:d})"
 
 
 def sql_list(numbers: Iterable[int]) -> str:

@@ -239,7 +239,9 @@ class PollingStore:
     def has_work(self, spans: Sequence[Span]) -> PendingWork:
         """Check for work. Raise DatabaseUnavailableError if the server has lost commits or shows no running relay."""
         is_rewound_sql = self.rewind_detector.is_rewound_sql
-        pending, is_rewound = self.database.read(lambda connection: reading.poll(connection, spans, is_rewound_sql))
+        pending, is_rewound = self.database.read(
+            lambda connection: reading.poll(connection, self._statements, spans, is_rewound_sql)
+        )
         self._is_idle = not pending.ready
         if is_rewound:
             self._check_for_rewind()
