@@ -33,7 +33,7 @@ class KeyQueue(msgspec.Struct, eq=False):
     """The messages of one source and key, in order of arrival."""
 
     ordering_key: tuple[str, str] | None
-    jobs: deque[Job] = msgspec.field(default_factory=deque)
+    jobs: list[Job] = []  # Most queues have one job, for which a deque would allocate 64 slots.
     in_progress: int = 0
     scheduled: bool = False  # true while the queue is in the scheduler's _ready or _delayed list
 
@@ -221,11 +221,7 @@ class Scheduler:
             self._ready.append(queue)
 
     def _remove(self, job: Job) -> None:
-        jobs = job.queue.jobs
-        if jobs[0] is job:
-            jobs.popleft()
-        else:
-            jobs.remove(job)
+        job.queue.jobs.remove(job)
         self._jobs.remove(job)
         self._bytes -= job.size
 

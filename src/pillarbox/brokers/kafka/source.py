@@ -345,6 +345,8 @@ class KafkaSource:
         partition_ids = _partition_ids(partitions)
         self._partitions.assigned(partition_ids)
         self._reassigned_while_paused |= self._paused_when_revoked.intersection(partition_ids)
+        if {topic for topic, _ in partition_ids} >= {*self._sources, *self._retry_sources}:
+            self._metadata_checks_left = 0  # All topics are known, and a check would block the consumer.
         if partitions:
             _log.info("consumer %s: assigned partitions %s", self._consumer, _format_partitions(partitions))
 
