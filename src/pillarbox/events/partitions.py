@@ -20,7 +20,7 @@ UNORDERED: Final = 1 << 60
 
 def hash_of(text: str) -> int:
     """Return the first 60 bits of the SHA-256 of the UTF-8 text, which fit a positive BIGINT in every database."""
-    return int(sha256(text.encode("utf-8")).hexdigest()[:15], 16)
+    return int.from_bytes(sha256(text.encode()).digest()[:8]) >> 4
 
 
 def key_hash_of(key: str | None, event_id: str, *, ordered: bool = True) -> int:

@@ -8,7 +8,7 @@ from typing import Final
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.database.connection import BrokerDatabase
-from pillarbox.brokers.database.topics import to_json
+from pillarbox.brokers.database.topics import encode_each
 from pillarbox.brokers.dead_letters import (
     DeadLetterMessage,
     ReplayRequest,
@@ -33,7 +33,7 @@ def store_copy(
         f"{_INSERT} SELECT consumer, partition_id, {due_at}, ?, ?, ? FROM outbox_broker_offset"
         " WHERE consumer = ? AND partition_id = ? AND owner = ?"
     )
-    contents = to_json(copy.key), to_json(copy.headers), copy.body
+    contents = *encode_each([copy.key, copy.headers]), copy.body
     return database.execute(sql, *contents, consumer, partition_id, owner) == 1
 
 
@@ -77,7 +77,7 @@ class DatabaseDeadLetters:
         headers = without_dead_letter_headers(message.headers) | dict(replay_headers(message, request))
         copy = f"SELECT consumer, partition_id, {self._database.dialect.now}, message_key, ?, payload"
         sql = f"{_INSERT} {copy} FROM outbox_broker_failure WHERE id = ?"
-        self._database.execute(sql, to_json(headers), message.handle)
+        self._database.execute(sql, *encode_each([headers]), message.handle)
 
     def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
         self._database.execute("DELETE FROM outbox_broker_failure WHERE id = ?", message.handle)

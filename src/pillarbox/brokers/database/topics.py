@@ -9,11 +9,12 @@ commit after a consumer has read a higher one.
 from __future__ import annotations
 
 import json
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, count, groupby
+from operator import itemgetter
 from typing import Final, NamedTuple, Self
 
 import msgspec
@@ -29,11 +30,12 @@ from pillarbox.db.raw_sql import array_literal, chunked_by_weight
 from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import ID
-from pillarbox.events.partitions import key_hash_of, partition_of
+from pillarbox.events.partitions import hash_of
 
 PARTITIONS: Final = 16
 """The partitions of each topic. The outbox has as many and uses the same hash, so relays rarely share a partition."""
 
+_encode_lines: Final = msgspec.json.Encoder().encode_lines
 _PAGE_SIZE: Final = 1_000
 _MAX_STATEMENT_BYTES: Final = 8 * 1_048_576
 _INSERT: Final = (
@@ -48,7 +50,7 @@ _FROM_MESSAGES: Final = (
 )
 
 
-class NewRecord(NamedTuple):
+class NewRecord(msgspec.Struct, frozen=True, gc=False):
     """A message to append. Messages with the same key share a partition."""
 
     topic: str
@@ -87,12 +89,12 @@ def lock_partitions(connection: Connection, topic: str, numbers: Collection[int]
     return rows
 
 
-def to_json(value: object) -> str:
-    """Encode a value as compact JSON in ASCII, which a text column accepts whatever the database's encoding is."""
-    try:
-        return msgspec.json.encode(value).decode("ascii")  # This is much faster, but does not escape other characters.
+def encode_each(values: Sequence[object]) -> list[str]:
+    """Encode each value as compact JSON in ASCII, which a text column accepts whatever the database's encoding is."""
+    try:  # msgspec is much faster than json, but does not escape other characters.
+        return _encode_lines(values).decode("ascii").split("\n")[:-1]
     except UnicodeError:
-        return json.dumps(value, separators=(",", ":"))
+        return [json.dumps(value, separators=(",", ":")) for value in values]
 
 
 def case_sql(column: str, values: Mapping[int, int]) -> str:
@@ -106,23 +108,20 @@ def case_sql(column: str, values: Mapping[int, int]) -> str:
 
 def append(connection: Connection, records: Sequence[NewRecord]) -> list[tuple[int, int]]:
     """Insert messages in the connection's transaction, and return the partition and offset of each."""
-    numbers = [partition_of(key_hash_of(record.key, record.headers.get(ID, "")), PARTITIONS) for record in records]
-    numbers_by_topic = defaultdict[str, set[int]](set)
-    for record, number in zip(records, numbers, strict=True):
-        numbers_by_topic[record.topic].add(number)
-    contents = [(to_json(key), to_json(headers), body) for _, key, headers, body in records]
+    places = [  # The topic and the partition number of each record.
+        (record.topic, hash_of(record.headers.get(ID, "") if record.key is None else record.key) % PARTITIONS)
+        for record in records
+    ]
+    keys, headers = encode_each([record.key for record in records]), encode_each([record.headers for record in records])
 
-    ids, next_offsets = dict[tuple[str, int], int](), dict[int, int]()
-    for topic in sorted(numbers_by_topic):
-        for number, partition_id, next_offset in lock_partitions(connection, topic, numbers_by_topic[topic]):
-            ids[topic, number], next_offsets[partition_id] = partition_id, next_offset
-    rows, positions = [], []
-    for record, number, content in zip(records, numbers, contents, strict=True):
-        partition_id = ids[record.topic, number]
-        offset = next_offsets[partition_id]
-        next_offsets[partition_id] = offset + 1
-        rows.append((partition_id, offset, *content))
-        positions.append((number, offset))
+    ids, counters = dict[tuple[str, int], int](), dict[int, Iterator[int]]()
+    for topic, group in groupby(sorted(set(places)), itemgetter(0)):
+        for number, partition_id, next_offset in lock_partitions(connection, topic, [number for _, number in group]):
+            ids[topic, number], counters[partition_id] = partition_id, count(next_offset)
+    partition_ids = [ids[place] for place in places]
+    offsets = [next(counters[partition_id]) for partition_id in partition_ids]
+    next_offsets = {partition_id: next(counter) for partition_id, counter in counters.items()}
+    rows = [*zip(partition_ids, offsets, keys, headers, [record.body for record in records], strict=True)]
 
     dialect = dialect_of(connection)
     update = (
@@ -133,7 +132,7 @@ def append(connection: Connection, records: Sequence[NewRecord]) -> list[tuple[i
         update = f"WITH updated AS ({update}) SELECT {_COMMIT_DURABLY}, {NOTIFY_SQL}"
     _insert_messages(connection, rows)
     connection.exec_driver_sql(update).close()
-    return positions
+    return [(number, offset) for (_, number), offset in zip(places, offsets, strict=True)]
 
 
 def _insert_messages(connection: Connection, rows: Sequence[tuple[int, int, str, str, bytes]]) -> None:
