@@ -280,6 +280,7 @@ def _no_broker(results: Results) -> Iterator[Row]:
     for summary in _of_kind(results, "no-broker"):
         for name, figures in summary["median"].items():
             yield name, f"{figures['p50_ms']:.1f}", f"{figures['events_per_second']:,}"
+        yield "A loop that only commits one row at a time", "-", f"{summary['commit_loop_per_second']:,}"
 
 
 def _comparison(label: str, pillarbox: float, hand_written: float) -> Row:

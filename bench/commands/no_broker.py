@@ -7,7 +7,8 @@ consumer. The contenders take turns in both cases:
 - Rate: one transaction adds many events, and the time runs from its commit until the last event is handled.
 
 PgQueuer has its default settings, with which it fetches 10 jobs at a time. Pillarbox runs with its default settings,
-which commit one inbox record per transaction, and with batches.
+which commit one inbox record per transaction, and with batches. A loop that only commits one row at a time shows the
+highest rate that any worker can reach with one transaction per event.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
+import psycopg
 from sqlalchemy import make_url
 
 from bench import machine
@@ -63,7 +65,7 @@ class Pipeline:
 def start_pipeline(name: str) -> Iterator[Pipeline]:
     is_peer = name == PEER
     with fresh_database("postgres") as url:
-        database = make_url(url).set(drivername="postgresql").render_as_string(False) if is_peer else url
+        database = libpq_url(url) if is_peer else url
         module = "bench.peers.with_pgqueuer" if is_peer else "bench.peers.with_database_broker"
         config = {"module": module, "is_peer": is_peer, "database": database, "queue": "orders"}
         python = str(PEER_PYTHON) if is_peer else sys.executable
@@ -74,11 +76,27 @@ def start_pipeline(name: str) -> Iterator[Pipeline]:
             yield Pipeline(writer, worker)
 
 
+def measure_commit_loop(transactions: int) -> float:
+    """Return the transactions per second of a psycopg loop in which each transaction inserts one small row."""
+    with fresh_database("postgres") as url, psycopg.connect(libpq_url(url), autocommit=True) as connection:
+        connection.execute("CREATE TABLE handled (number integer PRIMARY KEY)")
+        started_at = time.perf_counter()
+        for number in range(transactions):
+            with connection.transaction():
+                connection.execute("INSERT INTO handled VALUES (%s)", (number,))
+        return transactions / (time.perf_counter() - started_at)
+
+
+def libpq_url(url: str) -> str:
+    return make_url(url).set(drivername="postgresql").render_as_string(hide_password=False)
+
+
 def run(options: argparse.Namespace) -> Summary:
     """Measure the latency, and then the rate. Each figure is a median."""
     version = install_peers()[PEER]
     latencies: dict[str, list[float]] = {name: [] for name in CONTENDERS}
     rates: dict[str, list[float]] = {name: [] for name in CONTENDERS}
+    commit_rates: list[float] = []
     with ExitStack() as stack:
         pipelines = {name: stack.enter_context(start_pipeline(name)) for name in CONTENDERS}
         for pipeline in pipelines.values():
@@ -89,10 +107,12 @@ def run(options: argparse.Namespace) -> Summary:
             next_turn_at = time.monotonic() + SPARSE_INTERVAL / len(pipelines) * random.uniform(0.8, 1.2)
             latencies[name].append(pipelines[name].send(1) * 1000)
             time.sleep(max(0.0, next_turn_at - time.monotonic()))
-        for name in [*pipelines] * options.rounds:
-            rates[name].append(options.events / pipelines[name].send(options.events))
-            log_progress(f"{name}: {rates[name][-1]:,.0f} events/s")
-            time.sleep(0.3)  # The worker records its last results.
+        for _ in range(options.rounds):
+            for name, pipeline in pipelines.items():
+                rates[name].append(options.events / pipeline.send(options.events))
+                log_progress(f"{name}: {rates[name][-1]:,.0f} events/s")
+                time.sleep(0.3)  # The worker records its last results.
+            commit_rates.append(measure_commit_loop(options.events))
     figures = {
         name: {"p50_ms": round(median(latencies[name]), 2), "events_per_second": round(median(rates[name]))}
         for name in CONTENDERS
@@ -103,6 +123,7 @@ def run(options: argparse.Namespace) -> Summary:
         "peers": {PEER: version},
         "events": options.events,
         "median": figures,
+        "commit_loop_per_second": round(median(commit_rates)),
         "latency_ratio": round(
             max(figures[name]["p50_ms"] for name in (DEFAULT, BATCHED)) / figures[PEER]["p50_ms"], 2
         ),
@@ -112,7 +133,8 @@ def run(options: argparse.Namespace) -> Summary:
 
 
 def format_table(summary: Summary) -> str:
-    return "\n".join(
+    lines = [
         f"{name:22} {figures['p50_ms']:>6.1f} ms from commit to handler  {figures['events_per_second']:>7,} events/s"
         for name, figures in summary["median"].items()
-    )
+    ]
+    return "\n".join([*lines, f"a loop that only commits: {summary['commit_loop_per_second']:,} transactions/s"])
