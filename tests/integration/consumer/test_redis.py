@@ -4,12 +4,14 @@ import re
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from pillarbox.brokers import IncomingMessage, Source, Subscription
+from pillarbox.brokers import Confirmed, IncomingMessage, Source, Subscription
 from pillarbox.brokers.dead_letters import DeadLetterFilter
+from pillarbox.brokers.redis.entries import group_state_key
 from pillarbox.brokers.redis.inspection import read_subscriptions
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError
 from pillarbox.events.destination import Topic
@@ -161,28 +163,78 @@ def test_trimming_keeps_entries_that_any_group_has_not_read_or_acknowledged(
     assert server.streams.ids(stream) == sent[4:], "this consumer has not acknowledged the fifth entry"
 
 
-def test_acknowledged_entries_are_trimmed_after_an_hour_by_default(harness: SourceHarness, server: OwnRedis) -> None:
-    old, recent = (f"{int((time.time() - age) * 1000)}-0".encode() for age in (4_000, 3_000))
-    for entry_id in (old, recent):
-        server.client.xadd(harness.source, {"payload": "1"}, id=entry_id)
+def test_entries_are_trimmed_when_they_and_the_consumer_are_an_hour_old(
+    harness: SourceHarness, server: OwnRedis
+) -> None:
+    old, recent = (int((time.time() - age) * 1000) for age in (4_000, 3_000))
+    for milliseconds in (old, recent):
+        server.client.xadd(harness.source, {"payload": "1"}, id=f"{milliseconds}-0")
     with harness.member(**STEADY) as member:
         member.acknowledge(fetch(member, 2))
+    with harness.member(**STEADY), harness.member("deployed-a-moment-later", **STEADY) as other:
+        other.acknowledge(fetch(other, 2))
+    server.client.hset(group_state_key(harness.source, harness.consumer), "started", old)
     trim(harness, keep=None)
     assert server.client.xlen(harness.source) == 2
     with harness.member(**STEADY):
-        assert [entry_id for entry_id, _ in server.client.xrange(harness.source)] == [recent]
+        assert [entry_id for entry_id, _ in server.client.xrange(harness.source)] == [b"%d-0" % recent]
 
 
-def test_consumer_starts_and_frees_memory_on_a_full_server(harness: SourceHarness, server: OwnRedis) -> None:
-    sent = send(harness, 5)
-    server.client.config_set("maxmemory", 1)
+def test_new_consumer_of_a_trimmed_stream_starts_only_after_the_remedy(
+    harness: SourceHarness, server: OwnRedis
+) -> None:
+    sent = send(harness, 3)
     with harness.member(**STEADY) as member:
-        received = fetch(member, 5)
-        with pytest.raises(BrokerUnavailableError, match="out of memory"):
-            member.dead_letter(received[0], "failed", 1)
-        member.acknowledge(received)
+        member.acknowledge(fetch(member, 2))
     trim(harness)
-    assert (ids(received), server.client.xlen(harness.source)) == (sent, 0)
+    with pytest.raises(InvalidConsumerError, match="would miss the 2 entries") as raised, harness.member("late"):
+        pass
+    assert len(server.client.xinfo_groups(harness.source)) == 1
+    server.client.execute_command(str(raised.value).split("`")[1])
+    with harness.member("late", **STEADY) as late:
+        assert ids(fetch(late, 1)) == sent[2:]
+
+
+def test_trimming_keeps_the_entries_of_a_rewound_group_that_has_pending_entries(
+    harness: SourceHarness, server: OwnRedis
+) -> None:
+    sent = send(harness, 3)
+    with harness.member(**STEADY) as member:
+        member.acknowledge(received := fetch(member, 3))
+    server.client.xgroup_create(harness.source, "other", received[1].origin)
+    server.client.xreadgroup("other", "reader", {harness.source: ">"})
+    server.client.xgroup_setid(harness.source, "other", "0")
+    trim(harness)
+    assert server.streams.ids(harness.source) == sent
+
+
+def test_full_server_stores_dead_letters_and_retries_so_that_its_memory_is_freed(
+    harness: SourceHarness, server: OwnRedis
+) -> None:
+    sent = harness.send(*[harness.message(payload=b"x" * 200_000) for _ in range(30)])
+    server.client.config_set("maxmemory", server.client.info("memory")["used_memory"] - 2_000_000)
+    with closing(harness.under_test.publisher()) as publisher:
+        assert "out of memory" in publisher.publish([harness.message()])[0].reason
+        with harness.member(**STEADY) as member:
+            received = fetch(member, 30)
+            member.dead_letter(received[0], "failed", 1)
+            member.retry_later(received[1], FOREVER, "failed", 1)
+            member.acknowledge(received)
+        trim(harness)
+        wait_until(lambda: publisher.publish([harness.message()]) == [Confirmed()])
+    assert server.streams.ids(f"{harness.source}.{harness.consumer}.dead") == sent[:1]
+    assert server.streams.ids(f"{harness.source}.{harness.consumer}.retry") == sent[1:2]
+
+
+def test_entry_with_more_fields_than_a_script_accepts_can_be_dead_lettered(
+    harness: SourceHarness, server: OwnRedis
+) -> None:
+    for count in (3_940, 5_000):
+        server.client.xadd(harness.source, dict.fromkeys(range(count), "x"))
+    with harness.member(**STEADY) as member:
+        for incoming in fetch(member, 2):
+            member.dead_letter(incoming, "malformed", 1)
+    assert server.client.xlen(f"{harness.source}.{harness.consumer}.dead") == 2
 
 
 # Interference and outages
@@ -273,9 +325,10 @@ def test_members_and_lag_are_reported(harness: SourceHarness, server: OwnRedis) 
         reported = subscription(harness)
         assert (reported.members, reported.waiting, reported.destinations) == (1, 60, [harness.source])
         assert reported.oldest_age >= 500
+        member.retry_later(received[0], FOREVER, "failed", 1)
         member.acknowledge(received)
     reported = subscription(harness)
-    assert (reported.members, reported.waiting) == (0, 58)
+    assert (reported.members, reported.waiting) == (0, 59), "58 entries and one retry are waiting"
     assert reported.oldest_age < 499
     assert read_subscriptions(server.url, [Topic("missing")], [("c", "absent")], timeout=60) == ([], [], "")
 

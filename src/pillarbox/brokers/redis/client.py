@@ -131,7 +131,10 @@ class RedisClient:
             fix = "Check the URL's user and password. docs/guides/redis.md lists the ACL rules that Pillarbox needs."
             return AccessDeniedError(f"{self.name} denied access: {text}.", fix=fix)
         if isinstance(error, redis.exceptions.OutOfMemoryError):
-            fix = "Raise maxmemory, start the consumers that are behind, or lower the consumers' `keep` option."
+            fix = (
+                "Consumers delete an entry once every group has acknowledged it and `keep` seconds have passed. Start"
+                " the stopped consumers, delete unused groups with XGROUP DESTROY, lower `keep`, or raise maxmemory."
+            )
             return BrokerUnavailableError(f"{self.name} is out of memory: {text}.", fix=fix)
         if isinstance(error, redis.ResponseError):
             fix = "Correct the problem that the server reports. Committed events wait in the outbox."

@@ -13,6 +13,7 @@
 -- The state is a hash with these fields:
 --   member:<name>      when the member's lease expires, in Unix milliseconds
 --   partition-<digit>  the member that owns the partition
+--   started            when the consumer first started, in Unix milliseconds
 --   last               the ID of the last entry that was assigned to a partition
 --
 -- allow-oom lets consumers continue when the server's memory is full, because only they can free memory.
@@ -77,19 +78,28 @@ local function trim(groups)
   local first_needed = string.format('%.0f-0', math.max(0, now + 1 - keep))
   for name, last_delivered in pairs(groups) do
     local milliseconds, sequence = last_delivered:match('(%d+)-(%d+)')
-    local oldest_pending = redis.call('XPENDING', stream, name, '-', '+', 1)[1]
+    -- After XGROUP SETID, pending entries can come after unread ones. They are not the first that the group needs.
+    local oldest_pending = redis.call('XPENDING', stream, name, '-', last_delivered, 1)[1]
     local needed = oldest_pending and oldest_pending[1] or string.format('%s-%.0f', milliseconds, sequence + 1)
     if is_before(needed, first_needed) then first_needed = needed end
   end
   redis.call('XTRIM', stream, 'MINID', first_needed)
 end
 
--- 1. Create the group if it is new or was deleted.
+-- 1. Create the group if it is new or was deleted. If it would miss entries, only return their number.
 local groups, state = read_groups(), to_table(redis.call('HGETALL', state_key))
 local created = not groups[group]
 if created then
+  if redis.call('EXISTS', stream) == 1 then
+    local info = to_table(redis.call('XINFO', 'STREAM', stream))
+    if info['entries-added'] > info.length then return info['entries-added'] - info.length end
+  end
   redis.call('XGROUP', 'CREATE', stream, group, '0', 'MKSTREAM')
   groups[group] = '0-0'
+end
+if created or not state.started then
+  state.started = now
+  redis.call('HSET', state_key, 'started', string.format('%.0f', now))
 end
 
 -- 2. If anything else has moved the group, such as XGROUP SETID or another program's XREADGROUP, take over that
@@ -114,7 +124,8 @@ end
 if tonumber(state[member] or 0) - now < lease * 0.8 then
   state[member] = now + lease
   redis.call('HSET', state_key, member, string.format('%.0f', now + lease))
-  if keep >= 0 then trim(groups) end
+  -- A new consumer waits before it trims old entries, because other consumers may be starting for the first time too.
+  if keep >= 0 and now - state.started >= keep then trim(groups) end
 end
 local members, is_live = {}, {}
 for name, value in pairs(state) do

@@ -72,13 +72,21 @@ def read_subscriptions(
         types = client.call(*(("TYPE", key) for key in keys), deadline=deadline)
         streams = [key for key, key_type in zip(keys, types, strict=True) if key_type == b"stream"]
         for stream in streams:
-            for group in map(to_dict, client.call(("XINFO", "GROUPS", stream), deadline=deadline)[0]):
-                subscription = _read_group(client, stream, group, deadline)
+            for subscription in _read_groups(client, stream, deadline):
+                retry_stream = retry_name(stream, subscription.consumer)
+                if client.call(("EXISTS", retry_stream), deadline=deadline) == [1]:
+                    retries = sum(group.waiting for group in _read_groups(client, retry_stream, deadline))
+                    subscription = subscription._replace(waiting=subscription.waiting + retries)
                 if stream in names:
                     subscriptions.append(subscription._replace(destinations=[stream]))
                 elif (subscription.consumer, stream) in consumers:
                     subscriptions.append(subscription)
     return SubscriptionReport(subscriptions, [stream for stream in streams if stream in names])
+
+
+def _read_groups(client: RedisClient, stream: str, deadline: float) -> list[Subscription]:
+    (groups,) = client.call(("XINFO", "GROUPS", stream), deadline=deadline)
+    return [_read_group(client, stream, to_dict(group), deadline) for group in groups]
 
 
 def _read_group(client: RedisClient, stream: str, group: Mapping[str, Any], deadline: float) -> Subscription:

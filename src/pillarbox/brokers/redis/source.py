@@ -111,7 +111,7 @@ class RedisSource:
         return self._outage.reason
 
     def open(self) -> None:
-        """Create the streams and groups if necessary, and join the groups."""
+        """Create and join the groups. Raise InvalidConsumerError (PB-041) if a new one would miss trimmed entries."""
         self._fetch(0.0, 0)
         self._opened = True
 
@@ -161,7 +161,14 @@ class RedisSource:
         position = (self._consumer, self._member, stream.partitions, stream.cursor)
         return ("EVALSHA", self._script_hash, len(keys), *keys, *position, limit, self._lease_ms, keep_ms)
 
-    def _receive(self, stream: _Stream, reply: Sequence[Any], requested_at: float) -> None:
+    def _receive(self, stream: _Stream, reply: Sequence[Any] | int, requested_at: float) -> None:
+        if isinstance(reply, int):
+            raise InvalidConsumerError(
+                f"The consumer {self._consumer!r} has no group on the stream {stream.name!r}, and would miss the"
+                f" {reply:,} entries that were already trimmed or deleted.",
+                fix=f"To start at the oldest remaining entry, run `XGROUP CREATE {stream.name} {self._consumer} 0`."
+                " To also get the earlier events, see 'Add a consumer later' in docs/guides/redis.md.",
+            )
         partitions, cursor, changed, lease_ms, created, deleted, entries = reply
         if changed:
             self._revoke(stream)
