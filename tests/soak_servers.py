@@ -181,6 +181,9 @@ def _to_arguments(options: Mapping[str, Any]) -> Iterator[str]:
 
 def main(arguments: list[str]) -> int:
     """Start the pair, and run the soak on it."""
+    if not arguments or arguments[0].startswith("-"):
+        print(__doc__, f"Databases: {', '.join(DATABASES)}. Brokers: {', '.join(BROKERS)}.", sep="\n")
+        return 2
     with start_pair(arguments[0]) as pair:
         command = [sys.executable, "-m", "pillarbox", "lab", "soak", *_to_arguments(pair.options), *arguments[1:]]
         command += ["--database", pair.database, "--broker", pair.broker]

@@ -32,7 +32,7 @@ from tests.sqs_server import Queues, behind_proxy
 class Sqs:
     """Implements both `PublisherUnderTest` and `BrokerUnderTest`."""
 
-    capabilities = ConsumerCapabilities("sqs", broadcast=False)
+    capabilities = ConsumerCapabilities("sqs", broadcast=False, several_consumers=False)
     too_large = 1024 * 1024 + 1
 
     def __init__(self, url: str, *, fifo: bool = True) -> None:
@@ -67,8 +67,8 @@ class Sqs:
         self.queues.send(source, b64encode(body).decode(), bodyEncoding="base64")  # SQS accepts only text.
 
     def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
-        source, consumer = name.removesuffix(".dead").rsplit(".", 1)
-        letters = self.queues.take(own_queue_name(source, consumer, "dead"), at_least)
+        source, _ = name.removesuffix(".dead").rsplit(".", 1)
+        letters = self.queues.take(own_queue_name(source, "dead"), at_least)
         return [
             DeadLetterCopy(key, headers if key is None else {**headers, KEY: key}, body)
             for headers, body, key, *_ in letters

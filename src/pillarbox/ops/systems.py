@@ -30,7 +30,7 @@ class BrokerAccess:
     """Read access to a broker.
 
     Attributes:
-        open_reader: Opens a topic reader. None for a broker such as RabbitMQ, which does not keep delivered messages.
+        open_reader: Opens a topic reader. None if the broker's adapter has none, as for RabbitMQ and Redis.
         find_dead_letter: Takes a consumer, a topic or queue, and an event ID. Searches that consumer's dead letters.
     """
 
@@ -109,4 +109,4 @@ def record_failure(system: str, gaps: list[Gap]) -> Iterator[None]:
 def build_unreadable_broker_gap(broker: BrokerAccess | None) -> Gap:
     if broker is None:
         return Gap(BROKER, gettext("no broker is configured (--broker URL)"))
-    return Gap(BROKER, gettext("this broker does not keep delivered messages"))
+    return Gap(BROKER, gettext("Pillarbox cannot search this kind of broker"))

@@ -14,12 +14,20 @@ import pytest
 from pillarbox.brokers.dead_letters import DeadLetterFilter, ReplayResult
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.brokers.registry import make_publisher, make_source, open_publisher
+from pillarbox.brokers.retries import read_retry_headers
 from pillarbox.brokers.sqs import publisher as sqs_publisher
+from pillarbox.brokers.sqs import queues as sqs_queues
 from pillarbox.brokers.sqs import source as sqs_source
 from pillarbox.brokers.sqs.queues import HeldMessages, Queue, own_queue_name
 from pillarbox.brokers.sqs.subscriptions import read_subscriptions
 from pillarbox.brokers.subscriptions import Subscription
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, DeliveryLimitError
+from pillarbox.errors import (
+    AccessDeniedError,
+    BrokerUnavailableError,
+    DeliveryLimitError,
+    InvalidConsumerError,
+    SourceMissingError,
+)
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.consumer_dead_letters import list_dead_letters, replay_dead_letters
 from pillarbox_lab.conformance.publisher_harness import count_outcomes, message, messages
@@ -148,6 +156,11 @@ class TestErrors:
         assert "the server's text" in outcome.reason
         assert len(requests) == 1
 
+    def test_destination_that_aws_calls_invalid_does_not_dead_letter_its_events(self) -> None:
+        with failing_aws(403, "InvalidParameterValue") as (url, _), closing(make_publisher(url)) as publisher:
+            (outcome,) = publisher.publish([message(Topic("orders"))])  # With the status 403, the lookup fails.
+        assert outcome == Rejected(outcome.reason, permanent=False, destination_wide=True)
+
     def test_credentials_file_is_read_again_after_the_credentials_were_refused(
         self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
     ) -> None:
@@ -235,6 +248,15 @@ class TestConsuming:
             (retry,) = fetch(member, 1)
             assert retry.due <= time.time() + 1
 
+    def test_retry_is_due_before_sqs_deletes_it(self, harness: SourceHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(sqs_source, "_MAX_DELAY_SECONDS", 0)
+        monkeypatch.setattr(sqs_source.SqsSource, "_take_due_retries", lambda _, copies: copies)
+        harness.send(harness.message())
+        with harness.member() as member:
+            member.retry_later(*fetch(member, 1), 30 * 86_400, "later", 1)
+            (copy,) = fetch(member, 1)
+        assert read_retry_headers(copy.headers).due <= time.time() + 7 * 86_400
+
     def test_dead_letter_is_replayed_within_the_deduplication_interval_and_counts_as_lag(
         self, sqs: Sqs, harness: SourceHarness
     ) -> None:
@@ -260,7 +282,7 @@ class TestConsuming:
             (incoming,) = fetch(member, 1)
             member.dead_letter(incoming, "malformed", 1)
         assert (incoming.key, incoming.body, incoming.headers) == ("g-1", b"not base64!", attributes | {"id": "\\xff"})
-        (dead,) = sqs.queues.take(own_queue_name(harness.source, harness.consumer, "dead"), 1)
+        (dead,) = sqs.queues.take(own_queue_name(harness.source, "dead"), 1)
         assert (dead.body, dead.headers.items() >= incoming.headers.items()) == (incoming.body, True)
 
     @pytest.mark.long
@@ -268,7 +290,7 @@ class TestConsuming:
         self, sqs: Sqs, harness: SourceHarness
     ) -> None:
         sent = harness.send(harness.message(payload=b"x" * (sqs.too_large - 400)))
-        dead_queue = own_queue_name(harness.source, harness.consumer, "dead")
+        dead_queue = own_queue_name(harness.source, "dead")
         with harness.member() as member:
             (incoming,) = fetch(member, 1)
             sqs.queues.sqs.delete_queue(QueueUrl=sqs.queues.url_of(dead_queue))
@@ -290,21 +312,60 @@ class TestConsuming:
         assert len(list_dead_letters(harness)) == 25
 
 
-def test_low_receive_limit_and_a_second_consumer_are_errors(sqs: Sqs, sqlite_url: str) -> None:
+class TestOneConsumerPerQueue:
+    def test_second_consumer_is_refused_until_the_queue_is_handed_over_with_its_dead_letters(
+        self, sqs: Sqs, harness: SourceHarness
+    ) -> None:
+        sent = harness.send(harness.message())
+        with harness.member("stock") as member:
+            (incoming,) = fetch(member, 1)
+            member.dead_letter(incoming, "no", 1)
+            member.acknowledge([incoming])
+        with pytest.raises(InvalidConsumerError, match="belongs to the consumer 'stock'") as raised, harness.member():
+            pass
+        with pytest.raises(SourceMissingError, match="belongs to the consumer 'stock'"):
+            list_dead_letters(harness)
+
+        *_, url, _, tag = str(raised.value).split("`")[1].split()
+        sqs.queues.sqs.tag_queue(QueueUrl=url, Tags=dict([tag.split("=")]))
+        assert replay_dead_letters(harness, DeadLetterFilter()).replayed == 1
+        with harness.member() as member:
+            assert ids(fetch(member, 1)) == sent
+        with pytest.raises(InvalidConsumerError), harness.member("stock"):
+            pass
+
+    def test_only_one_of_two_consumers_that_both_find_no_retry_queue_starts(
+        self, harness: SourceHarness, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        find_queue = sqs_queues.find_queue
+
+        def start_the_other_consumer_after_the_lookup(*arguments: Any) -> Queue | None:
+            found = find_queue(*arguments)
+            monkeypatch.setattr(sqs_queues, "find_queue", find_queue)
+            with harness.member("billing"):
+                return found
+
+        monkeypatch.setattr(sqs_queues, "find_queue", start_the_other_consumer_after_the_lookup)
+        with pytest.raises(InvalidConsumerError, match="belongs to the consumer 'billing'"), harness.member("stock"):
+            pass
+
+    def test_retry_queue_without_the_tag_is_refused(self, sqs: Sqs, harness: SourceHarness) -> None:
+        sqs.queues.make(own_queue_name(harness.source, "retry"))
+        with pytest.raises(InvalidConsumerError, match="names no consumer"), harness.member():
+            pass
+
+
+def test_low_receive_limit_and_a_missing_queue_are_errors(sqs: Sqs, sqlite_url: str) -> None:
     target = sqs.queues.attributes(sqs.queues.make(fifo=False))["QueueArn"]
     policy = json.dumps({"deadLetterTargetArn": target, "maxReceiveCount": 3})
-    risky, shared, safe = sqs.queues.make(fifo=False, RedrivePolicy=policy), sqs.queues.make(), sqs.queues.make()
+    risky, safe = sqs.queues.make(fifo=False, RedrivePolicy=policy), sqs.queues.make()
     with closing(make_source(sqs.url, "stock", [risky], {})) as source, pytest.raises(DeliveryLimitError, match="= 3"):
         source.open()
-    for consumer in ("stock", "billing"):
-        with closing(make_source(sqs.url, consumer, [shared], {})) as source:
-            source.open()
 
     doctor = DoctorHarness(sqlite_url)
     doctor.settings["broker"] = sqs.url
     doctor.assert_verdict("sqs-queues", "pass", "FIFO queue", destinations=[safe], within=30)
     doctor.assert_verdict("sqs-queues", "fail", "does not exist", destinations=["missing"], within=30)
-    doctor.assert_verdict("sqs-queues", "fail", "--billing--dead", destinations=[shared], within=30)
     result = doctor.assert_verdict("sqs-queues", "fail", "maxReceiveCount = 3", destinations=[risky], within=30)
     assert "standard queue" in evidence_text(result)
     doctor.engine.dispose()

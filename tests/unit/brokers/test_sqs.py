@@ -7,12 +7,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pillarbox.brokers.registry import make_publisher
 from pillarbox.brokers.sqs.client import parse_aws_url
 from pillarbox.brokers.sqs.encoding import decode, encode
 from pillarbox.brokers.sqs.queues import own_queue_name
-from pillarbox.errors import InvalidUrlError
+from pillarbox.errors import BrokerMismatchError, InvalidUrlError
 from pillarbox.events.message import RESERVED_HEADERS
 from pillarbox.masking import mask_whole_url
+from pillarbox.relay.polling.broker_registry import BrokerRecord, check_broker
 
 
 @pytest.mark.parametrize(
@@ -25,6 +27,8 @@ from pillarbox.masking import mask_whole_url
         ("sqs://eu-west-1?endpoint=http://u:s3cret@host", "invalid endpoint"),
         ("sqs://eu-west-1?region=x", "unknown option"),
         ("sns://eu-west-1", "needs an account ID"),
+        ("sqs://eu-west-1", "needs an account ID"),
+        ("sqs://eu-west-1?endpoint=https://vpce-1.sqs.eu-west-1.vpce.amazonaws.com", "needs an account ID"),
     ],
 )
 def test_invalid_url_is_explained_without_its_secret(url: str, problem: str) -> None:
@@ -38,10 +42,16 @@ def test_valid_url_is_shown_in_full() -> None:
     assert (mask_whole_url(url), parse_aws_url(url).region) == (url, "us-gov-west-1")
 
 
-def test_different_consumers_get_different_valid_queue_names() -> None:
-    pairs = [("a", "b--c"), ("a--b", "c"), ("a", "b.c"), ("a", "b_c"), ("q" * 80, "x"), ("q" * 80, "y"), ("a", "库存")]
-    names = {own_queue_name(source, consumer, "retry") for source, consumer in pairs}
-    assert len(names) == len(pairs)
+def test_relay_refuses_the_queues_of_another_account() -> None:
+    first, second = (make_publisher(f"sqs://eu-west-1?account={digit * 12}").identity() for digit in "12")
+    with pytest.raises(BrokerMismatchError, match="account 222222222222"):
+        check_broker(BrokerRecord(first), second, connected=True)
+
+
+def test_different_sources_get_different_valid_queue_names() -> None:
+    sources = ["a", "a.fifo", "a_fifo", "q" * 73, "q" * 74, "q" * 75 + ".fifo"]
+    names = {own_queue_name(source, "retry") for source in sources}
+    assert len(names) == len(sources)
     assert all(re.fullmatch(r"[A-Za-z0-9_-]{1,80}", name) for name in names)
 
 

@@ -94,7 +94,7 @@ def test_every_scheme_creates_a_matching_publisher() -> None:
         "amqps": "amqps://h",
         "nats": "nats://h",
         "sns": "sns://eu-west-1?account=123456789012",
-        "sqs": "sqs://eu-west-1",
+        "sqs": "sqs://eu-west-1?account=123456789012",
         "redis": "redis://h",
         "rediss": "rediss://h",
         "memory": "memory:",

@@ -8,6 +8,7 @@ number of matching dead letters, the number that were replayed, and the requeste
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from datetime import UTC, datetime
 
 import pytest
@@ -57,8 +58,9 @@ class DeadLetterConformance:
     ) -> None:
         with source_harness.member() as member:
             sent = create_dead_letters(source_harness, member, 3)
-            with source_harness.member("another") as other:
-                if source_harness.under_test.capabilities.broadcast:  # each consumer group gets its own copy
+            capabilities = source_harness.under_test.capabilities
+            with source_harness.member("another") if capabilities.several_consumers else nullcontext() as other:
+                if other and capabilities.broadcast:  # each consumer group gets its own copy
                     other.acknowledge(fetch(other, 3))
                 assert replay_dead_letters(source_harness, DeadLetterFilter(frozenset({sent[1]}))) == ReplayResult(
                     1, 1, []
@@ -72,7 +74,7 @@ class DeadLetterConformance:
                 )
                 assert replayed.source == source_harness.source
                 assert not (dead_letters.ADDED | retries.HEADERS) & replayed.headers.keys()
-                assert receives_nothing(other, 1.0)
+                assert other is None or receives_nothing(other, 1.0)
             member.acknowledge([replayed])
         assert [dead.event_id for dead in list_dead_letters(source_harness)] == [sent[0], sent[2]]
         assert replay_dead_letters(source_harness, DeadLetterFilter(frozenset({sent[1]}))) == ReplayResult(

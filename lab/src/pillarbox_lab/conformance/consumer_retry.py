@@ -62,6 +62,8 @@ class RetryConformance:
             assert receives_nothing(member, 0.5)
 
     def test_retried_message_is_redelivered_only_to_its_own_consumer(self, source_harness: SourceHarness) -> None:
+        if not source_harness.under_test.capabilities.several_consumers:
+            pytest.skip("this broker allows only one consumer for each source")
         source_harness.send(source_harness.message())
         with source_harness.member() as member_a, source_harness.member("another") as member_b:
             first, receiver, bystander = receive_from_either(member_a, member_b)

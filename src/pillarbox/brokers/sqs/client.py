@@ -39,7 +39,7 @@ class AwsUrl(NamedTuple):
 
 def parse_aws_url(url: str) -> AwsUrl:
     """Parse a broker URL. Raise InvalidUrlError (PB-002) if it is invalid."""
-    example = "sqs://eu-west-1 or sns://eu-west-1?account=123456789012"
+    example = "sqs://eu-west-1?account=123456789012"
     parts = parse_broker_url(url, example=example, default_port=0)
     refuse_unknown_options(parts, OPTIONS)
     (region, port), (account, profile, endpoint) = parts.hosts[0], map(parts.options.get, OPTIONS)
@@ -53,8 +53,13 @@ def parse_aws_url(url: str) -> AwsUrl:
             f"{parts.redacted} does not name an AWS region.",
             fix=f"Use a URL such as {example}. For a local server, add the option endpoint=http://localhost:9324.",
         )
-    if (account is not None or parts.scheme == "sns") and not re.fullmatch(r"[0-9]{12}", account or ""):
-        raise InvalidUrlError(f"{parts.redacted} needs an account ID of 12 digits.", fix="Add ?account=123456789012.")
+    # Without an account, credentials of another account would silently use that account's queue of the same name.
+    is_local_sqs = parts.scheme == "sqs" and endpoint is not None and not re.search(r"\.(amazon)?aws\b", endpoint)
+    if not re.fullmatch(r"[0-9]{12}", account or "") and not (is_local_sqs and account is None):
+        raise InvalidUrlError(
+            f"{parts.redacted} needs an account ID of 12 digits.",
+            fix="Add the ID of the AWS account that owns the queues or topics, for example ?account=123456789012.",
+        )
     if endpoint is not None and not re.fullmatch(r"https?://[\w.:\[\]-]+/?", endpoint):
         raise InvalidUrlError(f"{parts.redacted} has an invalid endpoint.", fix="Use endpoint=https://HOST:PORT.")
     return AwsUrl(parts.scheme, region, account, profile, endpoint)

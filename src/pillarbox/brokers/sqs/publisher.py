@@ -73,7 +73,9 @@ class SqsPublisher:
     def identity(self) -> BrokerIdentity:
         url = self._client.url
         address = url.endpoint.partition("//")[2].rstrip("/") if url.endpoint else f"{self.service}.{url.region}"
-        return BrokerIdentity(self.service, (address.lower(),), namespace=url.region, cluster_id=url.account or "")
+        # A relay refuses another namespace. If the account were the cluster ID, the relay would only report a change.
+        namespace = f"{url.region}, account {url.account}" if url.account else url.region
+        return BrokerIdentity(self.service, (address.lower(),), namespace)
 
     def open(self) -> None:
         """Check that AWS responds and accepts the credentials, by looking up a destination that need not exist."""
@@ -122,6 +124,8 @@ class SqsPublisher:
         try:
             address = self._locate(destination)
         except RequestError as error:
+            if error.cause == "invalid":  # The destination is invalid, not the messages.
+                error.cause = "missing"
             outcome = to_outcome(error)
             return [Unavailable(outcome.reason) if isinstance(outcome, Unknown) else outcome] * len(entries)
         try:

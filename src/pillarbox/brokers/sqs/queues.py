@@ -7,7 +7,6 @@ timeout for as long as the process runs, so a short timeout suits both slow hand
 from __future__ import annotations
 
 import json
-import re
 import threading
 import time
 from collections import defaultdict
@@ -23,6 +22,9 @@ from pillarbox.brokers.sqs.encoding import encode
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.sqs")
+
+CONSUMER_TAG: Final = "pillarbox-consumer"
+"""The tag of a retry queue that names the consumer. Two consumers of one queue would each miss events."""
 
 MAX_RETENTION_SECONDS: Final = 14 * 86_400
 MIN_RECEIVE_LIMIT: Final = 100
@@ -78,31 +80,43 @@ def find_queue(client: Client, name: str, account: str | None = None) -> Queue |
         return None
 
 
-def own_queue_name(source: str, consumer: str, kind: Literal["dead", "retry"]) -> str:
-    """Return the name of a consumer's dead-letter or retry queue. A name that SQS would reject gets a hash.
+def own_queue_name(source: str, kind: Literal["dead", "retry"]) -> str:
+    """Return the name of a queue's dead-letter or retry queue. A name that is too long or ambiguous gets a hash.
 
-    >>> own_queue_name("orders.fifo", "stock", "dead"), own_queue_name("orders", "stock.eu", "retry")[:17]
-    ('orders_fifo--stock--dead', 'orders--stock_eu-')
+    >>> own_queue_name("orders.fifo", "dead"), own_queue_name("orders_fifo", "retry")[:12]
+    ('orders_fifo--dead', 'orders_fifo-')
     """
-    name = f"{source.replace('.', '_')}--{consumer}"
-    if not re.fullmatch(r"[A-Za-z0-9_-]{1,73}", name) or name.count("--") > 1:
-        digest = sha256(json.dumps([source, consumer]).encode()).hexdigest()
-        name = f"{re.sub(r'[^A-Za-z0-9_-]', '_', name)[:60]}-{digest[:12]}"
+    name = source.replace(".", "_")
+    if len(name) > 73 or source.endswith("_fifo"):
+        name = f"{name[:60]}-{sha256(source.encode()).hexdigest()[:12]}"
     return f"{name}--{kind}"
 
 
-def ensure_own_queue(client: Client, name: str, source: Queue) -> Queue:
+def ensure_own_queue(client: Client, name: str, source: Queue, consumer: str) -> Queue:
     """Return a dead-letter or retry queue. If it does not exist, create it with the same encryption as ``source``.
 
     It is always a standard queue. A FIFO queue cannot delay a single message, and cannot be listed beyond the first
-    ten messages of a key.
+    ten messages of a key. If two consumers create it at the same time, SQS keeps the tag of the first one.
     """
     if (queue := find_queue(client, name)) is not None:
         return queue
     attributes = {"MessageRetentionPeriod": str(MAX_RETENTION_SECONDS)}
     if key := source.attributes.get("KmsMasterKeyId"):
         attributes["KmsMasterKeyId"] = key
-    return Queue(name, client.request("create_queue", name, QueueName=name, Attributes=attributes)["QueueUrl"], {})
+    tags = {"tags": {CONSUMER_TAG: consumer}} if name.endswith("--retry") else {}
+    try:
+        created = client.request("create_queue", name, QueueName=name, Attributes=attributes, **tags)
+    except RequestError:  # AWS reports an error if another consumer has just created the queue.
+        if (queue := find_queue(client, name)) is None:
+            raise
+        return queue
+    return Queue(name, created["QueueUrl"], {})
+
+
+def read_consumer_name(client: Client, retry_queue: Queue) -> str:
+    """Return the name of the only consumer that may read this retry queue's source. Empty if the tag is missing."""
+    tags = client.request("list_queue_tags", retry_queue.name, QueueUrl=retry_queue.url).get("Tags", {})
+    return str(tags.get(CONSUMER_TAG, ""))
 
 
 def send_copy(

@@ -18,6 +18,8 @@ from pillarbox.brokers.dead_letters import DeadLetterMessage, ReplayRequest
 from pillarbox.brokers.sqs.client import MAX_ENTRIES, Client, RequestError, call_within, parse_aws_url
 from pillarbox.brokers.sqs.encoding import decode, group_id
 from pillarbox.brokers.sqs.queues import (
+    CONSUMER_TAG,
+    MAX_RETENTION_SECONDS,
     MIN_RECEIVE_LIMIT,
     Delivery,
     HeldMessages,
@@ -25,9 +27,10 @@ from pillarbox.brokers.sqs.queues import (
     describe_queue,
     ensure_own_queue,
     own_queue_name,
+    read_consumer_name,
     send_copy,
 )
-from pillarbox.errors import DeliveryLimitError, InvalidConsumerError
+from pillarbox.errors import DeliveryLimitError, InvalidConsumerError, SourceMissingError
 from pillarbox.events.message import ID, KEY
 from pillarbox.logs import get_logger
 
@@ -48,7 +51,7 @@ class SqsSource:
     """Implements `pillarbox.brokers.Source` for SQS. One thread receives from each queue and from each retry queue.
 
     Args:
-        url: ``sqs://REGION``, or an ``sns://`` URL to read queues in its region and account.
+        url: ``sqs://REGION?account=ID``, or an ``sns://`` URL to read queues in its region and account.
         consumer: The consumer's name.
         sources: The names of the queues to read. They must exist.
         visibility_timeout: The time in seconds until the messages of a killed process are redelivered. A handler may
@@ -90,14 +93,11 @@ class SqsSource:
 
         Raises:
             DeliveryLimitError: A queue's redrive policy could remove events that never failed (PB-140).
+            InvalidConsumerError: A queue belongs to another consumer, or would delete failed events early (PB-041).
         """
         for source in self._sources:
             call_within(3 * self._timeout, partial(self._prepare_queues, source))
-            if problem := self._queues[source, "source"].redrive_problem:
-                raise DeliveryLimitError(
-                    f"The consumer {self._consumer!r} cannot start, because {problem}.",
-                    fix=f"Remove the redrive policy, or set its maxReceiveCount to at least {MIN_RECEIVE_LIMIT}.",
-                )
+            self._refuse_unsafe_queues(source)
         self._held = HeldMessages(self._client, self._visibility_timeout, self._timeout)
         for (source, kind), queue in list(self._queues.items()):
             if kind != "dead":
@@ -132,6 +132,7 @@ class SqsSource:
         call_within(self._timeout, partial(self._send_copy, incoming, "dead", dict(added), 0))
 
     def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
+        seconds = min(seconds, MAX_RETENTION_SECONDS / 2)  # SQS would otherwise delete the retry before it is handled.
         added = retries.retry_headers(incoming.origin, seconds, reason, attempts)
         delay = min(math.ceil(max(seconds, 0.0)), _MAX_DELAY_SECONDS)
         call_within(self._timeout, partial(self._send_copy, incoming, "retry", dict(added), delay))
@@ -154,8 +155,32 @@ class SqsSource:
         queue = self._queues[source, "source"] = describe_queue(self._client, source, self._client.url.account)
         kinds: tuple[Literal["dead", "retry"], ...] = ("retry", "dead")
         for kind in kinds:
-            name = own_queue_name(source, self._consumer, kind)
-            self._queues[source, kind] = ensure_own_queue(self._client, name, queue)
+            name = own_queue_name(source, kind)
+            self._queues[source, kind] = ensure_own_queue(self._client, name, queue, self._consumer)
+
+    def _refuse_unsafe_queues(self, source: str) -> None:
+        retry_queue = self._queues[source, "retry"]
+        owner = call_within(self._timeout, partial(read_consumer_name, self._client, retry_queue))
+        if owner != self._consumer:
+            problem = f"it belongs to the consumer {owner!r}" if owner else f"{retry_queue.name} names no consumer"
+            raise InvalidConsumerError(
+                f"The consumer {self._consumer!r} cannot read the queue {source!r}, because {problem}. Two consumers of"
+                " one queue would each get only some of the events.",
+                fix="Give each consumer its own queue, and subscribe the queues to an SNS topic. To rename a consumer"
+                " or hand its queue over, stop all processes of the previous consumer, and run `aws sqs tag-queue"
+                f" --queue-url {retry_queue.url} --tags {CONSUMER_TAG}={self._consumer}`.",
+            )
+        if problem := self._queues[source, "source"].redrive_problem:
+            raise DeliveryLimitError(
+                f"The consumer {self._consumer!r} cannot start, because {problem}.",
+                fix=f"Remove the redrive policy, or set its maxReceiveCount to at least {MIN_RECEIVE_LIMIT}.",
+            )
+        for queue in (retry_queue, self._queues[source, "dead"]):
+            if int(queue.attributes.get("MessageRetentionPeriod", MAX_RETENTION_SECONDS)) < MAX_RETENTION_SECONDS:
+                raise InvalidConsumerError(
+                    f"The consumer {self._consumer!r} cannot start, because {queue.name} deletes failed events early.",
+                    fix=f"Set the queue's MessageRetentionPeriod to {MAX_RETENTION_SECONDS} (14 days).",
+                )
 
     def _send_copy(self, incoming: IncomingMessage, kind: str, added: Mapping[str, str], delay: int) -> None:
         queue = self._queues[incoming.source, kind]
@@ -253,12 +278,18 @@ class SqsDeadLetters:
 
     def __init__(self, url: str, consumer: str, source: str, *, timeout: float = 10.0) -> None:
         self._client = Client(parse_aws_url(url), "sqs", timeout)
-        self._names = own_queue_name(source, consumer, "dead"), own_queue_name(source, consumer, "retry")
+        self._consumer = consumer
+        self._source = source
         self._timeout = timeout
         self._held: HeldMessages | None = None
 
     def open(self) -> None:
-        self._dead, self._retry = map(self._describe, self._names)
+        self._dead = self._describe(own_queue_name(self._source, "dead"))
+        self._retry = self._describe(own_queue_name(self._source, "retry"))
+        owner = call_within(self._timeout, partial(read_consumer_name, self._client, self._retry))
+        if owner != self._consumer:
+            text = f"The queue {self._source!r} belongs to the consumer {owner!r}, not to {self._consumer!r}."
+            raise SourceMissingError(text, fix="Check the consumer and source names.")
 
     def messages(self) -> Iterator[DeadLetterMessage]:
         """Yield the dead letters. SQS returns them in no particular order, so each page of 1,000 is sorted by age."""

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from contextlib import closing
 from functools import partial
 from typing import NamedTuple
 
-from pillarbox.brokers.sqs.client import Client, RequestError, call_all, call_within, parse_aws_url
+from pillarbox.brokers.sqs.client import Client, RequestError, call_all, parse_aws_url
 from pillarbox.brokers.sqs.queues import Queue, find_queue, own_queue_name
 from pillarbox.brokers.subscriptions import Destinations, KnownConsumers, Subscription, SubscriptionReport
 
@@ -33,16 +32,15 @@ def read_subscriptions(
     """
     routes = read_routes(url, destinations, timeout / 2)
     queues = {queue.name: queue for route in routes.values() if route for queue in route.queues}
-    retry_names = {own_queue_name(source, consumer, "retry"): source for consumer, source in consumers}
+    retry_names = {own_queue_name(source, "retry") for _, source in consumers}
     with closing(Client(parse_aws_url(url), "sqs", timeout / 2)) as client:
         sources = {source: client.url.account for _, source in consumers if source not in queues}
         lookups = [partial(find_queue, client, *item) for item in (sources | dict.fromkeys(retry_names)).items()]
         results = call_all(lookups, timeout / 2)
     queues |= {result.name: result for result in results if isinstance(result, Queue)}
     subscriptions = []
-    for name in sorted(queues.keys() - retry_names.keys()):
-        retry_queues = [queues[retry] for retry, source in retry_names.items() if source == name and retry in queues]
-        waiting = sum(queue.waiting for queue in (queues[name], *retry_queues))
+    for name in sorted(queues.keys() - retry_names):
+        waiting = sum(queues[part].waiting for part in (name, own_queue_name(name, "retry")) if part in queues)
         routed = [to for to, route in routes.items() if route and name in (queue.name for queue in route.queues)]
         subscriptions.append(Subscription("", name, None, waiting, None if waiting else 0.0, routed))
     searched = [name for name, route in routes.items() if route and not route.others]
@@ -72,15 +70,3 @@ def _read_route(sqs: Client, sns: Client, name: str) -> Route | None:
     prefix = sns.topic_arn("").replace(":sns:", ":sqs:")
     queues = [find_queue(sqs, arn.removeprefix(prefix), url.account) for arn in endpoints if arn.startswith(prefix)]
     return Route([queue for queue in queues if queue is not None], len(endpoints) - len(queues))
-
-
-def list_dead_letter_queues(url: str, sources: Iterable[str], timeout: float) -> dict[str, list[str]]:
-    """Return the names of each queue's dead-letter queues. There is one for each consumer that has read the queue."""
-
-    def list_names(source: str) -> list[str]:
-        prefix = f"{source.replace('.', '_')}--"[:60]
-        urls = client.request("list_queues", source, QueueNamePrefix=prefix).get("QueueUrls", ())
-        return sorted(queue_url.rpartition("/")[2] for queue_url in urls if queue_url.endswith("--dead"))
-
-    with closing(Client(parse_aws_url(url), "sqs", timeout)) as client:
-        return {source: call_within(timeout, partial(list_names, source)) for source in sources}

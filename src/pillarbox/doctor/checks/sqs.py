@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -20,13 +20,13 @@ _DEFAULT_RETENTION_SECONDS = 4 * 86_400
 
 @check(
     title=gettext("SQS queues keep their events and their order"),
-    why=gettext("A queue's settings can reorder or remove events, and two consumers of one queue each miss events."),
+    why=gettext("A queue's settings can reorder or remove events."),
 )
 def sqs_queues(context: CheckContext) -> Iterator[Evidence]:
-    """Read each SNS topic's subscriptions, and each SQS queue's type, retention, redrive policy and consumers."""
+    """Read each SNS topic's subscriptions, and each SQS queue's type, retention and redrive policy."""
     if context.broker_scheme not in ("sqs", "sns"):
         raise NotApplicableError("applies only to Amazon SQS and SNS")
-    from pillarbox.brokers.sqs.subscriptions import list_dead_letter_queues, read_routes
+    from pillarbox.brokers.sqs.subscriptions import read_routes
 
     routes = context.query_broker(partial(read_routes, timeout=REQUEST_TIMEOUT))
     for name, route in routes.items():
@@ -43,8 +43,6 @@ def sqs_queues(context: CheckContext) -> Iterator[Evidence]:
     queues = {queue.name: queue for route in routes.values() if route for queue in route.queues}
     for queue in queues.values():
         yield from _check_settings(queue, context.options.inbox_retention)
-    readers = context.query_broker(lambda url, _: list_dead_letter_queues(url, queues, REQUEST_TIMEOUT))
-    yield from (_report_shared(name, dead) for name, dead in readers.items() if len(dead) > 1)
     yield from context.report_unchecked_destinations()
 
 
@@ -64,10 +62,3 @@ def _check_settings(queue: Queue, inbox_retention: float) -> Iterator[Evidence]:
     if retention >= inbox_retention:
         text = f"{queue.name} keeps events for {age(retention)}, so they outlast their inbox records"
         yield warned(text, "Keep inbox records longer.")
-
-
-def _report_shared(name: str, dead_letter_queues: Sequence[str]) -> Evidence:
-    return failed(
-        f"several consumers have read {name}, and each event goes to only one of them: {', '.join(dead_letter_queues)}",
-        "Give each consumer its own queue. If a consumer no longer exists, delete its dead-letter and retry queues.",
-    )
