@@ -105,6 +105,9 @@ class RelayLoop(Relay):
         self._create_watcher = create_watcher
         self._crash_detector = crash_detector
         self._schema_registry = schema_registry
+        # True if only the broker's answer to an event can end its outage. If the relay merely failed to connect, any
+        # batch ends it, because the guard lets no batch start until it has connected.
+        self._awaits_broker_answer = False
         # The owner of partition 0 runs the periodic tasks that only one relay should run.
         self._journal = JournalBuffer(journal, self._state, is_leader=lambda: 0 in self._partitions.by_number)
         self._failure_rules = FailureRules(
@@ -323,12 +326,12 @@ class RelayLoop(Relay):
     def _settle(self, published: Sequence[PublishedBatch]) -> bool:
         """Record the outcomes of these batches. Return True if there were any."""
         self._notify_transaction_log_if_broker_slow()
-        for index, (batch, outcomes) in enumerate(published):
+        for index, (batch, outcomes, used_broker) in enumerate(published):
             faultpoints.reach("relay.after-confirm")
             decision = decide(batch, outcomes, self._failure_rules)
             self.stats.unknown += decision.unknown
             self.stats.skipped += decision.skipped
-            self._update_breaker(decision)
+            self._update_breaker(decision, used_broker)
             self._update_destination_outages(decision, batch, outcomes)
             self._notify_transaction_log_if_broker_slow()
             self._journal.add(batch, decision)
@@ -341,13 +344,17 @@ class RelayLoop(Relay):
             faultpoints.reach("relay.after-settle")
         return bool(published)
 
-    def _update_breaker(self, decision: Decision) -> None:
+    def _update_breaker(self, decision: Decision, used_broker: bool) -> None:
         if decision.broker_outage is not None:
+            self._awaits_broker_answer |= used_broker
             self._batch_limit = 1
             if self._breaker.record_failure(self._clock.monotonic()):
                 self.stats.outages += 1
             self._broker_outage.record_failure(decision.broker_outage, 0.0)
+        elif self._awaits_broker_answer and not used_broker:
+            return  # A batch of webhooks, for example, says nothing about the broker.
         elif decision.broker_answered or decision.destination_outages:
+            self._awaits_broker_answer = False
             self._batch_limit = min(self.settings.batch_size("log"), self._batch_limit * _RAMP_UP_FACTOR)
             self._breaker.record_success()
             self._broker_outage.record_success()
@@ -379,6 +386,7 @@ class RelayLoop(Relay):
             if self._until_empty and isinstance(error, AccessDeniedError):
                 raise
             # Start anyway and let the circuit breaker probe the broker. Exiting would cause a restart loop.
+            self._awaits_broker_answer |= not self._guard.will_connect
             self._breaker.record_failure(self._clock.monotonic())
             self.stats.outages += 1
             self._broker_outage.record_failure(str(error), 0.0)

@@ -25,6 +25,7 @@ from pillarbox.brokers.publishing import (
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import UNORDERED
+from pillarbox.events.webhooks import is_webhook
 from pillarbox.relay.batch import Batch, get_key_hashes, get_messages
 from pillarbox.relay.schema_ids import begin_with_schema_ids
 from pillarbox.schemas.registry import SchemaRegistry
@@ -46,8 +47,11 @@ _FAST_BROKER_RATE: Final = 4_000
 
 
 class PublishedBatch(NamedTuple):
+    """``used_broker`` is False if no event was passed to the broker, such as in a batch that has only webhooks."""
+
     batch: Batch
     outcomes: Sequence[Outcome]
+    used_broker: bool
 
 
 class Sender:
@@ -82,8 +86,8 @@ class Sender:
         self._pipelining_publisher = publisher if isinstance(publisher, PipelinedPublisher) else None
         self._max_started = 1 if self._pipelining_publisher is None else MAX_IN_FLIGHT
         self._queued: queue.SimpleQueue[Batch | None] = queue.SimpleQueue()  # None wakes the thread so that it stops.
-        # Each started batch, its start time in nanoseconds, and the function that waits for its outcomes.
-        self._started: deque[tuple[Batch, int, InFlightBatch]] = deque()
+        # Each started batch, its start time in nanoseconds, the function that waits for it, and `used_broker`.
+        self._started: deque[tuple[Batch, int, InFlightBatch, bool]] = deque()
         self._published: deque[PublishedBatch] = deque()
         self._changed = threading.Condition()
         self._error: BaseException | None = None
@@ -132,7 +136,7 @@ class Sender:
                 raise self._error
             published = list(self._published)
             self._published.clear()
-        for batch, _ in published:
+        for batch, *_ in published:
             self.in_flight -= 1
             self.bytes_in_flight -= batch.bytes
         return published
@@ -170,27 +174,32 @@ class Sender:
             except queue.Empty:
                 break
             if not self._stopping and batch is not None:
-                self._started.append((batch, time.time_ns(), self._start_batch(batch)))
+                self._started.append((batch, time.time_ns(), *self._start_batch(batch)))
         return bool(self._started)
 
-    def _start_batch(self, batch: Batch) -> InFlightBatch:
+    def _start_batch(self, batch: Batch) -> tuple[InFlightBatch, bool]:
         try:
             self._before_publish()
         except BrokerUnavailableError as error:
             outcomes: list[Outcome] = [Unavailable(error.message)] * len(batch.deliveries)
-            return lambda timeout: outcomes
+            return (lambda timeout: outcomes), False
         messages = get_messages(batch.deliveries)
         # UNORDERED is the highest bit of a key hash. It is set for events that were added with `ordered=False`.
         unordered = [index for index, key_hash in enumerate(get_key_hashes(batch.deliveries)) if key_hash >= UNORDERED]
-        return begin_with_schema_ids(messages, unordered, self._schema_registry, self._begin)
+        used_broker = False
 
-    def _begin(self, messages: Sequence[Message], unordered: Collection[int]) -> InFlightBatch:
-        if self._pipelining_publisher is not None:
-            return self._pipelining_publisher.begin(messages, unordered)
-        return lambda timeout: self._publisher.publish(messages, unordered)
+        def begin(messages: Sequence[Message], unordered: Collection[int]) -> InFlightBatch:
+            nonlocal used_broker
+            used_broker = not all(is_webhook(message.destination) for message in messages)
+            if self._pipelining_publisher is not None:
+                return self._pipelining_publisher.begin(messages, unordered)
+            return lambda timeout: self._publisher.publish(messages, unordered)
+
+        wait_for_outcomes = begin_with_schema_ids(messages, unordered, self._schema_registry, begin)
+        return wait_for_outcomes, used_broker
 
     def _wait_for_oldest(self) -> None:
-        batch, started_ns, wait_for_outcomes = self._started[0]
+        batch, started_ns, wait_for_outcomes, used_broker = self._started[0]
         may_start_another = len(self._started) < self._max_started and not self._stopping
         try:
             outcomes = wait_for_outcomes(_QUEUE_CHECK_INTERVAL if may_start_another else _CONFIRMATION_WAIT_SECONDS)
@@ -203,7 +212,7 @@ class Sender:
                 self._spans.record(get_messages(batch.deliveries), outcomes, started_ns)
             self._waiting_since = time.monotonic()
             with self._changed:
-                self._published.append(PublishedBatch(batch, outcomes))
+                self._published.append(PublishedBatch(batch, outcomes, used_broker))
                 self._changed.notify_all()
 
     def _update_broker_speed(self, events: int, seconds: float) -> None:

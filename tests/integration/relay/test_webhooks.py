@@ -16,14 +16,17 @@ from sqlalchemy import create_engine
 
 from pillarbox import Event, Outbox, Relay, RelaySettings, RetryPolicy, install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.publishing import BrokerIdentity
 from pillarbox.cdc.switching import use_log
 from pillarbox.config import Config
 from pillarbox.db.engines import relay_engine
 from pillarbox.doctor import Options, examine
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.relay_factory import open_monitor
 from pillarbox_lab.ports import free_port
 from tests.deadlines import FOREVER
 from tests.own_postgres import own_postgres
+from tests.schemas import OrderCreated
 from tests.waiting import wait_until
 from tests.webhook_server import SECRET, TOKEN, Request, WebhookServer, webhook_server
 
@@ -141,6 +144,48 @@ def test_relay_that_runs_until_the_outbox_is_empty_waits_for_a_slow_endpoint(sho
     shop.relay(server.endpoints("slow", timeout=FOREVER)).run(until_empty=True)
     assert shop.states("webhook:slow") == {"SENT": 20}
     assert_once_and_in_order(server.accepted["slow"], 20)
+
+
+@pytest.mark.parametrize("cause", ["webhook", "missing schema ID"])
+def test_event_that_does_not_reach_the_broker_does_not_end_its_outage(
+    shop: Shop, server: WebhookServer, cause: str
+) -> None:
+    shop.broker.down = True
+    shop.add("orders", [0])
+    with shop.relay(server.endpoints("shop"), probe_interval=0.02).started() as relay:
+        wait_until(lambda: not relay.broker_reachable)
+        with shop.engine.begin() as connection:  # Otherwise this event would start the outage again.
+            connection.exec_driver_sql("DELETE FROM outbox_ready")
+            if cause == "webhook":
+                Outbox().add(connection, Event(1, type="t"), "webhook:shop")
+            else:
+                Outbox().add(connection, Event(OrderCreated(1)), "typed")
+        wait_until(lambda: relay.stats.sent or relay.stats.retried)
+        assert not relay.broker_reachable
+        shop.broker.down = False
+        shop.add("orders", [2])
+        wait_until(lambda: relay.health().ready)
+
+
+def test_relay_with_only_webhooks_recovers_once_it_has_connected_to_the_broker(
+    shop: Shop, server: WebhookServer
+) -> None:
+    class LateBroker(MemoryPublisher):
+        refusals = 3
+
+        def identity(self) -> BrokerIdentity:
+            return BrokerIdentity("memory")
+
+        def open(self) -> None:
+            if self.refusals:
+                self.refusals -= 1
+                raise BrokerUnavailableError("The broker is starting.")
+
+    shop.broker = LateBroker()
+    shop.add("webhook:shop", range(3))
+    with shop.relay(server.endpoints("shop"), probe_interval=0.02).started() as relay:
+        wait_until(lambda: relay.stats.sent == 3 and relay.health().ready)
+    assert shop.broker.refusals == 0
 
 
 def test_relay_without_the_endpoint_keeps_the_event_instead_of_publishing_it_to_the_broker(shop: Shop) -> None:
