@@ -122,7 +122,7 @@ class RewindDetector:
             self.newest = self._newest_maybe_published
             return True
         if self.newest.row_id < checked_row_id:
-            return True  # Another thread's connection found the same missing event, and has dealt with it.
+            return True  # `run` opened a new connection, whose own check has dealt with the same missing event.
         if is_certain:
             self.lost = self.newest
             log.error("the database was rewound to before event %s in row %d; run `pillarbox status`", event_id, row_id)
