@@ -50,7 +50,7 @@ class ConnectorStatus:
         unsettled: The approximate number of events that have no receipt (the record that an event was published).
         changed_settings: The required settings that someone has changed, each with the value that it should have.
         needs_relay: Whether some events need a relay, because they are parked (set aside, for example for a retry),
-            were replayed, or have a second destination.
+            were replayed, have a second destination, are webhooks or need a schema ID.
         misconfiguration: Why the database server's log cannot be read. Empty if it can.
         skipped: The events that the last `pillarbox cdc settle` did not find in Kafka.
         counts_as_standby: Whether PostgreSQL may treat the connector as a synchronous standby, and wait for it.
@@ -133,7 +133,10 @@ def _find_database_problems(status: ConnectorStatus) -> Iterator[Problem]:
         fix = "Make sure that the connector is running and catches up before the disk is full or the log expires."
         yield Problem("far-behind", f"The connector still needs {behind / 2**30:.1f} GiB of log.", fix, fatal=False)
     if status.needs_relay:
-        message = "Some events are parked, were replayed or have a second destination. Debezium will not publish them."
+        message = (
+            "Some events are parked, were replayed, have a second destination, are webhooks or need a schema ID."
+            " Debezium cannot publish them correctly."
+        )
         yield Problem(
             "needs-relay", message, "Run `pillarbox cdc remove`, so that a relay publishes them.", fatal=False
         )

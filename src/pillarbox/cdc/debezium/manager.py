@@ -7,7 +7,7 @@ To *settle* is to look up events in Kafka and write a *receipt* for each, which 
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -35,6 +35,8 @@ from pillarbox.errors import (
     SourceMismatchError,
     UnsupportedWithDebeziumError,
 )
+from pillarbox.events.webhooks import DESTINATION_PREFIX
+from pillarbox.schemas.stored import STORED_AVRO, STORED_PROTOBUF
 
 
 def identify_connector(connection: Connection, name: str | None) -> tuple[CapturedTable, str]:
@@ -66,7 +68,9 @@ class ConnectorManager:
         self._source = get_log_source(engine)
         self.connector = Connector(connect, self.name)
 
-    def register(self, broker: str, options: ConnectorOptions, *, snapshot: bool = False) -> None:
+    def register(
+        self, broker: str, options: ConnectorOptions, *, snapshot: bool = False, webhooks: Collection[str] = ()
+    ) -> None:
         """Start or restart the connector. Then stop queuing events for relays, and make the relays stop publishing.
 
         The errors below are raised before anything is changed.
@@ -75,14 +79,16 @@ class ConnectorManager:
             broker: The URL of the Kafka cluster.
             options: Options for the connector's configuration.
             snapshot: Discard the connector's offset, and start with all events that have no receipt.
+            webhooks: The names of the configured webhook endpoints.
 
         Raises:
             LogMisconfiguredError: The server's log cannot be read (PB-101).
             LogPositionLostError: The connector's position is lost, and ``snapshot`` is False (PB-102).
             SourceMismatchError: Relays read this outbox from the log (PB-103).
-            UnsupportedWithDebeziumError: The outbox has events that only a relay can publish (PB-114).
+            UnsupportedWithDebeziumError: Some events or destinations need a relay (PB-114).
         """
         settings = connector_settings(self.name, self.table, self._engine.url, broker, options)
+        self._transactions.read(partial(_check_relays_can_stop, webhooks=webhooks))
         self._run_in_autocommit(self._source.check)
         _check_can_register(self.status(), snapshot=snapshot)
         _check_plugins(self.connector.connect, settings)
@@ -212,11 +218,34 @@ class ConnectorManager:
 def _needs_relay(connection: Connection, settled_id: int) -> bool:
     """Return True if the outbox has work that only a relay can do, such as retries, dead letters or delayed events.
 
-    That includes additional destinations, and settled events (row IDs up to ``settled_id``) that were queued again.
+    That includes additional destinations, webhooks, events that need a schema ID, and settled events (row IDs up to
+    ``settled_id``) that were queued again.
     """
     parked = "SELECT 1 FROM outbox_parked WHERE state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD') LIMIT 1"
     ready = f"SELECT 1 FROM outbox_ready WHERE destination_no > 0 OR id <= {settled_id:d} LIMIT 1"
-    return bool(fetch(connection, parked) or fetch(connection, ready))
+    unsupported = (
+        "SELECT 1 FROM outbox_ready r JOIN outbox_event e ON e.id = r.id"
+        f" WHERE LEFT(e.destination, {len(DESTINATION_PREFIX)}) = '{DESTINATION_PREFIX}'"
+        f" OR e.content_type IN ('{STORED_AVRO}', '{STORED_PROTOBUF}') LIMIT 1"
+    )
+    return any(fetch(connection, query) for query in (parked, ready, unsupported))
+
+
+def _check_relays_can_stop(connection: Connection, webhooks: Collection[str]) -> None:
+    """Refuse the switch from polling if Debezium cannot do the relays' work. A restart of the connector is allowed."""
+    if read_mode(connection) != modes.POLLING:
+        return
+    if webhooks:
+        raise UnsupportedWithDebeziumError(
+            f"Debezium cannot send webhooks, but these endpoints are configured: {', '.join(sorted(webhooks))}.",
+            fix="Keep using a relay. If this outbox has no webhooks, run this command without the `webhooks` setting.",
+        )
+    if _needs_relay(connection, 0):
+        raise UnsupportedWithDebeziumError(
+            "The outbox has unsent events that are scheduled, have failed, have a second destination, are webhooks or"
+            " need a schema ID. Debezium cannot publish them.",
+            fix="Stop adding such events, let a relay publish them, and replay or discard the dead letters.",
+        )
 
 
 def _check_can_register(status: ConnectorStatus, *, snapshot: bool) -> None:
@@ -226,11 +255,6 @@ def _check_can_register(status: ConnectorStatus, *, snapshot: bool) -> None:
         )
     if status.counts_as_standby:
         raise LogMisconfiguredError(checks.SYNCHRONOUS_STANDBY.message, fix=checks.SYNCHRONOUS_STANDBY.fix)
-    if status.mode != modes.CDC and status.needs_relay:
-        raise UnsupportedWithDebeziumError(
-            "The outbox has events that are scheduled, have failed, or wait for a second destination.",
-            fix="Let a relay publish them first, and replay or discard the dead letters.",
-        )
     if status.log.lost and not snapshot:
         raise LogPositionLostError(
             status.log.lost,

@@ -99,9 +99,9 @@ def register(
     """
     from pillarbox.relay_factory import broker_url
 
-    options = _connector_options(no_tuning, no_plugin, overrides)
+    options, config = _connector_options(no_tuning, no_plugin, overrides), context.settings()
     with _open_manager(context, connect, name) as manager:
-        manager.register(broker_url(context.settings()), options, snapshot=snapshot)
+        manager.register(broker_url(config), options, snapshot=snapshot, webhooks=config.webhooks)
     message = f"The connector {manager.name} is running. Running applications switch to it within a minute."
     return Result({"name": manager.name}, lambda: message)
 

@@ -24,6 +24,7 @@ from tests.plain_drivers import open_client
 from tests.schemas import OrderCreated
 from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic
+from tests.webhook_server import SECRET
 
 pytestmark = [
     pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True),
@@ -63,6 +64,24 @@ def test_unsupported_features_are_rejected_and_status_does_not_expect_a_relay(
     with pytest.raises(SourceMismatchError):
         use_log(engine)
     assert inline.run("status", "--database", database_url, "--json").json["findings"] == []
+
+
+def test_register_is_refused_while_webhooks_or_schema_ids_need_a_relay(
+    engine: Engine, database_url: str, inline: Inline
+) -> None:
+    def register(**more_settings: str) -> str:
+        environment = {"PILLARBOX_DATABASE": database_url, "PILLARBOX_BROKER": "kafka://a", **more_settings}
+        return inline.run("cdc", "register", "--connect", "http://127.0.0.1:1", env=environment).err
+
+    for event, to in ((EVENT, "webhook:partner"), (Event(OrderCreated(1)), "a"), (EVENT, "a")):
+        with engine.begin() as connection:
+            connection.exec_driver_sql("DELETE FROM outbox_ready")
+            Outbox().add(connection, event, to)
+        assert ("PB-114" in register()) == ((event, to) != (EVENT, "a"))
+    endpoint = {"PILLARBOX_WEBHOOKS__PARTNER__URL": "https://partner", "PILLARBOX_WEBHOOKS__PARTNER__SECRET": SECRET}
+    assert "PB-114" in register(**endpoint)
+    use_connector(engine, "shop")
+    assert "PB-114" not in register(**endpoint)  # A connector that already publishes the outbox can be restarted.
 
 
 def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recoverable(
