@@ -8,6 +8,7 @@ from typing import Any
 def get_real_connection(connection: Any) -> Any:
     """Return the connection behind a pool's proxy, or None if it was released. Return other connections unchanged.
 
-    A pool creates a new proxy for each ``acquire()``, so only the real connection can be recognized again.
+    A pool creates a new proxy for each ``acquire()``, so only the real connection can be recognized again. asyncpg has
+    no public way to get it, and neither the proxy nor the result of ``get_settings()`` supports weak references.
     """
     return getattr(connection, "_con", connection)
