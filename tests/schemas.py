@@ -87,6 +87,8 @@ class SmallRegistry(ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.error: tuple[int, int] | None = None
         self.requests: list[tuple[str, str | None]] = []  # The path and the Authorization header.
+        self.responding = threading.Event()  # While it is cleared, requests wait.
+        self.responding.set()
         self._schemas: list[dict[str, Any]] = []
         self._subjects: dict[str, list[dict[str, Any]]] = {}
 
@@ -114,6 +116,7 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.requests.append((self.path, self.headers.get("Authorization")))
+        self.server.responding.wait()
         path = [unquote(part) for part in urlsplit(self.path).path.split("/")[1:]]
         status, answer = self.server.answer(path, json.loads(body) if body else None)
         self.send_response(status)

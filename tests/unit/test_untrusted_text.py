@@ -32,6 +32,7 @@ from pillarbox.i18n import gettext
 from pillarbox.logs import get_logger
 from pillarbox.masking import MAX_TEXT, mask_text, mask_whole_url, printable_json
 from pillarbox.ops.dead_letters import reason_id
+from pillarbox.schemas import protobuf
 from pillarbox_lab.report.rendering import translate_text
 
 SIZE = 2_000_000
@@ -71,6 +72,7 @@ CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
         lambda text: (sqs_encoding.encode({"key": text}, text.encode()), sqs_encoding.group_id(text)),
         ("a",),
     ),
+    "Protobuf schema": (protobuf._PROTO_TOKEN.findall, ("/*a", '"\\', "'\\")),
     "grant pattern": (lambda text: _matches_like_pattern("%a" * 30 + "b", text[:64]), ("a",)),
 }
 

@@ -179,7 +179,12 @@ class HandlerRegistry:
         headers = incoming.headers
         if self.schemas is None or ID not in headers or not has_schema_id(incoming.body):
             return headers
-        record_name = read_record_name(incoming.body, self.schemas)
+        try:
+            record_name = read_record_name(incoming.body, self.schemas)
+        except ValueError as error:
+            raise MalformedMessageError(
+                f"A message has no event type, and {error}.", fix=f"Make the producer send the header {TYPE}."
+            ) from error
         types = self._types_by_record_name.get(record_name) or {EventType(record_name[:MAX_NAME_LENGTH])}
         if len({declared.name for declared in types}) > 1:
             raise DeserializationError(

@@ -6,10 +6,13 @@ relay's other events nor a consumer's other handlers for more than a moment.
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 from collections.abc import Callable, Hashable
 from typing import Any, Final, TypeVar, cast
+
+from sqlalchemy.util.concurrency import await_only, in_greenlet
 
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import PillarboxError, SchemaRegistryUnavailableError
@@ -28,6 +31,7 @@ WAIT_SECONDS: Final = 2.0
 WAIT_SECONDS_IN_OUTAGE: Final = 0.25
 ABANDON_SECONDS: Final = 120.0
 """Each request has a timeout, but a server can send a response very slowly. After this time, another lookup starts."""
+_ASYNC_CHECK_SECONDS: Final = 0.005
 
 
 class Lookups:
@@ -85,8 +89,17 @@ class Lookups:
         return key in self._results or key in self._errors
 
     def _wait_for_lookup(self, key: Hashable) -> None:
-        timeout = max(0.0, self._wait_until - time.monotonic())
-        self._changed.wait_for(lambda: not self._busy_until or self._has_answer(key), timeout)
+        """Wait for the running lookup. The caller holds the lock, which is released during the wait."""
+        deadline = self._wait_until
+        while self._busy_until and not self._has_answer(key) and (timeout := deadline - time.monotonic()) > 0:
+            if not in_greenlet():
+                self._changed.wait(timeout)
+                continue
+            self._changed.release()  # The caller is an async consumer, whose event loop must keep running.
+            try:
+                await_only(asyncio.sleep(_ASYNC_CHECK_SECONDS))
+            finally:
+                self._changed.acquire()
 
     def _run(self, key: Hashable, look_up: Callable[[], object]) -> None:
         result, failure = None, None

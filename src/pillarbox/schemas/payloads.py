@@ -104,9 +104,11 @@ def find_record_name(cls: Any) -> str | None:
 
 
 def read_record_name(body: bytes, registry: SchemaRegistry) -> str:
-    """Return the full name of the type of a record in Confluent's wire format. Raises like `decode_with_codec`."""
-    try:
-        schema = registry.get_schema(body)
-        return schema.record_name if isinstance(schema, avro.AvroSchema) else schema.read_record_name(body)
-    except ValueError as error:
-        raise DeserializationError(f"A message without an event type is invalid: {error}.") from error
+    """Return the full name of the type of a record in Confluent's wire format.
+
+    Raise ValueError if the record has no such name, or an error of `SchemaRegistry.get_schema`.
+    """
+    schema = registry.get_schema(body)
+    if isinstance(schema, str):
+        raise ValueError(f"its schema has the format {schema}, but only Avro and Protobuf are supported")
+    return schema.record_name if isinstance(schema, avro.AvroSchema) else schema.read_record_name(body)

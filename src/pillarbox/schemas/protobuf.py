@@ -13,6 +13,10 @@ from pillarbox.schemas import stored
 T = TypeVar("T")
 
 _BUILT_IN_FILE: Final = re.compile(r"google/protobuf/([a-z_]{1,30})\.proto")
+# A comment, a string, a name, or a character that ends a declaration.
+_PROTO_TOKEN: Final = re.compile(
+    r"""//[^\n]*|/\*.*?(?:\*/|\Z)|"(?:\\.|[^"\\])*+"?|'(?:\\.|[^'\\])*+'?|[\w.]+|[{};]""", re.S
+)
 _MAX_NESTING: Final = 100
 
 
@@ -162,7 +166,28 @@ class RegisteredProtobufSchema:
     def __init__(self, schema: Any) -> None:
         from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
-        self._file = FileDescriptorProto.FromString(base64.b64decode(schema.schema_str, validate=True))
+        self._file = FileDescriptorProto()
+        if "{" in schema.schema_str:  # Some registries ignore the request for a Base64 descriptor.
+            self._parse_names(schema.schema_str)
+        else:
+            self._file.ParseFromString(base64.b64decode(schema.schema_str, validate=True))
+
+    def _parse_names(self, text: str) -> None:
+        """Take the names of the package and of the message types from the text of a .proto file."""
+        scopes: list[Any] = [self._file.message_type]  # For each open block, its message types. None if it has none.
+        words: list[str] = []
+        for token in _PROTO_TOKEN.findall(text):
+            if token == "{":
+                is_message = scopes[-1] is not None and len(words) == 2 and words[0] == "message"
+                scopes.append(scopes[-1].add(name=words[1]).nested_type if is_message else None)
+            elif token == "}":
+                scopes.pop()
+            elif token == ";" and len(scopes) == 1 and words[:1] == ["package"]:
+                self._file.package = "".join(words[1:])
+            if token in ("{", "}", ";"):
+                words = []
+            elif not token.startswith("/"):
+                words.append(token)
 
     def read_record_name(self, body: bytes) -> str:
         names, message_types = [self._file.package], self._file.message_type

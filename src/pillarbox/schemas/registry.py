@@ -74,18 +74,18 @@ class SchemaRegistry:
             lambda: self._request(lambda client: schema.make_prefix(sample, client, settings), subject=subject),
         )
 
-    def get_schema(self, body: bytes) -> RegisteredAvroSchema | RegisteredProtobufSchema:
-        """Return the schema of a record in Confluent's wire format.
+    def get_schema(self, body: bytes) -> RegisteredAvroSchema | RegisteredProtobufSchema | str:
+        """Return the schema of a record in Confluent's wire format, or the name of its format if that is unsupported.
 
         Raises:
             SchemaRegistryUnavailableError: The record must wait (PB-190).
             SchemaRejectedError: The registry does not know the record's schema ID (PB-191).
-            DeserializationError: The schema is neither a valid Avro schema nor a valid Protobuf schema (PB-016).
+            DeserializationError: The Avro or Protobuf schema is invalid (PB-016).
         """
         schema_id = stored.read_schema_id(body)
         return self._lookups.get(schema_id, lambda: self._fetch_schema(schema_id))
 
-    def _fetch_schema(self, schema_id: int) -> RegisteredAvroSchema | RegisteredProtobufSchema:
+    def _fetch_schema(self, schema_id: int) -> RegisteredAvroSchema | RegisteredProtobufSchema | str:
         references: dict[tuple[str, int], Any] = {}
 
         def fetch_references(client: Any, schema: Any) -> None:
@@ -109,7 +109,9 @@ class SchemaRegistry:
         try:
             if schema.schema_type == "PROTOBUF":
                 return RegisteredProtobufSchema(schema)
-            return RegisteredAvroSchema(schema, references)
+            if schema.schema_type in (None, "AVRO"):
+                return RegisteredAvroSchema(schema, references)
+            return f"{schema.schema_type!s:.50}"
         except Exception as error:  # The parsers raise many kinds of errors.
             raise DeserializationError(
                 f"The schema with ID {schema_id} cannot be read as Avro or Protobuf: {error!r:.200}."

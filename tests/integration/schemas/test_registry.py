@@ -17,6 +17,7 @@ from confluent_kafka.schema_registry import Schema, SchemaReference, SchemaRegis
 from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
 from confluent_kafka.serialization import MessageField, SerializationContext
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import (
     AvroCodec,
@@ -38,7 +39,7 @@ from pillarbox.brokers.registry import open_dead_letters
 from pillarbox.config import load
 from pillarbox.db.engines import relay_engine
 from pillarbox.relay_factory import build_relay
-from pillarbox.schemas.payloads import add_schema_id
+from pillarbox.schemas.payloads import add_schema_id, read_record_name
 from pillarbox.schemas.registry import SchemaRegistry
 from pillarbox.schemas.stored import STORED_AVRO
 from pillarbox.testing import FaultProxy, MemoryBroker, MemoryPublisher
@@ -139,8 +140,9 @@ def test_an_outage_delays_only_the_keys_that_need_the_registry_and_uses_no_attem
     assert publisher.arrived[1].content_type == "application/avro; framing=confluent"
 
 
-def test_a_relay_without_a_registry_says_so_and_publishes_nothing(shop: Shop, inline: Inline) -> None:
-    add(shop, Event(OrderCreated(1)))
+@pytest.mark.parametrize("to", ["orders", "webhook:partner"])
+def test_a_relay_without_a_registry_says_so_and_publishes_nothing(shop: Shop, inline: Inline, to: str) -> None:
+    add(shop, Event(OrderCreated(1)), to=to)
     with create_relay(shop, publisher := MemoryPublisher(), None).started():
         wait_until(lambda: "the relay has none" in read_finding(inline, shop, "schema-registry"), interval=0.2)
     assert publisher.arrived == []
@@ -216,6 +218,52 @@ def test_a_consumer_waits_in_order_during_an_outage_and_reads_an_older_schema(sh
             wait_until(lambda: consumer.stats.applied == 3 and consumer.health().ready)
     assert [event.payload for event in received[1:]] == [OrderCreatedV2(1, "EUR"), OrderShipped(email="a")]
     assert (consumer.stats.retried, consumer.stats.dead) == (0, 0)
+
+
+def test_an_async_consumer_runs_other_handlers_while_it_waits_for_the_registry(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.schemas.lookups.WAIT_SECONDS", FOREVER)
+    broker, keys = MemoryBroker(), []
+    with small_registry() as server:
+        broker.send(publish_form(OrderCreated(1), server.url, key="a"))
+        server.requests.clear()
+        server.responding.clear()
+        consumer = Consumer(
+            "async",
+            database=create_async_engine(shop.database.replace("sqlite:", "sqlite+aiosqlite:")),
+            broker=broker,
+            sources=["orders"],
+            settings=ConsumerSettings(workers=2),
+            schema_registry=f"{server.url}?timeout={FOREVER}",
+        )
+
+        @consumer.on(OrderCreated)
+        @consumer.on(OrderShipped)
+        async def record_key(event: Received) -> None:
+            keys.append(event.key)
+
+        with consumer.start():
+            try:
+                wait_until(lambda: server.requests)
+                broker.send(encode(OrderShipped(email="b"), key="b"))
+                wait_until(lambda: keys)
+            finally:
+                server.responding.set()
+            wait_until(lambda: consumer.stats.applied == 2)
+    assert keys == ["b", "a"]
+
+
+def test_on_malformed_applies_to_a_json_schema_record_without_an_event_type(shop: Shop, registry_url: str) -> None:
+    schema = {"$schema": "http://json-schema.org/draft-07/schema#", "type": "object"}
+    with SchemaRegistryClient({"url": registry_url}) as client:
+        schema_id = client.register_schema("other", Schema(json.dumps(schema), "JSON"))
+    broker = MemoryBroker()
+    broker.publish("orders", b"\0" + schema_id.to_bytes(4, "big") + b"{}", {"id": "1"})
+    consumer, _ = create_consumer(shop, broker, registry_url)
+    with consumer.start():
+        wait_until(lambda: consumer.stats.acknowledged)
+    assert (consumer.stats.skipped, consumer.stats.dead) == (1, 0)
 
 
 def test_unknown_schema_ids_and_invalid_values_become_dead_letters_and_are_never_skipped(
@@ -318,3 +366,25 @@ def test_an_avro_schema_may_refer_to_other_subjects(shop: Shop) -> None:
         with consumer.start():
             wait_until(lambda: consumer.stats.acknowledged)
     assert [event.payload for event in received] == [OrderCreatedV2(7, "EUR")]
+
+
+PROTO_TEXT = """
+    syntax = "proto3";
+    package shop.v1;  // message Comment {
+    option java_package = "message { //";
+    /* message Comment { */
+    enum Kind { KIND_UNKNOWN = 0; }
+    message First { string message = 1; oneof choice { string note = 2; } }
+    message Second { enum State { STATE_UNKNOWN = 0; } message Nested { int64 cents = 1; } }
+"""
+
+
+def test_the_type_of_a_record_is_found_in_a_protobuf_schema_that_was_registered_as_text(
+    registry_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.schemas.lookups.WAIT_SECONDS", FOREVER)
+    with SchemaRegistryClient({"url": registry_url, "timeout": 60}) as client:
+        prefix = b"\0" + client.register_schema("other", Schema(PROTO_TEXT, "PROTOBUF")).to_bytes(4, "big")
+    registry = SchemaRegistry(f"{registry_url}?timeout=60")
+    names = [read_record_name(prefix + indexes, registry) for indexes in (b"\0", b"\2\2", b"\4\2\0")]
+    assert names == ["shop.v1.First", "shop.v1.Second", "shop.v1.Second.Nested"]

@@ -86,13 +86,13 @@ def find_intended(name: str, known: Collection[str]) -> str | None:
 
 def _classify_outage(name: str, error: str) -> tuple[str, str, str]:
     """Return the cause, title and fix for the error of the destination `name`."""
-    if is_webhook(name):
-        title = gettext("Destination {name!r} rejects its events", name=name)
-        return "destination-rejects", title, gettext("Fix the endpoint, or its URL or secret in the relay's settings.")
     error = error.replace(f"'{name}'", "")  # a topic named "leaders" must not match a pattern
     if f"[{SchemaRegistryUnavailableError.code}]" in error:
         title = gettext("Events for {name!r} wait for the schema registry", name=name)
         return "schema-registry", title, gettext("Fix the problem that the relay reports.")
+    if is_webhook(name):
+        title = gettext("Destination {name!r} rejects its events", name=name)
+        return "destination-rejects", title, gettext("Fix the endpoint, or its URL or secret in the relay's settings.")
     if ACCESS_DENIED.search(error):
         title = gettext("The relay is not allowed to publish to {name!r}", name=name)
         return "access-denied", title, gettext("Grant the permission to the relay's user.")
