@@ -303,6 +303,7 @@ def _create_relay(
     schema_registry: str | None,
     relay_id: str | None = None,
 ) -> Relay:
+    from pillarbox.brokers.database import maintenance
     from pillarbox.brokers.database.publisher import DatabasePublisher
     from pillarbox.brokers.greenlets import adapt_to_greenlets
     from pillarbox.brokers.webhooks.routing import WebhookRouter, make_webhook_publisher
@@ -325,7 +326,10 @@ def _create_relay(
         # leaves them to the pruner (the periodic cleanup), because only the pruner can archive.
         keep_sent=pruning is None or pruning.keep.sent > 0 or pruning.archive is not None,
     )
-    prune_broker = publisher.prune if isinstance(publisher, DatabasePublisher) else None
+    prefix, prune_broker = naming_of(engine).prefix, None
+    if isinstance(publisher, DatabasePublisher):
+        publisher.detect_restores(bind("database", lambda: database, prefix), store.relay_id)
+        prune_broker = partial(maintenance.prune, publisher.url)
     publisher = adapt_to_greenlets(publisher, engine.driver)
     relay = RelayLoop(
         store,
@@ -339,7 +343,6 @@ def _create_relay(
         schema_registry=SchemaRegistry(schema_registry) if schema_registry else None,
     )
     if pruning is not None:
-        prefix = naming_of(engine).prefix
         create_engine = partial(relay_engine, database, pool_size=1, timeouts=Timeouts(lock=1), table_prefix=prefix)
         relay.prune_with(BackgroundPruner(create_engine, pruning, store.relay_id, prune_broker).running)
     return relay
@@ -409,6 +412,25 @@ def resolve_database_broker(config: Config) -> str | None:
     broker = resolve_consumer_broker(config) if config.broker else None
     url = broker.url if isinstance(broker, DatabasePublisher) else broker
     return url if is_database_broker(url) else None
+
+
+def list_database_brokers(config: Config) -> list[str]:
+    """Return the URLs of the database brokers that may hold the outbox's messages.
+
+    The tables in the outbox's database are always included, because they can be left from before a move.
+
+    Raises:
+        ConfigError: No broker is configured, but the outbox publishes to a separate database (PB-001).
+    """
+    from pillarbox.relay.polling.broker_registry import read_broker
+
+    if not config.broker:
+        with open_tables(config) as transactions:
+            recorded = transactions.read(read_broker)
+        if recorded and recorded.type == "database" and recorded.addresses:
+            raise ConfigError(f"This outbox publishes to {recorded}, but no broker is given.", fix="Pass --broker URL.")
+    own = bind("database", partial(resolve_database, config), config.table_prefix)
+    return [own, url] if has_separate_database(url := resolve_database_broker(config)) else [own]
 
 
 def import_consumer_broker(text: str) -> Any:

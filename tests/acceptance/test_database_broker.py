@@ -3,19 +3,22 @@
 import json
 import signal
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from operator import itemgetter
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
-from pillarbox import Consumer, FailurePolicy, Received
-from pillarbox.brokers.registry import make_publisher
+from pillarbox import Consumer, FailurePolicy, Received, relay_for
+from pillarbox.brokers.database import maintenance
+from pillarbox.brokers.registry import make_publisher, make_source
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.shop import Shop
+from tests.deadlines import FOREVER
 from tests.docs.guides import write_files
 from tests.docs.test_guides import run_python
+from tests.integration.retention.test_partitions import partitioning_statements
 from tests.waiting import wait_until
 
 MESSAGES = "SELECT COUNT(*) FROM outbox_broker_message"
@@ -28,7 +31,7 @@ def consume(shop: Shop, name: str, count: int, *, fail_on: int | None = None) ->
         broker=shop.broker,
         sources=["orders"],
         failures=FailurePolicy(on_error={ValueError: "dead_letter"}),
-        broker_options={"table_prefix": shop.table_prefix},
+        broker_options={"table_prefix": shop.table_prefix} if shop.table_prefix else {},
     )
 
     @consumer.on("order.created")
@@ -90,6 +93,73 @@ def test_retiring_one_topic_of_a_running_consumer_is_confirmed_and_audited(inlin
     assert shop.rows("SELECT COUNT(*) FROM outbox_broker_failure") == [(0,)]
     ((body,),) = shop.rows("SELECT body FROM outbox_incident WHERE subject = 'stock on orders'")
     assert json.loads(str(body)) == {"action": "retire", "reason": "moved", "count": 1}
+
+
+def test_retire_needs_no_broker_setting_for_the_tables_in_the_outboxs_database(inline: Inline, sqlite_url: str) -> None:
+    shop, env = Shop.create(sqlite_url, "database"), {"PILLARBOX_DATABASE": sqlite_url}
+    with closing(make_source(f"database+{sqlite_url}", "old", ["orders"], {"lease": FOREVER})) as member:
+        member.open()  # It sends no heartbeats to this database.
+        inline.run("retire", "old", "--reason", "removed", env=env).assert_stderr("still running")
+    assert inline.run("retire", "old", "--reason", "removed", env=env).code == 0
+    assert shop.rows("SELECT COUNT(*) FROM outbox_broker_offset") == [(0,)]
+
+
+def test_retire_and_erase_refuse_to_leave_out_a_separate_database(inline: Inline, shop: Shop) -> None:
+    inline.run("relay", "--until-empty", env=shop.env)
+    for command in (["retire", "old", "--reason", "removed"], ["erase", "order", "0", "--yes"]):
+        inline.run(*command, env={"PILLARBOX_DATABASE": shop.database}).assert_stderr("PB-001", "log.db", "--broker")
+
+
+@pytest.mark.matrix("once")
+@pytest.mark.parametrize("database_name", ["postgres", "mysql", "mariadb", "sqlite"], indirect=True)
+def test_events_that_a_restore_of_the_broker_has_lost_are_reported_and_can_be_published_again(
+    inline: Inline, database_url: str, tmp_path: Path
+) -> None:
+    shop = Shop.create(f"sqlite:///{tmp_path / 'outbox.db'}", f"database+{database_url}")
+    broker, lost_file = Shop.create(database_url, ""), str(tmp_path / "lost.jsonl")
+
+    def relay_reports_a_change() -> bool:
+        relay_for(shop.database, shop.broker).run(until_empty=True)
+        return "broker-changed" in inline.run("status", "--json", env=shop.env).out
+
+    shop.add_events(2)
+    assert not relay_reports_a_change()
+    broker.execute("DELETE FROM outbox_broker_message")
+    broker.execute("UPDATE outbox_broker_partition SET next_offset = 0")
+    shop.add_events(3)  # These events get the offsets of the lost ones.
+    assert relay_reports_a_change()
+
+    consume(shop, "stock", 3)
+    inline.run("reconcile", "--since", "1h", "--grace", "0", "--out", lost_file, env=shop.env)
+    inline.run("requeue", "--file", lost_file, "--unapplied", "--reason", "restored", "--yes", env=shop.env)
+    inline.run("ack", "broker-changed", "--resolved", "--reason", "requeued", env=shop.env)
+    assert not relay_reports_a_change()
+    consume(shop, "stock", 2)
+    assert shop.rows("SELECT COUNT(*) FROM inbox_event") == [(5,)]
+
+
+def test_a_running_relay_reports_a_recreated_broker(shop: Shop, tmp_path: Path) -> None:
+    with relay_for(shop.database, shop.broker).started() as relay:
+        shop.add_events(1)
+        wait_until(lambda: relay.stats.sent == 1)
+        for path in tmp_path.glob("log.db*"):
+            path.unlink()
+        shop.add_events(1)
+        wait_until(lambda: relay.stats.sent == 2)
+    ((change,),) = shop.rows("SELECT body FROM outbox_incident WHERE kind = 'broker-changed'")
+    assert "has lost at least 1 message" in str(change)
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+def test_dropping_table_partitions_also_prunes_the_broker(inline: Inline, database_url: str) -> None:
+    shop = Shop.create(database_url, "database")
+    for statement in partitioning_statements("PostgreSQL"):
+        shop.execute(statement)
+    Shop.create(database_url, "database").add_events(2)
+    relay_for(shop.database, shop.broker).run(until_empty=True)
+    maintenance.retire(f"database+{database_url}", "orders")
+    assert "would be removed too" in inline.run("prune", "--partitions", "--keep", "0", "--dry-run", env=shop.env).err
+    assert "2 broker messages" in inline.run("prune", "--partitions", "--keep", "0", env=shop.env).out
 
 
 @pytest.mark.parametrize("as_publisher", [False, True])

@@ -29,7 +29,9 @@ LOG_INCOMPLETE: Final = "log-incomplete"
 BROKER: Final = "broker"
 """The broker that the outbox publishes to. There is only one such row, and its ``incident_id`` is also "broker"."""
 BROKER_CHANGED: Final = "broker-changed"
-"""The broker at the recorded address reported a new cluster ID."""
+"""The broker at the recorded address reported a new cluster ID, or the database broker has lost messages."""
+BROKER_COUNT: Final = "broker-count"
+"""``last_id`` is the number of messages ever published to the separate database broker in the body. One row."""
 LOG_RECOVERED: Final = "log-recovered"
 """A relay recovered from losing its position in the transaction log.
 

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import Event, Pillarbox, Received, install
 from pillarbox.brokers.consuming import IncomingMessage, Source
-from pillarbox.brokers.database import group, maintenance, waking
+from pillarbox.brokers.database import group, maintenance, source, waking
 from pillarbox.brokers.database.topics import NewRecord, Topics, append
 from pillarbox.brokers.publishing import Confirmed, Rejected, Withheld
 from pillarbox.brokers.registry import make_publisher, make_source, open_dead_letters, open_publisher
@@ -45,13 +45,19 @@ class Broker:
 
     @contextmanager
     def member(self, consumer: str = "stock", lease: float = FOREVER) -> Iterator[Source]:
-        with closing(make_source(self.url, consumer, ["orders"], {"lease": lease})) as source:
-            source.open()
-            yield source
+        with closing(make_source(self.url, consumer, ["orders"], {"lease": lease})) as member:
+            member.open()
+            yield member
+
+    def restore(self, *, end: int, committed: int) -> None:
+        """Return the only used partition to an earlier state, without closing any connection."""
+        self.sql("DELETE FROM outbox_broker_message WHERE message_offset >= ?", end)
+        self.sql("UPDATE outbox_broker_partition SET next_offset = ? WHERE next_offset > 0", end)
+        self.sql("UPDATE outbox_broker_offset SET next_offset = ? WHERE next_offset > 0", committed)
 
     def prune(self, keep: float = 0.0) -> list[str]:
         """Prune, and return the IDs of the remaining messages."""
-        list(maintenance.prune(self.topics.database, keep, batch=2))
+        list(maintenance.prune(self.url, keep, batch=2))
         return sorted(stored.headers["id"] for stored in self.topics.records("orders"))
 
 
@@ -73,8 +79,8 @@ def collect(sources: Sequence[Source], count: int) -> list[list[IncomingMessage]
     received: list[list[IncomingMessage]] = [[] for _ in sources]
 
     def has_all() -> bool:
-        for source, messages in zip(sources, received, strict=True):
-            messages += source.poll(0.01, 100)
+        for member, messages in zip(sources, received, strict=True):
+            messages += member.poll(0.01, 100)
         return sum(map(len, received)) >= count
 
     wait_until(has_all)
@@ -118,6 +124,50 @@ def test_offsets_that_are_used_again_after_a_failover_are_not_skipped(broker: Br
         )
         broker.send("new", key="a")
         assert ids(fetch(member, 1)) == ["new"]
+
+
+@pytest.mark.parametrize("acknowledges_late", [False, True])
+def test_a_connected_member_skips_nothing_after_a_restore(broker: Broker, acknowledges_late: bool) -> None:
+    with broker.member() as member:
+        broker.send("kept", "lost", "also lost", key="a")
+        *finished, unfinished = fetch(member, 3)
+        member.acknowledge(finished)
+        broker.restore(end=1, committed=1)
+        sent = broker.send(*numbered("new", 3), key="a")
+        if acknowledges_late:
+            member.acknowledge([unfinished])
+        assert ids(fetch(member, 3)) == sent
+
+
+def test_a_stored_offset_beyond_the_end_returns_to_the_oldest_message(broker: Broker) -> None:
+    broker.send("kept", "lost", key="a")
+    with broker.member() as member:
+        member.acknowledge(fetch(member, 2))
+    broker.restore(end=1, committed=2)
+    with broker.member() as member:
+        assert ids(fetch(member, 1)) == ["kept"]
+        assert broker.send("new", key="a") == ids(fetch(member, 1))
+
+
+def test_messages_that_were_deleted_by_hand_are_reported(broker: Broker, caplog: pytest.LogCaptureFixture) -> None:
+    broker.send("deleted", "kept", key="a")
+    broker.sql("DELETE FROM outbox_broker_message WHERE message_offset = 0")
+    with broker.member() as member:
+        assert ids(fetch(member, 1)) == ["kept"]
+    assert "consumer stock skips 1 message of orders" in caplog.text
+
+
+def test_a_deleted_sqlite_file_is_not_used_any_longer(tmp_path: Path) -> None:
+    url = f"database+sqlite:///{tmp_path}/events.db"
+    with closing(open_publisher(url)) as publisher, closing(make_source(url, "stock", ["orders"], {})) as member:
+        member.open()
+        for path in tmp_path.iterdir():
+            path.unlink()
+        sent = message(Topic("orders"))
+        wait_until(lambda: isinstance(publisher.publish([sent])[0], Confirmed))
+        with Topics(url) as topics:
+            assert len(topics.records("orders")) == 1
+        assert ids(fetch(member, 1)) == [sent.event_id]
 
 
 @on_postgres
@@ -191,6 +241,27 @@ def test_a_member_checks_an_expired_lease_before_it_handles_a_fetched_message(br
             assert not frozen.owns(stale)
 
 
+def test_a_member_that_joins_while_its_consumer_is_retired_subscribes_again(broker: Broker) -> None:
+    with broker.member() as first, broker.member() as second:  # The second has joined, but has no partition yet.
+        first.close()
+        broker.sql("DELETE FROM outbox_broker_offset")
+        assert broker.send("1") == ids(fetch(second, 1))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+def test_a_read_that_times_out_is_repeated_with_fewer_messages(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(source, "_TIMEOUT", 2.0)
+    sent = broker.send(*numbered("e", 8), key="a")
+    broker.sql("ALTER TABLE outbox_broker_message RENAME TO stored")
+    broker.sql(  # Each message takes 0.2 seconds to read, as if it were large and the network slow.
+        "CREATE VIEW outbox_broker_message AS SELECT partition_id, message_offset, message_key, payload,"
+        " headers || CAST(pg_sleep(0.2) AS text) AS headers FROM stored"
+    )
+    with broker.member() as member:
+        assert ids(fetch(member, 8)) == sent
+
+
 # Waking
 
 
@@ -202,6 +273,18 @@ def test_a_notification_wakes_a_consumer_that_would_not_poll(broker: Broker, mon
     with broker.member() as member:
         assert member.poll(0.05, 1) == []
         assert broker.send("1") == ids(fetch(member, 1))
+
+
+@on_postgres
+def test_a_notification_does_not_keep_a_member_without_partitions_busy(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits, wait = list[float](), waking.PollTimer.wait
+    monkeypatch.setattr(waking.PollTimer, "wait", lambda timer, until: waits.append(until) or wait(timer, until))
+    with broker.member(), broker.member() as standby:
+        broker.send("1")
+        assert standby.poll(0.15, 1) == []
+    assert len(waits) < 20
 
 
 def test_events_arrive_through_pgbouncer(postgres_url: str) -> None:
@@ -248,7 +331,7 @@ def test_erasing_covers_messages_and_dead_letters_of_exactly_one_aggregate(broke
     with broker.member() as member:
         for incoming in fetch(member, 2):
             member.dead_letter(incoming, "secret", 1)
-    assert maintenance.erase(broker.topics.database, "order", aggregate) == {"erased"}
+    assert maintenance.erase(broker.url, "order", aggregate) == {"erased"}
     assert {stored.headers["id"]: stored.body for stored in broker.topics.records("orders")} == {
         "erased": b"",
         "kept": b"secret",
@@ -285,6 +368,29 @@ def test_an_async_application_with_a_table_prefix_needs_only_the_word_database(d
 def test_missing_tables_are_reported_with_the_remedy(postgres_url: str) -> None:
     with pytest.raises(BrokerUnavailableError, match="pillarbox init"):
         open_publisher(f"database+{postgres_url}")
+
+
+def test_a_consumer_of_a_database_without_the_tables_is_told_how_to_name_another(postgres_url: str) -> None:
+    with (
+        closing(make_source(f"database+{postgres_url}", "stock", ["orders"], {})) as member,
+        pytest.raises(BrokerUnavailableError, match=r"(?s)broker to database\+.*pillarbox init"),
+    ):
+        member.open()
+
+
+def test_a_consumer_warns_once_about_a_topic_that_no_relay_has_published_to(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(source, "_UNUSED_TOPIC_DELAY", 0.0)
+    monkeypatch.setattr(group, "_HEARTBEAT_INTERVAL", 0.0)
+    broker.send("1")
+    with closing(make_source(broker.url, "stock", ["orders", "returns"], {})) as member:
+        member.open()
+        member.poll(0.0, 0)
+        member.poll(0.0, 0)
+    (warning,) = (text for text in caplog.messages if "no relay has ever published" in text)
+    assert "'returns' in " in warning
+    assert "database+" in warning
 
 
 def test_reading_does_not_create_a_mistyped_sqlite_file(tmp_path: Path) -> None:

@@ -5,10 +5,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeGuard, TypeVar
 
 from sqlalchemy import Connection, event
+from sqlalchemy.exc import DisconnectionError
+from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.schema import CreateIndex, CreateTable
 
 from pillarbox.db.credentials import Database, url_of
@@ -111,6 +114,7 @@ class BrokerDatabase:
         self._may_create_file = False
         if not self.dialect.has_server:
             event.listen(self.engine, "do_connect", self._check_file)
+            event.listen(self.engine, "checkout", self._check_same_file)
             # A confirmed message must survive a power failure, whatever default SQLite was compiled with.
             event.listen(self.engine, "connect", lambda connection, _: connection.execute("PRAGMA synchronous = FULL"))
         elif on_connect is not None:
@@ -132,14 +136,13 @@ class BrokerDatabase:
 
     def create_file(self) -> None:
         """If the broker has a SQLite file of its own, create the file and the tables unless they exist."""
-        if self._is_separate_file and not self._may_create_file:
+        if self._is_separate_file:
             self._may_create_file = True
             try:
                 if not self.query("SELECT 1 FROM sqlite_master WHERE name = 'outbox_broker_partition'"):
                     self.write(_create_tables)
-            except BrokerUnavailableError:
-                self._may_create_file = False  # The next call tries again.
-                raise
+            finally:
+                self._may_create_file = False
 
     def close(self) -> None:
         """Close the connections. They are reopened on the next use."""
@@ -149,6 +152,15 @@ class BrokerDatabase:
     def _check_file(self, *_: object) -> None:
         if not self._may_create_file:
             require_sqlite_file(self.engine.url)
+
+    def _check_same_file(self, _connection: object, record: ConnectionPoolEntry, _proxy: object) -> None:
+        """Reconnect if the file was deleted or replaced. SQLite would keep writing to the old one, which is lost."""
+        try:
+            inode = os.stat(self.engine.url.database or "").st_ino
+        except FileNotFoundError:  # This also happens with a `file:` URI, which is then never checked.
+            inode = None
+        if record.info.setdefault("inode", inode) != inode:
+            raise DisconnectionError("The SQLite file was deleted or replaced.")
 
     def _run(self, run: Callable[[Callable[[Connection], T]], T], work: Callable[[Connection], T]) -> T:
         try:

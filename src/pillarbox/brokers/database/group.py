@@ -107,7 +107,7 @@ class GroupMember:
             self._join()
         members = self._read_members()
         if self.id not in members:
-            self._report_takeover()
+            self._report_lost_partitions()
             return
         wanted = {
             self._partition_ids[topic, number]: (topic, number)
@@ -130,7 +130,32 @@ class GroupMember:
         if self._database.execute(f"{sql} WHERE consumer = ? AND member_id = ?", self._consumer, self.id):
             self._renewed_at = now
         else:
-            self._report_takeover()
+            self._report_lost_partitions()
+
+    def read_end_offsets(self) -> None:
+        """Find out where each partition ends. Give up all partitions if the database contradicts this member's offsets.
+
+        After a restore or a failover that has lost messages, their offsets are used again. A member that trusted its
+        memory would skip the new messages.
+        """
+        rows = self._database.query(
+            "SELECT p.id, o.next_offset, p.next_offset FROM outbox_broker_offset o"
+            " JOIN outbox_broker_partition p ON p.id = o.partition_id WHERE o.consumer = ?"
+            f" AND {self._database.dialect.id_in(self.assignments or [0], 'o.partition_id')} AND o.owner = ?",
+            self._consumer,
+            self.id,
+        )
+        is_consistent = len(rows) == len(self.assignments)
+        for partition_id, committed, end in rows:
+            assignment = self.assignments[partition_id]
+            assignment.end_offset = end
+            is_consistent &= committed == assignment.committed and assignment.next_offset <= end
+        if not is_consistent:
+            # A stored offset can be beyond the end if the tables were not backed up at the same instant.
+            if beyond_end := [partition_id for partition_id, committed, end in rows if committed > end]:
+                first_offset = "SELECT first_offset FROM outbox_broker_partition p WHERE p.id = partition_id"
+                self._update_own(f"next_offset = ({first_offset})", beyond_end)
+            self._report_lost_partitions()
 
     def commit(self) -> None:
         """Store the offset of each partition's first unacknowledged message."""
@@ -233,19 +258,31 @@ class GroupMember:
         for (owner,) in self._database.query(sql, self._consumer):
             sql = f"UPDATE outbox_broker_offset SET owner = ? {where} AND owner = ?"
             self._database.execute(sql, self.id, self._consumer, owner)
-        sql = f"SELECT partition_id, next_offset FROM outbox_broker_offset {where} AND owner = ?"
-        for partition_id, offset in self._database.query(sql, self._consumer, self.id):
-            self.assignments[partition_id] = Assignment(partition_id, *partitions[partition_id], offset, offset)
+        sql = f"SELECT partition_id, next_offset, owner FROM outbox_broker_offset {where}"
+        rows = self._database.query(sql, self._consumer)
+        for partition_id, offset, owner in rows:
+            if owner == self.id:
+                self.assignments[partition_id] = Assignment(partition_id, *partitions[partition_id], offset, offset)
+        if len(rows) < len(partitions):  # The consumer was retired just as this member joined.
+            self._report_lost_partitions()
 
     def _update_own(self, change: str, partition_ids: Collection[int]) -> bool:
-        """Update this member's offset rows. If another member owns one of them, give up all and return False."""
-        is_listed = self._database.dialect.id_in(partition_ids, "partition_id")
-        sql = f"UPDATE outbox_broker_offset SET {change} WHERE consumer = ? AND {is_listed} AND owner = ?"
-        if self._database.execute(sql, self._consumer, self.id) == len(partition_ids):
+        """Update this member's offset rows. If one has changed unexpectedly, give up all and return False."""
+        committed = {partition_id: self.assignments[partition_id].committed for partition_id in partition_ids}
+        sql = (
+            f"UPDATE outbox_broker_offset SET {change} WHERE consumer = ? AND owner = ?"
+            f" AND {self._database.dialect.id_in(committed, 'partition_id')}"
+            f" AND next_offset = {case_sql('partition_id', committed)}"
+        )
+        if self._database.execute(sql, self._consumer, self.id) == len(committed):
             return True
-        self._report_takeover()
+        self._report_lost_partitions()
         return False
 
-    def _report_takeover(self) -> None:
-        _log.warning("consumer %s: this process has lost its lease, and will join its group again", self._consumer)
+    def _report_lost_partitions(self) -> None:
+        _log.warning(
+            "consumer %s: this process has lost its lease, or the broker's database has lost data; it will join its"
+            " group again and continue at the stored offsets",
+            self._consumer,
+        )
         self.reset()

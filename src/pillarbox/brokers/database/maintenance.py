@@ -21,6 +21,7 @@ from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, ID
 
 _MAX_DELETED_BYTES: Final = 16 * 1_048_576
 _SCAN_SIZE: Final = 5_000
+_TIMEOUT: Final = 20.0
 
 # The lowest offset that a consumer may still need. A topic that has never had a consumer keeps all its messages.
 _FIRST_NEEDED_OFFSET: Final = (
@@ -29,32 +30,30 @@ _FIRST_NEEDED_OFFSET: Final = (
 )
 
 
-def prune(database: BrokerDatabase, keep: float, batch: int) -> Iterator[int]:
+def prune(url: str, keep: float, batch: int) -> Iterator[int]:
     """Delete the messages that are older than ``keep`` seconds and that every consumer has acknowledged.
 
     Yield the number of deleted messages after each transaction, which deletes at most ``batch``.
     """
-    dialect = database.dialect
-    select = (
-        f"SELECT message_offset, {dialect.byte_length('payload')}, {dialect.seconds_since('published_at')}"
-        " FROM outbox_broker_message WHERE partition_id = ? AND message_offset >= ? AND message_offset < ?"
-        " ORDER BY message_offset LIMIT ?"
+    with closing(BrokerDatabase(url, _TIMEOUT)) as database:
+        sql = f"SELECT p.id, p.first_offset, {_FIRST_NEEDED_OFFSET} FROM outbox_broker_partition p"
+        for partition_id, first, needed in database.query(sql):
+            find_expired = partial(_find_expired, database, partition_id, needed, keep)
+            # Read one row first, because usually even the oldest message has not expired.
+            while first < needed and find_expired(first, 1) and (end := find_expired(first, batch)):
+                yield database.write(partial(_delete_messages, partition_id=partition_id, first=first, end=end))
+                first = end
+
+
+def _find_expired(database: BrokerDatabase, partition_id: int, needed: int, keep: float, first: int, limit: int) -> int:
+    """Return the offset after the expired messages that one transaction should delete, or 0 if there are none."""
+    sql = (
+        f"SELECT message_offset, {database.dialect.byte_length('payload')},"
+        f" {database.dialect.seconds_since('published_at')} FROM outbox_broker_message"
+        " WHERE partition_id = ? AND message_offset >= ? AND message_offset < ? ORDER BY message_offset LIMIT ?"
     )
-    sql = f"SELECT p.id, p.first_offset, {_FIRST_NEEDED_OFFSET} FROM outbox_broker_partition p"
-    for partition_id, first, needed in database.query(sql):
-        limit = 1  # Usually even the oldest message has not expired.
-        while first < needed:
-            expired = [
-                *takewhile(lambda row: row[2] >= keep, database.query(select, partition_id, first, needed, limit))
-            ]
-            if not expired:
-                break
-            if limit < batch:
-                limit = batch
-                continue
-            end = expired[count_within_bytes([row[1] for row in expired], _MAX_DELETED_BYTES) - 1][0] + 1
-            yield database.write(partial(_delete_messages, partition_id=partition_id, first=first, end=end))
-            first = end
+    rows = [*takewhile(lambda row: row[2] >= keep, database.query(sql, partition_id, first, needed, limit))]
+    return int(rows[count_within_bytes([row[1] for row in rows], _MAX_DELETED_BYTES) - 1][0]) + 1 if rows else 0
 
 
 def _delete_messages(connection: Connection, partition_id: int, first: int, end: int) -> int:
@@ -70,24 +69,19 @@ def _delete_messages(connection: Connection, partition_id: int, first: int, end:
     return execute(connection, sql, partition_id, first, end)
 
 
-def _list_stopped(connection: Connection, name: str, keep: Collection[str]) -> dict[str, int]:
-    """Return the topics that a consumer no longer reads, each with the number of waiting messages and retries."""
-    return {
-        subscription.source: subscription.waiting
-        for subscription in list_subscriptions(connection)
-        if subscription.consumer == name and not subscription.members and subscription.source not in keep
-    }
-
-
-def count_unhandled(url: str, name: str, keep: Collection[str] = ()) -> int:
-    """Return the number of waiting messages, retries and dead letters that `retire` would take from a consumer."""
+def describe_consumer(url: str, name: str) -> dict[str, int | None]:
+    """Return the number of waiting messages, retries and dead letters per topic, or None while the consumer runs."""
     sql = (
         "SELECT p.topic, COUNT(*) FROM outbox_broker_failure f JOIN outbox_broker_partition p ON p.id = f.partition_id"
         " WHERE f.consumer = ? AND f.due_at IS NULL GROUP BY p.topic"
     )
-    with closing(BrokerDatabase(url, timeout=20)) as database:
-        stopped = database.read(partial(_list_stopped, name=name, keep=keep))
-        return int(sum(stopped.values()) + sum(count for topic, count in database.query(sql, name) if topic in stopped))
+    with closing(BrokerDatabase(url, _TIMEOUT)) as database:
+        dead_letters = dict(database.query(sql, name))
+        return {
+            topic: None if members else waiting + dead_letters.get(topic, 0)
+            for consumer, topic, members, waiting, *_ in database.read(list_subscriptions)
+            if consumer == name
+        }
 
 
 def retire(url: str, name: str, keep: Collection[str] = ()) -> list[str]:
@@ -97,7 +91,11 @@ def retire(url: str, name: str, keep: Collection[str] = ()) -> list[str]:
     """
 
     def delete_subscriptions(connection: Connection) -> list[str]:
-        stopped = [*_list_stopped(connection, name, keep)]
+        stopped = [
+            topic
+            for consumer, topic, members, *_ in list_subscriptions(connection)
+            if consumer == name and not members and topic not in keep
+        ]
         in_topic = "partition_id IN (SELECT id FROM outbox_broker_partition WHERE topic = ?)"
         for topic, table in product(stopped, ("outbox_broker_failure", "outbox_broker_offset")):
             execute(connection, f"DELETE FROM {table} WHERE consumer = ? AND {in_topic}", name, topic)
@@ -105,13 +103,13 @@ def retire(url: str, name: str, keep: Collection[str] = ()) -> list[str]:
         execute(connection, f"DELETE FROM outbox_broker_member WHERE consumer = ? AND {is_expired}", name)
         return stopped
 
-    with closing(BrokerDatabase(url, timeout=20)) as database:
+    with closing(BrokerDatabase(url, _TIMEOUT)) as database:
         is_expired = lease_expired_sql(database.dialect)
         sql = "UPDATE outbox_broker_partition SET awaits_consumer = false WHERE topic = ? AND awaits_consumer"
         return database.write(delete_subscriptions) + ([name] if database.execute(sql, name) else [])
 
 
-def erase(database: BrokerDatabase, aggregate_type: str, aggregate_id: str, *, dry_run: bool = False) -> set[str]:
+def erase(url: str, aggregate_type: str, aggregate_id: str, *, dry_run: bool = False) -> set[str]:
     """Erase the payloads and headers of an aggregate's messages, retries and dead letters. Return their event IDs.
 
     The search does not use the outbox, because the broker can keep an event longer than the outbox does.
@@ -134,8 +132,9 @@ def erase(database: BrokerDatabase, aggregate_type: str, aggregate_id: str, *, d
                     sql = f"UPDATE {table} SET headers = ?, payload = ? {where} = ?"
                     database.execute(sql, json.dumps(remaining), b"", number)
 
-    for id_, first, end in database.query("SELECT id, first_offset, next_offset FROM outbox_broker_partition"):
-        erase_range("outbox_broker_message", f"partition_id = {id_:d}", "message_offset", first, end)
-    ((first, last),) = database.query("SELECT COALESCE(MIN(id), 1), COALESCE(MAX(id), 0) FROM outbox_broker_failure")
-    erase_range("outbox_broker_failure", "true", "id", first, last + 1)
+    with closing(BrokerDatabase(url, _TIMEOUT)) as database:
+        for id_, first, end in database.query("SELECT id, first_offset, next_offset FROM outbox_broker_partition"):
+            erase_range("outbox_broker_message", f"partition_id = {id_:d}", "message_offset", first, end)
+        ((first, last),) = database.query("SELECT MIN(id), MAX(id) FROM outbox_broker_failure")
+        erase_range("outbox_broker_failure", "true", "id", first or 1, (last or 0) + 1)
     return event_ids

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import closing
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from sqlalchemy import Connection, Engine
 
-from pillarbox.brokers.database import maintenance
 from pillarbox.brokers.database.connection import SCHEME, BrokerDatabase, has_separate_database, query
+from pillarbox.brokers.database.restores import RestoreDetector
 from pillarbox.brokers.database.topics import NewRecord, append
 from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
 from pillarbox.brokers.publishing import (
@@ -51,10 +51,20 @@ class DatabasePublisher:
         self._identity = _identify(url, self._database.engine)
         self._configured_max_bytes = self._max_bytes = max_record_bytes
         self._is_checked = False
+        self._restores: RestoreDetector | None = None
+
+    def detect_restores(self, outbox_url: str, relay_id: str) -> None:
+        """Report in the outbox when a separate database loses messages. ``outbox_url`` comes from `bind`."""
+        if has_separate_database(self.url):
+            outbox = BrokerDatabase(outbox_url, min(self._timeout, 5.0), tries=2)
+            self._restores = RestoreDetector(self._database, str(self._identity), outbox, relay_id)
 
     def open(self) -> None:
         self._database.create_file()
         self._database.read(self._check_server)
+        if self._restores:
+            with suppress(BrokerUnavailableError):  # The outbox may be unavailable. Each batch repeats the check.
+                self._restores.check()
         self._is_checked = True
 
     def _check_server(self, connection: Connection) -> None:
@@ -70,6 +80,8 @@ class DatabasePublisher:
 
     def close(self) -> None:
         self._database.close()
+        if self._restores:
+            self._restores.outbox.close()
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Append the valid messages in one transaction. Withhold the messages that follow a rejected one's key."""
@@ -96,6 +108,8 @@ class DatabasePublisher:
         positions: list[tuple[int, int]] = []
         started_at = time.monotonic()
         try:
+            if self._restores:
+                self._restores.check()
             self._database.write(lambda connection: positions.extend(append(connection, records)))
         except BrokerUnavailableError as error:
             if positions:  # Only the COMMIT failed, or its response was lost.
@@ -104,6 +118,8 @@ class DatabasePublisher:
                 return self._append(records, may_repeat=False)  # A deadlock or a stale connection is not an outage.
             self._is_checked = False  # The server may restart with other settings.
             return [Unavailable(error.message)] * len(records)
+        if self._restores:
+            self._restores.record_published(len(records))
         return [Confirmed(*position) for position in positions]
 
     def _find_rejection(self, message: Message) -> Rejected | None:
@@ -115,11 +131,6 @@ class DatabasePublisher:
             is_server_limit = self._max_bytes < self._configured_max_bytes
             return Rejected(reason + ("; increase max_allowed_packet" if is_server_limit else ""), permanent=True)
         return None
-
-    def prune(self, keep: float, batch: int) -> Iterator[int]:
-        """See `maintenance.prune`. Another thread may call this, because it uses a connection of its own."""
-        with closing(BrokerDatabase(self.url, self._timeout)) as database:
-            yield from maintenance.prune(database, keep, batch)
 
 
 def _to_record(message: Message) -> NewRecord | Rejected:

@@ -16,9 +16,11 @@ from pillarbox.brokers.database.group import Assignment, GroupMember
 from pillarbox.brokers.database.waking import PollTimer
 from pillarbox.brokers.dead_letters import dead_letter_headers
 from pillarbox.brokers.retries import restore_retry, retry_headers
+from pillarbox.db.errors import mask_database_url
 from pillarbox.db.outages import OutageTracker
-from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
+from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, TablesMissingError
 from pillarbox.logs import get_logger
+from pillarbox.wording import counted
 
 _log = get_logger("pillarbox.brokers.database")
 
@@ -27,6 +29,10 @@ _RECONNECT_DELAY: Final = 0.5
 _READ_COUNT: Final = 100  # A consumer that asks for fewer messages gets the others from the buffer later.
 _READ_BYTES: Final = 8 * 1_048_576  # Fewer messages are read at once if the previous ones were large.
 _READ_PARTITIONS: Final = 16
+_UNUSED_TOPIC_DELAY: Final = 10.0  # A relay that starts together with the consumer needs a moment to publish.
+_WRONG_DATABASE_FIX: Final = (
+    "If the relay publishes to another database, set the consumer's broker to database+ and that database's URL."
+)
 
 
 class Position(NamedTuple):
@@ -53,7 +59,8 @@ class DatabaseSource:
             raise InvalidConsumerError(
                 f"The lease must be between 0 and 86,400 seconds, got {lease!r}.", fix="The default is 10."
             )
-        self._consumer = consumer
+        self._consumer, self._topics = consumer, sources
+        self._check_topics_at = time.monotonic() + _UNUSED_TOPIC_DELAY
         self._timer = PollTimer()
         # A statement is tried only once, so that this object learns of every lost connection. See `_handling_errors`.
         self._database = BrokerDatabase(url, _TIMEOUT, tries=1, on_connect=self._timer.listen)
@@ -73,7 +80,12 @@ class DatabaseSource:
 
     def open(self) -> None:
         self._database.create_file()
-        self._member.heartbeat()
+        try:
+            self._member.heartbeat()
+        except BrokerUnavailableError as error:
+            if isinstance(error.__cause__, TablesMissingError):
+                raise BrokerUnavailableError(error.message, fix=f"{_WRONG_DATABASE_FIX} {error.how_to_fix}") from error
+            raise
 
     def close(self) -> None:
         try:
@@ -85,16 +97,13 @@ class DatabaseSource:
 
     @contextmanager
     def _handling_errors(self) -> Iterator[None]:
-        """After a lost connection, continue at the stored offsets.
-
-        A failover may have lost the newest messages. Their offsets are then used again, and a member that trusted its
-        memory would skip the new messages.
-        """
+        """After a lost connection, continue at the stored offsets, because a failover may have lost messages."""
         try:
             yield
         except BrokerUnavailableError as error:
             if not is_lock_conflict(error):
                 self._member.reset()
+                self._max_read_count = 1  # A read of many large messages may have timed out, and would do so again.
             raise
 
     # Reading
@@ -121,6 +130,8 @@ class DatabaseSource:
                 self._member.heartbeat()
                 self._timer.poll_now()
                 self._retries_due_at = 0.0  # Another process may have added a retry, or replayed a dead letter.
+                if time.monotonic() >= self._check_topics_at:
+                    self._warn_about_unused_topics()
             if limit and not self._buffer:
                 count = min(max(limit, _READ_COUNT), self._max_read_count)
                 self._buffer += self._read_retries(count)
@@ -134,17 +145,27 @@ class DatabaseSource:
                 return [message for message in messages if self._is_assigned(message.position)]
             self._timer.wait(min(deadline, self._member.heartbeat_due_at, self._retries_due_at))
 
+    def _warn_about_unused_topics(self) -> None:
+        """Other brokers report a missing topic. This one creates it, even in a database that no relay publishes to."""
+        is_read = f"topic IN ({', '.join('?' * len(self._topics))})"
+        sql = f"SELECT topic FROM outbox_broker_partition WHERE {is_read} GROUP BY topic HAVING MAX(next_offset) = 0"
+        for (topic,) in self._database.query(sql, *self._topics):
+            _log.warning(
+                "consumer %s: no relay has ever published to the topic %r in %s. If you expect events, check the"
+                " topic's name and that a relay is running. %s",
+                self._consumer,
+                topic,
+                mask_database_url(self._database.engine.url),
+                _WRONG_DATABASE_FIX,
+            )
+        self._check_topics_at = float("inf")
+
     def _read_messages(self, count: int) -> list[IncomingMessage]:
         """Read about ``count`` messages. The partitions take turns, so that a busy one cannot starve the others."""
-        readable = self._member.readable()
-        if self._timer.start_poll_if_due() and readable:
-            is_readable = self._database.dialect.id_in(assignment.id for assignment in readable)
-            ends = dict(
-                self._database.query(f"SELECT id, next_offset FROM outbox_broker_partition WHERE {is_readable}")
-            )
-            for assignment in readable:
-                assignment.end_offset = ends.get(assignment.id, 0)
-        behind = [assignment for assignment in readable if assignment.next_offset < assignment.end_offset]
+        # A member without partitions queries too. Otherwise an unread notification would end each wait at once.
+        if self._timer.start_poll_if_due():
+            self._member.read_end_offsets()
+        behind = [part for part in self._member.readable() if part.next_offset < part.end_offset]
         if not behind:
             return []
         start = self._first_partition % len(behind)
@@ -158,6 +179,17 @@ class DatabaseSource:
                 for part in chosen
             )
         )
+        if missing := sum(ends[part.id] - part.next_offset for part in chosen) - len(rows):
+            self._member.read_end_offsets()
+            if not self._member.assignments:  # The database was restored, or another member has taken over.
+                return []
+            _log.error(
+                "consumer %s skips %s of %s, because their rows in outbox_broker_message were deleted;"
+                " see `pillarbox runbook consumer-missed-events`",
+                self._consumer,
+                counted(missing, "message"),
+                ", ".join(sorted({part.topic for part in chosen})),
+            )
         messages = []
         for partition_id, offset, key, headers, body in sorted(rows, key=lambda row: row[1]):
             part = self._member.assignments[partition_id]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -129,12 +129,11 @@ def erase(
     any other broker.
     """
     from pillarbox.brokers.database import maintenance
-    from pillarbox.brokers.database.connection import BrokerDatabase, bind, has_separate_database
     from pillarbox.db.errors import require_sqlite_file
     from pillarbox.db.inspection import check_schema
     from pillarbox.db.transactions import Transactions
     from pillarbox.ops.erase import Erasure
-    from pillarbox.relay_factory import config_for, open_engine, open_tables, resolve_database, resolve_database_broker
+    from pillarbox.relay_factory import config_for, list_database_brokers, open_engine, open_tables
 
     erasure, configs = Erasure(aggregate_type, aggregate_id, by, reason, cancel_unsent), context.settings_by_outbox()
 
@@ -143,15 +142,8 @@ def erase(
             return erasure.find(transactions)
 
     def erase_in_broker(config: Config, *, dry_run: bool) -> set[str]:
-        # The broker's tables in the outbox's database can also have messages from before a move to another broker.
-        urls = [bind("database", lambda: resolve_database(config), config.table_prefix)]
-        if has_separate_database(broker := resolve_database_broker(config)):
-            urls.append(broker)
-        event_ids = set[str]()
-        for url in urls:
-            with closing(BrokerDatabase(url, timeout=20)) as database:
-                event_ids |= maintenance.erase(database, aggregate_type, aggregate_id, dry_run=dry_run)
-        return event_ids
+        erase_in = partial(maintenance.erase, aggregate_type=aggregate_type, aggregate_id=aggregate_id, dry_run=dry_run)
+        return set[str]().union(*map(erase_in, list_database_brokers(config)))
 
     # An erasure must be complete, so nothing is changed if one outbox refuses or is unavailable.
     outcomes = map_outboxes(configs, find)

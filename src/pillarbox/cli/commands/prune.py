@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from enum import StrEnum
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from pillarbox.config import Config
     from pillarbox.ops.prune_preview import Preview
     from pillarbox.retention.inbox_pruner import InboxPruneSettings
+
+_BROKER_NOTE: Final = "The database broker's old, acknowledged messages would be removed too. They are not counted."
 
 
 class Part(StrEnum):
@@ -75,10 +77,10 @@ def prune(
     retention = next(iter(outboxes.values())).retention  # It is the same for all outboxes.
     if partitions and (retention.archive or retention.keep_dead is not None or once):
         raise typer.BadParameter("cannot be used with --archive, --keep-dead or --once", param_hint="--partitions")
-    if partitions or dry_run:
-        return combine(
-            map_outboxes(outboxes, partial(_drop_partitions, by=by, dry_run=dry_run) if partitions else _preview)
-        )
+    if partitions:
+        return _prune_until_signaled(outboxes, partial(_drop_partitions, by=by, dry_run=dry_run))
+    if dry_run:
+        return combine(map_outboxes(outboxes, _preview))
     return _prune_until_signaled(outboxes, partial(_prune_outbox, by=by, once=once))
 
 
@@ -94,15 +96,9 @@ def _prune_until_signaled(outboxes: Mapping[str, Config], work: Callable[[Config
 
 
 def _prune_outbox(config: Config, stopping: threading.Event, *, by: str, once: bool) -> Result:
-    from pillarbox.brokers.database.publisher import DatabasePublisher
     from pillarbox.cli.pruning import run_pruner, start_audit_entry
-    from pillarbox.relay_factory import (
-        load_archive_function,
-        open_pruning_engine,
-        prune_settings,
-        resolve_database_broker,
-    )
-    from pillarbox.retention.pruner import Pruner, prune_messages
+    from pillarbox.relay_factory import load_archive_function, open_pruning_engine, prune_settings
+    from pillarbox.retention.pruner import Pruner
 
     settings = prune_settings(config, load_archive_function(config.retention.archive))
     started_at = time.monotonic()
@@ -113,13 +109,23 @@ def _prune_outbox(config: Config, stopping: threading.Event, *, by: str, once: b
         finally:
             pruner.close()
     data, what = {"removed": pruner.removed}, counted(pruner.removed, "event")
-    if url := resolve_database_broker(config):
-        publisher = DatabasePublisher(url)
-        data["messages"], is_broker_finished = prune_messages(publisher.prune, settings, stopping, once=once)
+    if (pruned := _prune_broker(config, stopping, once=once)) is not None:
+        data["messages"], is_broker_finished = pruned
         finished, what = finished and is_broker_finished, f"{what} and {counted(data['messages'], 'broker message')}"
     seconds = round(time.monotonic() - started_at, 3)
     message = f"{what} removed in {seconds} s.{'' if finished else ' There may be more.'}"
     return Result(data | {"finished": finished, "seconds": seconds}, lambda: message)
+
+
+def _prune_broker(config: Config, stopping: threading.Event, *, once: bool = False) -> tuple[int, bool] | None:
+    """Return the result of `prune_messages`, or None if the outbox does not use the database broker."""
+    from pillarbox.brokers.database import maintenance
+    from pillarbox.relay_factory import prune_settings, resolve_database_broker
+    from pillarbox.retention.pruner import prune_messages
+
+    if not (url := resolve_database_broker(config)):
+        return None
+    return prune_messages(partial(maintenance.prune, url), prune_settings(config), stopping, once=once)
 
 
 def _preview(config: Config) -> Result:
@@ -132,8 +138,7 @@ def _preview(config: Config) -> Result:
         plan = preview(Transactions(engine), settings.keep, batch=settings.batch)
     states = {state: counts._asdict() for state, counts in plan.states.items()}
     data = {"dry_run": True, "states": states, "events": plan.events, "batches": plan.batches}
-    note = "The database broker's old, acknowledged messages would be removed too. They are not counted here."
-    return Result(data, lambda: _render_preview(plan), note=note if resolve_database_broker(config) else "")
+    return Result(data, lambda: _render_preview(plan), note=_BROKER_NOTE if resolve_database_broker(config) else "")
 
 
 def _render_preview(plan: Preview) -> list[object]:
@@ -148,9 +153,9 @@ def _render_preview(plan: Preview) -> list[object]:
     return [table, f" {events} would be removed, in {batches}; nothing was changed."]
 
 
-def _drop_partitions(config: Config, *, by: str, dry_run: bool) -> Result:
+def _drop_partitions(config: Config, stopping: threading.Event, *, by: str, dry_run: bool) -> Result:
     from pillarbox.cli.pruning import start_audit_entry
-    from pillarbox.relay_factory import open_pruning_engine, prune_settings
+    from pillarbox.relay_factory import open_pruning_engine, prune_settings, resolve_database_broker
     from pillarbox.retention.partitions import drop_partitions
 
     with open_pruning_engine(config) as engine:
@@ -160,7 +165,11 @@ def _drop_partitions(config: Config, *, by: str, dry_run: bool) -> Result:
         names = [f"{partition.table}: {partition.name}" for partition in dropped]
     verb = "would drop" if dry_run else "dropped"
     lines = [f"{verb} {name}" for name in names] or ["No partition is old enough and fully published."]
-    return Result({"dry_run": dry_run, "partitions": names}, lambda: lines)
+    data: dict[str, object] = {"dry_run": dry_run, "partitions": names}
+    if not dry_run and (pruned := _prune_broker(config, stopping)):  # The broker's table has no table partitions.
+        data["messages"] = pruned[0]
+        lines.append(f"{counted(pruned[0], 'broker message')} removed.")
+    return Result(data, lambda: lines, note=_BROKER_NOTE if dry_run and resolve_database_broker(config) else "")
 
 
 def _drop_slot(config: Config, max_bytes: int, *, dry_run: bool) -> Result:

@@ -155,7 +155,7 @@ def retire(
     from pillarbox.inbox import heartbeats
     from pillarbox.ops.status import retire as record_retirement
     from pillarbox.ops_factory import open_systems
-    from pillarbox.relay_factory import open_monitor, resolve_database_broker
+    from pillarbox.relay_factory import list_database_brokers, open_monitor
 
     outboxes, names, running = context.settings_by_outbox(), set[str](), set[str]()
     for settings in outboxes.values():
@@ -163,24 +163,27 @@ def retire(
             facts = monitor.status().facts
         names |= {*(consumer.name for consumer in facts.consumers), *facts.destinations, *facts.retired}
         running |= {consumer.source for consumer in facts.consumers if consumer.name == name and consumer.instances}
-    urls = [url for settings in outboxes.values() if (url := resolve_database_broker(settings))]
     # Outboxes can share one broker, so count each broker once.
-    brokers = {location_key(url): url for url in urls}.values()
-    unhandled = sum(maintenance.count_unhandled(url, name, keep=running) for url in brokers)
+    urls = {location_key(url): url for config in outboxes.values() for url in list_database_brokers(config)}.values()
+    counts = [item for url in urls for item in maintenance.describe_consumer(url, name).items()]
+    running |= {topic for topic, count in counts if count is None}  # Its heartbeats may be in another database.
+    unhandled = sum(count or 0 for topic, count in counts if topic not in running)
     if unhandled and not yes:
         loss = f"{counted(unhandled, 'message')} that {name!r} has not handled, including retries and dead letters"
         confirm(context, f"Discard {loss}?", f"this discards {loss}; pass --yes to confirm")
     if running:
         if not (topics := sorted({topic for url in urls for topic in maintenance.retire(url, name, keep=running)})):
-            raise ConfigError(f"The consumer {name!r} is still running.", fix="Stop it first.")
+            raise ConfigError(
+                f"The consumer {name!r} is still running.", fix="Stop it first. After a crash, wait 20 s."
+            )
         # This is only an entry in the audit log, because `status` must continue to expect the consumer.
         action = Action("retire", f"{name} on {', '.join(topics)}", by, reason)
         with open_systems(outboxes, inbox or ()) as systems:
             for outbox in systems.outboxes:
                 outbox.transactions.write(partial(action.record, count=unhandled))
         return Result({"name": name, "by": by, "topics": topics}, lambda: f"{name} is retired on {', '.join(topics)}.")
-    names |= {name for url in urls if maintenance.retire(url, name)}
-    if name not in names:
+    topics = [topic for url in urls for topic in maintenance.retire(url, name)]
+    if not topics and name not in names:
         fix = f"Choose from {', '.join(sorted(names))}." if names else "Pass the same options as to `pillarbox status`."
         raise ConfigError(f"There is no consumer, queue or destination {name!r}.", fix=fix)
     with open_systems(outboxes, inbox or ()) as systems:
@@ -188,7 +191,7 @@ def retire(
             outbox.transactions.write(partial(record_retirement, name=name, by=by, reason=reason))
         for database in systems.inboxes:
             database.transactions.write(partial(heartbeats.remove, consumer=name))
-    advice = "" if urls else " If it has a queue, delete that on the broker."
+    advice = "" if topics else " If it has a queue, delete that on the broker."
     return Result({"name": name, "by": by}, lambda: f"{name} is retired.{advice}")
 
 

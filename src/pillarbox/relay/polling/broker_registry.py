@@ -129,6 +129,12 @@ class DatabaseBrokerRegistry:
             log.warning("the broker's identity has changed (%s); see `pillarbox runbook broker-changed`", change)
 
 
+def read_broker(connection: Connection) -> BrokerIdentity | None:
+    """Return the broker that the outbox publishes to, or None if no relay has connected to one yet."""
+    record = _decode(connection.scalar(_SELECT_RECORD))
+    return record.broker if record else None
+
+
 def switch_broker(connection: Connection, broker: BrokerIdentity, *, by: str, reason: str) -> BrokerIdentity | None:
     """Record ``broker`` as the outbox's broker, write an audit entry, and return the previous broker.
 

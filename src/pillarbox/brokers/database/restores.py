@@ -1,0 +1,60 @@
+"""Detects that the broker's separate database was re-created or restored from a backup.
+
+A restored database keeps every ID that could identify it. However, the number of messages that were ever published to
+it decreases, which otherwise never happens. Relays store that number in the outbox, where the restore cannot change it.
+"""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+from typing import Final
+
+from sqlalchemy import Connection
+
+from pillarbox.brokers.database.connection import BrokerDatabase
+from pillarbox.db import incidents
+from pillarbox.errors import BrokerUnavailableError
+from pillarbox.logs import get_logger
+from pillarbox.wording import counted
+
+_log = get_logger("pillarbox.brokers.database")
+
+_STORE_INTERVAL: Final = 1.0
+
+
+class RestoreDetector:
+    """Reports the finding ``broker-changed`` in a relay's outbox. ``broker_name`` tells different brokers apart."""
+
+    def __init__(self, broker: BrokerDatabase, broker_name: str, outbox: BrokerDatabase, relay_id: str) -> None:
+        self.outbox = outbox
+        self._broker, self._broker_name, self._relay_id = broker, broker_name, relay_id
+        self._expected: int | None = None
+        self._store_at = 0.0
+
+    def check(self) -> None:
+        """Call this before publishing, because new messages would hide the loss. Raise BrokerUnavailableError."""
+        if self._expected is None:  # Read the outbox first. Another relay may be raising both numbers.
+            rows = self.outbox.read(partial(incidents.newest, kind=incidents.BROKER_COUNT))
+            self._expected = next((row.last_id for row in rows if row.body == self._broker_name), 0)
+        found = int(self._broker.query("SELECT COALESCE(SUM(next_offset), 0) FROM outbox_broker_partition")[0][0])
+        if found < self._expected:
+            change = f"found that {self._broker_name} has lost at least {counted(self._expected - found, 'message')}"
+            self.outbox.write(partial(self._store, count=found, change=change))
+            _log.warning("the relay %s; see `pillarbox runbook broker-changed`", change)
+        self._expected = found
+
+    def record_published(self, count: int) -> None:
+        self._expected = (self._expected or 0) + count
+        if time.monotonic() >= self._store_at:
+            try:
+                self.outbox.write(partial(self._store, count=self._expected))
+            except BrokerUnavailableError as error:  # A later batch tries again. The relay reports database outages.
+                _log.debug("the broker's message count was not stored: %s", error)
+            self._store_at = time.monotonic() + _STORE_INTERVAL
+
+    def _store(self, connection: Connection, count: int, change: str = "") -> None:
+        kind = incidents.BROKER_COUNT
+        incidents.write(connection, kind, by=self._relay_id, body=self._broker_name, ids=(0, count), incident_id=kind)
+        if change:
+            incidents.write(connection, incidents.BROKER_CHANGED, by=self._relay_id, body=change)
