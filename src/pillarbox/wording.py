@@ -15,12 +15,14 @@ def counted(number: int, singular: str, plural: str = "") -> str:
 def age(seconds: float | None) -> str:
     """Format an age or another duration in seconds, minutes, hours or days.
 
-    >>> age(0.4), age(720), age(None)
-    ('0.4 s', '12.0 min', '-')
+    >>> age(0.4), age(90), age(750), age(86_400), age(604_800), age(None)
+    ('0.4 s', '90 s', '12.5 minutes', '1 day', '7 days', '-')
     """
     if seconds is None:
         return "-"
-    for limit, unit_seconds, unit in ((120, 1, "s"), (7200, 60, "min"), (172_800, 3600, "h")):
-        if seconds < limit:
-            return f"{seconds / unit_seconds:.1f} {unit}"
-    return f"{seconds / 86_400:.1f} d"
+    for unit, unit_seconds in (("day", 86_400), ("hour", 3_600), ("minute", 60)):
+        if seconds == unit_seconds:
+            return f"1 {unit}"
+        if seconds >= 2 * unit_seconds:
+            return f"{round(seconds / unit_seconds, 1):g} {unit}s"
+    return f"{round(seconds, 1):g} s"

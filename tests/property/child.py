@@ -17,7 +17,7 @@ from pillarbox.relay import housekeeping, leases, watermark
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling import crash_detector
 from pillarbox.relay.polling.watcher import CommitWatcher
-from pillarbox.relay.settings import RelaySettings
+from pillarbox.relay_settings import RelaySettings
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.processes.child import LabConnection, Task
 from tests.property.broker import FaultyPublisher, random_fault_rates

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Literal, NamedTuple, Protocol, cast
 
-from pillarbox.relay.settings import RelaySettings
+from pillarbox.relay_settings import RelaySettings
 from pillarbox.retry import RetryPolicy
 from tests.property.broker import Broker
 from tests.property.cdc_harness import CdcRoundHarness

@@ -8,7 +8,7 @@ from random import Random
 from pillarbox.cdc.store import ModeSwitchingStore
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.watcher import CommitWatcher
-from pillarbox.relay.settings import RelaySettings
+from pillarbox.relay_settings import RelaySettings
 from tests.property.broker import Broker, FaultyPublisher, random_fault_rates
 from tests.property.faults import FaultInjector, FaultyStore, SuspendedClock
 from tests.property.harnesses import Harness

@@ -8,8 +8,11 @@ from typing import Annotated, Final, Literal, Self
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
 from pillarbox.errors import ConfigError
+from pillarbox.relay_settings import RelaySettings
 
 ENV_PREFIX: Final = "PILLARBOX_"
+
+_RELAY_DEFAULTS: Final = RelaySettings()
 
 DEFAULT_OUTBOX: Final = "default"
 """The name of the outbox that the top-level `database` setting defines. Other outboxes are named in `[outboxes]`."""
@@ -90,11 +93,11 @@ class RetryConfig(_Section):
         jitter: Randomize each delay, so that failed events are not all retried at the same time.
     """
 
-    base: Seconds = 1.0
-    cap: Seconds = 60.0
-    max_attempts: Annotated[int, Field(ge=1, le=30_000)] = 10
+    base: Seconds = _RELAY_DEFAULTS.retry.base
+    cap: Seconds = _RELAY_DEFAULTS.retry.cap
+    max_attempts: Annotated[int, Field(ge=1, le=30_000)] = _RELAY_DEFAULTS.retry.max_attempts
     max_unknown: Annotated[int, Field(ge=1, le=30_000)] | None = None
-    jitter: bool = True
+    jitter: bool = _RELAY_DEFAULTS.retry.jitter
 
     @model_validator(mode="after")
     def _check_delays(self) -> Self:
@@ -126,16 +129,16 @@ class RelayConfig(_Section):
     """
 
     id: Annotated[str, Field(min_length=1, max_length=64, pattern=r"^[!-~]+$")] | None = None
-    on_failure: Literal["hold", "skip"] = "hold"
-    source: Literal["auto", "polling", "log"] = "auto"
-    lease: Seconds = 15.0
-    broker_timeout: Seconds = 20.0
+    on_failure: Literal["hold", "skip"] = _RELAY_DEFAULTS.on_failure
+    source: Literal["auto", "polling", "log"] = _RELAY_DEFAULTS.source
+    lease: Seconds = _RELAY_DEFAULTS.lease
+    broker_timeout: Seconds = _RELAY_DEFAULTS.broker_timeout
     batch: Annotated[int, Field(ge=1, le=10_000)] | None = None
-    max_bytes: Annotated[int, Field(ge=1_048_576)] = 33_554_432
-    poll_max: Seconds = 0.56
-    late_commit: Seconds = 900.0
-    due_interval: Seconds = 0.5
-    probe_interval: Seconds = 1.0
+    max_bytes: Annotated[int, Field(ge=1_048_576)] = _RELAY_DEFAULTS.max_bytes
+    poll_max: Seconds = _RELAY_DEFAULTS.poll_max
+    late_commit: Seconds = _RELAY_DEFAULTS.late_commit
+    due_interval: Seconds = _RELAY_DEFAULTS.due_interval
+    probe_interval: Seconds = _RELAY_DEFAULTS.probe_interval
     shutdown_timeout: Seconds = 25.0
     http: Annotated[str, Field(min_length=1, max_length=300)] | None = None
     retry: RetryConfig = RetryConfig()

@@ -7,6 +7,6 @@ Start with ``loop.py``, which takes an event through the four steps: claim parti
 
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.relay import Relay
-from pillarbox.relay.settings import RelaySettings
+from pillarbox.relay_settings import RelaySettings
 
 __all__ = ["Relay", "RelaySettings", "RelayStats"]

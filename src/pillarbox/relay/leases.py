@@ -19,8 +19,8 @@ from pillarbox.logs import get_logger
 from pillarbox.relay import crash_recovery
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.partitions import OwnedPartitions
-from pillarbox.relay.settings import RelaySettings
 from pillarbox.relay.store import Lease, Members, Store
+from pillarbox.relay_settings import RelaySettings
 
 log = get_logger("pillarbox.relay")
 

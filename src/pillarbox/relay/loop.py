@@ -38,9 +38,9 @@ from pillarbox.relay.reader import BatchReader
 from pillarbox.relay.relay import FAST_STOP_TIMEOUT, Relay
 from pillarbox.relay.retries import Decision, FailureRules, decide
 from pillarbox.relay.sender import PublishedBatch, Sender
-from pillarbox.relay.settings import RelaySettings
 from pillarbox.relay.settling import Settler
 from pillarbox.relay.store import CrashDetector, Store, TransactionLog, Watcher
+from pillarbox.relay_settings import RelaySettings
 from pillarbox.schemas.registry import SchemaRegistry
 
 log = get_logger("pillarbox.relay")

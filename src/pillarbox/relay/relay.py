@@ -27,7 +27,7 @@ from pillarbox.errors import (
 from pillarbox.logs import get_logger
 from pillarbox.relay.health import NOT_LIVE_AFTER, NOT_READY_AFTER, Health, LivenessTracker, RelayStats
 from pillarbox.relay.outages import CircuitBreaker
-from pillarbox.relay.settings import RelaySettings
+from pillarbox.relay_settings import RelaySettings
 
 log = get_logger("pillarbox.relay")
 

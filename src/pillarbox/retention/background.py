@@ -19,7 +19,7 @@ from pillarbox.logs import get_logger
 from pillarbox.masking import mask_text
 from pillarbox.relay.health import RelayStats
 from pillarbox.retention.pruner import PruneBroker, Pruner, PruneSettings, prune_messages, record_retention
-from pillarbox.wording import age, counted
+from pillarbox.wording import age
 
 log = get_logger("pillarbox.retention")
 
@@ -55,7 +55,7 @@ class BackgroundPruner:
     @contextmanager
     def running(self, is_leader: Callable[[], bool], stats: RelayStats) -> Iterator[None]:
         """Prune until the `with` block ends."""
-        log.info("pruning is enabled: published events are deleted after %s", _describe(self._settings.keep.sent))
+        log.info("pruning is enabled: published events are deleted after %s", age(self._settings.keep.sent))
         stopping = threading.Event()
         thread = threading.Thread(
             target=self._run, args=(is_leader, stats, stopping), name="pillarbox-pruner", daemon=True
@@ -121,13 +121,3 @@ class BackgroundPruner:
             record = partial(record_retention, keep=self._settings.keep.sent, by=self._relay_id, error=error)
             Transactions(engine, tries=2).write(record)
             self._recorded_error = error
-
-
-def _describe(retention: float) -> str:
-    """Format a retention period that is given in seconds.
-
-    >>> _describe(604_800), _describe(86_400), _describe(90)
-    ('7 days', '1 day', '90.0 s')
-    """
-    days, seconds = divmod(retention, 86_400)
-    return counted(int(days), "day") if days and not seconds else age(retention)

@@ -52,7 +52,7 @@ def test_relays_prune_published_events_by_default_and_record_it(outbox: SqlOutbo
         wait_until(lambda: first.stats.pruned + second.stats.pruned == 3)
         wait_until(lambda: statuses(outbox) == ["SCHEDULED", "SENT", "SENT"])
     (entry,) = Transactions(outbox.engine).read(audit.read_outbox_entries)
-    assert (entry.action, entry.subject, entry.count) == ("prune", "older than 7.0 d", 3)
+    assert (entry.action, entry.subject, entry.count) == ("prune", "older than 7 days", 3)
     assert growth_findings(outbox) == []
 
 

@@ -293,7 +293,7 @@ def _render_outboxes(outboxes: Sequence[OutboxHealth]) -> Iterator[str]:
     from pillarbox.ops.coverage import list_not_checked
 
     width = max(len("outbox"), *(len(outbox.name) for outbox in outboxes))
-    line = f"{{:<{width}}}  {{:<11}} {{:>11}} {{:>9}} {{:>9}} {{:>7}}  {{}}"
+    line = f"{{:<{width}}}  {{:<11}} {{:>11}} {{:>13}} {{:>9}} {{:>7}}  {{}}"
     yield line.format("outbox", "state", "waiting", "oldest", "dead", "relays", "findings")
     sections: dict[tuple[str, ...], list[str]] = {}
     for outbox in outboxes:
