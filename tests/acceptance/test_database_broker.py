@@ -95,13 +95,15 @@ def test_retiring_one_topic_of_a_running_consumer_is_confirmed_and_audited(inlin
     assert json.loads(str(body)) == {"action": "retire", "reason": "moved", "count": 1}
 
 
-def test_retire_needs_no_broker_setting_for_the_tables_in_the_outboxs_database(inline: Inline, sqlite_url: str) -> None:
+def test_retire_and_prune_need_no_broker_setting_for_the_outboxs_database(inline: Inline, sqlite_url: str) -> None:
     shop, env = Shop.create(sqlite_url, "database"), {"PILLARBOX_DATABASE": sqlite_url}
+    shop.add_events(2)
+    relay_for(shop.database, shop.broker).run(until_empty=True)
     with closing(make_source(f"database+{sqlite_url}", "old", ["orders"], {"lease": FOREVER})) as member:
         member.open()  # It sends no heartbeats to this database.
         inline.run("retire", "old", "--reason", "removed", env=env).assert_stderr("still running")
-    assert inline.run("retire", "old", "--reason", "removed", env=env).code == 0
-    assert shop.rows("SELECT COUNT(*) FROM outbox_broker_offset") == [(0,)]
+    assert inline.run("retire", "old", "--reason", "removed", "--yes", env=env).code == 0
+    assert "2 broker messages" in inline.run("prune", "--keep", "0", env=env).out
 
 
 def test_retire_and_erase_refuse_to_leave_out_a_separate_database(inline: Inline, shop: Shop) -> None:

@@ -123,9 +123,11 @@ def _prune_broker(config: Config, stopping: threading.Event, *, once: bool = Fal
     from pillarbox.relay_factory import prune_settings, resolve_database_broker
     from pillarbox.retention.pruner import prune_messages
 
-    if not (url := resolve_database_broker(config)):
+    # Without a broker setting, look at the tables in the outbox's database. A cron job often has no such setting.
+    if not (url := resolve_database_broker(config.model_copy(update={"broker": config.broker or "database"}))):
         return None
-    return prune_messages(partial(maintenance.prune, url), prune_settings(config), stopping, once=once)
+    pruned = prune_messages(partial(maintenance.prune, url), prune_settings(config), stopping, once=once)
+    return pruned if config.broker or pruned[0] else None
 
 
 def _preview(config: Config) -> Result:
