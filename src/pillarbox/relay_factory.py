@@ -327,9 +327,10 @@ def _create_relay(
         keep_sent=pruning is None or pruning.keep.sent > 0 or pruning.archive is not None,
     )
     prefix, prune_broker = naming_of(engine).prefix, None
-    if isinstance(publisher, DatabasePublisher):
-        publisher.detect_restores(bind("database", lambda: database, prefix), store.relay_id)
-        prune_broker = partial(maintenance.prune, publisher.url)
+    event_publisher = getattr(publisher, "event_publisher", publisher)  # A Celery publisher can have a second broker.
+    if isinstance(event_publisher, DatabasePublisher):
+        event_publisher.detect_restores(bind("database", lambda: database, prefix), store.relay_id)
+        prune_broker = partial(maintenance.prune, event_publisher.url)
     publisher = adapt_to_greenlets(publisher, engine.driver)
     relay = RelayLoop(
         store,

@@ -173,7 +173,7 @@ class CeleryPublisher:
         self._timeout = timeout
         self._connection: Any = None
         self.events = events
-        self._event_publisher = make_publisher(events, timeout=2 * timeout) if events else None
+        self.event_publisher = make_publisher(events, timeout=2 * timeout) if events else None
         self._event_publisher_is_open = False
 
     def open(self) -> None:
@@ -181,7 +181,7 @@ class CeleryPublisher:
 
         If ``events`` names a second broker, this does nothing, and each broker is connected when it is first used.
         """
-        if self._event_publisher is None:
+        if self.event_publisher is None:
             self._connect()
 
     def identity(self) -> BrokerIdentity:
@@ -199,16 +199,16 @@ class CeleryPublisher:
         # If Celery has several failover URLs, they count as one broker, which the first URL identifies.
         address = f"{info['hostname']}:{info['port']}".rpartition("@")[2].lower()
         namespace = f"{info['transport']} virtual host {info['virtual_host']}"
-        if isinstance(self._event_publisher, IdentifiablePublisher):
-            namespace += f", events to {self._event_publisher.identity()._replace(cluster_id='', version='')}"
+        if isinstance(self.event_publisher, IdentifiablePublisher):
+            namespace += f", events to {self.event_publisher.identity()._replace(cluster_id='', version='')}"
         return BrokerIdentity("celery", (address,), namespace)
 
     def close(self) -> None:
         """Close the connections without waiting for Celery's broker."""
         self._disconnect()
-        if self._event_publisher is not None and self._event_publisher_is_open:
+        if self.event_publisher is not None and self._event_publisher_is_open:
             self._event_publisher_is_open = False
-            self._event_publisher.close()
+            self.event_publisher.close()
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Publish a batch, one task at a time. A task is confirmed if the transport accepts it without an error.
@@ -220,7 +220,7 @@ class CeleryPublisher:
         Returns:
             One outcome for each message, in the same order.
         """
-        if self._event_publisher is None:
+        if self.event_publisher is None:
             return self._publish_tasks(messages, unordered)
         outcomes: dict[int, Outcome] = {}
         for is_task, publish in ((True, self._publish_tasks), (False, self._publish_events)):
@@ -239,14 +239,14 @@ class CeleryPublisher:
         return publish_one_by_one(messages, unordered, self._publish_task, self._timeout)
 
     def _publish_events(self, messages: Sequence[Message], unordered: Collection[int]) -> list[Outcome]:
-        assert self._event_publisher is not None
+        assert self.event_publisher is not None
         if not self._event_publisher_is_open:
             try:
-                self._event_publisher.open()
+                self.event_publisher.open()
             except BrokerUnavailableError as error:
                 return [Unavailable(error.message)] * len(messages)
             self._event_publisher_is_open = True
-        return self._event_publisher.publish(messages, unordered)
+        return self.event_publisher.publish(messages, unordered)
 
     def _connect(self) -> None:
         if self._connection is not None:
