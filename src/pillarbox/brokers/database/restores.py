@@ -37,12 +37,13 @@ class RestoreDetector:
         if self._expected is None:  # Read the outbox first. Another relay may be raising both numbers.
             rows = self.outbox.read(partial(incidents.newest, kind=incidents.BROKER_COUNT))
             self._expected = next((row.last_id for row in rows if row.body == self._broker_name), 0)
-        found = int(self._broker.query("SELECT COALESCE(SUM(next_offset), 0) FROM outbox_broker_partition")[0][0])
-        if found < self._expected:
-            change = f"found that {self._broker_name} has lost at least {counted(self._expected - found, 'message')}"
-            self.outbox.write(partial(self._store, count=found, change=change))
+        published = int(self._broker.query("SELECT SUM(next_offset) FROM outbox_broker_partition")[0][0] or 0)
+        if published < self._expected:
+            lost = counted(self._expected - published, "message")
+            change = f"found that {self._broker_name} has lost at least {lost}"
+            self.outbox.write(partial(self._store, count=published, change=change))
             _log.warning("the relay %s; see `pillarbox runbook broker-changed`", change)
-        self._expected = found
+        self._expected = published
 
     def record_published(self, count: int) -> None:
         self._expected = (self._expected or 0) + count
