@@ -259,7 +259,9 @@ def test_a_read_that_times_out_is_repeated_with_fewer_messages(broker: Broker, m
         " headers || CAST(pg_sleep(0.2) AS text) AS headers FROM stored"
     )
     with broker.member() as member:
-        assert ids(fetch(member, 8)) == sent
+        for event_id in sent:
+            member.acknowledge(received := fetch(member, 1, limit=1))
+            assert ids(received) == [event_id]
 
 
 # Waking

@@ -138,7 +138,7 @@ class DatabaseSource:
                 self._buffer += self._read_messages(count)
                 if self._buffer:
                     average_size = sum(len(message.body) for message in self._buffer) // len(self._buffer)
-                    self._max_read_count = max(1, _READ_BYTES // (average_size + 1_000))
+                    self._max_read_count = max(1, min(2 * self._max_read_count, _READ_BYTES // (average_size + 1_000)))
                     self._timer.record_activity()
             if not limit or self._buffer or time.monotonic() >= deadline:
                 messages = [self._buffer.popleft() for _ in range(min(limit, len(self._buffer)))]
