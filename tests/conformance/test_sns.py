@@ -13,7 +13,8 @@ from pillarbox.errors import InvalidConsumerError
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import from_wire
 from pillarbox_lab.conformance.publisher import PublisherConformance
-from pillarbox_lab.conformance.publisher_harness import message
+from pillarbox_lab.conformance.publisher_harness import message, messages
+from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from pillarbox_lab.conformance.source_harness import fetch
 from services.moto import Moto
 from tests.conformance.test_sqs import Sqs, SqsBroker
@@ -21,6 +22,7 @@ from tests.integration.doctor.harness import DoctorHarness
 from tests.sqs_server import aws_client, own_server
 
 pytestmark = [pytest.mark.long, pytest.mark.services, pytest.mark.usefixtures("aws_credentials")]
+too_slow = pytest.mark.skip(reason="moto needs minutes for this many messages. The SQS publisher runs the same code.")
 
 
 class Sns(Sqs):
@@ -67,8 +69,20 @@ class TestFifoTopic(SqsBroker, PublisherConformance):
         """The largest payload is smaller than in the suite, because of SNS's limit."""
         super().test_a_payload_arrives_byte_for_byte(harness, payload)
 
-    @pytest.mark.skip(reason="moto needs several minutes for 5,000 messages. The SQS publisher runs the same code.")
+    @too_slow
     def test_very_large_batch_keeps_its_order(self): ...
+
+    @too_slow
+    def test_threads_may_share_a_publisher(self): ...
+
+    def test_messages_arrive_once_and_in_order_for_each_key(self, harness):
+        """The suite's 600 messages would take about as long as the test's timeout."""
+        sent = messages(destination := harness.under_test.new_destination(), 60, keys=7)
+        with harness.publisher() as publisher:
+            assert set(publisher.publish(sent)) == {Confirmed()}
+        arrived = harness.under_test.arrived(destination, 60)
+        assert len(arrived) == 60
+        assert_delivered_in_order(sent, arrived)
 
 
 @pytest.mark.parametrize("fifo", [True, False], ids=["fifo", "standard"])

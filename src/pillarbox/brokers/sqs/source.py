@@ -143,13 +143,21 @@ class SqsSource:
             self._closed = True
             self._changed.notify_all()
         receivers, self._receivers = self._receivers, []
-        if receivers:
-            self._held.close()
-            # A waiting request can still receive messages, which its thread then releases. If the process exited
-            # before that, they would stay hidden for the visibility timeout. Python waits for a non-daemon thread.
-            with suppress(RuntimeError):  # The interpreter is already shutting down.
-                threading.Thread(target=_join, args=(receivers,), name="pillarbox-sqs-close", daemon=False).start()
-        self._client.close()
+        if not receivers:
+            self._client.close()
+            return
+
+        def close_after_receivers() -> None:
+            deadline = time.monotonic() + LONG_POLL_SECONDS + 0.5
+            for thread in receivers:
+                thread.join(max(0.0, deadline - time.monotonic()))
+            self._client.close()
+
+        self._held.close()
+        # A waiting request can still receive messages, which its thread then releases. If the process exited before
+        # that, they would stay hidden for the visibility timeout. Python waits for a non-daemon thread.
+        with suppress(RuntimeError):  # The interpreter is already shutting down.
+            threading.Thread(target=close_after_receivers, name="pillarbox-sqs-close", daemon=False).start()
 
     def _prepare_queues(self, source: str) -> None:
         queue = self._queues[source, "source"] = describe_queue(self._client, source, self._client.url.account)
@@ -252,12 +260,6 @@ class SqsSource:
                 self._held.release([incoming.position], min(math.ceil(due_in), _MAX_VISIBILITY_SECONDS))
             else:
                 yield incoming
-
-
-def _join(receivers: Sequence[threading.Thread]) -> None:
-    deadline = time.monotonic() + LONG_POLL_SECONDS + 0.5
-    for thread in receivers:
-        thread.join(max(0.0, deadline - time.monotonic()))
 
 
 def _to_incoming(source: str, delivery: Delivery, message: Mapping[str, Any]) -> IncomingMessage:
