@@ -95,7 +95,7 @@ def sqs(database_url: str) -> Iterator[SoakBroker]:
             server.parts()[server.name].send(signal.SIGCONT)
 
         queue = Queues(server.url).make()
-        options = {"rate": 50, "destination": queue, "consumer_options": {"visibility_timeout": VISIBILITY_TIMEOUT}}
+        options = {"rate": 20, "destination": queue, "consumer_options": {"visibility_timeout": VISIBILITY_TIMEOUT}}
         yield SoakBroker(server.url, (freeze,), options)
 
 

@@ -26,6 +26,7 @@ from pillarbox.brokers.sqs.queues import (
     Queue,
     describe_queue,
     ensure_own_queue,
+    find_queue,
     own_queue_name,
     read_consumer_name,
     send_copy,
@@ -286,12 +287,15 @@ class SqsDeadLetters:
         self._held: HeldMessages | None = None
 
     def open(self) -> None:
-        self._dead = self._describe(own_queue_name(self._source, "dead"))
-        self._retry = self._describe(own_queue_name(self._source, "retry"))
-        owner = call_within(self._timeout, partial(read_consumer_name, self._client, self._retry))
-        if owner != self._consumer:
-            text = f"The queue {self._source!r} belongs to the consumer {owner!r}, not to {self._consumer!r}."
-            raise SourceMissingError(text, fix="Check the consumer and source names.")
+        retry = call_within(self._timeout, partial(find_queue, self._client, own_queue_name(self._source, "retry")))
+        owner = call_within(self._timeout, partial(read_consumer_name, self._client, retry)) if retry else ""
+        if retry is None or owner != self._consumer:
+            problem = f"it belongs to the consumer {owner!r}" if owner else "no retry queue names a consumer"
+            raise SourceMissingError(
+                f"SQS has no consumer {self._consumer!r} of the queue {self._source!r}: {problem}.",
+                fix="Check the consumer and source names, the AWS credentials and their IAM permissions.",
+            )
+        self._retry, self._dead = retry, self._describe(own_queue_name(self._source, "dead"))
 
     def messages(self) -> Iterator[DeadLetterMessage]:
         """Yield the dead letters. SQS returns them in no particular order, so each page of 1,000 is sorted by age."""
