@@ -115,8 +115,13 @@ def test_the_broker_alone_reveals_a_stopped_consumer_with_another_database(pipel
         wait_until(lambda: consumer.stats.acknowledged, 60)
     pipeline.order(4)
     pipeline.relay()
-    status = wait_for_causes(pipeline, "consumer-down", options=options, consumer="stock", lag_events=4, rate=None)
-    assert status["consumers"][0]["lag_seconds"] > 1
+
+    def read_status_with_age() -> Any:
+        status = wait_for_causes(pipeline, "consumer-down", options=options, consumer="stock", lag_events=4, rate=None)
+        # RabbitMQ samples a queue's length only every 5 seconds. Until then, the age is unknown.
+        return (status["consumers"][0]["lag_seconds"] or 0) > 1 and status
+
+    status = wait_until(read_status_with_age, 60, "the age of the waiting events")
     assert "--inbox URL" in status["not_checked"][0]
 
 
