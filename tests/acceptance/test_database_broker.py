@@ -106,6 +106,18 @@ def test_retire_and_prune_need_no_broker_setting_for_the_outboxs_database(inline
     assert "2 broker messages" in inline.run("prune", "--keep", "0", env=env).out
 
 
+def test_doctor_reports_messages_that_a_move_to_another_broker_left_behind(inline: Inline, sqlite_url: str) -> None:
+    shop = Shop.create(sqlite_url, "database")
+    doctor = ("doctor", "--only", "database-broker", "--broker", "kafka://127.0.0.1:1")
+    consume(shop, "stock", 0)
+    assert "after a move" not in inline.run(*doctor, env=shop.env).out
+    shop.add_events(2)
+    relay_for(shop.database, shop.broker).run(until_empty=True)
+    result = inline.run(*doctor, env=shop.env)
+    assert result.code == 1
+    assert "stock has 2 messages of orders left in the database broker" in result.out
+
+
 def test_retire_and_erase_refuse_to_leave_out_a_separate_database(inline: Inline, shop: Shop) -> None:
     inline.run("relay", "--until-empty", env=shop.env)
     for command in (["retire", "old", "--reason", "removed"], ["erase", "order", "0", "--yes"]):

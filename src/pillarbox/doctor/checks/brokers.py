@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from pillarbox.brokers.database.connection import has_separate_database
-from pillarbox.brokers.database.topics import Topics
+from pillarbox.brokers.database.topics import Topics, list_subscriptions
 from pillarbox.db import modes
 from pillarbox.doctor.checks import check, failed, passed, unknown, warned
 from pillarbox.doctor.checks.database import check_durability
@@ -145,10 +146,19 @@ def _declare_queue_command(queue: str) -> str:
     why=gettext("The database broker keeps a message until every consumer has it, so an unread topic fills the disk."),
 )
 def database_broker(context: CheckContext) -> Iterator[Evidence]:
-    """Look for topics and consumers that block pruning. If the broker has a separate server, check its durability."""
-    if context.broker_scheme != "database":
+    """Look for topics and consumers that block pruning. If the broker has a separate server, check its durability.
+
+    After a move to another broker, look for unhandled messages in the outbox's database.
+    """
+    if context.broker_scheme == "database":
+        check_broker = partial(_check_database_broker, context=context)
+        yield from context.query_broker(lambda url, _: [*check_broker(url)], needs_destinations=False)
+        return
+    if not (left_behind := [row for row in context.outbox.query_tables(list_subscriptions) if row.waiting]):
         raise NotApplicableError("applies only to the database broker")
-    yield from context.query_broker(lambda url, _: [*_check_database_broker(url, context)], needs_destinations=False)
+    for consumer, topic, _, waiting, *_ in left_behind:
+        text = f"{consumer} has {counted(waiting, 'message')} of {topic} left in the database broker after a move"
+        yield failed(text, f'Run {consumer} with broker="database" until they are handled.')
 
 
 def _check_database_broker(url: str, context: CheckContext) -> Iterator[Evidence]:
