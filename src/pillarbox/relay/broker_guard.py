@@ -33,8 +33,7 @@ class BrokerGuard:
         self._last_check_inputs: tuple[BrokerIdentity, bool, int] | None = None
         self._retry_at = 0.0
         self._may_publish = registry is None
-        # A publisher without `identity()` counts as connected, because its identity is only the URL scheme.
-        self.connected = self._get_identity is None
+        self.connected = False
         self.refusal: BrokerMismatchError | None = None
 
     @property

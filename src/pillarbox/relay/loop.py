@@ -54,6 +54,12 @@ _HAND_OFF_SECONDS: Final = 0.002
 _RAMP_UP_FACTOR: Final = 8
 """After an outage, the batch size grows by this factor with each batch: 1, 8, 64 and so on."""
 
+_MAX_PROBES_WITHOUT_BROKER: Final = 32
+"""Probes take turns among the partitions. If this many in a row do not use the broker, no event is waiting for it.
+
+That happens if another relay has taken over those events. Webhooks must then not be limited to one per batch.
+"""
+
 _SLOW_BROKER_SECONDS: Final = 1.0
 
 _SETTLE_TIMEOUT_LEASES: Final = 4
@@ -108,6 +114,7 @@ class RelayLoop(Relay):
         # True if only the broker's answer to an event can end its outage. If the relay merely failed to connect, any
         # batch ends it, because the guard lets no batch start until it has connected.
         self._awaits_broker_answer = False
+        self._probes_without_broker = 0
         # The owner of partition 0 runs the periodic tasks that only one relay should run.
         self._journal = JournalBuffer(journal, self._state, is_leader=lambda: 0 in self._partitions.by_number)
         self._failure_rules = FailureRules(
@@ -299,7 +306,9 @@ class RelayLoop(Relay):
         # would look like an outage and would delay shutdown.
         use_large_batch = from_log and self._sender.broker_is_fast
         batch_size = self.settings.batch_size("log" if use_large_batch else "polling")
-        limit = 1 if permit == "probe" else min(self._batch_limit, batch_size)
+        limit = min(self._batch_limit, batch_size)
+        if permit == "probe":
+            limit = 1 if self._probes_without_broker < _MAX_PROBES_WITHOUT_BROKER else batch_size
         max_bytes = self.settings.max_bytes - self._sender.bytes_in_flight
         return self._reader.next_batch(limit, max_bytes, now, large=use_large_batch) if max_bytes > 0 else None
 
@@ -347,12 +356,12 @@ class RelayLoop(Relay):
     def _update_breaker(self, decision: Decision, used_broker: bool) -> None:
         if decision.broker_outage is not None:
             self._awaits_broker_answer |= used_broker
-            self._batch_limit = 1
+            self._batch_limit, self._probes_without_broker = 1, 0
             if self._breaker.record_failure(self._clock.monotonic()):
                 self.stats.outages += 1
             self._broker_outage.record_failure(decision.broker_outage, 0.0)
         elif self._awaits_broker_answer and not used_broker:
-            return  # A batch of webhooks, for example, says nothing about the broker.
+            self._probes_without_broker += 1  # A batch of webhooks, for example, says nothing about the broker.
         elif decision.broker_answered or decision.destination_outages:
             self._awaits_broker_answer = False
             self._batch_limit = min(self.settings.batch_size("log"), self._batch_limit * _RAMP_UP_FACTOR)

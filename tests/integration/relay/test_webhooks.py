@@ -22,6 +22,7 @@ from pillarbox.config import Config
 from pillarbox.db.engines import relay_engine
 from pillarbox.doctor import Options, examine
 from pillarbox.errors import BrokerUnavailableError
+from pillarbox.relay.sender import Sender
 from pillarbox.relay_factory import open_monitor
 from pillarbox_lab.ports import free_port
 from tests.deadlines import FOREVER
@@ -167,14 +168,36 @@ def test_event_that_does_not_reach_the_broker_does_not_end_its_outage(
         wait_until(lambda: relay.health().ready)
 
 
+def test_webhooks_return_to_full_batches_if_no_event_is_left_to_end_a_broker_outage(
+    shop: Shop, server: WebhookServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes, submit = list[int](), Sender.submit
+    monkeypatch.setattr(
+        Sender, "submit", lambda self, batch: sizes.append(len(batch.deliveries)) or submit(self, batch)
+    )
+    shop.broker.down = True
+    shop.add("orders", [0])
+    with shop.relay(server.endpoints("shop"), probe_interval=0.02).started() as relay:
+        wait_until(lambda: not relay.broker_reachable)
+        with shop.engine.begin() as connection:  # as if another relay had taken over this event's partition
+            connection.exec_driver_sql("DELETE FROM outbox_ready")
+        shop.add("webhook:shop", range(40))
+        shop.wait_for("webhook:shop", SENT=40)
+    assert sizes[:33] == [1] * 33
+    assert max(sizes) > 1
+
+
+@pytest.mark.parametrize("has_identity", [True, False])
 def test_relay_with_only_webhooks_recovers_once_it_has_connected_to_the_broker(
-    shop: Shop, server: WebhookServer
+    shop: Shop, server: WebhookServer, has_identity: bool
 ) -> None:
     class LateBroker(MemoryPublisher):
         refusals = 3
 
-        def identity(self) -> BrokerIdentity:
-            return BrokerIdentity("memory")
+        if has_identity:
+
+            def identity(self) -> BrokerIdentity:
+                return BrokerIdentity("memory")
 
         def open(self) -> None:
             if self.refusals:
