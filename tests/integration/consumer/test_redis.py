@@ -253,6 +253,27 @@ def test_deleted_stream_or_group_is_created_again(
     assert "was deleted, and has been created again" in caplog.text
 
 
+def test_running_consumer_continues_if_its_group_on_a_trimmed_stream_is_deleted(
+    harness: SourceHarness, server: OwnRedis, caplog: pytest.LogCaptureFixture
+) -> None:
+    with harness.member(**STEADY) as member:
+        send(harness, 1)
+        member.acknowledge(fetch(member, 1))
+        server.client.xtrim(harness.source, 0, approximate=False)
+        server.client.xgroup_destroy(harness.source, harness.consumer)
+        assert send(harness, 2) == ids(fetch(member, 2))
+    assert "was deleted, and has been created again" in caplog.text
+
+
+def test_finished_retries_do_not_keep_a_consumer_from_starting_without_its_group(
+    harness: SourceHarness, server: OwnRedis
+) -> None:
+    retry_stream = f"{harness.source}.{harness.consumer}.retry"
+    server.client.xadd(retry_stream, {"payload": "1"}, maxlen=0, approximate=False)
+    with harness.member(**STEADY) as member:
+        assert send(harness, 1) == ids(fetch(member, 1))
+
+
 def test_group_that_an_operator_rewinds_is_delivered_again(harness: SourceHarness, server: OwnRedis) -> None:
     sent = send(harness, 3)
     with harness.member(**STEADY) as member:

@@ -22,6 +22,7 @@ local stream, state_key = KEYS[1], KEYS[2]
 local group, member = ARGV[1], 'member:' .. ARGV[2]
 local old_partitions, cursor = ARGV[3], ARGV[4] -- as the previous call returned them
 local limit, lease, keep = tonumber(ARGV[5]), tonumber(ARGV[6]), tonumber(ARGV[7]) -- a negative `keep` means forever
+local refuses_trimmed = ARGV[8] == '1'
 
 -- The server runs nothing else during a script, so one call reads only about this many bytes.
 local budget = 4 * 1024 * 1024
@@ -86,11 +87,11 @@ local function trim(groups)
   redis.call('XTRIM', stream, 'MINID', first_needed)
 end
 
--- 1. Create the group if it is new or was deleted. If it would miss entries, only return their number.
+-- 1. Create the group if it is new or was deleted. If a new consumer would miss entries, only return their number.
 local groups, state = read_groups(), to_table(redis.call('HGETALL', state_key))
 local created = not groups[group]
 if created then
-  if redis.call('EXISTS', stream) == 1 then
+  if refuses_trimmed and redis.call('EXISTS', stream) == 1 then
     local info = to_table(redis.call('XINFO', 'STREAM', stream))
     if info['entries-added'] > info.length then return info['entries-added'] - info.length end
   end

@@ -159,7 +159,10 @@ class RedisSource:
         keys = (stream.name, group_state_key(stream.name, self._consumer))
         keep_ms = 0 if stream.has_retries else self._keep_ms
         position = (self._consumer, self._member, stream.partitions, stream.cursor)
-        return ("EVALSHA", self._script_hash, len(keys), *keys, *position, limit, self._lease_ms, keep_ms)
+        # A running consumer is not new, and only this consumer trims its retry stream.
+        refuses_trimmed = int(not (self._opened or stream.has_retries))
+        arguments = (*position, limit, self._lease_ms, keep_ms, refuses_trimmed)
+        return ("EVALSHA", self._script_hash, len(keys), *keys, *arguments)
 
     def _receive(self, stream: _Stream, reply: Sequence[Any] | int, requested_at: float) -> None:
         if isinstance(reply, int):
