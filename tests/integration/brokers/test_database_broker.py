@@ -13,6 +13,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pillarbox import Event, Pillarbox, Received, install
 from pillarbox.brokers.consuming import IncomingMessage, Source
 from pillarbox.brokers.database import group, maintenance, source, waking
+from pillarbox.brokers.database.connection import bind
+from pillarbox.brokers.database.publisher import DatabasePublisher
+from pillarbox.brokers.database.restores import RestoreDetector
 from pillarbox.brokers.database.topics import NewRecord, Topics, append
 from pillarbox.brokers.publishing import Confirmed, Rejected, Withheld
 from pillarbox.brokers.registry import make_publisher, make_source, open_dead_letters, open_publisher
@@ -139,6 +142,20 @@ def test_a_connected_member_skips_nothing_after_a_restore(broker: Broker, acknow
         assert ids(fetch(member, 3)) == sent
 
 
+def test_a_restore_between_two_reads_does_not_make_a_member_skip_new_messages(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(source, "_READ_COUNT", 1)
+    with broker.member() as member:
+        broker.send("kept", "lost", key="a")
+        member.acknowledge(fetch(member, 1, limit=1))
+        broker.restore(end=1, committed=1)
+        with monkeypatch.context() as patch:  # The member reads up to the end that it remembers.
+            patch.setattr(waking.PollTimer, "start_poll_if_due", lambda _: False)
+            assert member.poll(0.0, 1) == []
+        assert broker.send("new", key="a") == ids(fetch(member, 1))
+
+
 def test_a_stored_offset_beyond_the_end_returns_to_the_oldest_message(broker: Broker) -> None:
     broker.send("kept", "lost", key="a")
     with broker.member() as member:
@@ -168,6 +185,33 @@ def test_a_deleted_sqlite_file_is_not_used_any_longer(tmp_path: Path) -> None:
         with Topics(url) as topics:
             assert len(topics.records("orders")) == 1
         assert ids(fetch(member, 1)) == [sent.event_id]
+
+
+def test_a_relative_sqlite_path_survives_a_change_of_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with Topics("database+sqlite:///events.db") as topics:
+        topics.append([record("1")])
+        monkeypatch.chdir(tmp_path.parent)
+        assert len(topics.records("orders")) == 1
+
+
+def test_threads_that_share_a_publisher_do_not_report_a_restore(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    install(outbox_url := f"sqlite:///{tmp_path}/outbox.db", ["outbox"])
+    record_published = RestoreDetector.record_published
+
+    def let_another_thread_publish_first(detector: RestoreDetector, count: int) -> None:
+        monkeypatch.setattr(RestoreDetector, "record_published", record_published)
+        publisher.publish([message(Topic("orders"))])
+        record_published(detector, count)
+
+    monkeypatch.setattr(RestoreDetector, "record_published", let_another_thread_publish_first)
+    with closing(DatabasePublisher(f"database+sqlite:///{tmp_path}/events.db")) as publisher:
+        publisher.detect_restores(bind("database", lambda: outbox_url), "relay")
+        for _ in range(2):
+            assert isinstance(publisher.publish([message(Topic("orders"))])[0], Confirmed)
+    assert "has lost" not in caplog.text
 
 
 @on_postgres

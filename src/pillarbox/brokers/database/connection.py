@@ -113,6 +113,7 @@ class BrokerDatabase:
         self._is_separate_file = has_separate_database(url) and not self.dialect.has_server
         self._may_create_file = False
         if not self.dialect.has_server:
+            self._path = os.path.abspath(self.engine.url.database or "")  # The working directory may change later.
             event.listen(self.engine, "do_connect", self._check_file)
             event.listen(self.engine, "checkout", self._check_same_file)
             # A confirmed message must survive a power failure, whatever default SQLite was compiled with.
@@ -150,13 +151,13 @@ class BrokerDatabase:
         self.engine.dispose()
 
     def _check_file(self, *_: object) -> None:
-        if not self._may_create_file:
+        if not (self._may_create_file or os.path.isfile(self._path)):
             require_sqlite_file(self.engine.url)
 
     def _check_same_file(self, _connection: object, record: ConnectionPoolEntry, _proxy: object) -> None:
         """Reconnect if the file was deleted or replaced. SQLite would keep writing to the old one, which is lost."""
         try:
-            inode = os.stat(self.engine.url.database or "").st_ino
+            inode = os.stat(self._path).st_ino
         except FileNotFoundError:  # This also happens with a `file:` URI, which is then never checked.
             inode = None
         if record.info.setdefault("inode", inode) != inode:

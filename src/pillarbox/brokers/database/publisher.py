@@ -108,8 +108,7 @@ class DatabasePublisher:
         positions: list[tuple[int, int]] = []
         started_at = time.monotonic()
         try:
-            if self._restores:
-                self._restores.check()
+            published_before = self._restores.check() if self._restores else 0
             self._database.write(lambda connection: positions.extend(append(connection, records)))
         except BrokerUnavailableError as error:
             if positions:  # Only the COMMIT failed, or its response was lost.
@@ -119,7 +118,7 @@ class DatabasePublisher:
             self._is_checked = False  # The server may restart with other settings.
             return [Unavailable(error.message)] * len(records)
         if self._restores:
-            self._restores.record_published(len(records))
+            self._restores.record_published(published_before + len(records))
         return [Confirmed(*position) for position in positions]
 
     def _find_rejection(self, message: Message) -> Rejected | None:

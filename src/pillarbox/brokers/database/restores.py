@@ -32,24 +32,30 @@ class RestoreDetector:
         self._expected: int | None = None
         self._store_at = 0.0
 
-    def check(self) -> None:
-        """Call this before publishing, because new messages would hide the loss. Raise BrokerUnavailableError."""
-        if self._expected is None:  # Read the outbox first. Another relay may be raising both numbers.
+    def check(self) -> int:
+        """Return the number of messages that were ever published. Raise BrokerUnavailableError.
+
+        Call this before publishing, because new messages would hide the loss.
+        """
+        # Get the expected number first. Another relay or thread may be raising both numbers.
+        if (expected := self._expected) is None:
             rows = self.outbox.read(partial(incidents.newest, kind=incidents.BROKER_COUNT))
-            self._expected = next((row.last_id for row in rows if row.body == self._broker_name), 0)
+            expected = next((row.last_id for row in rows if row.body == self._broker_name), 0)
         published = int(self._broker.query("SELECT SUM(next_offset) FROM outbox_broker_partition")[0][0] or 0)
-        if published < self._expected:
-            lost = counted(self._expected - published, "message")
+        if published < expected:
+            lost = counted(expected - published, "message")
             change = f"found that {self._broker_name} has lost at least {lost}"
             self.outbox.write(partial(self._store, count=published, change=change))
             _log.warning("the relay %s; see `pillarbox runbook broker-changed`", change)
         self._expected = published
+        return published
 
-    def record_published(self, count: int) -> None:
-        self._expected = (self._expected or 0) + count
+    def record_published(self, total: int) -> None:
+        """Record that the broker has received at least ``total`` messages since it was created."""
+        self._expected = total
         if time.monotonic() >= self._store_at:
             try:
-                self.outbox.write(partial(self._store, count=self._expected))
+                self.outbox.write(partial(self._store, count=total))
             except BrokerUnavailableError as error:  # A later batch tries again. The relay reports database outages.
                 _log.debug("the broker's message count was not stored: %s", error)
             self._store_at = time.monotonic() + _STORE_INTERVAL

@@ -181,8 +181,8 @@ class DatabaseSource:
         )
         if missing := sum(ends[part.id] - part.next_offset for part in chosen) - len(rows):
             self._member.read_end_offsets()
-            if not self._member.assignments:  # The database was restored, or another member has taken over.
-                return []
+            if not self._member.assignments or any(part.end_offset < ends[part.id] for part in chosen):
+                return []  # The database was restored, or another member has taken over.
             _log.error(
                 "consumer %s skips %s of %s, because their rows in outbox_broker_message were deleted;"
                 " see `pillarbox runbook consumer-missed-events`",
