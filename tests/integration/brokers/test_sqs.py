@@ -18,6 +18,7 @@ from pillarbox.brokers.retries import read_retry_headers
 from pillarbox.brokers.sqs import publisher as sqs_publisher
 from pillarbox.brokers.sqs import queues as sqs_queues
 from pillarbox.brokers.sqs import source as sqs_source
+from pillarbox.brokers.sqs.client import Client, RequestError
 from pillarbox.brokers.sqs.queues import HeldMessages, Queue, own_queue_name
 from pillarbox.brokers.sqs.subscriptions import read_subscriptions
 from pillarbox.brokers.subscriptions import Subscription
@@ -349,7 +350,28 @@ class TestOneConsumerPerQueue:
         with pytest.raises(InvalidConsumerError, match="belongs to the consumer 'billing'"), harness.member("stock"):
             pass
 
-    def test_retry_queue_without_the_tag_is_refused(self, sqs: Sqs, harness: SourceHarness) -> None:
+    def test_consumer_waits_until_its_new_retry_queue_and_the_tag_are_visible(
+        self, harness: SourceHarness, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """AWS needs a moment to make a new queue usable. ElasticMQ does not."""
+        request, delays = Client.request, ["no tags", "no queue"]
+
+        def request_with_delay(client: Client, operation: str, subject: str, **parameters: Any) -> dict[str, Any]:
+            if operation != "list_queue_tags" or not delays:
+                return request(client, operation, subject, **parameters)
+            if delays.pop() == "no queue":
+                raise RequestError("missing", "The specified queue does not exist.")
+            return {}
+
+        monkeypatch.setattr(Client, "request", request_with_delay)
+        monkeypatch.setattr(sqs_queues, "_TAG_DELAYS", (0.0, 0.0))
+        with harness.member():
+            assert not delays
+
+    def test_retry_queue_without_the_tag_is_refused(
+        self, sqs: Sqs, harness: SourceHarness, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(sqs_queues, "_TAG_DELAYS", (0.0,))
         sqs.queues.make(own_queue_name(harness.source, "retry"))
         with pytest.raises(InvalidConsumerError, match="names no consumer"), harness.member():
             pass

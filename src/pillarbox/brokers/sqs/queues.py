@@ -11,6 +11,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
@@ -25,6 +26,8 @@ _log = get_logger("pillarbox.brokers.sqs")
 
 CONSUMER_TAG: Final = "pillarbox-consumer"
 """The tag of a retry queue that names the consumer. Two consumers of one queue would each miss events."""
+
+_TAG_DELAYS: Final = (0.5, 1.0, 2.0)  # seconds
 
 MAX_RETENTION_SECONDS: Final = 14 * 86_400
 MIN_RECEIVE_LIMIT: Final = 100
@@ -117,6 +120,16 @@ def read_consumer_name(client: Client, retry_queue: Queue) -> str:
     """Return the name of the only consumer that may read this retry queue's source. Empty if the tag is missing."""
     tags = client.request("list_queue_tags", retry_queue.name, QueueUrl=retry_queue.url).get("Tags", {})
     return str(tags.get(CONSUMER_TAG, ""))
+
+
+def wait_for_consumer_name(client: Client, retry_queue: Queue) -> str:
+    """Like `read_consumer_name`, but try for a few seconds, because AWS needs a moment to make a new queue usable."""
+    for delay in _TAG_DELAYS:
+        with suppress(RequestError):  # The last attempt reports the error.
+            if name := read_consumer_name(client, retry_queue):
+                return name
+        time.sleep(delay)
+    return read_consumer_name(client, retry_queue)
 
 
 def send_copy(

@@ -30,6 +30,7 @@ from pillarbox.brokers.sqs.queues import (
     own_queue_name,
     read_consumer_name,
     send_copy,
+    wait_for_consumer_name,
 )
 from pillarbox.errors import DeliveryLimitError, InvalidConsumerError, SourceMissingError
 from pillarbox.events.message import ID, KEY
@@ -169,7 +170,7 @@ class SqsSource:
 
     def _refuse_unsafe_queues(self, source: str) -> None:
         retry_queue = self._queues[source, "retry"]
-        owner = call_within(self._timeout, partial(read_consumer_name, self._client, retry_queue))
+        owner = call_within(3 * self._timeout, partial(wait_for_consumer_name, self._client, retry_queue))
         if owner != self._consumer:
             problem = f"it belongs to the consumer {owner!r}" if owner else f"{retry_queue.name} names no consumer"
             raise InvalidConsumerError(
