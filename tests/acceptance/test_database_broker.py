@@ -176,6 +176,23 @@ def test_dropping_table_partitions_also_prunes_the_broker(inline: Inline, databa
     assert "2 broker messages" in inline.run("prune", "--partitions", "--keep", "0", env=shop.env).out
 
 
+def test_ctrl_c_stops_dropping_table_partitions(inline: Inline, shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    dropped = list[str]()
+
+    def drop_after_ctrl_c(*_: object, **__: object) -> list[object]:
+        signal.raise_signal(signal.SIGINT)
+        dropped.append("the next partition")
+        return []
+
+    monkeypatch.setattr("pillarbox.retention.partitions.drop_partitions", drop_after_ctrl_c)
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)  # An earlier test may have changed it.
+    try:
+        assert inline.run("prune", "--partitions", env=shop.env).code != 0
+    finally:
+        signal.signal(signal.SIGINT, previous_handler)
+    assert not dropped
+
+
 @pytest.mark.parametrize("as_publisher", [False, True])
 def test_erase_retire_and_prune_find_a_broker_that_is_given_as_an_import_path(
     inline: Inline, sqlite_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, as_publisher: bool

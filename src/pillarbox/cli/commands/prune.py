@@ -77,8 +77,8 @@ def prune(
     retention = next(iter(outboxes.values())).retention  # It is the same for all outboxes.
     if partitions and (retention.archive or retention.keep_dead is not None or once):
         raise typer.BadParameter("cannot be used with --archive, --keep-dead or --once", param_hint="--partitions")
-    if partitions:
-        return _prune_until_signaled(outboxes, partial(_drop_partitions, by=by, dry_run=dry_run))
+    if partitions:  # A signal ends this at once. With a graceful stop, it would continue to drop partitions.
+        return combine(map_outboxes(outboxes, partial(_drop_partitions, by=by, dry_run=dry_run)))
     if dry_run:
         return combine(map_outboxes(outboxes, _preview))
     return _prune_until_signaled(outboxes, partial(_prune_outbox, by=by, once=once))
@@ -155,7 +155,7 @@ def _render_preview(plan: Preview) -> list[object]:
     return [table, f" {events} would be removed, in {batches}; nothing was changed."]
 
 
-def _drop_partitions(config: Config, stopping: threading.Event, *, by: str, dry_run: bool) -> Result:
+def _drop_partitions(config: Config, *, by: str, dry_run: bool) -> Result:
     from pillarbox.cli.pruning import start_audit_entry
     from pillarbox.relay_factory import open_pruning_engine, prune_settings, resolve_database_broker
     from pillarbox.retention.partitions import drop_partitions
@@ -168,7 +168,8 @@ def _drop_partitions(config: Config, stopping: threading.Event, *, by: str, dry_
     verb = "would drop" if dry_run else "dropped"
     lines = [f"{verb} {name}" for name in names] or ["No partition is old enough and fully published."]
     data: dict[str, object] = {"dry_run": dry_run, "partitions": names}
-    if not dry_run and (pruned := _prune_broker(config, stopping)):  # The broker's table has no table partitions.
+    # The broker's table has no table partitions.
+    if not dry_run and (pruned := _prune_broker(config, threading.Event())):
         data["messages"] = pruned[0]
         lines.append(f"{counted(pruned[0], 'broker message')} removed.")
     return Result(data, lambda: lines, note=_BROKER_NOTE if dry_run and resolve_database_broker(config) else "")
