@@ -13,6 +13,7 @@ from pillarbox.brokers import Confirmed, IncomingMessage, Source, Subscription
 from pillarbox.brokers.dead_letters import DeadLetterFilter
 from pillarbox.brokers.redis.entries import group_state_key
 from pillarbox.brokers.redis.inspection import read_subscriptions
+from pillarbox.brokers.redis.source import RedisSource
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.consumer_dead_letters import create_dead_letters, replay_dead_letters
@@ -178,6 +179,21 @@ def test_entries_are_trimmed_when_they_and_the_consumer_are_an_hour_old(
     assert server.client.xlen(harness.source) == 2
     with harness.member(**STEADY):
         assert [entry_id for entry_id, _ in server.client.xrange(harness.source)] == [b"%d-0" % recent]
+
+
+def test_a_consumer_warns_once_about_a_stream_that_never_had_an_entry(
+    harness: SourceHarness, server: OwnRedis, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("pillarbox.brokers.redis.source._UNUSED_STREAM_DELAY", 0.0)
+    send(harness, 1)
+    with harness.member(**STEADY) as member:
+        member.acknowledge(fetch(member, 1))
+    with closing(RedisSource(server.url, harness.consumer, [harness.source, "ordrs"], **STEADY)) as restarted:
+        restarted.open()
+        for limit in (0, 1, 1):
+            restarted.poll(0.0, limit)
+    (warning,) = (text for text in caplog.messages if "has never received" in text)
+    assert "'ordrs'" in warning
 
 
 def test_new_consumer_of_a_trimmed_stream_starts_only_after_the_remedy(

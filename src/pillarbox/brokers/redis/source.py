@@ -29,6 +29,7 @@ _log = get_logger("pillarbox.brokers.redis")
 _FETCH_SCRIPT: Final = files(__package__).joinpath("fetch.lua").read_text("utf-8")
 _MIN_BLOCK_SECONDS: Final = 0.05  # An idle server checks the timeouts of blocked commands only ten times per second.
 _MIN_RECONNECT_DELAY: Final = 0.2  # seconds
+_UNUSED_STREAM_DELAY: Final = 10.0  # A relay that starts together with the consumer needs a moment to publish.
 
 
 @dataclass(slots=True)
@@ -42,6 +43,7 @@ class _Stream:
     generation: int = 0  # increases whenever the entries that were received so far are revoked
     lease_expires_at: float = math.inf
     resumed: bool = True  # whether the next entry is the first of this generation
+    is_unused: bool = True  # whether the group has never read an entry
 
     @property
     def has_retries(self) -> bool:
@@ -104,6 +106,7 @@ class RedisSource:
         self._delayed = DelayedMessages()
         self._outage = OutageTracker(_log, f"consumer {consumer}", "Redis", time.monotonic)
         self._reconnect_at = 0.0
+        self._check_streams_at = time.monotonic() + _UNUSED_STREAM_DELAY
 
     @property
     def outage_reason(self) -> str:
@@ -131,9 +134,24 @@ class RedisSource:
             self._start_outage(error)
             return []
         self._outage.record_success()
+        if limit and time.monotonic() >= self._check_streams_at:
+            self._warn_about_unused_streams()
         messages = self._delayed.take(time.time(), limit)
         messages += [self._received.popleft() for _ in range(min(limit - len(messages), len(self._received)))]
         return messages
+
+    def _warn_about_unused_streams(self) -> None:
+        """A missing stream is created, so a misspelled source or a wrong database number causes no error."""
+        self._check_streams_at = math.inf
+        for stream in self._streams:
+            if stream.is_unused and not stream.has_retries:
+                _log.warning(
+                    "consumer %s: it has never received an entry from the stream %r of %s. If you expect events, check"
+                    " the stream's name, and that a relay is running with the same broker URL.",
+                    self._consumer,
+                    stream.name,
+                    self._client.name,
+                )
 
     def _fetch(self, block: float, limit: int) -> None:
         """Wait up to ``block`` seconds for an entry, and then run the script for each stream, in one round trip."""
@@ -176,6 +194,7 @@ class RedisSource:
         if changed:
             self._revoke(stream)
         stream.partitions, stream.cursor, stream.lease_expires_at = partitions, cursor, requested_at + lease_ms / 1000
+        stream.is_unused &= cursor == b"0-0"
         if created and self._opened:
             template = "consumer %s: the stream %r or its group was deleted, and has been created again. %s"
             _log.error(template, self._consumer, stream.name, "If entries were lost, run `pillarbox requeue`.")
