@@ -489,5 +489,6 @@ def _require_setting(value: str | None, key: str, example: str) -> str:
 
     raise ConfigError(
         f"No {key} is given.",
-        fix=f"Set {environment_variable(key)}={example}, or `{key} = …` in pillarbox.toml, or pass --{key}.",
+        fix="If your code creates a Pillarbox object, run `pillarbox --app MODULE:NAME …` or set PILLARBOX_APP."
+        f" Otherwise set {environment_variable(key)}={example}, or `{key} = …` in pillarbox.toml, or pass --{key}.",
     )

@@ -96,6 +96,7 @@ def test_json_errors_have_a_code_a_message_and_a_fix(cli: Cli) -> None:
     assert error["code"] == "PB-001"
     assert error["message"] == "No database is given."
     assert "PILLARBOX_DATABASE=" in error["fix"]
+    assert "--app" in error["fix"]
 
 
 def test_log_lines_can_be_json(inline: Inline) -> None:

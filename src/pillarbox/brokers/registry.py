@@ -141,9 +141,10 @@ def get_adapter(scheme: str) -> BrokerAdapter:
     """Return the adapter for a URL scheme. Raise InvalidUrlError if none is installed."""
     entry_point = _find_entry_point(scheme)
     if entry_point is None:
-        raise InvalidUrlError(
-            f"Unknown broker URL scheme {scheme!r}.", fix=f"Use one of: {', '.join(registered_schemes())}."
-        )
+        fix = f"Use one of: {', '.join(registered_schemes())}."
+        if scheme.startswith(("postgres", "mysql", "mariadb", "sqlite")):
+            fix = "Use `database` for the outbox's database. For another database, write database+ before its URL."
+        raise InvalidUrlError(f"Unknown broker URL scheme {scheme!r}.", fix=fix)
     adapter = entry_point.load()
     if not isinstance(adapter, BrokerAdapter):
         raise InvalidUrlError(

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from pillarbox.config.models import DEFAULT_OUTBOX, Config
+from pillarbox.db.credentials import url_of
+from pillarbox.db.errors import mask_database_url
 from pillarbox.db.event_rows import DEAD_STATES
 from pillarbox.db.naming import check_prefix
 from pillarbox.errors import ConfigError, PillarboxError
@@ -167,8 +169,8 @@ class RelayRunner:
             relay = stack.enter_context(build_relay(config, relay_id, wait_for_database=not until_empty))
             stack.enter_context(self._track(relay))
             prefix = f" ({config.table_prefix}…)" if config.table_prefix else ""
-            database = mask_whole_url(database_url(config)) + prefix
-            log.info("relay %s: %s to %s", relay_id, database, mask_whole_url(broker_url(config)))
+            database = mask_database_url(url_of(resolve_database(config))) + prefix
+            log.info("relay %s: database %s, broker %s", relay_id, database, mask_whole_url(broker_url(config)))
             limit_malloc_caching()
             stack.enter_context(reduced_garbage_collection())
             relay.run(until_empty=until_empty, broker_timeout=broker_timeout)

@@ -11,6 +11,7 @@ from types import FrameType
 
 from pillarbox.consumer.handler_timeout import ShutdownInterrupted
 from pillarbox.consumer.monitoring import ConsumerStats
+from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -144,9 +145,9 @@ class RunningConsumer:
         except BaseException as error:  # noqa: BLE001 - raised again in the thread that waits for this one
             # If neither start() nor stop() is about to raise the error, it could go unnoticed for weeks, so log it.
             if not self._stop.is_set() and (self._ready.is_set() or not self._start_waits_for_ready):
-                _log.error(
-                    "consumer %s has ended with an error and no longer applies events", self._name, exc_info=error
-                )
+                template = "consumer %s has ended with an error and no longer applies events: %s"
+                # A PillarboxError explains its cause and its fix, which a traceback would only make harder to find.
+                _log.error(template, self._name, error, exc_info=not isinstance(error, PillarboxError))
             self._error = error
 
     def _raise_pending_error(self) -> None:

@@ -171,6 +171,8 @@ def test_an_error_that_ends_a_consumer_is_logged_and_raised_at_shutdown(
     pillarbox.consumer("audit", sources=["items"])
     with pytest.raises(PillarboxError, match="'audit' has no handlers"), pillarbox.running():
         wait_until(lambda: "consumer audit has ended with an error" in caplog.text)
+    assert "'audit' has no handlers" in caplog.text
+    assert "Traceback" not in caplog.text
     assert (pillarbox.relay, pillarbox.consumers["search"].health().live) == (None, False)
 
 

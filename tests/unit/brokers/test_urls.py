@@ -24,6 +24,11 @@ def test_PB_002_an_unknown_scheme_lists_the_known_ones() -> None:
         assert scheme in str(caught.value)
 
 
+def test_PB_002_a_database_url_points_to_the_database_broker() -> None:
+    with pytest.raises(InvalidUrlError, match=r"write database\+ before its URL"):
+        scheme_of("postgresql+psycopg://app@db/shop")
+
+
 @pytest.mark.parametrize("invalid", ["", "s3cret", "no colon here", 5, None])
 def test_PB_002_text_without_a_scheme_is_not_echoed_in_the_error(invalid: str) -> None:
     with pytest.raises(InvalidUrlError) as caught:

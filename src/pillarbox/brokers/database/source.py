@@ -84,7 +84,7 @@ class DatabaseSource:
             self._member.heartbeat()
         except BrokerUnavailableError as error:
             if isinstance(error.__cause__, TablesMissingError):
-                raise BrokerUnavailableError(error.message, fix=f"{_WRONG_DATABASE_FIX} {error.how_to_fix}") from error
+                raise BrokerUnavailableError(error.message, fix=f"{error.how_to_fix} {_WRONG_DATABASE_FIX}") from error
             raise
 
     def close(self) -> None:

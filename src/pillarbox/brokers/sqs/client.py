@@ -154,7 +154,9 @@ class Client:
             cause = _classify_error(error)
             if cause == "credentials":
                 self._client = None  # boto3 reads a credentials file only once, so start again with a new session.
-            raise self.error(cause, subject, str(error) or type(error).__name__) from error
+            # Only boto3's own retries are turned off. Its note about them would suggest that Pillarbox has given up.
+            text = str(error).replace(" (reached max retries: 0)", "") or type(error).__name__
+            raise self.error(cause, subject, text.removesuffix(".") + ".") from error
         return response
 
     def error(self, cause: Cause, subject: str, text: str) -> RequestError:

@@ -98,7 +98,8 @@ def _classify_outage(name: str, error: str) -> tuple[str, str, str]:
         return "access-denied", title, gettext("Grant the permission to the relay's user.")
     if _MISSING_DESTINATION.search(error):
         title = gettext("Destination {name!r} does not exist on the broker", name=name)
-        return "destination-missing", title, gettext("Create the topic, the stream, or the exchange and a bound queue.")
+        fix = gettext("Create the topic, stream or queue. On RabbitMQ, create the exchange and bind a queue to it.")
+        return "destination-missing", title, fix
     if _TOO_FEW_REPLICAS.search(error):
         title = gettext("Destination {name!r} has too few replicas", name=name)
         return "too-few-replicas", title, gettext("Restart the brokers that are down.")
