@@ -428,7 +428,7 @@ def list_database_brokers(config: Config) -> list[str]:
     if not config.broker:
         with open_tables(config) as transactions:
             recorded = transactions.read(read_broker)
-        if recorded and recorded.type == "database" and recorded.addresses:
+        if "database at " in str(recorded):  # This also matches a Celery publisher whose events go to such a database.
             raise ConfigError(f"This outbox publishes to {recorded}, but no broker is given.", fix="Pass --broker URL.")
     own = bind("database", partial(resolve_database, config), config.table_prefix)
     return [own, url] if has_separate_database(url := resolve_database_broker(config)) else [own]

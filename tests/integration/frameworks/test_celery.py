@@ -19,7 +19,9 @@ from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unkno
 from pillarbox.celery import CeleryPublisher, configure, delay, once
 from pillarbox.celery.publisher import capture_events
 from pillarbox.celery.tasks import make_signature
+from pillarbox.config.models import Config
 from pillarbox.events.event import to_message
+from pillarbox.relay_factory import list_database_brokers
 from tests.integration.frameworks.celery_worker import application
 from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
 from tests.waiting import wait_until
@@ -301,6 +303,12 @@ def test_an_outage_of_the_task_or_event_broker_does_not_block_the_other(engine, 
                 delay(session, app.tasks["double"], n)
             wait_until(lambda n=n: len(sent()) >= n, 30)
     assert blocked_type not in sent()
+
+
+def test_erase_and_retire_need_the_broker_setting_if_events_go_to_a_separate_database(app, engine, tmp_path):
+    relay_for(engine, CeleryPublisher(app, events=f"database+sqlite:///{tmp_path}/log.db")).run(until_empty=True)
+    with pytest.raises(errors.ConfigError, match="no broker is given"):
+        list_database_brokers(Config(database=engine.url.render_as_string(hide_password=False)))
 
 
 def test_a_task_class_that_takes_a_lock_is_refused_before_it_takes_one(app, engine, pillarbox_outbox):
