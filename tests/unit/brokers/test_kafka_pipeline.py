@@ -132,6 +132,24 @@ def test_later_messages_do_not_overtake_those_that_did_not_fit_in_the_queue() ->
     assert harness.first.produced == [str(n).encode() for n in range(18)]
 
 
+def test_message_that_an_empty_queue_refuses_blocks_its_key() -> None:
+    """The client's own thread can empty the queue just after it has refused a message."""
+
+    class RefusingProducer(PausableProducer):
+        def produce(self, topic: str, value: bytes, *rest: Any) -> None:
+            if value == b"refused":
+                raise BufferError
+            super().produce(topic, value, *rest)
+
+    sent = messages(TOPIC, 4, keys=2)
+    sent[0] = sent[0]._replace(payload=b"refused")
+    harness = Harness(RefusingProducer(), RefusingProducer())
+    harness.first.responds = True
+    outcomes = harness.publisher.publish(sent)
+    assert harness.first.produced == [b"1", b"3"]
+    assert kinds(outcomes)[1:] == [Confirmed, Withheld, Confirmed]
+
+
 def test_unconfirmed_message_blocks_its_key_in_the_next_batch() -> None:
     earlier, later = batches()
     earlier[1] = earlier[1]._replace(payload=b"large")  # key k-1

@@ -119,15 +119,16 @@ def produce_messages(
                 )
                 produced.append(index)
             except BufferError:  # the client's queue is full, so process delivery reports until it has space
-                if blocked is not None and (
-                    batch.producer_failed or batch.has_failure_report or time.monotonic() >= batch.deadline
-                ):
+                is_late = time.monotonic() >= batch.deadline
+                if blocked is not None and (batch.producer_failed or batch.has_failure_report or is_late):
                     return False
-                if time.monotonic() < batch.deadline and len(producer):
+                if not is_late and len(producer):
                     flush_reports(producer, batch, 0.05)
                     continue
-                # The deadline has passed, or the message is larger than the whole queue.
+                # The deadline has passed, the queue has only just become empty, or the message is larger than it.
                 batch.fail(index, KafkaError(KafkaError._QUEUE_FULL))
+                if blocked is not None:
+                    blocked.block(batch.ordering_key(index), message)
             except KafkaException as error:
                 batch.fail(index, error.args[0])
                 if blocked is not None:
