@@ -419,7 +419,7 @@ def test_missing_tables_are_reported_with_the_remedy(postgres_url: str) -> None:
 def test_a_consumer_of_a_database_without_the_tables_is_told_how_to_name_another(postgres_url: str) -> None:
     with (
         closing(make_source(f"database+{postgres_url}", "stock", ["orders"], {})) as member,
-        pytest.raises(BrokerUnavailableError, match=r"(?s)broker to database\+.*pillarbox init"),
+        pytest.raises(BrokerUnavailableError, match=r"(?s)pillarbox init.*broker to database\+"),
     ):
         member.open()
 
