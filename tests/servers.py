@@ -7,6 +7,7 @@ import base64
 import json
 import os
 import socket
+import struct
 import time
 import urllib.request
 import uuid
@@ -132,18 +133,34 @@ def bootstrap_of(url: str) -> str:
 
 
 def create_topic(admin: AdminClient, partitions: int, replication: int, config: Mapping[str, str]) -> str:
-    """Create a topic, and wait up to 30 s until each partition has a leader and all replicas are in sync."""
+    """Create a topic, and wait up to 30 s until every broker knows it and all replicas are in sync."""
     name = unique("t")
     topic = NewTopic(name, partitions, replication, config=dict(config))
     admin.create_topics([topic], operation_timeout=20)[name].result(30)
     deadline = time.monotonic() + 30
     while True:
-        metadata = admin.list_topics(name, timeout=10).topics[name].partitions.values()
-        if len(metadata) == partitions and all(len(item.isrs) == replication and item.leader > 0 for item in metadata):
+        cluster = admin.list_topics(name, timeout=10)
+        metadata = cluster.topics[name].partitions.values()
+        if (
+            len(metadata) == partitions
+            and all(len(item.isrs) == replication and item.leader > 0 for item in metadata)
+            and all(_knows_topic(broker.host, broker.port, name) for broker in cluster.brokers.values())
+        ):
             return name
         if time.monotonic() > deadline:
             raise TimeoutError(f"topic {name} has no full set of replicas after 30 s")
         time.sleep(0.02)
+
+
+def _knows_topic(host: str, port: int, topic: str) -> bool:
+    """Send a Metadata request (version 4) to one Kafka broker. AdminClient would choose the broker itself."""
+    name = struct.pack(">h", len(topic)) + topic.encode()
+    # The API key, the version, a correlation ID, no client ID, one topic, and no automatic creation of topics.
+    request = struct.pack(">hhihi", 3, 4, 0, -1, 1) + name + b"\0"
+    with socket.create_connection((host, port), timeout=10) as connection, connection.makefile("rb") as stream:
+        connection.sendall(struct.pack(">i", len(request)) + request)
+        response = stream.read(int.from_bytes(stream.read(4)))
+    return b"\0\0" + name in response  # The topic's error code comes before its name.
 
 
 def unique(prefix: str) -> str:

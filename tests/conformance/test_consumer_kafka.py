@@ -33,7 +33,7 @@ class Kafka:
 
     def send(self, messages: Sequence[Message]) -> None:
         publisher = open_publisher(self.broker)
-        assert all(isinstance(outcome, Confirmed) for outcome in publisher.publish(messages))
+        assert [outcome for outcome in publisher.publish(messages) if not isinstance(outcome, Confirmed)] == []
         publisher.close()
 
     def send_raw(self, source: str, body: bytes) -> None:
