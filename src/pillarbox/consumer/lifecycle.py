@@ -166,7 +166,7 @@ def shutdown_on_signals(stop: Callable[[], None], timeout: float) -> Iterator[No
     If the block is still running ``timeout`` seconds later, or if a second signal arrives, raise ShutdownInterrupted.
 
     The previous signal handlers are restored on exit. Outside the main thread, where Python does not allow signal
-    handlers, this does nothing.
+    handlers, this does nothing. Python handles a signal that arrives just before a blocking call after that call.
     """
     if threading.current_thread() is not threading.main_thread():
         yield

@@ -4,7 +4,6 @@ import signal
 import subprocess
 import sys
 import textwrap
-import time
 from pathlib import Path
 
 import pytest
@@ -21,6 +20,7 @@ SCRIPT = """
     from sqlalchemy import text
     from sqlalchemy.orm import Session
     from pillarbox import Consumer, ConsumerSettings, Received
+    from pillarbox.consumer.consumer import runtime_of
 
     before = signal.getsignal(signal.SIGTERM)
     consumer = Consumer(
@@ -32,8 +32,13 @@ SCRIPT = """
     def handle(event: Received, session: Session) -> None:
         session.execute(text("INSERT INTO conformance_effect (event_id, note) VALUES ('x', 'y')"))
         print("working", flush=True)
+        # Python notices a signal that arrives just before a system call only after that call. The test sends its signal
+        # at exactly that moment, so wait for it in short calls.
+        while not runtime_of(consumer).stop_flag.is_set():
+            time.sleep(0.01)
+        print("stopping", flush=True)
         try:
-            time.sleep({seconds})
+            {then}
         except Exception:
             print("swallowed", flush=True)
 
@@ -50,12 +55,13 @@ def harness(tmp_path: Path) -> ConsumerHarness:
     return ConsumerHarness(DatabaseUnderTest(f"sqlite:///{tmp_path / 'broker.db'}"), engine)
 
 
-def start(harness: ConsumerHarness, folder: Path, *, seconds: float, shutdown_timeout: float) -> subprocess.Popen[str]:
+def start(harness: ConsumerHarness, folder: Path, *, then: str, shutdown_timeout: float) -> subprocess.Popen[str]:
+    """Start a consumer whose handler waits for the first signal, and then runs the statement ``then``."""
     script = SCRIPT.format(
         database=f"sqlite:///{folder / 'inbox.db'}",
         broker=harness.under_test.broker,
         source=harness.source,
-        seconds=seconds,
+        then=then,
         shutdown_timeout=shutdown_timeout,
     )
     (folder / "stock.py").write_text(textwrap.dedent(script))
@@ -73,20 +79,20 @@ def start(harness: ConsumerHarness, folder: Path, *, seconds: float, shutdown_ti
 def test_signal_lets_the_handler_finish_and_acknowledges_its_event(
     harness: ConsumerHarness, tmp_path: Path, signum: signal.Signals
 ) -> None:
-    process = start(harness, tmp_path, seconds=0.5, shutdown_timeout=FOREVER)
+    process = start(harness, tmp_path, then="time.sleep(0.2)", shutdown_timeout=FOREVER)
     process.send_signal(signum)
     out, err = process.communicate(timeout=60)
-    assert (process.returncode, out) == (0, "ended 1\n"), err
+    assert (process.returncode, out) == (0, "stopping\nended 1\n"), err
     assert len(harness.effects()) == 1
 
 
 def test_handler_exceeding_the_shutdown_timeout_is_interrupted_in_a_system_call_and_rolled_back(
     harness: ConsumerHarness, tmp_path: Path
 ) -> None:
-    process = start(harness, tmp_path, seconds=FOREVER, shutdown_timeout=0.5)
+    process = start(harness, tmp_path, then=f"time.sleep({FOREVER})", shutdown_timeout=0.5)
     process.terminate()
     out, err = process.communicate(timeout=30)
-    assert (out, process.returncode != 0) == ("", True)
+    assert (out.removeprefix("stopping\n"), process.returncode != 0) == ("", True)
     assert "ShutdownInterrupted" in err
     assert harness.effects() == []
     with harness.database.connect() as connection:
@@ -94,9 +100,10 @@ def test_handler_exceeding_the_shutdown_timeout_is_interrupted_in_a_system_call_
 
 
 def test_second_signal_interrupts_the_handler_immediately(harness: ConsumerHarness, tmp_path: Path) -> None:
-    process = start(harness, tmp_path, seconds=FOREVER, shutdown_timeout=FOREVER)
+    process = start(harness, tmp_path, then="while True: time.sleep(0.01)", shutdown_timeout=FOREVER)
     process.send_signal(signal.SIGINT)
-    time.sleep(0.2)  # signals sent together would be merged into one
+    assert process.stdout is not None
+    assert process.stdout.readline() == "stopping\n"  # Signals that are sent together would be merged into one.
     process.send_signal(signal.SIGINT)
     _, err = process.communicate(timeout=60)
     assert "ShutdownInterrupted" in err
