@@ -8,8 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from alembic.autogenerate import compare_metadata
-from alembic.runtime.migration import MigrationContext
 from sqlalchemy import Engine, MetaData, create_engine, inspect, text
 from sqlalchemy.event import listens_for
 
@@ -19,6 +17,7 @@ from pillarbox.db.migrations.metadata import include_object
 from pillarbox.db.schema import SCHEMA_VERSION, inbox_metadata, outbox_metadata
 from pillarbox.errors import ConfigError, InvalidUrlError, MigrationLockedError, SchemaMismatchError
 from pillarbox.outbox import Outbox
+from tests.integration.db.migrations.comparison import schema_differences
 from tests.integration.db.migrations.revisions import (
     run_script,
 )
@@ -38,12 +37,6 @@ def engine(database_url: str) -> Iterator[Engine]:
     engine = open_engine(database_url)
     yield engine
     engine.dispose()
-
-
-def schema_differences(engine: Engine, metadata: MetaData, **options: Any) -> list[Any]:
-    with engine.connect() as connection:
-        context = MigrationContext.configure(connection, opts=options)
-        return list(compare_metadata(context, metadata))
 
 
 @pytest.mark.matrix("each_case_and_database")

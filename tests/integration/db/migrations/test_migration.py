@@ -8,8 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from alembic.autogenerate import compare_metadata
-from alembic.runtime.migration import MigrationContext
 from sqlalchemy import Engine, event, inspect, text
 from sqlalchemy.exc import DBAPIError
 
@@ -25,6 +23,7 @@ from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.outbox import Outbox
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
+from tests.integration.db.migrations import comparison
 from tests.integration.db.migrations.revisions import (
     ADDED_COLUMNS,
     add_second_revision,
@@ -131,9 +130,7 @@ def schema_differences(engine: Engine) -> list[Any]:
     def outbox_only(_item: Any, name: str | None, kind: str, *_rest: Any) -> bool:
         return kind != "table" or name in outbox_metadata.tables
 
-    with engine.connect() as connection:
-        options = {"compare_type": True, "include_object": outbox_only}
-        return list(compare_metadata(MigrationContext.configure(connection, opts=options), outbox_metadata))
+    return comparison.schema_differences(engine, outbox_metadata, compare_type=True, include_object=outbox_only)
 
 
 def scalar(engine: Engine, sql: str) -> Any:
