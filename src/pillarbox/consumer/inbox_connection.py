@@ -44,6 +44,9 @@ IDLE_TIMEOUT_SECONDS: Final = 600.0
 """The server ends a transaction that is idle for this long, so that a hung consumer cannot keep its locks.
 A transaction is also idle while its handler calls another service, but such calls normally take far less time."""
 
+LOCK_WAIT_SECONDS: Final = 5
+"""How long a statement in `InboxConnection.write` waits for a lock. Handlers keep the application's own limit."""
+
 
 class InboxConnection:
     """Keeps one connection open until it breaks, so that the isolation level does not have to be set for each event.
@@ -51,6 +54,10 @@ class InboxConnection:
     The level is READ COMMITTED. With MySQL's default, REPEATABLE READ, inbox records would take gap locks and
     consumers would block each other.
     """
+
+    reads_committed = True
+    """False if handlers' transactions do not run at READ COMMITTED, which only a Django project can cause.
+    Read it after `begin` or `write`."""
 
     pool_setting = "pool_size={size} on the engine"
     """A template for error messages that tells the user which setting enlarges the pool."""
@@ -66,6 +73,8 @@ class InboxConnection:
         handler_timeout = watchdog.timeout if watchdog is not None else None
         self.idle_timeout = max(IDLE_TIMEOUT_SECONDS, 2 * (handler_timeout or 0.0))
         self._idle_timeout_sql = self.dialect.set_idle_session_timeout(self.idle_timeout)
+        self._write_timeouts = self.dialect.limit_transaction(lock_wait=LOCK_WAIT_SECONDS, idle=self.idle_timeout)
+        self._restore_timeouts_sql: str | None = None  # Set while the session has the timeouts of write().
         self._watchdog = watchdog
         self._connection: Connection | None = None
         self._guard: TransactionGuard | None = None
@@ -123,17 +132,36 @@ class InboxConnection:
 
     def begin(self, session_class: type[Any] | None = None) -> Session:
         """Return a new session on the connection, connecting first if necessary. Raises SQLAlchemy's errors."""
-        return self._make_session(self._connect(), session_class)
+        connection = self._connect()
+        if self._restore_timeouts_sql:
+            try:
+                with connection.begin():
+                    connection.exec_driver_sql(self._restore_timeouts_sql)
+            except BaseException:
+                self.close()
+                raise
+            self._restore_timeouts_sql = None
+        return self._make_session(connection, session_class)
 
     def write(self, work: Callable[[Connection], T]) -> T:
-        """Run ``work`` in a separate transaction and commit it. Raises SQLAlchemy's errors."""
-        session = self.begin()
+        """Run ``work`` in a separate transaction and commit it. Raises SQLAlchemy's errors.
+
+        The transaction is READ COMMITTED, has the idle timeout, and waits at most `LOCK_WAIT_SECONDS` for each lock.
+        On SQLite, the engine's busy timeout limits the wait.
+        """
+        session = self._make_session(self._connect(), None)
         try:
+            self._prepare_write(session.connection())
             result = work(session.connection())
             session.commit()
             return result
         finally:
             self.end(session)
+
+    def _prepare_write(self, connection: Connection) -> None:
+        if self._write_timeouts is not None and self._restore_timeouts_sql is None:
+            connection.exec_driver_sql(self._write_timeouts.apply)
+            self._restore_timeouts_sql = self._write_timeouts.restore
 
     def _make_session(self, connection: Connection, session_class: type[Any] | None) -> Session:
         # close_resets_only=False makes a closed session unusable. Otherwise a thread that a handler left running could
@@ -192,6 +220,7 @@ class InboxConnection:
     def close(self) -> None:
         """Return the connection to its pool. If an idle timeout was set on the connection, disconnect it instead."""
         connection, self._connection, self._guard, self._must_reconnect = self._connection, None, None, False
+        self._restore_timeouts_sql = None
         if connection is None or connection.closed:
             return
         try:
@@ -210,11 +239,9 @@ class InboxConnection:
         self.close()
         connection = self.engine.connect()
         try:
-            disable_prepare_behind_pooler(connection)
-            if self._idle_timeout_sql:  # MySQL only; on PostgreSQL, each inbox insert sets the timeout
-                connection.exec_driver_sql(self._idle_timeout_sql)
-            connection.rollback()
-            if self.dialect.has_row_locks:  # SQLite has only one isolation level
+            if self.dialect.has_server:  # SQLite needs no settings, and has only one isolation level
+                with connection.begin():
+                    self._configure(connection)
                 connection = connection.execution_options(isolation_level="READ COMMITTED")
         except self.engine.dialect.loaded_dbapi.Error as error:
             # The pooled connection was broken. SQLAlchemy does not wrap the driver's error when it sets the isolation
@@ -227,6 +254,12 @@ class InboxConnection:
             raise
         self._connection, self._guard, self._last_used_at = connection, TransactionGuard(connection), time.monotonic()
         return connection
+
+    def _configure(self, connection: Connection) -> None:
+        """Prepare a new connection. This runs inside a transaction."""
+        disable_prepare_behind_pooler(connection)
+        if self._idle_timeout_sql:  # MySQL only; on PostgreSQL, each transaction sets the timeout
+            connection.exec_driver_sql(self._idle_timeout_sql)
 
 
 class AsyncInboxConnection(InboxConnection):

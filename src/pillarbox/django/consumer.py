@@ -118,6 +118,17 @@ class _DjangoConnection(InboxConnection):
                 self.close()
         return super()._connect()
 
+    def _configure(self, connection: Connection) -> None:
+        super()._configure(connection)
+        # Handlers keep the project's isolation level. Ask the server, because the level may be the server's default.
+        self.reads_committed = connection.get_isolation_level() == "READ COMMITTED"
+
+    def _prepare_write(self, connection: Connection) -> None:
+        # Inside a TestCase, the transaction is only a savepoint, so its level cannot change.
+        if not self.reads_committed and len(self._db.atomic_blocks) == 1:
+            connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        super()._prepare_write(connection)
+
     def _call(self, handler: Handler, events: Sequence[consume.Received[Any]], session: Session) -> None:
         db = self._db
         self._statement_error = None

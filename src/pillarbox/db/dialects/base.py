@@ -31,6 +31,18 @@ class AdvisoryLock(NamedTuple):
     release: str
 
 
+class TimeoutStatements(NamedTuple):
+    """The SQL that sets timeouts for a transaction.
+
+    Attributes:
+        apply: Sets the timeouts.
+        restore: Restores the previous values. None if the end of the transaction restores them.
+    """
+
+    apply: str
+    restore: str | None = None
+
+
 Keys = Sequence[Sequence[int]]
 
 
@@ -200,6 +212,13 @@ class Dialect(ABC):
 
     def set_transaction_lock_timeout(self, seconds: int) -> str | None:
         """Return the statement that limits lock waits in this transaction, or None if no statement is needed."""
+        return None
+
+    def limit_transaction(self, *, lock_wait: int, idle: float) -> TimeoutStatements | None:
+        """Return the SQL that limits a transaction's lock waits and idle time, in seconds, or None if there is none.
+
+        MySQL limits the idle time with `set_idle_session_timeout` instead.
+        """
         return None
 
     def set_idle_session_timeout(self, seconds: float) -> str | None:

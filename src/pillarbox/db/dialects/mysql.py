@@ -10,7 +10,7 @@ from typing import Any
 from sqlalchemy import Connection, Executable, Table
 from sqlalchemy.dialects.mysql import insert
 
-from pillarbox.db.dialects.base import AdvisoryLock, Dialect, KeyIndex, Keys, Merge, TablePartition
+from pillarbox.db.dialects.base import AdvisoryLock, Dialect, KeyIndex, Keys, Merge, TablePartition, TimeoutStatements
 from pillarbox.db.naming import Naming
 from pillarbox.db.raw_sql import fetch
 
@@ -65,6 +65,13 @@ class MysqlDialect(Dialect):
         key = naming.mysql_lock(name)
         return AdvisoryLock(
             f"SELECT GET_LOCK({key}, 0)", f"SELECT IS_USED_LOCK({key}) = CONNECTION_ID()", f"SELECT RELEASE_LOCK({key})"
+        )
+
+    def limit_transaction(self, *, lock_wait: int, idle: float) -> TimeoutStatements:
+        names = ("innodb_lock_wait_timeout", "lock_wait_timeout")  # For row locks and for metadata locks.
+        return TimeoutStatements(
+            "SET " + ", ".join(f"@pillarbox_{name} = @@{name}, SESSION {name} = {lock_wait:d}" for name in names),
+            "SET " + ", ".join(f"SESSION {name} = @pillarbox_{name}" for name in names),
         )
 
     def set_idle_session_timeout(self, seconds: float) -> str:

@@ -11,7 +11,16 @@ from typing import Any
 from sqlalchemy import Connection, Executable, Table
 from sqlalchemy.dialects.postgresql import insert
 
-from pillarbox.db.dialects.base import AdvisoryLock, Dialect, KeyIndex, Keys, Merge, TablePartition, values_list
+from pillarbox.db.dialects.base import (
+    AdvisoryLock,
+    Dialect,
+    KeyIndex,
+    Keys,
+    Merge,
+    TablePartition,
+    TimeoutStatements,
+    values_list,
+)
 from pillarbox.db.naming import Naming
 from pillarbox.db.raw_sql import fetch
 
@@ -65,6 +74,13 @@ class PostgresDialect(Dialect):
 
     def set_transaction_lock_timeout(self, seconds: int) -> str:
         return f"SET LOCAL lock_timeout = '{seconds:d}s'"
+
+    def limit_transaction(self, *, lock_wait: int, idle: float) -> TimeoutStatements:
+        name = "idle_in_transaction_session_timeout"  # If the session has its own value, that value is kept.
+        return TimeoutStatements(
+            f"SELECT set_config('lock_timeout', '{lock_wait:d}s', true),"
+            f" set_config('{name}', coalesce(nullif(current_setting('{name}'), '0'), '{idle:.0f}s'), true)"
+        )
 
     def idle_lock_holder_query(self, table: str) -> str:
         return (
