@@ -41,7 +41,6 @@ TABLES = (
     "outbox_broker_message",
     "outbox_broker_offset",
     "outbox_broker_member",
-    "outbox_broker_failure",
 )
 """The tables that are empty after `init`."""
 DEADLINE_COLUMNS = {

@@ -24,10 +24,8 @@ from bench import machine
 from bench.raw import consumer as raw_consumer
 from bench.raw.consumer import Subscription
 from bench.servers import DATABASES, TOPIC_PARTITIONS, find_server, fresh_broker, fresh_database, log_progress
-from pillarbox.brokers.dead_letters import dead_letter_name
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.brokers.retries import retry_name
 from pillarbox.consumer import Consumer, ConsumerSettings, Received
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
@@ -176,7 +174,7 @@ def kafka_backlog(events: int) -> Iterator[Backlog]:
         yield Backlog(url, topic, delete_group)
     finally:
         delete_group()
-        for deletion in admin.delete_topics([topic, dead_letter_name(topic, NAME), retry_name(topic, NAME)]).values():
+        for deletion in admin.delete_topics([topic]).values():
             deletion.exception(30)
 
 

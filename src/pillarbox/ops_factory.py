@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
 from functools import partial
 
-from pillarbox.brokers.registry import load_topic_reader_factory, open_dead_letters
+from pillarbox.brokers.registry import load_topic_reader_factory
 from pillarbox.concurrency import map_concurrently
 from pillarbox.config import Config
 from pillarbox.db.credentials import Database
@@ -99,15 +99,6 @@ def _broker_access(config: Config, timeout: int) -> BrokerAccess | None:
 
 
 def _find_dead_letter(url: str, timeout: int, consumer: str, source: str, event_id: str) -> BrokerDeadLetter | None:
-    with open_dead_letters(url, consumer, source, timeout=timeout) as queue:
-        deadline = time.monotonic() + timeout
-        for count, message in enumerate(queue.messages(), 1):
-            if message.event_id == event_id:
-                return BrokerDeadLetter(message.location, _parse_time(message.dead_lettered_at), message.reason)
-            if time.monotonic() > deadline:
-                raise BrokerUnavailableError(
-                    f"The event is not among the first {count:,} dead letters. No more could be read in {timeout} s."
-                )
     return None
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from pillarbox.errors import ConfigError
 
@@ -79,3 +80,7 @@ class RetryPolicy:
         """
         limit = self.max_attempts if not unknown or self.max_unknown is None else self.max_unknown
         return attempts >= limit
+
+
+OUTAGE_RETRY: Final = RetryPolicy(base=0.5, cap=10.0, max_attempts=2**31)
+"""The backoff during a database or broker outage. It practically never gives up, because the event is not at fault."""

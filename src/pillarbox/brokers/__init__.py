@@ -12,7 +12,6 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from pillarbox.brokers.consuming import IncomingMessage, Source, StoredRecord, TopicReader
-from pillarbox.brokers.dead_letters import DeadLetterMessage, DeadLetterQueue, ReplayRequest
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
@@ -41,8 +40,6 @@ __all__ = [
     "BrokerAdapter",
     "BrokerIdentity",
     "Confirmed",
-    "DeadLetterMessage",
-    "DeadLetterQueue",
     "IdentifiablePublisher",
     "IncomingMessage",
     "Message",
@@ -51,7 +48,6 @@ __all__ = [
     "Publisher",
     "PublisherCapabilities",
     "Rejected",
-    "ReplayRequest",
     "Source",
     "StoredRecord",
     "Subscription",

@@ -26,12 +26,9 @@ class IncomingMessage(NamedTuple):
         key: The ordering key, or None.
         position: An opaque value that the source uses to acknowledge the message.
         redelivered: True if the broker reported that it has delivered this message before.
-        attempts: The number of failed attempts, for a message from the consumer's retry topic or queue. Otherwise 0.
-        due: For a retry, the Unix time when it was due, otherwise 0. It also tells the retries of one message apart.
         resumed: True for the first message that is read from a newly assigned partition. That message may have been
             delivered before. This flag is set only for brokers that do not report redeliveries.
-        origin: The message's position as text, such as ``partition/offset``, to record in a dead letter. For a retry,
-            this is the position of the original message.
+        origin: The message's position as text, such as ``partition/offset``, which is stored with a parked event.
 
     Example:
         >>> headers = {"id": "42", "eventType": "order.created"}
@@ -45,8 +42,6 @@ class IncomingMessage(NamedTuple):
     key: str | None
     position: Any
     redelivered: bool
-    attempts: int = 0
-    due: float = 0.0
     resumed: bool = False
     origin: str = ""
 
@@ -58,6 +53,8 @@ class IncomingMessage(NamedTuple):
 
 class Source(Protocol):
     """A subscription to topics or queues of one broker. It is used by one thread at a time.
+
+    A source does not handle failures. The consumer parks a failed event in its database, and acknowledges the message.
 
     Example:
         source = broker.source("stock", ["orders"])
@@ -103,36 +100,7 @@ class Source(Protocol):
         """Acknowledge messages or commit their offsets. Called only after the database transaction has committed.
 
         Args:
-            done: The messages that have been processed.
-        """
-        ...
-
-    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
-        """Copy a message and its headers to the dead-letter topic or queue, and wait for the broker's confirmation.
-
-        Args:
-            incoming: The failed message. The caller acknowledges it afterwards.
-            reason: The error to store with the copy.
-            attempts: The number of failed attempts to store with the copy.
-
-        Raises:
-            BrokerUnavailableError: The broker did not confirm the copy (PB-005).
-        """
-        ...
-
-    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Copy a message to this consumer's retry topic or queue, and wait for the broker's confirmation.
-
-        Only this consumer receives the copy. The copy has the source, key, headers and body of the original.
-
-        Args:
-            incoming: The failed message. The caller acknowledges it afterwards.
-            seconds: The approximate delay before the copy is delivered.
-            reason: The error to store with the copy.
-            attempts: The number of failed attempts. It becomes the copy's ``attempts``.
-
-        Raises:
-            BrokerUnavailableError: The broker did not confirm the copy (PB-005).
+            done: The messages that have been handled or parked.
         """
         ...
 

@@ -15,7 +15,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import suppress
 from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar
 
-from pillarbox.brokers import retries
+from pillarbox import retry
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.publishing import BrokerIdentity, check_not_forked
 from pillarbox.db.outages import OutageTracker
@@ -291,9 +291,6 @@ class ThreadedSource(ABC):
         """End the subscription permanently. Called when the source stops for any reason."""
         await self.disconnect()
 
-    async def close_extra_connections(self) -> None:  # noqa: B027 - optional hook
-        """Close any connections other than the subscription's."""
-
     def deliver(self, incoming: IncomingMessage) -> None:
         """Buffer a received message for ``poll``."""
         with self._changed:
@@ -331,13 +328,12 @@ class ThreadedSource(ABC):
                     self._outage.record_failure(error, 0.0)
                 await self.disconnect()
                 consecutive_failures += 1
-                await asyncio.sleep(retries.OUTAGE_RETRY.delay(consecutive_failures, random.random()))
+                await asyncio.sleep(retry.OUTAGE_RETRY.delay(consecutive_failures, random.random()))
         finally:
             await self.unsubscribe()
 
     async def _shut_down(self) -> None:
         if self._serve_task is not None:
             self._serve_task.cancel()
-        await self.close_extra_connections()  # runs concurrently with the cancelled task's cleanup
         if self._serve_task is not None:
             await asyncio.wait([self._serve_task])

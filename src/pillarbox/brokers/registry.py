@@ -1,4 +1,4 @@
-"""Finds the adapter for a broker URL, and creates publishers, sources and dead-letter queues with it.
+"""Finds the adapter for a broker URL, and creates publishers and sources with it.
 
 A `Source` is the object that receives a consumer's messages. In contrast, a ``source`` or ``sources`` string is the
 name of a topic or queue. Adapters are registered in the ``pillarbox.brokers`` entry point group, under the URL scheme
@@ -17,7 +17,6 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, cast
 
 from pillarbox.brokers.consuming import Source, TopicReader
-from pillarbox.brokers.dead_letters import DeadLetterQueue
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.subscriptions import SubscriptionReport
 from pillarbox.errors import InvalidConsumerError, InvalidUrlError, MissingDependencyError
@@ -27,13 +26,12 @@ if TYPE_CHECKING:
 
 ENTRY_POINT_GROUP: Final = "pillarbox.brokers"
 
-Component = Literal["publisher", "source", "dead_letters", "topic_reader", "subscriptions"]
+Component = Literal["publisher", "source", "topic_reader", "subscriptions"]
 """The name of one of the factories in a `BrokerAdapter`."""
 
 _COMPONENT_PURPOSES: Final[Mapping[Component, str]] = {
     "publisher": "publishing",
     "source": "consuming",
-    "dead_letters": "dead letters",
     "topic_reader": "reading stored records",
     "subscriptions": "listing consumers and their lag",
 }
@@ -49,7 +47,7 @@ class BrokerAdapter:
         [project.entry-points."pillarbox.brokers"]
         pulsar = "pillarbox_pulsar:ADAPTER"
 
-    Each of the first five arguments is a factory, or its import path in the form ``"module:name"``. An import path is
+    Each of the first four arguments is a factory, or its import path in the form ``"module:name"``. An import path is
     resolved on first use, so the client library is imported only when it is needed. A factory must not connect. Omit
     the factories that the broker does not support.
 
@@ -57,7 +55,6 @@ class BrokerAdapter:
         publisher: Called as ``publisher(url, timeout=seconds, **options)``. Returns a `Publisher`.
         source: Called as ``source(url, consumer, sources, **options)``, with the consumer's name and the names of the
             topics or queues to read. Returns a `Source`.
-        dead_letters: Called as ``dead_letters(url, consumer, source, **options)``. Returns a `DeadLetterQueue`.
         topic_reader: Called as ``topic_reader(url, timeout=seconds)``. Returns a `TopicReader`.
         subscriptions: Called as ``subscriptions(url, destinations, consumers, timeout=seconds)``, with the outbox's
             destinations and the known (consumer, source) pairs. Unlike the factories, it connects. It returns a
@@ -78,7 +75,6 @@ class BrokerAdapter:
 
     publisher: str | Callable[..., Publisher] | None = None
     source: str | Callable[..., Source] | None = None
-    dead_letters: str | Callable[..., DeadLetterQueue] | None = None
     topic_reader: str | Callable[..., TopicReader] | None = None
     subscriptions: str | Callable[..., SubscriptionReport] | None = None
     client_module: str = ""
@@ -273,31 +269,6 @@ def make_source(broker: str | Broker, consumer: str, sources: Sequence[str], opt
             f" {error}.",
             fix="Each broker's page in docs/guides lists its options under 'Consumer options'.",
         ) from error
-
-
-@contextmanager
-def open_dead_letters(broker: str | Broker, consumer: str, source: str, **options: Any) -> Iterator[DeadLetterQueue]:
-    """Open the dead-letter queue of one consumer and source for the duration of a ``with`` block.
-
-    Raises:
-        InvalidUrlError: The URL is not valid (PB-002).
-        InvalidConsumerError: The broker object does not provide dead letters (PB-041).
-        PillarboxError: Any error from `DeadLetterQueue.open`.
-    """
-    queue: DeadLetterQueue
-    if isinstance(broker, str):
-        queue = load_component(broker, "dead_letters")(broker, consumer, source, **options)
-    elif hasattr(broker, "dead_letters"):
-        queue = broker.dead_letters(consumer, source)
-    else:
-        raise InvalidConsumerError(
-            f"{type(broker).__name__} has no method dead_letters(consumer, source).", fix="Use the broker's URL."
-        )
-    try:
-        queue.open()
-        yield queue
-    finally:
-        queue.close()
 
 
 def load_topic_reader_factory(broker: str | Broker) -> Callable[..., TopicReader] | None:

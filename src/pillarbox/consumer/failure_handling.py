@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from pillarbox.brokers import dead_letters
 from pillarbox.consumer.handlers import DecodedEvent
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.scheduler import Job
@@ -202,8 +201,4 @@ def make_row_key(consumer: str, job: Job, step: str) -> EffectKey:
 
 def make_counter_name(base: str, job: Job) -> str:
     """Add the time of the latest replay to a counter's name, so that a replayed dead letter counts from zero again."""
-    incoming = job.incoming
-    # A message that Pillarbox replayed has a due time. One that an operator moved back by hand has no due time, but
-    # still has the header that says when it was dead-lettered.
-    replayed_at = f"{incoming.due:.6f}" if incoming.due else incoming.headers.get(dead_letters.AT, "")[:40]
-    return f"{base} {sanitize_text(replayed_at)}" if replayed_at else base
+    return base

@@ -23,8 +23,7 @@ import time
 from contextlib import nullcontext
 from typing import Final
 
-from pillarbox import faultpoints
-from pillarbox.brokers import retries
+from pillarbox import faultpoints, retry
 from pillarbox.brokers.consuming import IncomingMessage, Source
 from pillarbox.consumer.failure_handling import MoveToDeadLetters, MoveToRetryQueue
 from pillarbox.consumer.handler_timeout import HandlerWatchdog, ShutdownInterrupted
@@ -220,7 +219,7 @@ class ConsumerLoop:
             self._stats.broker_errors += 1
             kind = "retry" if isinstance(step, MoveToRetryQueue) else "dead-letter"
             _log.warning("consumer %s: could not send %s to the %s destination: %s", self._name, incoming, kind, error)
-            self._queue.postpone_forward(forward, retries.OUTAGE_RETRY.delay(forward.failures + 1, self._rng()))
+            self._queue.postpone_forward(forward, retry.OUTAGE_RETRY.delay(forward.failures + 1, self._rng()))
             return
         if isinstance(step, MoveToDeadLetters):
             level = logging.DEBUG if step.already_logged else logging.ERROR

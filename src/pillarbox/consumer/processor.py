@@ -10,8 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from pillarbox import faultpoints
-from pillarbox.brokers import retries
+from pillarbox import faultpoints, retry
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer.failure_handling import (
     Acknowledge,
@@ -118,7 +117,7 @@ class Processor:
             return MoveToDeadLetters(format_reason(error), job.failures + 1)
         except (SchemaRegistryUnavailableError, MissingDependencyError) as error:
             job.registry_waits += 1
-            return Postpone(retries.OUTAGE_RETRY.delay(job.registry_waits, self._policy.rng()), str(error))
+            return Postpone(retry.OUTAGE_RETRY.delay(job.registry_waits, self._policy.rng()), str(error))
         except SchemaRejectedError as error:  # A replica of the registry may not have a new schema yet.
             return decide_after_failure(error, job.failures + 1, self._policy.retry, self._policy.rng())
         except MemoryError:
@@ -261,6 +260,6 @@ class Processor:
             if failure.lock_holder and job.database_waits > 1 and job.database_waits.bit_count() == 1:  # 2, 4, 8, ...
                 template = "consumer %s: %s is delayed because its inbox record is locked by %s; other keys continue"
                 _log.warning(template, self._name, event, failure.lock_holder)
-            return WaitForDatabase(retries.OUTAGE_RETRY.delay(job.database_waits, self._policy.rng()), blocks_all=False)
+            return WaitForDatabase(retry.OUTAGE_RETRY.delay(job.database_waits, self._policy.rng()), blocks_all=False)
         self._outage_attempts += 1
-        return WaitForDatabase(retries.OUTAGE_RETRY.delay(self._outage_attempts, self._policy.rng()), blocks_all=True)
+        return WaitForDatabase(retry.OUTAGE_RETRY.delay(self._outage_attempts, self._policy.rng()), blocks_all=True)

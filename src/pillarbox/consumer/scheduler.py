@@ -113,7 +113,7 @@ class Scheduler:
 
     def add(self, incoming: IncomingMessage) -> Job:
         """Queue a message behind the other messages of its source and key."""
-        queue, size, attempts = self._queue_for(incoming), len(incoming.body) + OVERHEAD_BYTES, incoming.attempts
+        queue, size, attempts = self._queue_for(incoming), len(incoming.body) + OVERHEAD_BYTES, 0
         job = Job(incoming, self._next_sequence, queue, size, failures=attempts, isolated=attempts > 0)
         self._next_sequence += 1
         self._jobs.add(job)

@@ -17,8 +17,6 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.brokers import dead_letters as consumer_dead_letters
-from pillarbox.brokers.registry import open_dead_letters
 from pillarbox.dashboard.http import NOT_FOUND, Fields, HttpError
 from pillarbox.dashboard.sources import Sources
 from pillarbox.errors import PillarboxError

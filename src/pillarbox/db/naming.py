@@ -34,12 +34,11 @@ NAMES: Final = frozenset(
         *("outbox_archive", "outbox_archive_delivery", "outbox_stats", "outbox_attempt", "outbox_incident"),
         *("outbox_log", "outbox_range"),
         *("outbox_broker_partition", "outbox_broker_message", "outbox_broker_offset", "outbox_broker_member"),
-        "outbox_broker_failure",
         "outbox_add",  # A stored procedure on MySQL.
         # Indexes and constraints, whose names most databases require to be unique in the whole schema.
         *("outbox_event_event_id", "outbox_ready_partition", "outbox_parked_due", "outbox_parked_state"),
         *("outbox_hold_mode", "outbox_replay_event", "outbox_alembic_pkc", "outbox_incident_kind"),
-        *("outbox_broker_partition_topic", "outbox_broker_failure_due"),
+        "outbox_broker_partition_topic",
     }
 )
 """Every name that gets the prefix. Never use one of them as a column name or an alias."""

@@ -409,21 +409,6 @@ outbox_broker_member = Table(
     **_INNODB,
 )
 
-# One row for each dead letter of a consumer, and for each message that waits for a non-blocking retry.
-outbox_broker_failure = Table(
-    "outbox_broker_failure",
-    outbox_metadata,
-    Column("id", _ROW_ID, Identity(), primary_key=True, autoincrement=True),  # The row's ID.
-    Column("consumer", _text(100, indexed=True), nullable=False),
-    Column("partition_id", BigInteger, nullable=False),
-    Column("due_at", _TIMESTAMP, nullable=True),  # When the retry is due. NULL for a dead letter.
-    Column("message_key", _LONG_TEXT, nullable=False),
-    Column("headers", _LONG_TEXT, nullable=False),  # The message's headers and those that describe the failure.
-    Column("payload", _BLOB, nullable=False),
-    Index("outbox_broker_failure_due", "consumer", "due_at", "id"),
-    sqlite_autoincrement=True,  # Never reuse a row ID.
-    **_INNODB,
-)
 
 BROKER_TABLES: Final = tuple(table for name, table in outbox_metadata.tables.items() if "_broker_" in name)
 

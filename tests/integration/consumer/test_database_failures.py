@@ -75,7 +75,7 @@ def write_and_swallow(session: Session, event_id: str, note: str) -> None:
 
 @pytest.fixture(autouse=True)
 def _short_outage_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.brokers.retries.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31))
+    monkeypatch.setattr("pillarbox.retry.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31))
 
 
 def test_outage_between_events_does_not_count_as_an_attempt(proxied: ProxiedDatabase) -> None:

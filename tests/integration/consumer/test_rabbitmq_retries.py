@@ -41,7 +41,7 @@ class ProxiedSource:
 @pytest.fixture
 def proxied(rabbitmq_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[ProxiedSource]:
     quick = RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31)
-    monkeypatch.setattr("pillarbox.brokers.retries.OUTAGE_RETRY", quick)
+    monkeypatch.setattr("pillarbox.retry.OUTAGE_RETRY", quick)
     url = make_url(rabbitmq_url)
     rabbit = Rabbit(rabbitmq_url)
     with FaultProxy(url.host or "", url.port or 0) as proxy:

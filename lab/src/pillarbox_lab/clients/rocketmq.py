@@ -17,7 +17,6 @@ from typing import Any, Final
 from rocketmq import ClientConfiguration, Credentials, Message, Producer, TransactionResolution
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.errors import LabError
 from pillarbox.events.destination import Destination
 from pillarbox_lab.alarms import CLIENT_TIMEOUT
 from pillarbox_lab.sandboxes.rocketmq_admin import parse_endpoints, read_messages
@@ -103,12 +102,6 @@ class TopicReader:
 
     def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
         """Do nothing, because there is no consumer group."""
-
-    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
-        raise LabError(f"The lab's consumer failed to handle {incoming}: {reason}")
-
-    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        self.dead_letter(incoming, reason, attempts)
 
     def close(self) -> None:
         """Do nothing, because the reader keeps no connection open."""

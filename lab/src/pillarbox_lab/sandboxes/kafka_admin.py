@@ -2,7 +2,7 @@
 
 The lab recognizes its topics by a *marker*: a value of `delete.retention.ms` that is derived from the topic's name. It
 is set atomically when the topic is created, and has no effect on a topic that is not compacted. The name of a marked
-topic is a *base*: topics such as `<base>.dead` and `<base>.retry` belong to it.
+topic is a *base*: a topic such as `<base>.orders` belongs to it.
 """
 
 from __future__ import annotations

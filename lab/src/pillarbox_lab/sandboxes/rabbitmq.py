@@ -15,10 +15,8 @@ from uuid import uuid4
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
-from pillarbox.brokers.dead_letters import dead_letter_name
 from pillarbox.brokers.rabbitmq.private_pika import underlying_connection
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
-from pillarbox.brokers.retries import retry_name
 from pillarbox.brokers.url import URL_PATTERN
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination, Exchange
@@ -54,8 +52,6 @@ class RabbitSandbox:
     _api: ManagementClient
     name: str = "rabbitmq"
     _queues: dict[str, None] = field(default_factory=dict)  # used as an ordered set
-    _companion_queues: set[str] = field(default_factory=set)
-    """The consumers' retry and dead-letter queues, tracked so that they can be deleted without the management API."""
 
     @property
     def address(self) -> Address | None:
@@ -75,19 +71,14 @@ class RabbitSandbox:
     def source(self, consumer: str) -> str:
         """Declare the consumer's quorum queue if needed, and return its name. A new queue gets only later messages."""
         queue = consumer if consumer.startswith(f"{self.exchange}.") else f"{self.exchange}.{consumer}"
-        self._companion_queues |= {dead_letter_name(queue, consumer), retry_name(queue, consumer)}
         if queue not in self._queues:
             with open_channel(self._parsed) as channel:
                 self._declare_queue(channel, queue, _QUEUE_ARGUMENTS)
         return queue
 
     def source_options(self, member: str = "") -> Mapping[str, Any]:
-        """Return arguments that give the consumer's retry and dead-letter queues the lab's marker and expiry.
-
-        Unlike Kafka, RabbitMQ needs no short session timeout, because it requeues a killed consumer's messages as soon
-        as the connection closes.
-        """
-        return {"dead_queue_arguments": dict(_QUEUE_ARGUMENTS), "retry_queue_arguments": dict(_QUEUE_ARGUMENTS)}
+        """Return no options. RabbitMQ requeues a killed consumer's messages as soon as the connection closes."""
+        return {}
 
     def url_through_proxy(self, port: int) -> str | NotVisible:
         """Return the URL through a proxy on this local port. With TLS, return the reason why that is impossible."""

@@ -74,7 +74,7 @@ def delete_exchanges_and_queues(
     parsed: RabbitUrl, api: ManagementClient, exchanges: Collection[str], queues: Collection[str]
 ) -> None:
     """Delete ``queues`` and the exchanges' other queues that the management API lists, then delete ``exchanges``."""
-    related = _list_related(api, exchanges) or set()  # includes the consumers' retry and dead-letter queues
+    related = _list_related(api, exchanges) or set()  # includes the consumers' queues
     with open_channel(parsed) as channel:
         for name in sorted(related.union(queues).difference(exchanges)):
             channel.queue_delete(name)  # deleting a missing queue or exchange succeeds

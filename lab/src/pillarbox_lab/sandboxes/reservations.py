@@ -10,7 +10,7 @@ Before the lab puts data into a resource, it records its ownership in two places
 A name that has the lab's prefix but neither a marker nor a journal belongs to another application.
 
 A *reservation* is one such name together with its journal. A *base name* is a reserved name from which further names
-derive, such as `<base>_shop` or `<base>.retry`. A *leftover* is a resource that a killed run did not delete.
+derive, such as `<base>_shop` or `<base>.audit`. A *leftover* is a resource that a killed run did not delete.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ def reserved_base_name(name: str) -> str | None:
 
 
 def belongs_to(name: str, bases: Collection[str]) -> bool:
-    """Return whether a name is one of ``bases`` or starts with one and a dot, as ``<base>.retry`` does."""
+    """Return whether a name is one of ``bases`` or starts with one and a dot, as ``<base>.audit`` does."""
     return any(name == base or name.startswith(f"{base}.") for base in bases)
 
 

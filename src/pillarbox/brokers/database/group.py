@@ -39,7 +39,6 @@ class Assignment:
         next_offset: The first offset that was not read yet.
         end_offset: The offset after the partition's last known message.
         in_flight: The offsets that were read but not acknowledged.
-        retries: The row IDs of the retries that were read but not deleted yet.
         resumed: True until the first message is read.
         release_by: Set while the partition is moving to another member: the monotonic time until which this member may
             finish its messages.
@@ -52,7 +51,6 @@ class Assignment:
     next_offset: int
     end_offset: int = 0
     in_flight: set[int] = field(default_factory=set)
-    retries: set[int] = field(default_factory=set)
     resumed: bool = True
     release_by: float | None = None
 
@@ -244,7 +242,7 @@ class GroupMember:
                 assignment.release_by = None
                 continue
             assignment.release_by = assignment.release_by or now + self._lease
-            if not (assignment.in_flight or assignment.retries) or now >= assignment.release_by:
+            if not assignment.in_flight or now >= assignment.release_by:
                 released.append(assignment.id)
         if released and self._update_own("owner = ''", released):
             for partition_id in released:

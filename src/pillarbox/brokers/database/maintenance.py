@@ -7,14 +7,13 @@ import re
 from collections.abc import Collection, Iterator
 from contextlib import closing
 from functools import partial
-from itertools import product, takewhile
+from itertools import takewhile
 from typing import Final
 
 from sqlalchemy import Connection
 
 from pillarbox.brokers.database.connection import BrokerDatabase, execute, query
 from pillarbox.brokers.database.topics import lease_expired_sql, list_subscriptions
-from pillarbox.brokers.dead_letters import REASON
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.event_rows import count_within_bytes
 from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, ID
@@ -70,15 +69,10 @@ def _delete_messages(connection: Connection, partition_id: int, first: int, end:
 
 
 def describe_consumer(url: str, name: str) -> dict[str, int | None]:
-    """Return the number of waiting messages, retries and dead letters per topic, or None while the consumer runs."""
-    sql = (
-        "SELECT p.topic, COUNT(*) FROM outbox_broker_failure f JOIN outbox_broker_partition p ON p.id = f.partition_id"
-        " WHERE f.consumer = ? AND f.due_at IS NULL GROUP BY p.topic"
-    )
+    """Return the number of waiting messages per topic, or None while the consumer runs."""
     with closing(BrokerDatabase(url, _TIMEOUT)) as database:
-        dead_letters = dict(database.query(sql, name))
         return {
-            topic: None if members else waiting + dead_letters.get(topic, 0)
+            topic: None if members else waiting
             for consumer, topic, members, waiting, *_ in database.read(list_subscriptions)
             if consumer == name
         }
@@ -87,7 +81,7 @@ def describe_consumer(url: str, name: str) -> dict[str, int | None]:
 def retire(url: str, name: str, keep: Collection[str] = ()) -> list[str]:
     """Stop keeping messages for a consumer, or for the first consumer of a topic. Return the affected topics.
 
-    A consumer loses its offsets, retries and dead letters, except on the topics in ``keep`` and those that it reads.
+    A consumer loses its offsets, except on the topics in ``keep`` and those that it reads.
     """
 
     def delete_subscriptions(connection: Connection) -> list[str]:
@@ -97,8 +91,8 @@ def retire(url: str, name: str, keep: Collection[str] = ()) -> list[str]:
             if consumer == name and not members and topic not in keep
         ]
         in_topic = "partition_id IN (SELECT id FROM outbox_broker_partition WHERE topic = ?)"
-        for topic, table in product(stopped, ("outbox_broker_failure", "outbox_broker_offset")):
-            execute(connection, f"DELETE FROM {table} WHERE consumer = ? AND {in_topic}", name, topic)
+        for topic in stopped:
+            execute(connection, f"DELETE FROM outbox_broker_offset WHERE consumer = ? AND {in_topic}", name, topic)
         # A frozen process must join again when it continues, because its offsets are gone.
         execute(connection, f"DELETE FROM outbox_broker_member WHERE consumer = ? AND {is_expired}", name)
         return stopped
@@ -110,31 +104,24 @@ def retire(url: str, name: str, keep: Collection[str] = ()) -> list[str]:
 
 
 def erase(url: str, aggregate_type: str, aggregate_id: str, *, dry_run: bool = False) -> set[str]:
-    """Erase the payloads and headers of an aggregate's messages, retries and dead letters. Return their event IDs.
+    """Erase the payloads and headers of an aggregate's messages. Return their event IDs.
 
     The search does not use the outbox, because the broker can keep an event longer than the outbox does.
     """
     # LIKE only narrows the search. It compares the ID up to the first character that JSON or LIKE may escape.
     pattern = f'%"{AGGREGATE_ID}":"' + re.sub(r"(?s)[^A-Za-z0-9-].*", "%", aggregate_id) + '"%'
     event_ids = set[str]()
-
-    def erase_range(table: str, condition: str, key: str, start: int, end: int) -> None:
-        where = f"WHERE {condition} AND {key}"
-        for low in range(start, end, _SCAN_SIZE):
-            sql = f"SELECT {key}, headers FROM {table} {where} >= ? AND {key} < ? AND headers LIKE ?"
-            for number, text in database.query(sql, low, low + _SCAN_SIZE, pattern):
-                headers = json.loads(text)
-                if (headers.get(AGGREGATE_TYPE), headers.get(AGGREGATE_ID)) != (aggregate_type, aggregate_id):
-                    continue
-                event_ids.add(event_id := headers.get(ID, ""))
-                remaining = {ID: event_id} | ({REASON: "(erased)"} if REASON in headers else {})
-                if not dry_run:
-                    sql = f"UPDATE {table} SET headers = ?, payload = ? {where} = ?"
-                    database.execute(sql, json.dumps(remaining), b"", number)
-
+    where = "WHERE partition_id = ? AND message_offset"
+    select = f"SELECT message_offset, headers FROM outbox_broker_message {where} BETWEEN ? AND ? AND headers LIKE ?"
+    update = f"UPDATE outbox_broker_message SET headers = ?, payload = ? {where} = ?"
     with closing(BrokerDatabase(url, _TIMEOUT)) as database:
         for id_, first, end in database.query("SELECT id, first_offset, next_offset FROM outbox_broker_partition"):
-            erase_range("outbox_broker_message", f"partition_id = {id_:d}", "message_offset", first, end)
-        ((first, last),) = database.query("SELECT MIN(id), MAX(id) FROM outbox_broker_failure")
-        erase_range("outbox_broker_failure", "true", "id", first or 1, (last or 0) + 1)
+            for low in range(first, end, _SCAN_SIZE):
+                for offset, text in database.query(select, id_, low, low + _SCAN_SIZE - 1, pattern):
+                    headers = json.loads(text)
+                    if (headers.get(AGGREGATE_TYPE), headers.get(AGGREGATE_ID)) != (aggregate_type, aggregate_id):
+                        continue
+                    event_ids.add(event_id := headers.get(ID, ""))
+                    if not dry_run:
+                        database.execute(update, json.dumps({ID: event_id}), b"", id_, offset)
     return event_ids

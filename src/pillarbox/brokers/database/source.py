@@ -1,4 +1,4 @@
-"""The source of the database broker. It reads the messages and the due retries of its partitions."""
+"""The source of the database broker. It reads the messages of its partitions."""
 
 from __future__ import annotations
 
@@ -11,11 +11,8 @@ from typing import Final, NamedTuple
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.database.connection import BrokerDatabase, is_lock_conflict
-from pillarbox.brokers.database.dead_letters import store_copy
 from pillarbox.brokers.database.group import Assignment, GroupMember
 from pillarbox.brokers.database.waking import PollTimer
-from pillarbox.brokers.dead_letters import dead_letter_headers
-from pillarbox.brokers.retries import restore_retry, retry_headers
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, TablesMissingError
@@ -36,11 +33,10 @@ _WRONG_DATABASE_FIX: Final = (
 
 
 class Position(NamedTuple):
-    """Identifies a delivered message: ``number`` is its offset, or the row ID of a retry."""
+    """Identifies a delivered message."""
 
     assignment: Assignment
-    number: int
-    is_retry: bool
+    offset: int
 
 
 class DatabaseSource:
@@ -70,8 +66,6 @@ class DatabaseSource:
         self._buffer = deque[IncomingMessage]()
         self._max_read_count = 1_000
         self._first_partition = 0
-        self._retries_due_at = 0.0
-        self._finished_retries: list[Position] = []
 
     @property
     def outage_reason(self) -> str:
@@ -126,15 +120,13 @@ class DatabaseSource:
     def _poll(self, deadline: float, limit: int) -> list[IncomingMessage]:
         while True:
             if time.monotonic() >= self._member.heartbeat_due_at:
-                self._store_progress()  # in case an acknowledgment has failed
+                self._member.commit()  # in case an acknowledgment has failed
                 self._member.heartbeat()
                 self._timer.poll_now()
-                self._retries_due_at = 0.0  # Another process may have added a retry, or replayed a dead letter.
                 if time.monotonic() >= self._check_topics_at:
                     self._warn_about_unused_topics()
             if limit and not self._buffer:
                 count = min(max(limit, _READ_COUNT), self._max_read_count)
-                self._buffer += self._read_retries(count)
                 self._buffer += self._read_messages(count)
                 if self._buffer:
                     average_size = sum(len(message.body) for message in self._buffer) // len(self._buffer)
@@ -143,7 +135,7 @@ class DatabaseSource:
             if not limit or self._buffer or time.monotonic() >= deadline:
                 messages = [self._buffer.popleft() for _ in range(min(limit, len(self._buffer)))]
                 return [message for message in messages if self._is_assigned(message.position)]
-            self._timer.wait(min(deadline, self._member.heartbeat_due_at, self._retries_due_at))
+            self._timer.wait(min(deadline, self._member.heartbeat_due_at))
 
     def _warn_about_unused_topics(self) -> None:
         """Other brokers report a missing topic. This one creates it, even in a database that no relay publishes to."""
@@ -194,36 +186,11 @@ class DatabaseSource:
         for partition_id, offset, key, headers, body in sorted(rows, key=lambda row: row[1]):
             part = self._member.assignments[partition_id]
             part.in_flight.add(offset)
-            messages.append(_to_incoming(Position(part, offset, False), key, headers, body))
+            messages.append(_to_incoming(Position(part, offset), key, headers, body))
             part.resumed = False
         for part in chosen:
             part.next_offset = ends[part.id]
         return messages
-
-    def _read_retries(self, count: int) -> list[IncomingMessage]:
-        now, dialect = time.monotonic(), self._database.dialect
-        if now < self._retries_due_at:
-            return []
-        readable, self._retries_due_at = self._member.readable(), float("inf")
-        if not readable:
-            return []
-        in_flight = [row_id for assignment in readable for row_id in assignment.retries] or [0]
-        rows = self._database.query(
-            "SELECT id, partition_id, message_key, headers, payload FROM outbox_broker_failure"
-            f" WHERE consumer = ? AND {dialect.id_in((assignment.id for assignment in readable), 'partition_id')}"
-            f" AND due_at <= {dialect.now_as_index_bound()} AND NOT {dialect.id_in(in_flight)}"
-            f" ORDER BY due_at, id LIMIT {count}",
-            self._consumer,
-        )
-        if len(rows) == count:
-            self._retries_due_at = now
-        retries = []
-        for row_id, partition_id, key, headers, body in rows:
-            assignment = self._member.assignments[partition_id]
-            assignment.retries.add(row_id)
-            retry = _to_incoming(Position(assignment, row_id, True), key, headers, body)
-            retries.append(restore_retry(retry, assignment.topic))
-        return retries
 
     # Acknowledging
 
@@ -241,39 +208,9 @@ class DatabaseSource:
 
     def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
         for incoming in done:
-            if incoming.position.is_retry:
-                self._finished_retries.append(incoming.position)
-            else:
-                incoming.position.assignment.in_flight.discard(incoming.position.number)
+            incoming.position.assignment.in_flight.discard(incoming.position.offset)
         with self._handling_errors():
-            self._store_progress()
-
-    def _store_progress(self) -> None:
-        if finished := [position for position in self._finished_retries if self._is_assigned(position)]:
-            is_finished = self._database.dialect.id_in(position.number for position in finished)
-            self._database.execute(f"DELETE FROM outbox_broker_failure WHERE {is_finished}")
-            for assignment, row_id, _ in finished:
-                assignment.retries.discard(row_id)
-        self._finished_retries.clear()
-        self._member.commit()
-
-    # Failed messages
-
-    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
-        self._store_copy(incoming, dead_letter_headers(incoming, self._consumer, reason, attempts), None)
-
-    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        self._store_copy(incoming, retry_headers(incoming.origin, seconds, reason, attempts), seconds)
-        self._retries_due_at = min(self._retries_due_at, time.monotonic() + seconds + 0.001)
-
-    def _store_copy(self, incoming: IncomingMessage, added: list[tuple[str, str]], delay: float | None) -> None:
-        headers, partition_id = incoming.headers | dict(added), incoming.position.assignment.id
-        with self._handling_errors():
-            copy = incoming._replace(headers=headers)
-            if not store_copy(self._database, self._consumer, partition_id, self._member.id, copy, delay):
-                raise BrokerUnavailableError(
-                    "Another process has taken over the message's partition.", fix="That process handles the message."
-                )
+            self._member.commit()
 
 
 def _to_incoming(position: Position, key: str, headers: str, body: bytes) -> IncomingMessage:
@@ -286,5 +223,5 @@ def _to_incoming(position: Position, key: str, headers: str, body: bytes) -> Inc
         position,
         redelivered=False,
         resumed=assignment.resumed,
-        origin=f"{assignment.number}/{position.number}",
+        origin=f"{assignment.number}/{position.offset}",
     )

@@ -200,7 +200,7 @@ class Topics:
         return sorted(name for (name,) in rows)
 
     def subscriptions(self) -> list[Subscription]:
-        """Return the state of each consumer on each topic. ``waiting`` includes retries and replayed dead letters."""
+        """Return the state of each consumer on each topic."""
         return self.database.read(list_subscriptions)
 
     # The TopicReader interface
@@ -256,20 +256,17 @@ def lease_expired_sql(dialect: Dialect) -> str:
 def list_subscriptions(connection: Connection) -> list[Subscription]:
     sql = f"SELECT consumer, topics FROM outbox_broker_member WHERE NOT {lease_expired_sql(dialect_of(connection))}"
     members = Counter((consumer, topic) for consumer, topics in query(connection, sql) for topic in json.loads(topics))
-    # One statement reads both counts, so that it cannot miss a message that is just becoming a retry.
     rows = query(
         connection,
         "SELECT o.consumer, p.topic, SUM(p.next_offset - o.next_offset),"
-        " SUM((SELECT COUNT(*) FROM outbox_broker_failure f"
-        " WHERE f.consumer = o.consumer AND f.partition_id = p.id AND f.due_at IS NOT NULL)),"
         f" MAX((SELECT {clock.age(connection, 'm.published_at')} FROM outbox_broker_message m"
         " WHERE m.partition_id = p.id AND m.message_offset = o.next_offset))"
         " FROM outbox_broker_offset o JOIN outbox_broker_partition p ON p.id = o.partition_id"
         " GROUP BY o.consumer, p.topic ORDER BY 1, 2",
     )
     return [
-        Subscription(consumer, topic, members[consumer, topic], int(lag + retries), max(0.0, float(age or 0)), [topic])
-        for consumer, topic, lag, retries, age in rows
+        Subscription(consumer, topic, members[consumer, topic], int(lag), max(0.0, float(age or 0)), [topic])
+        for consumer, topic, lag, age in rows
     ]
 
 

@@ -5,7 +5,6 @@ from pillarbox.brokers.registry import BrokerAdapter
 ADAPTER = BrokerAdapter(
     publisher="pillarbox.brokers.kafka.publisher:KafkaPublisher.from_url",
     source="pillarbox.brokers.kafka.source:KafkaSource",
-    dead_letters="pillarbox.brokers.kafka.dead_letters:KafkaDeadLetters",
     topic_reader="pillarbox.brokers.kafka.reader:KafkaTopicReader",
     subscriptions="pillarbox.brokers.kafka.subscriptions:read_subscriptions",
     client_module="confluent_kafka",

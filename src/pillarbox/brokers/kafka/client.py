@@ -383,8 +383,8 @@ def create_consumer(url: KafkaUrl, group: str, fetching: FetchSettings, override
         ) from error
 
 
-def require_topics(clients: KafkaClients, sources: Sequence[str], timeout: float) -> set[str]:
-    """Check that all ``sources`` exist, and return the names of all topics in the cluster.
+def require_topics(clients: KafkaClients, sources: Sequence[str], timeout: float) -> None:
+    """Check that all ``sources`` exist.
 
     Raises:
         BrokerUnavailableError: The cluster did not respond (PB-005).
@@ -396,7 +396,7 @@ def require_topics(clients: KafkaClients, sources: Sequence[str], timeout: float
         existing = _list_topic_names(clients, sources, timeout)
         missing = [name for name in sources if name not in existing]
         if not missing:
-            return existing
+            return
         if time.monotonic() > deadline:
             raise SourceMissingError(f"Kafka at {clients.url.redacted} has no topic {missing[0]!r}.")
         time.sleep(_RETRY_PAUSE_SECONDS)

@@ -111,16 +111,10 @@ class PartitionTracker:
 
 
 class OffsetCommits:
-    """Commits offsets, and passes each successful commit to ``on_committed``. It is used by a single thread."""
+    """Commits offsets. It is used by a single thread."""
 
-    def __init__(
-        self,
-        consumer: str,
-        on_committed: Callable[[Mapping[TopicAndPartition, int]], None],
-        monotonic: Callable[[], float],
-    ) -> None:
+    def __init__(self, consumer: str, monotonic: Callable[[], float]) -> None:
         self._consumer = consumer
-        self._on_committed = on_committed
         self._monotonic = monotonic
         self._pending: dict[TopicAndPartition, int] = {}
         self._in_flight: dict[TopicAndPartition, int] = {}
@@ -143,7 +137,6 @@ class OffsetCommits:
 
     def on_commit(self, error: KafkaError | None, partitions: Iterable[TopicPartition]) -> None:
         """Handle the result of an asynchronous commit. This is the client's ``on_commit`` callback."""
-        committed: dict[TopicAndPartition, int] = {}
         for partition in partitions:
             partition_id, commit_error = (partition.topic, partition.partition), partition.error or error
             if self._in_flight.get(partition_id) != partition.offset:
@@ -151,11 +144,9 @@ class OffsetCommits:
                 if commit_error is not None and self._revoked.get(partition_id) == partition.offset:
                     self._log_errors({partition_id: commit_error})
             elif commit_error is None:
-                committed[partition_id] = self._in_flight.pop(partition_id)
+                del self._in_flight[partition_id]
             else:
                 self._retry_later([partition_id], commit_error)
-        if committed:
-            self._on_committed(committed)
 
     def revoked(self, client: Consumer, partition_ids: Iterable[TopicAndPartition]) -> None:
         """Commit the final offsets of revoked partitions, and forget the partitions. Call this in ``on_revoke``.

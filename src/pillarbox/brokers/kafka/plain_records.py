@@ -13,9 +13,6 @@ from pillarbox.events.codec import format_utc
 from pillarbox.events.message import CONTENT_TYPE, ID, OCCURRED_AT
 from pillarbox.schemas.stored import has_schema_id
 
-DERIVED_HEADERS: Final = (ID, OCCURRED_AT, CONTENT_TYPE)
-"""A retry or a dead letter has another position, so the consumer writes these headers into its copy of the record."""
-
 _LAST_TIMESTAMP: Final = 253_402_300_799  # The end of the year 9999.
 
 

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-import msgspec
 from confluent_kafka import OFFSET_BEGINNING, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.cimpl import Consumer
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.dead_letters import dead_letter_headers, dead_letter_name
 from pillarbox.brokers.kafka.client import (
     NO_SUCH_TOPIC,
     FetchSettings,
@@ -24,12 +23,10 @@ from pillarbox.brokers.kafka.client import (
     parse_consumer_url,
     require_topics,
 )
-from pillarbox.brokers.kafka.dead_letters import ConsumerTopics, RetryPurger
-from pillarbox.brokers.kafka.offsets import OffsetCommits, PartitionTracker, RecordPosition, TopicAndPartition
-from pillarbox.brokers.kafka.plain_records import DERIVED_HEADERS, add_missing_headers
-from pillarbox.brokers.kafka.reader import Headers, readable_headers, text_headers, text_key
+from pillarbox.brokers.kafka.offsets import OffsetCommits, PartitionTracker, TopicAndPartition
+from pillarbox.brokers.kafka.plain_records import add_missing_headers
+from pillarbox.brokers.kafka.reader import text_headers, text_key
 from pillarbox.brokers.kafka.topics import TopicIdMonitor
-from pillarbox.brokers.retries import HEADERS, DelayedMessages, restore_retry, retry_headers, retry_name
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, InvalidUrlError
 from pillarbox.events.message import OCCURRED_AT
 from pillarbox.logs import get_logger
@@ -44,11 +41,31 @@ METADATA_CHECKS: Final = 2  # how many metadata responses in a row must contain 
 METADATA_CHECK_SECONDS: Final = 1.0
 
 
-class KafkaRecord(msgspec.Struct, frozen=True, gc=False):
-    """The ``position`` of an IncomingMessage from Kafka."""
+class MessageBuffer:
+    """Messages that have arrived but were not requested yet. Fetching must pause while the buffer is ``full``."""
 
-    tracked: RecordPosition
-    message: Message  # kept so that a dead letter or a retry can be a byte-for-byte copy
+    def __init__(self, *, max_messages: int = 1_000, max_bytes: int = 16 * 1024 * 1024) -> None:
+        self._max_messages = max_messages
+        self._max_bytes = max_bytes
+        self._messages = deque[IncomingMessage]()
+        self._bytes = 0
+
+    @property
+    def full(self) -> bool:
+        return len(self._messages) >= self._max_messages or self._bytes >= self._max_bytes
+
+    def add(self, incoming: IncomingMessage) -> None:
+        self._messages.append(incoming)
+        self._bytes += len(incoming.body)
+
+    def take(self, limit: int) -> list[IncomingMessage]:
+        messages = [self._messages.popleft() for _ in range(min(limit, len(self._messages)))]
+        self._bytes -= sum(len(incoming.body) for incoming in messages)
+        return messages
+
+    def retain(self, is_kept: Callable[[IncomingMessage], bool]) -> None:
+        for incoming in filter(is_kept, self.take(len(self._messages))):
+            self.add(incoming)
 
 
 class KafkaSource:
@@ -60,7 +77,7 @@ class KafkaSource:
     Args:
         url: ``kafka://host:port,host:port?option=value``.
         consumer: The consumer's name, which is also the group ID.
-        sources: The topics to read. They must exist. The dead-letter and retry topics are created automatically.
+        sources: The topics to read. They must exist.
         timeout: The timeout of each request, in seconds.
         config: Additional librdkafka settings, such as ``{"session.timeout.ms": 30000}``.
         **fetching: ``prefetch`` and ``prefetch_bytes`` limit the client's buffer. ``instance_id`` enables static
@@ -86,16 +103,12 @@ class KafkaSource:
             )
         self._consumer = consumer
         self._sources = tuple(sources)
-        self._retry_sources = {retry_name(source, consumer): source for source in sources}
         self._timeout = timeout
         self._clients = KafkaClients(self._url)
-        self._consumer_topics = ConsumerTopics(self._clients, timeout=timeout)
         self._partitions = PartitionTracker()
-        self._commits = OffsetCommits(consumer, self._on_committed, time.monotonic)
-        self._purger = RetryPurger(self._clients.admin, time.monotonic)
-        self._topic_ids = TopicIdMonitor(self._clients.admin, {*self._sources, *self._retry_sources}, time.monotonic)
-        self._buffered = DelayedMessages()  # messages that arrived during poll(limit=0)
-        self._delayed = DelayedMessages()  # retries that are not due yet
+        self._commits = OffsetCommits(consumer, time.monotonic)
+        self._topic_ids = TopicIdMonitor(self._clients.admin, self._sources, time.monotonic)
+        self._buffered = MessageBuffer()  # messages that arrived during poll(limit=0)
         self._paused: set[TopicAndPartition] = set()
         # The client keeps a partition paused even after the partition is revoked and assigned again.
         self._paused_when_revoked: set[TopicAndPartition] = set()
@@ -111,15 +124,10 @@ class KafkaSource:
         self._credentials_checked_at = time.monotonic()
 
     def open(self) -> None:
-        """Check that the source topics exist, create the dead-letter and retry topics, and subscribe."""
+        """Check that the source topics exist, and subscribe."""
         client = self._client = self._new_client()
         self._clients.connect(self._timeout)
-        existing = require_topics(self._clients, self._sources, self._timeout)
-        consumer_topics = [*(dead_letter_name(name, self._consumer) for name in self._sources), *self._retry_sources]
-        missing = [name for name in consumer_topics if name not in existing]
-        self._consumer_topics.create(missing)
-        if missing:
-            self._consumer_topics.wait_until_known({*self._sources, *consumer_topics})
+        require_topics(self._clients, self._sources, self._timeout)
         self._subscribe(client)
 
     def _new_client(self) -> Consumer:
@@ -130,7 +138,7 @@ class KafkaSource:
         return client
 
     def _subscribe(self, client: Consumer) -> None:
-        topics = [*self._sources, *self._retry_sources]
+        topics = [*self._sources]
         client.subscribe(topics, on_assign=self._on_assign, on_revoke=self._on_revoke, on_lost=self._on_lost)
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
@@ -140,19 +148,16 @@ class KafkaSource:
                 f"The Kafka client had a fatal error: {self._fatal_error}.", fix="Restart the consumer."
             )
         self._commits.send(self._active_client)
-        self._purger.run()
         self._reload_credentials()
         self._refresh_metadata()
         self._rewind_recreated_topics()
         if limit == 0:
             self._poll_without_delivering(timeout)
             return []
-        now = time.time()
-        messages = self._delayed.take(now, limit)
-        messages += self._buffered.take(now, limit - len(messages))
+        messages = self._buffered.take(limit)
         self._adjust_pauses()
         if not messages:
-            message = self._active_client.poll(self._delayed.seconds_until_next(now, timeout))
+            message = self._active_client.poll(timeout)
             # The next client call may run a rebalance, so start tracking this message's offset first.
             messages = [] if message is None else self._track_and_convert_all([message])
         if messages and len(messages) < limit:
@@ -166,39 +171,15 @@ class KafkaSource:
 
     def owns(self, incoming: IncomingMessage) -> bool:
         """Return False if the partition was revoked, in which case its new owner receives the message."""
-        return self._partitions.owns(incoming.position.tracked)
+        return self._partitions.owns(incoming.position)
 
     def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
         """Commit offsets asynchronously for the partitions that are still assigned.
 
         A later ``poll`` handles the result and retries a rejected commit. ``close`` waits for the remaining offsets.
         """
-        self._commits.add(self._partitions.finish(incoming.position.tracked for incoming in done))
+        self._commits.add(self._partitions.finish(incoming.position for incoming in done))
         self._commits.send(self._active_client)
-
-    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
-        """Copy the record, byte for byte and with its headers, to the dead-letter topic and wait for confirmation."""
-        added = dead_letter_headers(incoming, self._consumer, reason, attempts)
-        self._copy(dead_letter_name(incoming.source, self._consumer), incoming, added)
-
-    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Schedule a retry: copy the record to the consumer's retry topic and wait for the delivery report."""
-        added = retry_headers(incoming.origin, seconds, reason, attempts)
-        self._copy(retry_name(incoming.source, self._consumer), incoming, added)
-
-    def _copy(self, topic: str, incoming: IncomingMessage, added: list[tuple[str, str]]) -> None:
-        record: KafkaRecord = incoming.position
-        replaced = {name for name, _ in added}
-        if record.tracked.partition.partition_id[0] in self._retry_sources:
-            replaced |= HEADERS  # remove the headers that the previous retry added
-        headers: Headers = [(name, value) for name, value in readable_headers(record.message) if name not in replaced]
-        derived = incoming.headers.keys() - text_headers(record.message).keys()
-        headers += [(name, incoming.headers[name]) for name in DERIVED_HEADERS if name in derived]
-        try:
-            self._consumer_topics.write(topic, record.message.key(), record.message.value(), [*headers, *added])
-        except BrokerUnavailableError:
-            self._consumer_topics.create_if_deleted(topic)  # so that the next attempt can succeed
-            raise
 
     def close(self) -> None:
         """Leave the group. Unacknowledged messages are redelivered to another member."""
@@ -252,7 +233,7 @@ class KafkaSource:
             self._metadata_checked_at = now
             with suppress(KafkaException):  # the cluster is unavailable, which the error callback reports
                 topics = self._active_client.list_topics(timeout=METADATA_CHECK_SECONDS).topics
-                has_all_topics = topics.keys() >= {*self._sources, *self._retry_sources}
+                has_all_topics = topics.keys() >= {*self._sources}
                 self._metadata_checks_left = self._metadata_checks_left - 1 if has_all_topics else METADATA_CHECKS
 
     def _rewind_recreated_topics(self) -> None:
@@ -282,17 +263,8 @@ class KafkaSource:
                 return
 
     def _adjust_pauses(self) -> None:
-        """Pause the partitions whose messages cannot be buffered, and resume the others.
-
-        A full ``_buffered`` pauses all partitions. A full ``_delayed`` pauses only those of the retry topics.
-        """
-        assignment = self._partitions.assignment
-        if self._buffered.full:
-            to_pause = set(assignment)
-        elif self._delayed.full:
-            to_pause = {partition_id for partition_id in assignment if partition_id[0] in self._retry_sources}
-        else:
-            to_pause = set()
+        """Pause all partitions while the buffer is full, and resume them afterwards."""
+        to_pause = set(self._partitions.assignment if self._buffered.full else ())
         if to_pause != self._paused or self._reassigned_while_paused:
             self._active_client.pause(_topic_partitions(to_pause - self._paused))
             self._active_client.resume(_topic_partitions((self._paused | self._reassigned_while_paused) - to_pause))
@@ -307,15 +279,12 @@ class KafkaSource:
     def _track_and_convert(self, message: Message) -> IncomingMessage | None:
         """Start tracking the record's offset, and convert the record to an IncomingMessage.
 
-        Return None for an error or a revoked partition. If the record is a retry that is not due yet, add it to
-        ``_delayed`` and return None.
+        Return None for an error or a revoked partition.
         """
         error = message.error()
         if error is not None:
             if error.code() in NO_SUCH_TOPIC:
                 self._metadata_checks_left = METADATA_CHECKS
-                if message.topic() in self._retry_sources:
-                    return None  # the topic is new, and not every broker has it yet
             self._on_error(error)
             return None
         topic: Any = message.topic()  # These three are None only for an error.
@@ -325,19 +294,12 @@ class KafkaSource:
         if position is None:
             return None
         self._logged_codes.clear()
-        headers, body, record = text_headers(message), message.value() or b"", KafkaRecord(position, message)
+        headers, body = text_headers(message), message.value() or b""
         if OCCURRED_AT not in headers:
             add_missing_headers(headers, message)
         resumed, origin = offset == position.partition.first_offset, f"{partition}/{offset}"
-        # Positional arguments are twice as fast. Kafka does not report redeliveries, and a retry is restored below.
-        incoming = IncomingMessage(topic, headers, body, text_key(message), record, False, 0, 0.0, resumed, origin)
-        if topic not in self._retry_sources:
-            return incoming
-        retry = restore_retry(incoming, self._retry_sources[topic])
-        if retry.due <= time.time():
-            return retry
-        self._delayed.add(retry, retry.due)
-        return None
+        # Positional arguments are twice as fast. Kafka does not report redeliveries.
+        return IncomingMessage(topic, headers, body, text_key(message), position, False, resumed, origin)
 
     # Client callbacks
 
@@ -345,7 +307,7 @@ class KafkaSource:
         partition_ids = _partition_ids(partitions)
         self._partitions.assigned(partition_ids)
         self._reassigned_while_paused |= self._paused_when_revoked.intersection(partition_ids)
-        if {topic for topic, _ in partition_ids} >= {*self._sources, *self._retry_sources}:
+        if {topic for topic, _ in partition_ids} >= {*self._sources}:
             self._metadata_checks_left = 0  # All topics are known, and a check would block the consumer.
         if partitions:
             _log.info("consumer %s: assigned partitions %s", self._consumer, _format_partitions(partitions))
@@ -368,16 +330,10 @@ class KafkaSource:
         self._paused_when_revoked |= self._paused & revoked
         self._paused -= revoked
         self._reassigned_while_paused -= revoked
-        self._buffered.drop_revoked(self.owns)
-        self._delayed.drop_revoked(self.owns)
+        self._buffered.retain(self.owns)
         if partitions:
             text = "consumer %s: %s partitions %s; %d unacknowledged messages will be redelivered"
             _log.info(text, self._consumer, verb, _format_partitions(partitions), unacknowledged_count)
-
-    def _on_committed(self, offsets: Mapping[TopicAndPartition, int]) -> None:
-        self._purger.add(
-            {partition_id: offset for partition_id, offset in offsets.items() if partition_id[0] in self._retry_sources}
-        )
 
     def _on_client_error(self, generation: int, error: KafkaError) -> None:
         if generation == self._client_generation:

@@ -10,10 +10,8 @@ from typing import Any, Final
 from confluent_kafka import ConsumerGroupState, ConsumerGroupTopicPartitions, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AclOperation, OffsetSpec  # type: ignore[attr-defined]
 
-from pillarbox.brokers.dead_letters import dead_letter_name
 from pillarbox.brokers.kafka.client import FetchSettings, parse_consumer_url
 from pillarbox.brokers.kafka.reader import KafkaReader
-from pillarbox.brokers.retries import retry_name
 from pillarbox.brokers.subscriptions import (
     Destinations,
     KnownConsumers,
@@ -38,13 +36,12 @@ def read_subscriptions(
         return reader.read({destination.name for destination in destinations}, set(consumers))
 
 
-def _list_hosts(members: Sequence[Any], group: str, sources: set[str]) -> list[str]:
+def _list_hosts(members: Sequence[Any], sources: set[str]) -> list[str]:
     """Return the address of each member, except those that read only unrelated topics under the same group name."""
-    related = sources | {retry_name(source, group) for source in sources}
     return sorted(
         member.host.lstrip("/")
         for member in members
-        if not (assigned := member.assignment.topic_partitions) or any(item.topic in related for item in assigned)
+        if not (assigned := member.assignment.topic_partitions) or any(item.topic in sources for item in assigned)
     )
 
 
@@ -62,10 +59,6 @@ class _GroupReader(KafkaReader):
             wanted = (destinations | {source for _, source in known}) & topics.keys()
             partitions = {topic: [*topics[topic].partitions] for topic in sorted(wanted)}
             groups = self._list_groups()
-            # A Pillarbox consumer creates a dead-letter topic, which identifies it even if it uses another database.
-            known |= {
-                (group, topic) for group in groups for topic in wanted if dead_letter_name(topic, group) in topics
-            }
             own = sorted({group for group, topic in known if topic in wanted})
             names = [*own, *sorted(groups.difference(own))] if wanted else []
             if len(names) > MAX_GROUPS:
@@ -139,7 +132,7 @@ class _GroupReader(KafkaReader):
                     unread[number] = range(max(start, position), end)
                 longest = sorted(filter(unread.get, unread), key=lambda number: -len(unread[number]))
                 firsts = [(topic, number, unread[number].start) for number in longest[:_MAX_PARTITIONS_READ]]
-                hosts = _list_hosts(members, group, {topic, *(source for name, source in known if name == group)})
+                hosts = _list_hosts(members, {topic, *(source for name, source in known if name == group)})
                 yield Subscription(group, topic, len(hosts), sum(map(len, unread.values())), hosts=hosts), firsts
 
     def _list_offsets(self, partitions: Mapping[str, list[int]], spec: Any) -> dict[tuple[str, int], int]:

@@ -6,7 +6,6 @@ from pillarbox.brokers.registry import BrokerAdapter
 ADAPTER = BrokerAdapter(
     publisher="pillarbox.brokers.nats.publisher:NatsPublisher.from_url",
     source="pillarbox.brokers.nats.source:NatsSource",
-    dead_letters="pillarbox.brokers.nats.dead_letters:NatsDeadLetters",
     topic_reader="pillarbox.brokers.nats.reader:NatsTopicReader",
     subscriptions="pillarbox.brokers.nats.subscriptions:read_subscriptions",
     client_module="nats",

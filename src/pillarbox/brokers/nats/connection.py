@@ -140,7 +140,7 @@ class StoredMessage(NamedTuple):
 
 
 class BlockingApi:
-    """A blocking JetStream client, for example for listing dead letters.
+    """A blocking JetStream client for the diagnostic commands.
 
     It connects on first use. ``name`` appears in the server's monitoring.
     """

@@ -18,24 +18,18 @@ from nats.aio.msg import Msg
 
 from pillarbox.brokers.nats.connection import Connection
 from pillarbox.brokers.nats.url import (
-    DEAD_STREAM,
-    DEAD_SUBJECTS,
-    RETRY_STREAM,
-    RETRY_SUBJECTS,
     NatsUrl,
     durable_name,
-    retry_subject,
 )
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
 
 _NO_STREAM: Final = 10059
 _NO_CONSUMER: Final = 10014
-_STREAM_EXISTS: Final = 10058
 _NS_PER_SECOND: Final = 1_000_000_000
 
 
 class Durable(NamedTuple):
-    """A durable that reads either the events or the retries of one source.
+    """A durable that reads one source.
 
     ``ack_wait`` is in seconds. ``created`` is the creation time, as the server reports it.
     """
@@ -45,10 +39,6 @@ class Durable(NamedTuple):
     source: str
     ack_wait: float
     created: str
-
-    @property
-    def reads_retries(self) -> bool:
-        return self.stream == RETRY_STREAM
 
 
 class JetStreamApi:
@@ -79,50 +69,18 @@ class JetStreamApi:
             )
         return str(streams[0])
 
-    async def fetch_replica_count(self, stream: str) -> int:
-        response = await self._request(f"STREAM.INFO.{stream}")
-        self._check(response, f"The stream {stream!r}")
-        return int(response["config"].get("num_replicas", 1))
-
-    async def ensure_consumer_streams(self, replicas: int) -> None:
-        """Create the dead-letter and retry streams. Existing streams are not changed."""
-        for name, subjects, retention in (
-            (DEAD_STREAM, DEAD_SUBJECTS, "limits"),
-            (RETRY_STREAM, RETRY_SUBJECTS, "workqueue"),
-        ):
-            response = await self._request(f"STREAM.INFO.{name}")
-            if _error_code(response) != _NO_STREAM:
-                self._check(response, f"The stream {name!r}")
-                continue
-            stream_config = {
-                "name": name,
-                "subjects": [subjects],
-                "retention": retention,
-                "storage": "file",
-                "num_replicas": replicas,
-                "discard": "new",  # by default, a full stream would drop its oldest messages
-                "max_consumers": -1,
-                "max_msgs": -1,
-                "max_bytes": -1,
-            }
-            response = await self._request(f"STREAM.CREATE.{name}", stream_config)
-            # Ignore _STREAM_EXISTS, which means that another process has just created the stream.
-            if _error_code(response) != _STREAM_EXISTS:
-                self._check(response, f"Creating the stream {name!r}")
-
     async def ensure_durable(
         self, stream: str, consumer: str, source: str, config_defaults: Mapping[str, Any]
     ) -> Durable:
         """Return the source's durable, creating it if necessary. Raise InvalidConsumerError if it is unsuitable."""
         name = durable_name(consumer, source)
-        subject = retry_subject(source, consumer) if stream == RETRY_STREAM else source
         response = await self._request(f"CONSUMER.INFO.{stream}.{name}")
         if _error_code(response) == _NO_CONSUMER:
-            config = {**config_defaults, "filter_subject": subject, "durable_name": name, "name": name}
+            config = {**config_defaults, "filter_subject": source, "durable_name": name, "name": name}
             request = {"stream_name": stream, "config": config}
-            response = await self._request(f"CONSUMER.CREATE.{stream}.{name}.{subject}", request)
+            response = await self._request(f"CONSUMER.CREATE.{stream}.{name}.{source}", request)
         self._check(response, f"The consumer {name!r} of the stream {stream!r}")
-        _check_durable(stream, name, subject, response["config"])
+        _check_durable(stream, name, source, response["config"])
         ack_wait = response["config"].get("ack_wait", 30 * _NS_PER_SECOND) / _NS_PER_SECOND
         return Durable(stream, name, source, ack_wait, response.get("created", ""))
 
@@ -316,7 +274,6 @@ class NatsDelivery(NamedTuple):
     # These two times distinguish the message from one with the same sequence number in a recreated stream.
     durable_created: str = ""
     stored_at: float = 0.0
-    headers: Mapping[str, str] | None = None  # as received, so that retries and dead letters can copy them exactly
 
     @property
     def position(self) -> str:

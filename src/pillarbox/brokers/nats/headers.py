@@ -31,17 +31,6 @@ _UNSAFE_IN_VALUE: Final = re.compile(r"[\x00-\x1f\x7f\udc80-\udcff]")
 Header = tuple[str, str]
 
 
-class _RepeatedName(str):
-    """A header name that occurs again later in the message.
-
-    Instances are compared by identity, so a dict keeps every occurrence of the name.
-    """
-
-    __slots__ = ()
-    __eq__ = object.__eq__
-    __hash__ = object.__hash__
-
-
 def escape_headers(headers: Sequence[Header]) -> dict[str, str]:
     """Return the headers in their wire form.
 
@@ -50,42 +39,27 @@ def escape_headers(headers: Sequence[Header]) -> dict[str, str]:
     """
     if all(_is_safe(name, value) for name, value in headers):
         return dict(headers)
-    # type(name)(...) keeps a _RepeatedName from becoming a plain str.
-    escaped = {type(name)(_escaped_name(name)): _escaped_value(value) for name, value in headers}
+    escaped = {_escaped_name(name): _escaped_value(value) for name, value in headers}
     return {**escaped, ESCAPED: "yes"}
 
 
 def unescape_headers(headers: Mapping[str, str] | None) -> dict[str, str]:
     """Reverse `escape_headers`, and drop the server's own headers."""
-    unescaped = unescape_headers_losslessly(headers)
-    if "".join([*unescaped, *unescaped.values()]).isascii():  # the usual case, without function calls for each header
-        return {str(name): value for name, value in unescaped.items()}
-    return {str(_handle_invalid_utf8(name)): _handle_invalid_utf8(value, name) for name, value in unescaped.items()}
-
-
-def unescape_headers_losslessly(headers: Mapping[str, str] | None) -> dict[str, str]:
-    """Like `unescape_headers`, but keep invalid UTF-8 as lone surrogates, so that the bytes can be republished."""
     kept = {name: value for name, value in (headers or {}).items() if not name.lower().startswith(_SERVER_PREFIX)}
-    if kept.pop(ESCAPED, None) is None:
+    if kept.pop(ESCAPED, None) is not None:
+        kept = {unquote(name, errors=_LOSSLESS): unquote(value, errors=_LOSSLESS) for name, value in kept.items()}
+    if "".join([*kept, *kept.values()]).isascii():  # the usual case, without function calls for each header
         return kept
-    return {
-        type(name)(unquote(name, errors=_LOSSLESS)): unquote(value, errors=_LOSSLESS) for name, value in kept.items()
-    }
+    return {_handle_invalid_utf8(name): _handle_invalid_utf8(value, name) for name, value in kept.items()}
 
 
 def parse_header_block(block: bytes) -> dict[str, str]:
-    """Parse a raw header block, which has a version line followed by ``Name: value`` lines."""
-    headers = [
-        (name, value.strip(whitespace))
+    """Parse a raw header block, which has a version line followed by ``Name: value`` lines. The last value wins."""
+    return {
+        name: value.strip(whitespace)
         for line in block.decode("utf-8", _LOSSLESS).split("\r\n")[1:]
         for padded_name, colon, value in [line.partition(":")]
         if colon and (name := padded_name.strip(whitespace))
-    ]
-    if len(by_name := dict(headers)) == len(headers):
-        return by_name
-    last_index = {name: index for index, (name, _) in enumerate(headers)}
-    return {
-        name if last_index[name] == index else _RepeatedName(name): value for index, (name, value) in enumerate(headers)
     }
 
 

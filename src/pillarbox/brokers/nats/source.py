@@ -9,7 +9,6 @@ in progress, so that the server does not redeliver it.
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -19,10 +18,8 @@ from typing import Final, Literal, get_args
 from nats.aio.msg import Msg
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.dead_letters import dead_letter_headers
 from pillarbox.brokers.loop_thread import ThreadedSource
 from pillarbox.brokers.nats.connection import Connection, connect
-from pillarbox.brokers.nats.dead_letters import copy_id, publish_copy
 from pillarbox.brokers.nats.durables import (
     PREFETCH_BYTES,
     Durable,
@@ -33,15 +30,11 @@ from pillarbox.brokers.nats.durables import (
     parse_reply_subject,
 )
 from pillarbox.brokers.nats.errors import CLIENT_ERRORS, describe_error
-from pillarbox.brokers.nats.headers import unescape_headers, unescape_headers_losslessly
+from pillarbox.brokers.nats.headers import unescape_headers
 from pillarbox.brokers.nats.url import (
-    RETRY_STREAM,
-    dead_letter_subject,
     parse_nats_url,
-    retry_subject,
     subject_syntax_error,
 )
-from pillarbox.brokers.retries import restore_retry, retry_headers, without_retry_headers
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, PillarboxError
 from pillarbox.events.message import KEY
 from pillarbox.logs import get_logger
@@ -55,8 +48,6 @@ MAX_PREFETCH: Final = 10_000
 MAX_ACK_PENDING: Final = 20_000
 """The limit on unacknowledged messages across all members. The server's default of 1,000 is too low."""
 
-_DUE_TOLERANCE_SECONDS: Final = 0.005
-"""A retry that is due within this time is delivered immediately."""
 
 DURABLE_CHECK_SECONDS: Final = 1.0
 """The minimum interval between checks of whether a durable has been recreated."""
@@ -68,8 +59,7 @@ _NAK, _PROGRESS = b"-NAK", b"+WPI"  # JetStream's replies for "redeliver this me
 class NatsSource(ThreadedSource):
     """Implements `pillarbox.brokers.Source` for NATS JetStream.
 
-    The durables and the streams ``pillarbox-dead`` and ``pillarbox-retry`` are created automatically. ``ack_wait`` and
-    ``start`` apply only when a durable is created.
+    The durables are created automatically. ``ack_wait`` and ``start`` apply only when a durable is created.
 
     Args:
         url: ``nats://host:port?stream=NAME``.
@@ -143,32 +133,7 @@ class NatsSource(ThreadedSource):
         """Acknowledge the messages and wait until the server has received the acknowledgements."""
         self.run_in_loop(self._acknowledge([incoming.position for incoming in done]))
 
-    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
-        """Publish a copy to the dead-letter stream and wait for its acknowledgement."""
-        added = dead_letter_headers(incoming, self.consumer, reason, attempts)
-        self.run_in_loop(self._publish_copy(dead_letter_subject(incoming.source, self.consumer), incoming, dict(added)))
-
-    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Schedule a retry by publishing a copy to the retry stream.
-
-        If the copy is delivered before it is due, the source replies with a NAK (negative acknowledgement) that
-        tells the server how long to wait before it redelivers the copy.
-        """
-        added = retry_headers(incoming.origin, seconds, reason, attempts)
-        self.run_in_loop(self._publish_copy(retry_subject(incoming.source, self.consumer), incoming, dict(added)))
-
     # The following methods run on the loop's thread.
-
-    async def _publish_copy(self, subject: str, incoming: IncomingMessage, added: dict[str, str]) -> None:
-        if self._connection is None:
-            raise BrokerUnavailableError("The connection to NATS is lost.")
-        delivery: NatsDelivery = incoming.position
-        msg_id, headers = copy_id(subject, delivery), unescape_headers_losslessly(delivery.headers)
-        if delivery.stream == RETRY_STREAM:
-            headers = without_retry_headers(headers)
-        await publish_copy(
-            self._connection, subject, incoming.body, headers, added, msg_id=msg_id, seconds=self.timeout
-        )
 
     async def _acknowledge(self, deliveries: Sequence[NatsDelivery]) -> None:
         # The handler's transaction has committed, so acknowledge a message even if another member has received it too.
@@ -223,15 +188,10 @@ class NatsSource(ThreadedSource):
         self._connection = connection
 
     async def _ensure_durables(self, api: JetStreamApi) -> list[Durable]:
-        streams = {source: await api.find_stream(source) for source in self._sources}
-        await api.ensure_consumer_streams(
-            max([await api.fetch_replica_count(stream) for stream in set(streams.values())])
-        )
-        # Retries that are not due yet count towards max_ack_pending, so disable that limit for the retry durables.
-        retry_config = {**self._durable_config, "max_ack_pending": -1, "deliver_policy": "all"}
-        targets = [(stream, source, self._durable_config) for source, stream in streams.items()]
-        targets += [(RETRY_STREAM, source, retry_config) for source in streams]
-        return [await api.ensure_durable(stream, self.consumer, source, config) for stream, source, config in targets]
+        return [
+            await api.ensure_durable(await api.find_stream(source), self.consumer, source, self._durable_config)
+            for source in self._sources
+        ]
 
     async def receive_until_lost(self) -> str:
         connection = self._connection
@@ -261,27 +221,20 @@ class NatsSource(ThreadedSource):
                 return 0
             return max(0, prefetch_per_source - self._unacked.count(durable.stream, durable.name))
 
-        deliver = partial(self._on_message, connection, durable)
+        deliver = partial(self._on_message, durable)
         return Puller(connection, durable, max_messages=prefetch_per_source, free_slots=free_slots, deliver=deliver)
 
     # Receiving messages
 
-    async def _on_message(self, connection: Connection, durable: Durable, message: Msg) -> None:
+    async def _on_message(self, durable: Durable, message: Msg) -> None:
         headers = unescape_headers(message.headers)
         delivery_count, sequence, stored_at = parse_reply_subject(message.reply)
         created = self._durable_created_at[durable.stream, durable.name]
-        delivery = NatsDelivery(
-            durable.stream, durable.name, sequence, message.reply, created, stored_at, message.headers
-        )
-        redelivered, origin = delivery_count > 1 and not durable.reads_retries, delivery.position
+        delivery = NatsDelivery(durable.stream, durable.name, sequence, message.reply, created, stored_at)
+        redelivered, origin = delivery_count > 1, delivery.position
         incoming = IncomingMessage(
             durable.source, headers, message.data, headers.get(KEY), delivery, redelivered, origin=origin
         )
-        if durable.reads_retries:
-            incoming = restore_retry(incoming, durable.source)
-            if (due_in := incoming.due - time.time()) > _DUE_TOLERANCE_SECONDS:
-                await connection.publish(message.reply, _NAK + b" " + json.dumps({"delay": int(due_in * 1e9)}).encode())
-                return
         self._unacked.add(delivery, durable.ack_wait, len(message.data))
         self.deliver(incoming)
 

@@ -159,22 +159,6 @@ def may_route(destination: str, source: str) -> bool:
     return subject_matches(".".join(leading_tokens), destination)
 
 
-# Names for durables, dead letters and retries
-#
-# A source is a subject that a consumer reads. A durable is the server-side consumer that reads one source.
-#
-# Other brokers send dead letters to ``<source>.<consumer>.dead``. NATS needs a separate prefix, because a stream with
-# the subjects ``orders.>`` would capture those dead letters and deliver them to all of its consumers.
-
-DEAD_STREAM: Final = "pillarbox-dead"
-RETRY_STREAM: Final = "pillarbox-retry"
-DEAD_SUBJECTS: Final = "pillarbox.dead.>"
-RETRY_SUBJECTS: Final = "pillarbox.retry.>"
-
-
-_ALLOWED_IN_SUBJECT: Final = "!#$&'()+,:;=@[]^`{|}~"
-
-
 def durable_name(consumer: str, source: str) -> str:
     """Return the name of the durable (the server-side consumer) for one source, with reserved characters escaped.
 
@@ -187,22 +171,5 @@ def durable_name(consumer: str, source: str) -> str:
     return f"{_escape_token(consumer)}@{_escape_token(source)}"
 
 
-def dead_letter_subject(source: str, consumer: str) -> str:
-    """Return the subject for a consumer's dead letters from a source.
-
-    >>> dead_letter_subject("orders.*", "stock")
-    'pillarbox.dead.stock.orders.%2A'
-    """
-    return f"pillarbox.dead.{_escape_token(consumer)}.{_escape_subject(source)}"
-
-
-def retry_subject(source: str, consumer: str) -> str:
-    return f"pillarbox.retry.{_escape_token(consumer)}.{_escape_subject(source)}"
-
-
 def _escape_token(text: str) -> str:
     return quote(text, safe="").replace(".", "%2E")
-
-
-def _escape_subject(source: str) -> str:
-    return quote(source, safe=f".{_ALLOWED_IN_SUBJECT}")

@@ -5,7 +5,6 @@ from pillarbox.brokers.registry import BrokerAdapter
 ADAPTER = BrokerAdapter(
     publisher="pillarbox.brokers.rabbitmq.publisher:RabbitPublisher.from_url",
     source="pillarbox.brokers.rabbitmq.source:RabbitSource",
-    dead_letters="pillarbox.brokers.rabbitmq.dead_letters:RabbitDeadLetters",
     subscriptions="pillarbox.brokers.rabbitmq.subscriptions:read_subscriptions",
     client_module="pika",
     requirement="pillarbox[rabbitmq]",

@@ -1,10 +1,10 @@
-"""Converts between messages and the AMQP wire format, for publishing, consuming and copying.
+"""Converts between messages and the AMQP wire format, for publishing and consuming.
 
 Publishing bypasses pika's encoder. This module produces the same bytes in 10 microseconds instead of 20.
 
 Consuming bypasses pika's header decoder, which truncates floating-point numbers and closes the connection on a value
 that it cannot convert (a timestamp in milliseconds, deep nesting). RabbitMQ would then redeliver that message forever.
-Consumers therefore keep every non-text header value in its encoded form, and copy those bytes unchanged.
+Consumers therefore keep every non-text header value in its encoded form, and convert it themselves.
 """
 
 from __future__ import annotations
@@ -20,8 +20,6 @@ from typing import Any, Final, NamedTuple
 from pika import BasicProperties, data
 from pika.exceptions import ShortStringTooLong
 
-from pillarbox.brokers.dead_letters import fit_headers
-from pillarbox.brokers.retries import HEADERS
 from pillarbox.events.ids import decode_header
 from pillarbox.events.message import (
     AGGREGATE_TYPE,
@@ -320,36 +318,8 @@ def _text_or_encoded(raw: bytes) -> str | EncodedValue:
         return EncodedValue(raw)
 
 
-# Copying messages to dead-letter and retry queues
-
-_PERSISTENT_MODE: Final = 2
-
-PROPERTIES_OVERHEAD: Final = 100
-"""The bytes that a content header frame needs in addition to the properties."""
-
-MAX_PROPERTIES: Final = 131_072 - PROPERTIES_OVERHEAD
-"""The maximum size of the properties in bytes, with RabbitMQ's default frame_max."""
-
-_DEATH_HEADERS: Final = frozenset(
-    {"x-death", *(f"x-{when}-death-{what}" for when in ("first", "last") for what in ("queue", "reason", "exchange"))}
-)
-"""RabbitMQ reads and rewrites these headers when it moves a message from a delay queue to the retry queue. It drops the
-message if ``x-death`` looks like a cycle. A copy that is made for a retry therefore has these headers renamed."""
-
-_NAMES_DURING_RETRY: Final = {name: f"retry-{name}" for name in _DEATH_HEADERS}
-_ORIGINAL_NAMES: Final = {renamed: name for name, renamed in _NAMES_DURING_RETRY.items()}
-
 _QUEUE_HEADERS: Final = frozenset({"x-delivery-count", "x-acquired-count"})
-"""A quorum queue adds these to each delivery. They are not part of the message, and would be wrong in another queue."""
-
-_ROUTING_HEADERS: Final = frozenset({"CC", "BCC"})
-"""These would make the broker route a copy to other queues as well."""
-
-
-def headers_before_retry(headers: Mapping[str, Any]) -> dict[str, Any]:
-    """Restore the headers that a message had before it was sent to the retry queue."""
-    added = HEADERS | _DEATH_HEADERS
-    return {_ORIGINAL_NAMES.get(name, name): value for name, value in headers.items() if name not in added}
+"""A quorum queue adds these to each delivery. They are not part of the message."""
 
 
 def text_headers(headers: Mapping[str, Any] | None) -> dict[str, str]:
@@ -378,28 +348,3 @@ def _with_text_names(value: object) -> object:
     if isinstance(value, dict):
         return {_to_text(name): _with_text_names(item) for name, item in value.items()}
     return [_with_text_names(item) for item in value] if isinstance(value, list) else value
-
-
-def copy_properties(
-    original: BasicProperties, added: list[tuple[str, str]], *, retry: bool = False, max_bytes: int = MAX_PROPERTIES
-) -> BasicProperties:
-    """Return the properties for a persistent copy of a message, with the ``added`` headers.
-
-    The properties must fit into one frame. Otherwise the broker closes the connection, and the original can never be
-    acknowledged. Some headers are therefore dropped if the result would exceed ``max_bytes``.
-    """
-    properties = LosslessProperties(**vars(original))
-    properties.delivery_mode = _PERSISTENT_MODE
-    properties.expiration = None  # dead letters and retries must not expire
-    properties.user_id = None  # the broker rejects a user ID that differs from the connection's
-    not_copied = _ROUTING_HEADERS | _QUEUE_HEADERS
-    kept = {name: value for name, value in (original.headers or {}).items() if name not in not_copied}
-    if retry:
-        kept = {_NAMES_DURING_RETRY.get(name, name): value for name, value in kept.items()}
-
-    def fits(headers: dict[str, Any]) -> bool:
-        properties.headers = headers
-        return sum(map(len, properties.encode())) <= max_bytes
-
-    properties.headers = fit_headers(kept, dict(added), fits)
-    return properties

@@ -370,7 +370,7 @@ async def refuse_delivery_limits(
         if problems[name]:
             raise DeliveryLimitError(
                 f"The queue {name!r} at {url.redacted} {problems[name]}. RabbitMQ counts a delivery each time a "
-                f"consumer stops or dead letters are listed, and drops messages that exceed the limit.{api_error}"
+                f"consumer stops, and drops messages that exceed the limit.{api_error}"
             )
     return limits
 

@@ -10,7 +10,7 @@ import asyncio
 import socket
 import struct
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
@@ -139,15 +139,6 @@ def _read_delivery(buffer: bytes) -> tuple[int, _Delivery] | None:
         return None
     properties = LosslessProperties().decode(header[_CONTENT_START.size :])
     return offset, _Delivery(channel, spec.Basic.Deliver().decode(method, len(_DELIVER)), properties, body)
-
-
-class _LosslessSelectConnection(_LosslessHeadersMixin, pika.SelectConnection):  # type: ignore[misc]
-    pass
-
-
-def open_blocking_connection(nodes: Iterable[pika.ConnectionParameters]) -> pika.BlockingConnection:
-    """Open a BlockingConnection that preserves header values exactly."""
-    return pika.BlockingConnection(list(nodes), _impl_class=_LosslessSelectConnection)
 
 
 def underlying_connection(connection: pika.BlockingConnection) -> Any:

@@ -1,8 +1,4 @@
-"""Receives a consumer's messages from RabbitMQ. Each message is acknowledged on the channel that delivered it.
-
-A *source queue* is a queue that the application asked to read. For each one, the consumer also has a dead-letter queue
-and a *retry queue*. A failed message waits in a *delay queue* until RabbitMQ moves it to the retry queue.
-"""
+"""Receives a consumer's messages from RabbitMQ. Each message is acknowledged on the channel that delivered it."""
 
 from __future__ import annotations
 
@@ -12,32 +8,18 @@ from collections.abc import Awaitable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from pika import BasicProperties
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.dead_letters import dead_letter_headers, dead_letter_name
 from pillarbox.brokers.loop_thread import ThreadedSource
 from pillarbox.brokers.rabbitmq.connection import Channel, Connection, connect, make_resolver
-from pillarbox.brokers.rabbitmq.dead_letters import (
-    DELAY_ARGUMENTS,
-    QUORUM_ARGUMENTS,
-    ConsumerQueues,
-    Queue,
-    delay_queue,
-)
 from pillarbox.brokers.rabbitmq.encoding import (
-    MAX_PROPERTIES,
-    PROPERTIES_OVERHEAD,
-    copy_properties,
-    headers_before_retry,
     text_headers,
 )
 from pillarbox.brokers.rabbitmq.errors import ACCESS_REFUSED, NOT_FOUND, describe_error, translate_connect_error
 from pillarbox.brokers.rabbitmq.inspection import refuse_delivery_limits
 from pillarbox.brokers.rabbitmq.private_pika import consume_nowait, pause_reading_while_full, read_in_larger_chunks
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
-from pillarbox.brokers.retries import restore_retry, retry_headers, retry_name
 from pillarbox.errors import (
     AccessDeniedError,
     BrokerUnavailableError,
@@ -48,17 +30,15 @@ from pillarbox.errors import (
 from pillarbox.events.message import KEY
 from pillarbox.memory_limit import cap_to_memory_limit
 
-MAX_QUEUE_NAME_BYTES = 255 - len(".86400000")  # a delay queue's name ends with its delay in milliseconds
 DEFAULT_PREFETCH = 100
 MAX_PREFETCH = 65_535
 
 
 class RabbitDelivery(NamedTuple):
-    """What is needed to acknowledge or copy a message. It is stored in ``IncomingMessage.position``."""
+    """What is needed to acknowledge a message. It is stored in ``IncomingMessage.position``."""
 
     generation: int  # identifies the channel on which ``tag`` is valid
     tag: int
-    properties: BasicProperties  # without the headers that a retry added
 
 
 class DeliveryTags:
@@ -90,17 +70,12 @@ class RabbitSource(ThreadedSource):
     Args:
         url: An ``amqp://`` or ``amqps://`` URL.
         consumer: The consumer's name.
-        sources: The queues to read. They must exist. The dead-letter and retry queues are declared automatically.
+        sources: The queues to read. They must exist.
         prefetch: The maximum number of unacknowledged messages per queue. Defaults to the number that the
             consumer's settings need, and at least 100.
         prefetch_bytes: The source stops reading from the broker while this many bytes are buffered.
         timeout: The timeout of each request, in seconds.
         connect_timeout: The timeout for connecting to each node, in seconds.
-        dead_queue_arguments: The arguments of new dead-letter queues. Defaults to a quorum queue. ``{}`` uses the
-            broker's defaults.
-        retry_queue_arguments: Like ``dead_queue_arguments``, for new retry queues.
-        delay_queue_arguments: The arguments of the queues in which retries wait. Defaults to a quorum queue with
-            at-least-once dead-lettering, which needs RabbitMQ 3.10.
     """
 
     client_errors = (AMQPError, OSError)
@@ -115,9 +90,6 @@ class RabbitSource(ThreadedSource):
         prefetch_bytes: int = 16 * 1024 * 1024,
         timeout: float = 10.0,
         connect_timeout: float = 10.0,
-        dead_queue_arguments: Mapping[str, Any] = QUORUM_ARGUMENTS,
-        retry_queue_arguments: Mapping[str, Any] = QUORUM_ARGUMENTS,
-        delay_queue_arguments: Mapping[str, Any] = DELAY_ARGUMENTS,
     ) -> None:
         if prefetch is not None and not 1 <= prefetch <= MAX_PREFETCH:
             raise InvalidConsumerError(f"prefetch is {prefetch}.", fix=f"Use a number from 1 to {MAX_PREFETCH}.")
@@ -125,16 +97,7 @@ class RabbitSource(ThreadedSource):
         self._url = parse_rabbitmq_url(url, connect_timeout=connect_timeout)
         self._prefetch = prefetch
         self._prefetch_bytes = cap_to_memory_limit(prefetch_bytes)
-        self._dead_letter_queues = {
-            name: _make_queue(dead_letter_name(name, consumer), dead_queue_arguments) for name in sources
-        }
-        self._retry_queues = {name: _make_queue(retry_name(name, consumer), retry_queue_arguments) for name in sources}
-        self._delay_arguments = dict(delay_queue_arguments)
-        # The keys are all queues to read. A retry queue maps to its source queue, and a source queue maps to itself.
-        self._source_by_queue = {retry_queue.name: name for name, retry_queue in self._retry_queues.items()}
-        self._source_by_queue |= {name: name for name in sources}
-        self._consumer_queues = ConsumerQueues(self._url, consumer)
-        self._max_properties_bytes = MAX_PROPERTIES
+        self._queues = list(dict.fromkeys(sources))
         self._checked_delivery_limits: Mapping[str, str] = {}  # by queue, as last returned by `refuse_delivery_limits`
         self._generation = 0  # incremented for each channel, because delivery tags are only valid on their own channel
         self._tags = DeliveryTags()
@@ -156,24 +119,6 @@ class RabbitSource(ThreadedSource):
         """Acknowledge the messages of the current channel. The broker redelivers those of a closed channel."""
         self.run_in_loop(self._acknowledge([incoming.position for incoming in done]))
 
-    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
-        """Publish a copy to the dead-letter queue and wait for the broker's confirm."""
-        extra_headers = dead_letter_headers(incoming, self.consumer, reason, attempts)
-        self._publish_copy(self._dead_letter_queues[incoming.source], incoming, extra_headers, retry=False)
-
-    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Publish a copy to a delay queue and wait for the confirm. The broker later moves it to the retry queue."""
-        queue = delay_queue(self._retry_queues[incoming.source], seconds, self._delay_arguments)
-        self._publish_copy(queue, incoming, retry_headers(incoming.origin, seconds, reason, attempts), retry=True)
-
-    def _publish_copy(
-        self, queue: Queue, incoming: IncomingMessage, extra_headers: list[tuple[str, str]], *, retry: bool
-    ) -> None:
-        properties = copy_properties(
-            incoming.position.properties, extra_headers, retry=retry, max_bytes=self._max_properties_bytes
-        )
-        self.run_in_loop(self._consumer_queues.publish_copy(queue, incoming.body, properties, self.timeout))
-
     # The following methods run on the event loop's thread.
 
     async def _acknowledge(self, deliveries: Sequence[RabbitDelivery]) -> None:
@@ -186,14 +131,10 @@ class RabbitSource(ThreadedSource):
 
     async def subscribe(self) -> None:
         if self._generation == 0:  # the first connection
-            await self._connect_and_check_source_queues()
-        # Declare these queues now, so that a missing permission is reported at startup, before any message fails.
-        consumer_queues = [*self._dead_letter_queues.values(), *self._retry_queues.values()]
-        await self._consumer_queues.declare(consumer_queues)
+            await self._connect_and_check_queues()
         self._connection = self._connection or await self._connect()
-        self._max_properties_bytes = self._connection.raw.params.frame_max - PROPERTIES_OVERHEAD
         self._checked_delivery_limits = await refuse_delivery_limits(
-            self._connection, self._url, self._source_by_queue, accepted=self._checked_delivery_limits
+            self._connection, self._url, self._queues, accepted=self._checked_delivery_limits
         )
         self._channel = channel = await self._connection.channel()
         self._generation += 1
@@ -209,21 +150,18 @@ class RabbitSource(ThreadedSource):
         Messages can fill the buffer before that reply arrives. Reading from the socket then pauses, so the reply would
         never be read. In that case `deliver` ends the wait, because the messages show that consuming has started.
         """
-        *other_queues, last_queue = self._source_by_queue
-        callbacks = {
-            name: partial(self._on_message, self._generation, name, source)
-            for name, source in self._source_by_queue.items()
-        }
+        *other_queues, last_queue = self._queues
+        callbacks = {queue: partial(self._on_message, self._generation, queue) for queue in self._queues}
         for queue in other_queues:
             consume_nowait(channel.raw, queue, callbacks[queue])
         self._consume_ok = consume_ok = asyncio.get_running_loop().create_future()
         channel.raw.basic_consume(last_queue, callbacks[last_queue], callback=make_resolver(consume_ok))
         await self._await_queue_request(last_queue, channel.wait_for(consume_ok))
 
-    async def _connect_and_check_source_queues(self) -> None:
+    async def _connect_and_check_queues(self) -> None:
         self._connection = await self._connect()
         channel = await self._connection.channel()
-        for queue in set(self._source_by_queue.values()):
+        for queue in self._queues:
             await self._await_queue_request(queue, channel.call(channel.raw.queue_declare, queue, passive=True))
         channel.raw.close()
 
@@ -237,7 +175,7 @@ class RabbitSource(ThreadedSource):
             await request
         except ChannelClosedByBroker as error:
             # `_consume` sends requests for several queues at once, so the error may be about another queue.
-            queue = next((name for name in self._source_by_queue if f"'{name}'" in error.reply_text), queue)
+            queue = next((name for name in self._queues if f"'{name}'" in error.reply_text), queue)
             if error.reply_code == NOT_FOUND:
                 raise SourceMissingError(
                     f"RabbitMQ at {self._url.redacted} has no queue {queue!r}: {error.reply_text}."
@@ -267,18 +205,15 @@ class RabbitSource(ThreadedSource):
             await connection.close()
 
     def _on_message(
-        self, generation: int, queue: str, source: str, _channel: Any, method: Any, properties: Any, body: bytes
+        self, generation: int, queue: str, _channel: Any, method: Any, properties: Any, body: bytes
     ) -> None:
         if generation != self._generation:
             return
-        delivery = RabbitDelivery(generation, method.delivery_tag, properties)
+        delivery = RabbitDelivery(generation, method.delivery_tag)
         headers, origin = text_headers(properties.headers), f"{method.exchange}/{method.routing_key}"
         incoming = IncomingMessage(
-            source, headers, body, headers.get(KEY), delivery, bool(method.redelivered), origin=origin
+            queue, headers, body, headers.get(KEY), delivery, bool(method.redelivered), origin=origin
         )
-        if queue != source:  # the message came from a retry queue
-            properties.headers = headers_before_retry(properties.headers or {})
-            incoming = restore_retry(incoming, source)._replace(headers=text_headers(properties.headers))
         self.deliver(incoming)
 
     def _on_cancel(self, _frame: object) -> None:
@@ -298,17 +233,5 @@ class RabbitSource(ThreadedSource):
     def _is_full(self) -> bool:
         return self.buffered_bytes >= self._prefetch_bytes
 
-    async def close_extra_connections(self) -> None:
-        await self._consumer_queues.close()
-
     def translate_error(self, error: Exception) -> PillarboxError:
         return translate_connect_error(error, self._url.redacted)
-
-
-def _make_queue(name: str, arguments: Mapping[str, Any]) -> Queue:
-    if len(name.encode()) > MAX_QUEUE_NAME_BYTES:
-        raise InvalidConsumerError(
-            f"The queue's name {name!r} is longer than {MAX_QUEUE_NAME_BYTES} bytes.",
-            fix="Shorten the consumer's name.",
-        )
-    return Queue(name, dict(arguments))

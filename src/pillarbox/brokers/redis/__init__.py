@@ -5,7 +5,6 @@ from pillarbox.brokers.registry import BrokerAdapter
 ADAPTER = BrokerAdapter(
     publisher="pillarbox.brokers.redis.publisher:RedisPublisher",
     source="pillarbox.brokers.redis.source:RedisSource",
-    dead_letters="pillarbox.brokers.redis.inspection:RedisDeadLetters",
     subscriptions="pillarbox.brokers.redis.inspection:read_subscriptions",
     client_module="redis",
     requirement="pillarbox[redis]",

@@ -5,11 +5,10 @@ An entry has one field for each header, the field ``key`` if the event has an or
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from itertools import chain
 from typing import Final
 
-from pillarbox.brokers import dead_letters, retries
 from pillarbox.events.ids import decode_header
 from pillarbox.events.message import KEY, Message, to_headers
 
@@ -17,7 +16,6 @@ Fields = Sequence[bytes]
 """The names and values of an entry's fields, alternating."""
 
 _PAYLOAD: Final = b"payload"
-_FAILURE_HEADERS: Final = frozenset(name.encode() for name in dead_letters.ADDED | retries.HEADERS)
 
 
 def encode_message(message: Message) -> list[bytes]:
@@ -35,13 +33,6 @@ def decode_entry(fields: Fields) -> tuple[dict[str, str], bytes]:
     body = b"" if body_index is None else pairs.pop(body_index)[1]
     headers = {(name := raw_name.decode("utf-8", "replace")): decode_header(name, value) for raw_name, value in pairs}
     return headers, body
-
-
-def copy_entry(fields: Fields, failure_headers: Iterable[tuple[str, str]]) -> list[bytes]:
-    """Return the fields for a dead letter, a retry or a replay. They replace the headers of any earlier failure."""
-    added = [text.encode("utf-8", "backslashreplace") for header in failure_headers for text in header]
-    kept = (pair for pair in zip(fields[::2], fields[1::2], strict=True) if pair[0] not in _FAILURE_HEADERS)
-    return [*added, *chain.from_iterable(kept)]
 
 
 def group_state_key(stream: str, consumer: str) -> str:

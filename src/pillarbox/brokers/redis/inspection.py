@@ -1,64 +1,15 @@
-"""The operators' view of Redis: a consumer's dead letters, and the members and lag of consumer groups."""
+"""Reads the members and the lag of Redis consumer groups."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import closing
-from typing import Any, Final
+from typing import Any
 
-from pillarbox.brokers.dead_letters import DeadLetterMessage, ReplayRequest, dead_letter_name, replay_headers
 from pillarbox.brokers.redis.client import RedisClient, to_dict
-from pillarbox.brokers.redis.entries import copy_entry, decode_entry, group_state_key
-from pillarbox.brokers.redis.publisher import RedisPublisher
-from pillarbox.brokers.retries import retry_name
+from pillarbox.brokers.redis.entries import group_state_key
 from pillarbox.brokers.subscriptions import Destinations, KnownConsumers, Subscription, SubscriptionReport
-from pillarbox.errors import SourceMissingError
-from pillarbox.events.message import KEY
-
-_PAGE_SIZE: Final = 50
-
-
-class RedisDeadLetters:
-    """Implements `pillarbox.brokers.DeadLetterQueue` for the stream ``<source>.<consumer>.dead``."""
-
-    def __init__(self, url: str, consumer: str, source: str, *, timeout: float = 10.0) -> None:
-        self._client = RedisClient(url, timeout)
-        self._publisher = RedisPublisher(url, timeout=timeout)
-        self._description = f"a consumer {consumer!r} of {source!r}"
-        self._stream = dead_letter_name(source, consumer)
-        self._retry_stream = retry_name(source, consumer)
-
-    def open(self) -> None:
-        """Connect. Raise SourceMissingError if no such consumer has ever run."""
-        if self._client.call(("EXISTS", self._stream, self._retry_stream)) == [0]:
-            raise SourceMissingError(
-                f"{self._client.name} has no streams for {self._description}.",
-                fix="Check the consumer and source names. The consumer creates its streams when it starts.",
-            )
-
-    def messages(self) -> Iterator[DeadLetterMessage]:
-        """Yield the entries that are in the stream now, oldest first. ``location`` is the entry's ID."""
-        (newest,) = self._client.call(("XREVRANGE", self._stream, "+", "-", "COUNT", 1))
-        start = b"-"
-        while newest:
-            (page,) = self._client.call(("XRANGE", self._stream, start, newest[0][0], "COUNT", _PAGE_SIZE))
-            for entry_id, fields in page:
-                headers, body = decode_entry(fields)
-                yield DeadLetterMessage(entry_id.decode(), headers.get(KEY), headers, len(body), fields)
-            if len(page) < _PAGE_SIZE:
-                return
-            start = b"(" + page[-1][0]
-
-    def send(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
-        self._publisher.append(self._retry_stream, copy_entry(message.handle, replay_headers(message, request)))
-
-    def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
-        self._client.call(("XDEL", self._stream, message.location))
-
-    def close(self) -> None:
-        self._client.close()
-        self._publisher.close()
 
 
 def read_subscriptions(
@@ -73,10 +24,6 @@ def read_subscriptions(
         streams = [key for key, key_type in zip(keys, types, strict=True) if key_type == b"stream"]
         for stream in streams:
             for subscription in _read_groups(client, stream, deadline):
-                retry_stream = retry_name(stream, subscription.consumer)
-                if client.call(("EXISTS", retry_stream), deadline=deadline) == [1]:
-                    retries = sum(group.waiting for group in _read_groups(client, retry_stream, deadline))
-                    subscription = subscription._replace(waiting=subscription.waiting + retries)
                 if stream in names:
                     subscriptions.append(subscription._replace(destinations=[stream]))
                 elif (subscription.consumer, stream) in consumers:

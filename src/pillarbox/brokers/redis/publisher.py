@@ -13,7 +13,7 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 import redis
 
@@ -35,9 +35,6 @@ from pillarbox.brokers.redis.entries import Fields, encode_message
 from pillarbox.brokers.url import format_addresses
 from pillarbox.errors import BrokerMisconfiguredError, BrokerUnavailableError
 from pillarbox.events.message import Message
-
-_APPEND_SCRIPT: Final = "#!lua flags=allow-oom\nreturn redis.call('XADD', KEYS[1], '*', unpack(ARGV))"
-_MAX_SCRIPT_ARGUMENTS: Final = 7_900  # Lua's unpack() fails at 8,000 values.
 
 
 class RedisPublisher:
@@ -77,19 +74,6 @@ class RedisPublisher:
             self._lock.release()
             if self._closing:
                 self.close()
-
-    def append(self, stream: str, fields: Fields) -> None:
-        """Write a dead letter, a retry or a replay. Raise BrokerUnavailableError (PB-005) unless it is durable.
-
-        This works even if the server's memory is full. Otherwise the original entry would stay unacknowledged, so the
-        stream could not be trimmed, and the memory would never be freed.
-        """
-        client, deadline = self._client, time.monotonic() + self._client.timeout
-        wait = durability.wait_commands(client.url, self._prepare(deadline), deadline)
-        write: Command = ("EVAL", _APPEND_SCRIPT, 1, stream, *fields)
-        if len(fields) > _MAX_SCRIPT_ARGUMENTS:
-            write = ("XADD", stream, "*", *fields)
-        durability.require_durable(client, client.call(write, *wait, deadline=deadline)[1:])
 
     def close(self) -> None:
         """Close the connection. If another thread is publishing, that thread closes it when it has finished."""

@@ -14,11 +14,8 @@ from importlib.resources import files
 from typing import Any, Final, NamedTuple
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.dead_letters import dead_letter_headers, dead_letter_name
 from pillarbox.brokers.redis.client import Command, RedisClient
-from pillarbox.brokers.redis.entries import Fields, copy_entry, decode_entry, group_state_key
-from pillarbox.brokers.redis.publisher import RedisPublisher
-from pillarbox.brokers.retries import DelayedMessages, restore_retry, retry_headers, retry_name
+from pillarbox.brokers.redis.entries import decode_entry, group_state_key
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
 from pillarbox.events.message import KEY
@@ -34,20 +31,15 @@ _UNUSED_STREAM_DELAY: Final = 10.0  # A relay that starts together with the cons
 
 @dataclass(slots=True)
 class _Stream:
-    """This process's state in a source's stream, or in the source's retry stream."""
+    """This process's state in one stream."""
 
     name: str
-    source: str
     partitions: bytes = b""
     cursor: bytes = b"0-0"
     generation: int = 0  # increases whenever the entries that were received so far are revoked
     lease_expires_at: float = math.inf
     resumed: bool = True  # whether the next entry is the first of this generation
     is_unused: bool = True  # whether the group has never read an entry
-
-    @property
-    def has_retries(self) -> bool:
-        return self.name != self.source
 
     def revoke(self) -> None:
         """Give up the entries that were received. The next fetch starts at the oldest unacknowledged entry."""
@@ -59,7 +51,6 @@ class _Position(NamedTuple):
     stream: _Stream
     generation: int
     entry_id: bytes
-    fields: Fields
 
 
 class RedisSource:
@@ -90,20 +81,14 @@ class RedisSource:
                 fix="Use a lease of at least 1 second, a positive timeout, and None or at least 0 for keep.",
             )
         self._client = RedisClient(url, timeout)
-        self._publisher = RedisPublisher(url, timeout=timeout)
         self._consumer = consumer
         self._member = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}"
-        self._streams = [
-            _Stream(name, source)
-            for source in dict.fromkeys(sources)
-            for name in (source, retry_name(source, consumer))
-        ]
+        self._streams = [_Stream(name) for name in dict.fromkeys(sources)]
         self._lease_ms = int(lease * 1000)
         self._keep_ms = -1 if keep is None else int(keep * 1000)
         self._script_hash = b""
         self._opened = False
         self._received: deque[IncomingMessage] = deque()
-        self._delayed = DelayedMessages()
         self._outage = OutageTracker(_log, f"consumer {consumer}", "Redis", time.monotonic)
         self._reconnect_at = 0.0
         self._check_streams_at = time.monotonic() + _UNUSED_STREAM_DELAY
@@ -119,12 +104,12 @@ class RedisSource:
         self._opened = True
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
-        """Return the due retries, followed by the next entries of this process's partitions."""
+        """Return the next entries of this process's partitions."""
         if (delay := self._reconnect_at - time.monotonic()) > 0:
             time.sleep(min(delay, timeout))
             return []
-        if limit:
-            timeout = 0.0 if self._received else self._delayed.seconds_until_next(time.time(), timeout)
+        if limit and self._received:
+            timeout = 0.0
         if limit == 0 or 0 < timeout < _MIN_BLOCK_SECONDS:
             time.sleep(timeout)
             timeout = 0.0
@@ -136,15 +121,13 @@ class RedisSource:
         self._outage.record_success()
         if limit and time.monotonic() >= self._check_streams_at:
             self._warn_about_unused_streams()
-        messages = self._delayed.take(time.time(), limit)
-        messages += [self._received.popleft() for _ in range(min(limit - len(messages), len(self._received)))]
-        return messages
+        return [self._received.popleft() for _ in range(min(limit, len(self._received)))]
 
     def _warn_about_unused_streams(self) -> None:
         """A missing stream is created, so a misspelled source or a wrong database number causes no error."""
         self._check_streams_at = math.inf
         for stream in self._streams:
-            if stream.is_unused and not stream.has_retries:
+            if stream.is_unused:
                 _log.warning(
                     "consumer %s: it has never received an entry from the stream %r of %s. If you expect events, check"
                     " the stream's name, and that a relay is running with the same broker URL.",
@@ -157,17 +140,15 @@ class RedisSource:
         """Wait up to ``block`` seconds for an entry, and then run the script for each stream, in one round trip."""
         if not self._script_hash:
             (self._script_hash,) = self._client.call(("SCRIPT", "LOAD", _FETCH_SCRIPT))
-        started_at, commands, readable = time.monotonic(), list[Command](), list[_Stream]()
+        started_at = time.monotonic()
         for stream in self._streams:
             self._revoke_if_expired(stream)
-            is_full = self._delayed.full if stream.has_retries else bool(self._received)
-            readable += [] if is_full else [stream]
-            commands.append(self._fetch_command(stream, 0 if is_full else limit))
-        if block and readable:
+        commands = [self._fetch_command(stream, 0 if self._received else limit) for stream in self._streams]
+        if block and not self._received:
             # XREAD only waits. Unlike XREADGROUP, it wakes every member and does not take the entry.
             wait: list[str | bytes | int] = ["XREAD", "COUNT", 1, "BLOCK", math.ceil(block * 1000), "STREAMS"]
-            wait.extend(stream.name for stream in readable)
-            wait.extend(stream.cursor for stream in readable)
+            wait.extend(stream.name for stream in self._streams)
+            wait.extend(stream.cursor for stream in self._streams)
             commands.insert(0, wait)
         replies = self._client.call(*commands, deadline=started_at + block + self._client.timeout)
         for stream, reply in zip(self._streams, replies[len(commands) - len(self._streams) :], strict=True):
@@ -175,11 +156,9 @@ class RedisSource:
 
     def _fetch_command(self, stream: _Stream, limit: int) -> Command:
         keys = (stream.name, group_state_key(stream.name, self._consumer))
-        keep_ms = 0 if stream.has_retries else self._keep_ms
         position = (self._consumer, self._member, stream.partitions, stream.cursor)
-        # A running consumer is not new, and only this consumer trims its retry stream.
-        refuses_trimmed = int(not (self._opened or stream.has_retries))
-        arguments = (*position, limit, self._lease_ms, keep_ms, refuses_trimmed)
+        refuses_trimmed = int(not self._opened)  # A running consumer is not new.
+        arguments = (*position, limit, self._lease_ms, self._keep_ms, refuses_trimmed)
         return ("EVALSHA", self._script_hash, len(keys), *keys, *arguments)
 
     def _receive(self, stream: _Stream, reply: Sequence[Any] | int, requested_at: float) -> None:
@@ -203,9 +182,9 @@ class RedisSource:
             _log.error(template, self._consumer, deleted, stream.name)
         for entry_id, fields in entries:
             headers, body = decode_entry(fields)
-            position = _Position(stream, stream.generation, entry_id, fields)
+            position = _Position(stream, stream.generation, entry_id)
             incoming = IncomingMessage(
-                stream.source,
+                stream.name,
                 headers,
                 body,
                 headers.get(KEY),
@@ -215,11 +194,7 @@ class RedisSource:
                 origin=entry_id.decode(),
             )
             stream.resumed = False
-            if stream.has_retries:
-                retry = restore_retry(incoming, stream.source)
-                self._delayed.add(retry, retry.due)
-            else:
-                self._received.append(incoming)
+            self._received.append(incoming)
 
     def owns(self, incoming: IncomingMessage) -> bool:
         self._revoke_if_expired(incoming.position.stream)
@@ -233,7 +208,6 @@ class RedisSource:
     def _revoke(self, stream: _Stream) -> None:
         stream.revoke()
         self._received = deque(filter(_is_current, self._received))
-        self._delayed.drop_revoked(_is_current)
 
     def _start_outage(self, error: BrokerUnavailableError) -> None:
         """Start again with a new connection, because acknowledgments may be lost or the primary may have changed."""
@@ -255,14 +229,6 @@ class RedisSource:
             self._start_outage(error)
             raise
 
-    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
-        fields = copy_entry(incoming.position.fields, dead_letter_headers(incoming, self._consumer, reason, attempts))
-        self._publisher.append(dead_letter_name(incoming.source, self._consumer), fields)
-
-    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        fields = copy_entry(incoming.position.fields, retry_headers(incoming.origin, seconds, reason, attempts))
-        self._publisher.append(retry_name(incoming.source, self._consumer), fields)
-
     def close(self) -> None:
         """Leave the groups, so that other processes take over without waiting for the lease."""
         keys = [group_state_key(stream.name, self._consumer) for stream in self._streams]
@@ -274,7 +240,6 @@ class RedisSource:
             _log.warning("consumer %s: other processes must wait for its lease to expire: %s", self._consumer, error)
         finally:
             self._client.close()
-            self._publisher.close()
 
 
 def _is_current(incoming: IncomingMessage) -> bool:

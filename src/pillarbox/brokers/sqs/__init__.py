@@ -7,7 +7,6 @@ from pillarbox.brokers.registry import BrokerAdapter
 ADAPTER = BrokerAdapter(
     publisher="pillarbox.brokers.sqs.publisher:SqsPublisher",
     source="pillarbox.brokers.sqs.source:SqsSource",
-    dead_letters="pillarbox.brokers.sqs.source:SqsDeadLetters",
     subscriptions="pillarbox.brokers.sqs.subscriptions:read_subscriptions",
     client_module="boto3",
     requirement="pillarbox[sqs]",

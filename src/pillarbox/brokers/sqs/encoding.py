@@ -72,7 +72,7 @@ class _SnsEnvelope(msgspec.Struct, rename="pascal"):
 def decode(message: Mapping[str, Any]) -> tuple[dict[str, str], bytes]:
     """Return the headers and body of a received message, which any producer may have sent.
 
-    An invalid ``packedHeaders`` or ``bodyEncoding`` stays among the headers, so that a dead letter keeps it.
+    An invalid ``packedHeaders`` or ``bodyEncoding`` stays among the headers, so that a parked event keeps it.
     """
     headers = {name: _to_text(value) for name, value in message.get("MessageAttributes", {}).items()}
     body: bytes = message.get("Body", "").encode("utf-8", "backslashreplace")

@@ -15,21 +15,18 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from pillarbox.brokers.dead_letters import fit_headers
 from pillarbox.brokers.sqs.client import MAX_ENTRIES, Client, RequestError, call_all
-from pillarbox.brokers.sqs.encoding import encode
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.sqs")
 
 CONSUMER_TAG: Final = "pillarbox-consumer"
-"""The tag of a retry queue that names the consumer. Two consumers of one queue would each miss events."""
+"""The tag of an owner queue that names the consumer. Two consumers of one queue would each miss events."""
 
 _TAG_DELAYS: Final = (0.5, 1.0, 2.0)  # seconds
 
-MAX_RETENTION_SECONDS: Final = 14 * 86_400
 MIN_RECEIVE_LIMIT: Final = 100
 """A consumer refuses a queue with a lower ``maxReceiveCount``, because restarts alone can reach that count."""
 
@@ -44,10 +41,6 @@ class Queue(NamedTuple):
     @property
     def is_fifo(self) -> bool:
         return self.name.endswith(".fifo")
-
-    @property
-    def max_bytes(self) -> int:
-        return int(self.attributes.get("MaximumMessageSize", 1024 * 1024))
 
     @property
     def waiting(self) -> int:
@@ -83,32 +76,29 @@ def find_queue(client: Client, name: str, account: str | None = None) -> Queue |
         return None
 
 
-def own_queue_name(source: str, kind: Literal["dead", "retry"]) -> str:
-    """Return the name of a queue's dead-letter or retry queue. A name that is too long or ambiguous gets a hash.
+def owner_queue_name(source: str) -> str:
+    """Return the name of the queue whose tag names a source's consumer. A long or ambiguous name gets a hash.
 
-    >>> own_queue_name("orders.fifo", "dead"), own_queue_name("orders_fifo", "retry")[:12]
-    ('orders_fifo--dead', 'orders_fifo-')
+    >>> owner_queue_name("orders.fifo"), owner_queue_name("orders_fifo")[:12]
+    ('orders_fifo--owner', 'orders_fifo-')
     """
     name = source.replace(".", "_")
     if len(name) > 73 or source.endswith("_fifo"):
         name = f"{name[:60]}-{sha256(source.encode()).hexdigest()[:12]}"
-    return f"{name}--{kind}"
+    return f"{name}--owner"
 
 
-def ensure_own_queue(client: Client, name: str, source: Queue, consumer: str) -> Queue:
-    """Return a dead-letter or retry queue. If it does not exist, create it with the same encryption as ``source``.
+def ensure_owner_queue(client: Client, source: str, consumer: str) -> Queue:
+    """Return the empty queue whose tag names the source's consumer. If it does not exist, create it for ``consumer``.
 
-    It is always a standard queue. A FIFO queue cannot delay a single message, and cannot be listed beyond the first
-    ten messages of a key. If two consumers create it at the same time, SQS keeps the tag of the first one.
+    If two consumers create it at the same time, SQS keeps the tag of the first one. A tag on the source itself would be
+    overwritten by the second one, and cannot be set on a queue of another account.
     """
+    name = owner_queue_name(source)
     if (queue := find_queue(client, name)) is not None:
         return queue
-    attributes = {"MessageRetentionPeriod": str(MAX_RETENTION_SECONDS)}
-    if key := source.attributes.get("KmsMasterKeyId"):
-        attributes["KmsMasterKeyId"] = key
-    tags = {"tags": {CONSUMER_TAG: consumer}} if name.endswith("--retry") else {}
     try:
-        created = client.request("create_queue", name, QueueName=name, Attributes=attributes, **tags)
+        created = client.request("create_queue", name, QueueName=name, tags={CONSUMER_TAG: consumer})
     except RequestError:  # AWS reports an error if another consumer has just created the queue.
         if (queue := find_queue(client, name)) is None:
             raise
@@ -116,31 +106,20 @@ def ensure_own_queue(client: Client, name: str, source: Queue, consumer: str) ->
     return Queue(name, created["QueueUrl"], {})
 
 
-def read_consumer_name(client: Client, retry_queue: Queue) -> str:
-    """Return the name of the only consumer that may read this retry queue's source. Empty if the tag is missing."""
-    tags = client.request("list_queue_tags", retry_queue.name, QueueUrl=retry_queue.url).get("Tags", {})
+def read_consumer_name(client: Client, owner_queue: Queue) -> str:
+    """Return the name of the only consumer that may read the source. Empty if the tag is missing."""
+    tags = client.request("list_queue_tags", owner_queue.name, QueueUrl=owner_queue.url).get("Tags", {})
     return str(tags.get(CONSUMER_TAG, ""))
 
 
-def wait_for_consumer_name(client: Client, retry_queue: Queue) -> str:
+def wait_for_consumer_name(client: Client, owner_queue: Queue) -> str:
     """Like `read_consumer_name`, but try for a few seconds, because AWS needs a moment to make a new queue usable."""
     for delay in _TAG_DELAYS:
         with suppress(RequestError):  # The last attempt reports the error.
-            if name := read_consumer_name(client, retry_queue):
+            if name := read_consumer_name(client, owner_queue):
                 return name
         time.sleep(delay)
-    return read_consumer_name(client, retry_queue)
-
-
-def send_copy(
-    client: Client, queue: Queue, headers: Mapping[str, str], added: Mapping[str, str], body: bytes, delay: int = 0
-) -> None:
-    """Send a failed or replayed message to a dead-letter or retry queue. ``added`` are the headers that say why."""
-    fitted = fit_headers(headers, added, lambda candidate: encode(candidate, body).size <= queue.max_bytes)
-    text, attributes, _ = encode(fitted, body)
-    parameters = {"MessageBody": text, "MessageAttributes": attributes, "DelaySeconds": delay}
-    if "MessageId" not in client.request("send_message", queue.name, QueueUrl=queue.url, **parameters):
-        raise client.error("unknown", queue.name, "the response does not confirm the message")
+    return read_consumer_name(client, owner_queue)
 
 
 @dataclass(slots=True, eq=False)
@@ -215,11 +194,11 @@ class HeldMessages:
         if failures := self._request_for_each("delete_message_batch", deliveries):
             raise next(iter(failures.values())).to_public()
 
-    def release(self, deliveries: Sequence[Delivery], delay: int = 0) -> None:
-        """Let SQS deliver messages again after ``delay`` seconds."""
+    def release(self, deliveries: Sequence[Delivery]) -> None:
+        """Let SQS deliver messages again immediately."""
         self._forget(deliveries)
         # The last message comes first, so that a FIFO group stays blocked until all its messages are released.
-        if failures := self._change_visibility(deliveries[::-1], delay):
+        if failures := self._change_visibility(deliveries[::-1], 0):
             reason = next(iter(failures.values()))
             _log.warning("%d messages stay hidden until their visibility timeout ends: %s", len(failures), reason)
 

@@ -7,7 +7,7 @@ from functools import partial
 from typing import NamedTuple
 
 from pillarbox.brokers.sqs.client import Client, RequestError, call_all, parse_aws_url
-from pillarbox.brokers.sqs.queues import Queue, find_queue, own_queue_name
+from pillarbox.brokers.sqs.queues import Queue, find_queue
 from pillarbox.brokers.subscriptions import Destinations, KnownConsumers, Subscription, SubscriptionReport
 
 
@@ -32,15 +32,14 @@ def read_subscriptions(
     """
     routes = read_routes(url, destinations, timeout / 2)
     queues = {queue.name: queue for route in routes.values() if route for queue in route.queues}
-    retry_names = {own_queue_name(source, "retry") for _, source in consumers}
     with closing(Client(parse_aws_url(url), "sqs", timeout / 2)) as client:
         sources = {source: client.url.account for _, source in consumers if source not in queues}
-        lookups = [partial(find_queue, client, *item) for item in (sources | dict.fromkeys(retry_names)).items()]
+        lookups = [partial(find_queue, client, *item) for item in sources.items()]
         results = call_all(lookups, timeout / 2)
     queues |= {result.name: result for result in results if isinstance(result, Queue)}
     subscriptions = []
-    for name in sorted(queues.keys() - retry_names):
-        waiting = sum(queues[part].waiting for part in (name, own_queue_name(name, "retry")) if part in queues)
+    for name in sorted(queues):
+        waiting = queues[name].waiting
         routed = [to for to, route in routes.items() if route and name in (queue.name for queue in route.queues)]
         subscriptions.append(Subscription("", name, None, waiting, None if waiting else 0.0, routed))
     searched = [name for name, route in routes.items() if route and not route.others]

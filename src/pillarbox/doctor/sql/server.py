@@ -173,7 +173,6 @@ REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
         "outbox_broker_message": READ,
         "outbox_broker_offset": _APPEND | {"UPDATE"},
         "outbox_broker_member": _WRITE,
-        "outbox_broker_failure": _APPEND | {"DELETE"},
     },
     "reader": dict.fromkeys(outbox_metadata.tables, READ),
 }
