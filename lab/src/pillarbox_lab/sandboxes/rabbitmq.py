@@ -174,9 +174,7 @@ def sandbox(url: str, reservation: Reservation) -> Iterator[RabbitSandbox]:
     finally:
         with reservation.cleanup():
             if connected:
-                delete_exchanges_and_queues(
-                    parsed, sandbox._api, {reservation.name}, sandbox._queues.keys() | sandbox._companion_queues
-                )
+                delete_exchanges_and_queues(parsed, sandbox._api, {reservation.name}, set(sandbox._queues))
 
 
 def _queue_counts(channel: BlockingChannel, queue: str) -> dict[str, Any]:
