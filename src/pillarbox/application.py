@@ -20,6 +20,7 @@ from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy
 from pillarbox.consumer.background import BackgroundConsumers
+from pillarbox.consumer.starting import StartAt
 from pillarbox.db.borrowing import is_borrowing
 from pillarbox.db.consumer_engine import is_async_url
 from pillarbox.db.credentials import Database, url_of
@@ -242,6 +243,7 @@ class Pillarbox:
         *,
         sources: Sequence[str],
         broker: str | Broker | None = None,
+        start_at: StartAt = "earliest",
         settings: ConsumerSettings | None = None,
         failures: FailurePolicy | None = None,
         broker_options: Mapping[str, Any] | None = None,
@@ -253,6 +255,8 @@ class Pillarbox:
             name: The consumer's name, which identifies its inbox records.
             sources: The topics or queues to read.
             broker: The broker to read from. Defaults to the application's broker.
+            start_at: Where a new consumer starts in a topic: at the "earliest" stored event (the default), or after
+                the "latest" one. RabbitMQ and SQS keep no history, and do not support "latest".
             settings: Concurrency, batching and timeouts. Defaults to ``ConsumerSettings()``.
             failures: How to retry and when to give up. Defaults to ``FailurePolicy()``.
             broker_options: Options for the broker's client. Defaults to the Kafka ``config`` in ``options``, if any.
@@ -285,6 +289,7 @@ class Pillarbox:
             database=self._consumer_database,
             broker=broker,
             sources=sources,
+            start_at=start_at,
             settings=settings,
             failures=failures,
             broker_options=broker_options,

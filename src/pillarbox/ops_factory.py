@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
@@ -15,7 +14,7 @@ from pillarbox.db.credentials import Database
 from pillarbox.db.engines import Timeouts
 from pillarbox.db.errors import mask_database_url, require_sqlite_file
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.ops.systems import BrokerAccess, BrokerDeadLetter, Gap, InboxAccess, OutboxAccess, Systems
 from pillarbox.relay_factory import (
     check_database_responds,

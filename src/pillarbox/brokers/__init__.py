@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from pillarbox.brokers.consuming import IncomingMessage, Source, StoredRecord, TopicReader
+from pillarbox.brokers.consuming import HistorySource, IncomingMessage, Source, StoredRecord, TopicReader
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
@@ -40,6 +40,7 @@ __all__ = [
     "BrokerAdapter",
     "BrokerIdentity",
     "Confirmed",
+    "HistorySource",
     "IdentifiablePublisher",
     "IncomingMessage",
     "Message",

@@ -6,7 +6,7 @@ name of a topic or queue that the object reads.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
@@ -14,6 +14,9 @@ from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.destination import Destination
 from pillarbox.events.ids import read_event_id
 from pillarbox.events.message import TYPE
+from pillarbox.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
 
 
 class IncomingMessage(NamedTuple):
@@ -116,6 +119,36 @@ class PrefetchingSource(Protocol):
     def fit_prefetch(self, messages: int) -> None:
         """Allow this many unacknowledged messages, unless the user set a limit. Called before ``open``."""
         ...
+
+
+@runtime_checkable
+class HistorySource(Protocol):
+    """A `Source` whose broker keeps messages after they were read. It supports ``Consumer(start_at="latest")``.
+
+    Example:
+        source.start_at_latest(["orders"])
+        source.open()
+    """
+
+    def start_at_latest(self, sources: Collection[str]) -> None:
+        """Make ``open`` store the current end as the consumer's position, in those topics where it has none.
+
+        Args:
+            sources: The topics whose stored messages a new consumer skips.
+        """
+        ...
+
+
+def warn_about_deleted_history(consumer: str, source: str, deleted: int) -> None:
+    """Call this when a new consumer starts at the oldest stored message, with the number of earlier messages."""
+    if deleted > 0:
+        _log.warning(
+            "consumer %s starts at the oldest stored message of %r, but the broker has already deleted %d earlier"
+            " messages; if the consumer needs them, see `pillarbox runbook new-consumer`",
+            consumer,
+            source,
+            deleted,
+        )
 
 
 class StoredRecord(NamedTuple):

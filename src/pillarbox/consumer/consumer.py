@@ -6,7 +6,7 @@ import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, ClassVar, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, overload
+from typing import Any, ClassVar, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, get_args, overload
 
 from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
@@ -18,6 +18,7 @@ from pillarbox.consumer.handlers import HandlerKind, make_handler
 from pillarbox.consumer.lifecycle import RunningConsumer, shutdown_on_signals
 from pillarbox.consumer.runtime import ConsumerRuntime
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
+from pillarbox.consumer.starting import StartAt
 from pillarbox.db.credentials import Database
 from pillarbox.errors import InvalidConsumerError, InvalidHandlerError
 from pillarbox.events.limits import check_name
@@ -65,6 +66,8 @@ class Consumer:
         broker: A broker URL, such as ``kafka://kafka:9092``, or a ``Broker`` object.
             ``"database"`` reads from the database broker in ``database``.
         sources: The topics or queues to read.
+        start_at: Where a new consumer starts in a topic: at the "earliest" stored event (the default), or after the
+            "latest" one. RabbitMQ and SQS keep no history, and do not support "latest".
         settings: Concurrency, buffer sizes and timeouts. Defaults to one worker and one event per transaction.
         failures: Retries and dead-lettering. By default, an event is dead-lettered after five failed attempts.
         broker_options: Keyword arguments for the broker's client, such as ``{"instance_id": "stock-1"}`` on Kafka.
@@ -98,6 +101,7 @@ class Consumer:
         database: Database | Callable[[], Database],
         broker: str | Broker,
         sources: Sequence[str],
+        start_at: StartAt = "earliest",
         settings: ConsumerSettings | None = None,
         failures: FailurePolicy | None = None,
         broker_options: Mapping[str, Any] | None = None,
@@ -105,6 +109,8 @@ class Consumer:
     ) -> None:
         self.name = _parse_consumer_name(name)
         self.sources = _parse_sources(sources)
+        if start_at not in get_args(StartAt):
+            raise InvalidConsumerError(f"start_at is {start_at!r}.", fix="Use 'earliest' or 'latest'.")
         if isinstance(broker, str):
             require_component(broker, "source")
         self._runtime = self._runtime_class(
@@ -112,6 +118,7 @@ class Consumer:
             database=database,
             broker=broker,
             sources=self.sources,
+            start_at=start_at,
             settings=_options_or_default("settings", settings, ConsumerSettings),
             failures=_options_or_default("failures", failures, FailurePolicy),
             broker_options=broker_options or {},

@@ -23,6 +23,7 @@ from pillarbox.consumer.loop import POLL_SECONDS, ConsumerLoop
 from pillarbox.consumer.monitoring import ConsumerStats, Instruments, LoopState, evaluate_health
 from pillarbox.consumer.poison_detection import record_start
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, broker_prefetch
+from pillarbox.consumer.starting import StartAt, open_at_latest
 from pillarbox.consumer.workers import AsyncWorkers, PollingThreadWorker, ThreadWorkers, Workers
 from pillarbox.db.consumer_engine import consumer_async_engine, consumer_engine, is_async_url
 from pillarbox.db.credentials import Database
@@ -56,6 +57,7 @@ class ConsumerRuntime:
         failures: FailurePolicy,
         broker_options: Mapping[str, Any],
         schema_registry: str | None = None,
+        start_at: StartAt = "earliest",
     ) -> None:
         self.name = name
         self.settings = settings
@@ -67,6 +69,7 @@ class ConsumerRuntime:
         self._database = database
         self._broker = broker
         self.sources = sources
+        self._start_at = start_at
         self.failures = failures
         self._broker_options = dict(broker_options)
         self._schema_registry_url = schema_registry
@@ -138,7 +141,10 @@ class ConsumerRuntime:
             # event, which is an event that crashes the process.
             detect_poison = workers.with_connection(lambda inbox: record_start(self.name, inbox))
             cleanup.callback(source.close)
-            source.open()
+            if self._start_at == "latest":
+                open_at_latest(source, self.name, self.sources, workers)
+            else:
+                source.open()
             self._loop = ConsumerLoop(
                 self.name,
                 self.settings,

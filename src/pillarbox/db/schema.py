@@ -439,6 +439,16 @@ inbox_consumer = Table(
     **_INNODB,
 )
 
+# The topics in which a consumer with start_at="latest" has started. It never skips their stored events again.
+inbox_subscription = Table(
+    "inbox_subscription",
+    inbox_metadata,
+    Column("consumer", _text(100, indexed=True), primary_key=True),  # The consumer's name.
+    Column("source", _text(255, indexed=True), primary_key=True),  # The topic's name.
+    sqlite_with_rowid=False,
+    **_INNODB,
+)
+
 # One row for each external effect (a handler's call to another system), identified by its consumer, event and step.
 inbox_effect = Table(
     "inbox_effect",

@@ -26,6 +26,7 @@ from pillarbox.consumer.consumer import H
 from pillarbox.consumer.handlers import Handler
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.runtime import ConsumerRuntime
+from pillarbox.consumer.starting import StartAt
 from pillarbox.consumer.workers import check_pool
 from pillarbox.django import conf
 from pillarbox.django.engines import standalone_engine
@@ -201,6 +202,8 @@ class Consumer(consume.Consumer):
         sources: The topics or queues to read.
         using: A database alias, or a model for the routers to resolve. Defaults to the database of Pillarbox's models.
         broker: The broker to read from. Defaults to ``PILLARBOX["BROKER"]``.
+        start_at: Where a new consumer starts in a topic: at the "earliest" stored event (the default), or after the
+            "latest" one. RabbitMQ and SQS keep no history, and do not support "latest".
         settings: Concurrency, batching and timeouts. Defaults to ``ConsumerSettings()``.
         failures: How to retry and when to give up. Defaults to ``FailurePolicy()``.
         broker_options: Options for the broker's client.
@@ -229,6 +232,7 @@ class Consumer(consume.Consumer):
         sources: Sequence[str],
         using: conf.Using = None,
         broker: str | Broker | None = None,
+        start_at: StartAt = "earliest",
         settings: ConsumerSettings | None = None,
         failures: FailurePolicy | None = None,
         broker_options: Mapping[str, Any] | None = None,
@@ -240,6 +244,7 @@ class Consumer(consume.Consumer):
             database=lambda: atomic_engine(conf.resolve_alias(using)),
             broker=broker or import_consumer_broker(conf.current().broker),
             sources=sources,
+            start_at=start_at,
             settings=settings,
             failures=failures,
             broker_options=broker_options,

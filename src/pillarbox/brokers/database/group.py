@@ -18,6 +18,7 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.brokers.consuming import warn_about_deleted_history
 from pillarbox.brokers.database.connection import BrokerDatabase, execute, is_lock_conflict, query
 from pillarbox.brokers.database.topics import PARTITIONS, case_sql, lease_expired_sql, lock_partitions
 from pillarbox.errors import BrokerUnavailableError
@@ -69,11 +70,13 @@ class GroupMember:
 
     Attributes:
         assignments: The claimed partitions, by ID.
+        at_latest: The topics whose stored messages a new consumer skips.
     """
 
     def __init__(self, database: BrokerDatabase, consumer: str, topics: Sequence[str], lease: float) -> None:
         self.id = ""
         self.assignments: dict[int, Assignment] = {}
+        self.at_latest = set[str]()
         self.heartbeat_due_at = 0.0
         self._database = database
         self._consumer = consumer
@@ -203,7 +206,7 @@ class GroupMember:
         self._previous_ids = [*self._previous_ids[-1:], self.id]  # This commit may succeed without a response.
 
     def _subscribe(self, connection: Connection, topic: str) -> Sequence[tuple[int, int]]:
-        """Return the topic's partition numbers and IDs. A new consumer starts at the oldest stored messages."""
+        """Return the topic's partition numbers and IDs. Store the offsets of a new consumer."""
         dialect = self._database.dialect
         sql = (
             "SELECT p.partition_no, p.id FROM outbox_broker_partition p"
@@ -215,11 +218,15 @@ class GroupMember:
         rows = [(number, id_) for number, id_, _ in lock_partitions(connection, topic, range(PARTITIONS))]
         in_topic = dialect.id_in(id_ for _, id_ in rows)
         execute(connection, f"UPDATE outbox_broker_partition SET awaits_consumer = false WHERE {in_topic}")
+        start = "next_offset" if topic in self.at_latest else "first_offset"
         sql = (
             "INSERT INTO outbox_broker_offset (consumer, partition_id, next_offset, owner)"
-            f" SELECT ?, id, first_offset, '' FROM outbox_broker_partition WHERE {in_topic}"
+            f" SELECT ?, id, {start}, '' FROM outbox_broker_partition WHERE {in_topic}"
         )
         execute(connection, sql + dialect.on_conflict_ignore("owner"), self._consumer)
+        if topic not in self.at_latest:
+            ((pruned,),) = query(connection, f"SELECT SUM(first_offset) FROM outbox_broker_partition WHERE {in_topic}")
+            warn_about_deleted_history(self._consumer, topic, int(pruned))
         return rows
 
     # Rebalancing

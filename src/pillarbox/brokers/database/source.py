@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
@@ -72,6 +72,9 @@ class DatabaseSource:
         """Why the database cannot be used, or an empty string. The consumer's readiness check reports it."""
         return self._outage.reason
 
+    def start_at_latest(self, sources: Collection[str]) -> None:
+        self._member.at_latest = set(sources)
+
     def open(self) -> None:
         self._database.create_file()
         try:
@@ -80,6 +83,7 @@ class DatabaseSource:
             if isinstance(error.__cause__, TablesMissingError):
                 raise BrokerUnavailableError(error.message, fix=f"{error.how_to_fix} {_WRONG_DATABASE_FIX}") from error
             raise
+        self._member.at_latest.clear()  # If the offsets are lost later, this consumer is not new.
 
     def close(self) -> None:
         try:

@@ -24,6 +24,7 @@ COMMIT_RETRY_SECONDS: Final = 1.0
 
 _REBALANCING: Final = frozenset({KafkaError.REBALANCE_IN_PROGRESS, KafkaError.ILLEGAL_GENERATION})
 _REBALANCE_POLL_SECONDS: Final = 0.1
+_TOPIC_ID_PREFIX: Final = "topic-id="
 
 TopicAndPartition = tuple[str, int]
 
@@ -33,6 +34,7 @@ class AssignedPartition:
     """The progress in one partition, from its assignment until its revocation."""
 
     partition_id: TopicAndPartition
+    topic_id: str = ""  # the ID of the topic that the offsets refer to, or empty if it is not known yet
     unfinished: dict[int, None] = field(default_factory=dict)  # an ordered set of delivered, unacknowledged offsets
     first_offset: int = -1  # the first offset delivered since the assignment, or -1 if there is none yet
     next_offset: int = -1  # the last delivered offset plus one, or -1 if there is none yet
@@ -57,10 +59,10 @@ class PartitionTracker:
     def __init__(self) -> None:
         self._assigned: dict[TopicAndPartition, AssignedPartition] = {}
 
-    def assigned(self, partition_ids: Iterable[TopicAndPartition]) -> None:
-        """Start tracking newly assigned partitions."""
+    def assigned(self, partition_ids: Iterable[TopicAndPartition], topic_id: str = "") -> None:
+        """Start tracking newly assigned partitions. ``topic_id`` was stored with their committed offsets."""
         for partition_id in partition_ids:
-            self._assigned[partition_id] = AssignedPartition(partition_id)
+            self._assigned[partition_id] = AssignedPartition(partition_id, topic_id)
 
     def revoked(self, partition_ids: Iterable[TopicAndPartition]) -> int:
         """Stop tracking revoked partitions. Return the number of their unacknowledged messages."""
@@ -73,18 +75,32 @@ class PartitionTracker:
         if partition is None:
             return None
         if offset < partition.next_offset:  # the offsets restarted, so the topic was recreated
-            partition = self.reset(partition_id)
+            partition = self._reset(partition_id, partition.topic_id)
         if partition.first_offset < 0:
             partition.first_offset = offset
         partition.unfinished[offset] = None
         partition.next_offset = offset + 1
         return RecordPosition(partition, offset)
 
-    def reset(self, partition_id: TopicAndPartition) -> AssignedPartition:
-        """Restart the tracking of an assigned partition whose topic was recreated."""
+    def reset_recreated(self, topic_ids: Mapping[str, str]) -> list[TopicAndPartition]:
+        """Restart and return the partitions whose offsets refer to an earlier topic of the same name."""
+        recreated = []
+        for partition_id, partition in self._assigned.items():
+            current = topic_ids.get(partition_id[0], partition.topic_id)
+            partition.topic_id = partition.topic_id or current
+            if partition.topic_id != current:
+                self._reset(partition_id, current)
+                recreated.append(partition_id)
+        return recreated
+
+    def _reset(self, partition_id: TopicAndPartition, topic_id: str) -> AssignedPartition:
         self._assigned[partition_id].topic_recreated = True
-        self._assigned[partition_id] = AssignedPartition(partition_id)
+        self._assigned[partition_id] = AssignedPartition(partition_id, topic_id)
         return self._assigned[partition_id]
+
+    def topic_id_of(self, partition_id: TopicAndPartition) -> str:
+        partition = self._assigned.get(partition_id)
+        return "" if partition is None else partition.topic_id
 
     def owns(self, position: RecordPosition) -> bool:
         """Return whether the message is unacknowledged and its partition has not been revoked since its delivery."""
@@ -111,10 +127,17 @@ class PartitionTracker:
 
 
 class OffsetCommits:
-    """Commits offsets. It is used by a single thread."""
+    """Commits offsets. It is used by a single thread.
 
-    def __init__(self, consumer: str, monotonic: Callable[[], float]) -> None:
+    Kafka stores an offset by the topic's name, even if the topic was recreated after the record was read. Each offset
+    therefore has the topic's ID as its metadata, so that the partition's next owner can recognize an outdated one.
+    """
+
+    def __init__(
+        self, consumer: str, topic_id_of: Callable[[TopicAndPartition], str], monotonic: Callable[[], float]
+    ) -> None:
         self._consumer = consumer
+        self._topic_id_of = topic_id_of
         self._monotonic = monotonic
         self._pending: dict[TopicAndPartition, int] = {}
         self._in_flight: dict[TopicAndPartition, int] = {}
@@ -131,7 +154,7 @@ class OffsetCommits:
             return
         self._in_flight, self._pending = self._pending, {}
         try:
-            client.commit(offsets=_topic_partitions(self._in_flight), asynchronous=True)
+            client.commit(offsets=self._with_topic_ids(self._in_flight), asynchronous=True)
         except KafkaException as error:
             self._retry_later(list(self._in_flight), error.args[0])
 
@@ -164,7 +187,7 @@ class OffsetCommits:
                     self._revoked[partition_id] = offsets.pop(partition_id)
         if self._revoked:
             try:
-                client.commit(offsets=_topic_partitions(self._revoked), asynchronous=True)
+                client.commit(offsets=self._with_topic_ids(self._revoked), asynchronous=True)
             except KafkaException as error:
                 self._log_errors(dict.fromkeys(self._revoked, error.args[0]))
             except RuntimeError as error:  # the client is closing
@@ -196,12 +219,18 @@ class OffsetCommits:
     ) -> dict[TopicAndPartition, KafkaError]:
         """Commit synchronously, and return the errors by partition."""
         try:
-            results = client.commit(offsets=_topic_partitions(offsets), asynchronous=False)
+            results = client.commit(offsets=self._with_topic_ids(offsets), asynchronous=False)
         except KafkaException as error:
             return dict.fromkeys(offsets, error.args[0])
         except RuntimeError as error:  # the client has been closed
             return dict.fromkeys(offsets, KafkaError(KafkaError._DESTROY, str(error)))
         return {(result.topic, result.partition): result.error for result in results or () if result.error is not None}
+
+    def _with_topic_ids(self, offsets: Mapping[TopicAndPartition, int]) -> list[TopicPartition]:
+        return [
+            TopicPartition(*partition_id, offset, f"{_TOPIC_ID_PREFIX}{self._topic_id_of(partition_id)}")
+            for partition_id, offset in offsets.items()
+        ]
 
     def _log_errors(self, errors: Mapping[TopicAndPartition, KafkaError]) -> None:
         for (topic, partition), error in errors.items():
@@ -219,5 +248,7 @@ class OffsetCommits:
         self._retry_at = self._monotonic() + COMMIT_RETRY_SECONDS
 
 
-def _topic_partitions(offsets: Mapping[TopicAndPartition, int]) -> list[TopicPartition]:
-    return [TopicPartition(topic, number, offset) for (topic, number), offset in offsets.items()]
+def read_topic_id(committed: TopicPartition) -> str:
+    """Return the topic ID that was stored with an offset. Empty if there is none, as after a manual reset."""
+    metadata = committed.metadata or ""
+    return metadata.removeprefix(_TOPIC_ID_PREFIX) if metadata.startswith(_TOPIC_ID_PREFIX) else ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -23,11 +23,12 @@ from pillarbox.brokers.kafka.client import (
     parse_consumer_url,
     require_topics,
 )
-from pillarbox.brokers.kafka.offsets import OffsetCommits, PartitionTracker, TopicAndPartition
+from pillarbox.brokers.kafka.new_groups import commit_end_offsets, report_deleted_history
+from pillarbox.brokers.kafka.offsets import OffsetCommits, PartitionTracker, TopicAndPartition, read_topic_id
 from pillarbox.brokers.kafka.plain_records import add_missing_headers
 from pillarbox.brokers.kafka.reader import text_headers, text_key
 from pillarbox.brokers.kafka.topics import TopicIdMonitor
-from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, InvalidUrlError
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError, InvalidUrlError
 from pillarbox.events.message import OCCURRED_AT
 from pillarbox.logs import get_logger
 
@@ -35,6 +36,7 @@ _log = get_logger("pillarbox.brokers.kafka")
 
 CLOSE_SECONDS: Final = 5.0
 _FATAL: Final = frozenset({KafkaError._FATAL, KafkaError.FENCED_INSTANCE_ID})
+_DENIED: Final = frozenset({KafkaError.GROUP_AUTHORIZATION_FAILED, KafkaError.TOPIC_AUTHORIZATION_FAILED})
 CREDENTIALS_CHECK_SECONDS: Final = 5.0
 """How often to check whether a certificate or the password has been rotated."""
 METADATA_CHECKS: Final = 2  # how many metadata responses in a row must contain all topics
@@ -106,9 +108,11 @@ class KafkaSource:
         self._timeout = timeout
         self._clients = KafkaClients(self._url)
         self._partitions = PartitionTracker()
-        self._commits = OffsetCommits(consumer, time.monotonic)
+        self._commits = OffsetCommits(consumer, self._partitions.topic_id_of, time.monotonic)
         self._topic_ids = TopicIdMonitor(self._clients.admin, self._sources, time.monotonic)
         self._buffered = MessageBuffer()  # messages that arrived during poll(limit=0)
+        self._at_latest = set[str]()
+        self._to_rewind: set[TopicAndPartition] = set()  # partitions whose position refers to a deleted topic
         self._paused: set[TopicAndPartition] = set()
         # The client keeps a partition paused even after the partition is revoked and assigned again.
         self._paused_when_revoked: set[TopicAndPartition] = set()
@@ -123,12 +127,38 @@ class KafkaSource:
         self._credentials_fingerprint = self._url.fingerprint
         self._credentials_checked_at = time.monotonic()
 
+    def start_at_latest(self, sources: Collection[str]) -> None:
+        self._at_latest = set(sources)
+
     def open(self) -> None:
         """Check that the source topics exist, and subscribe."""
         client = self._client = self._new_client()
         self._clients.connect(self._timeout)
         require_topics(self._clients, self._sources, self._timeout)
+        self._topic_ids.fetch(self._timeout)
+        for topic in self._sources:
+            if topic in self._at_latest:
+                self._skip_history(topic)
+            else:
+                self._check_history(client, topic)
         self._subscribe(client)
+
+    def _skip_history(self, topic: str) -> None:
+        try:
+            commit_end_offsets(
+                partial(create_consumer, self._url, self._consumer, self._fetching), topic, self._timeout
+            )
+        except KafkaException as error:
+            is_denied = error.args[0].code() in _DENIED
+            raise (AccessDeniedError if is_denied else BrokerUnavailableError)(
+                f"Kafka at {self._url.redacted} did not store the consumer's start in {topic!r}: {error.args[0].str()}."
+            ) from error
+
+    def _check_history(self, client: Consumer, topic: str) -> None:
+        try:
+            report_deleted_history(client, self._consumer, topic, self._timeout)
+        except KafkaException as error:  # For example, the topic is so new that a partition has no leader yet.
+            _log.info("consumer %s could not look up the oldest records of %r: %s", self._consumer, topic, error)
 
     def _new_client(self) -> Consumer:
         generation = self._client_generation + 1
@@ -238,16 +268,21 @@ class KafkaSource:
 
     def _rewind_recreated_topics(self) -> None:
         """Read recreated topics from the beginning. The inbox discards any duplicates."""
-        topics = self._topic_ids.poll_recreated()
+        self._topic_ids.poll()
         if self._topic_ids.missing:  # restart _refresh_metadata, so that the client soon finds a recreated topic
             self._metadata_checks_left = METADATA_CHECKS
-        for name in topics:
-            _log.warning("consumer %s: the topic %r was recreated; reading it from the beginning", self._consumer, name)
-        for partition_id in [partition_id for partition_id in self._partitions.assignment if partition_id[0] in topics]:
-            self._partitions.reset(partition_id)
-            self._commits.lost([partition_id])
-            with suppress(KafkaException):  # seek() fails if fetching has not started; the group's offset then applies
+        self._reset_recreated_partitions()
+        for partition_id in list(self._to_rewind):
+            with suppress(KafkaException):  # seek() fails until fetching has started, so the next poll tries again
                 self._active_client.seek(TopicPartition(*partition_id, OFFSET_BEGINNING))
+                self._to_rewind.remove(partition_id)
+
+    def _reset_recreated_partitions(self) -> None:
+        recreated = self._partitions.reset_recreated(self._topic_ids.ids)
+        self._commits.lost(recreated)
+        self._to_rewind.update(recreated)
+        for name in {name for name, _ in recreated}:
+            _log.warning("consumer %s: the topic %r was recreated; reading it from the beginning", self._consumer, name)
 
     # Backpressure
 
@@ -279,7 +314,7 @@ class KafkaSource:
     def _track_and_convert(self, message: Message) -> IncomingMessage | None:
         """Start tracking the record's offset, and convert the record to an IncomingMessage.
 
-        Return None for an error or a revoked partition.
+        Return None for an error, and for a partition that was revoked or is about to be rewound.
         """
         error = message.error()
         if error is not None:
@@ -290,6 +325,8 @@ class KafkaSource:
         topic: Any = message.topic()  # These three are None only for an error.
         partition: Any = message.partition()
         offset: Any = message.offset()
+        if self._to_rewind and (topic, partition) in self._to_rewind:
+            return None
         position = self._partitions.record_delivery((topic, partition), offset)
         if position is None:
             return None
@@ -303,14 +340,25 @@ class KafkaSource:
 
     # Client callbacks
 
-    def _on_assign(self, _client: Consumer, partitions: list[TopicPartition]) -> None:
+    def _on_assign(self, client: Consumer, partitions: list[TopicPartition]) -> None:
         partition_ids = _partition_ids(partitions)
-        self._partitions.assigned(partition_ids)
+        if partitions and client is self._client:
+            self._track_assigned(client, partitions)
         self._reassigned_while_paused |= self._paused_when_revoked.intersection(partition_ids)
         if {topic for topic, _ in partition_ids} >= {*self._sources}:
             self._metadata_checks_left = 0  # All topics are known, and a check would block the consumer.
         if partitions:
             _log.info("consumer %s: assigned partitions %s", self._consumer, _format_partitions(partitions))
+
+    def _track_assigned(self, client: Consumer, partitions: list[TopicPartition]) -> None:
+        try:
+            committed = client.committed(partitions, timeout=self._timeout)
+        except KafkaException as error:  # The records of untracked partitions are not delivered.
+            self._fatal_error = f"the committed offsets cannot be read: {error.args[0].str()}"
+            return
+        for partition in committed:
+            self._partitions.assigned([(partition.topic, partition.partition)], read_topic_id(partition))
+        self._reset_recreated_partitions()
 
     def _on_revoke(self, client: Consumer, partitions: list[TopicPartition]) -> None:
         if self._client not in (client, None):
@@ -329,6 +377,7 @@ class KafkaSource:
         unacknowledged_count = self._partitions.revoked(revoked)
         self._paused_when_revoked |= self._paused & revoked
         self._paused -= revoked
+        self._to_rewind -= revoked
         self._reassigned_while_paused -= revoked
         self._buffered.retain(self.owns)
         if partitions:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import closing
 from typing import Any, Final, NamedTuple
 
@@ -302,15 +302,20 @@ class TopicIdMonitor:
         self._admin = admin
         self._names = sorted(names)
         self._monotonic = monotonic
-        self._ids: dict[str, str] = {}
+        self.ids: dict[str, str] = {}  # by topic name, as of the last successful check
         self._futures: Mapping[str, Future[Any]] = {}
         self._next_check_at = 0.0
         self.failure = ""  # the error of the last check, if any
         self.missing = False  # a topic was missing at the last check
 
-    def poll_recreated(self) -> set[str]:
-        """Return the topics whose ID has changed since the previous check. Does not block."""
-        recreated = set()
+    def fetch(self, timeout: float) -> None:
+        """Wait up to ``timeout`` seconds for the first check."""
+        self.poll()
+        wait(self._futures.values(), timeout)
+        self.poll()
+
+    def poll(self) -> None:
+        """Update ``ids`` if a check has finished, and start the next check if it is due. Does not block."""
         if self._futures and all(future.done() for future in self._futures.values()):
             errors = [future.exception() for future in self._futures.values()]
             self.failure = next((str(error) for error in errors if error is not None), "")
@@ -319,12 +324,8 @@ class TopicIdMonitor:
             )
             for name, future in self._futures.items():
                 if future.exception() is None:  # otherwise the topic is missing or the cluster is unavailable
-                    topic_id = str(future.result().topic_id)
-                    if self._ids.setdefault(name, topic_id) != topic_id:
-                        self._ids[name] = topic_id
-                        recreated.add(name)
+                    self.ids[name] = str(future.result().topic_id)
             self._futures = {}
         if not self._futures and self._monotonic() >= self._next_check_at:
             self._next_check_at = self._monotonic() + TOPIC_ID_CHECK_SECONDS
             self._futures = self._admin().describe_topics(TopicCollection(self._names), request_timeout=10)
-        return recreated

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -118,6 +118,7 @@ class MemoryBroker:
 class _Group:
     """A consumer's progress in one topic. Messages are identified by their index."""
 
+    has_started: bool = False
     in_flight: dict[int, MemorySource] = field(default_factory=dict)
     ever_delivered: set[int] = field(default_factory=set)
     acknowledged: set[int] = field(default_factory=set)
@@ -130,12 +131,21 @@ class MemorySource:
         self._broker = broker
         self._consumer = consumer
         self._sources = tuple(sources)
+        self._at_latest = set[str]()
+
+    def start_at_latest(self, sources: Collection[str]) -> None:
+        self._at_latest = set(sources)
 
     def open(self) -> None:
         self._check_available()
         for name in self._sources:
             if name not in self._broker._topics:
                 raise SourceMissingError(f"The topic {name!r} does not exist.")
+            with self._broker.changed:
+                group = self._broker._group(self._consumer, name)
+                if name in self._at_latest and not group.has_started:
+                    group.acknowledged.update(range(len(self._broker.records(name))))
+                group.has_started = True
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
         """Return the next messages, except those that another source with the same consumer name is processing."""

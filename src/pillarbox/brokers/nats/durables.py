@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from nats.aio.msg import Msg
 
+from pillarbox.brokers.consuming import warn_about_deleted_history
 from pillarbox.brokers.nats.connection import Connection
 from pillarbox.brokers.nats.url import (
     NatsUrl,
@@ -79,6 +80,9 @@ class JetStreamApi:
             config = {**config_defaults, "filter_subject": source, "durable_name": name, "name": name}
             request = {"stream_name": stream, "config": config}
             response = await self._request(f"CONSUMER.CREATE.{stream}.{name}.{source}", request)
+            if "error" not in response and config["deliver_policy"] == "all":
+                state = (await self._request(f"STREAM.INFO.{stream}")).get("state", {})
+                warn_about_deleted_history(consumer, source, state.get("first_seq", 0) - 1)
         self._check(response, f"The consumer {name!r} of the stream {stream!r}")
         _check_durable(stream, name, source, response["config"])
         ack_wait = response["config"].get("ack_wait", 30 * _NS_PER_SECOND) / _NS_PER_SECOND

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, Literal, get_args
+from typing import Final
 
 from nats.aio.msg import Msg
 
@@ -41,7 +41,6 @@ from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.nats")
 
-Start = Literal["all", "new"]
 
 DEFAULT_PREFETCH: Final = 500
 MAX_PREFETCH: Final = 10_000
@@ -59,7 +58,7 @@ _NAK, _PROGRESS = b"-NAK", b"+WPI"  # JetStream's replies for "redeliver this me
 class NatsSource(ThreadedSource):
     """Implements `pillarbox.brokers.Source` for NATS JetStream.
 
-    The durables are created automatically. ``ack_wait`` and ``start`` apply only when a durable is created.
+    The durables are created automatically. ``ack_wait`` applies only when a durable is created.
 
     Args:
         url: ``nats://host:port?stream=NAME``.
@@ -69,7 +68,6 @@ class NatsSource(ThreadedSource):
             that the consumer's settings need for each source, and at least 500 in total.
         ack_wait: The time in seconds until the messages of a killed process are redelivered. A handler may run for
             longer than this.
-        start: ``"all"`` reads the existing messages too. ``"new"`` reads only later ones.
         timeout: The timeout of each request, in seconds.
     """
 
@@ -83,15 +81,12 @@ class NatsSource(ThreadedSource):
         *,
         prefetch: int | None = None,
         ack_wait: float = 10.0,
-        start: Start = "all",
         timeout: float = 5.0,
     ) -> None:
         if prefetch is not None and not 1 <= prefetch <= MAX_PREFETCH:
             raise InvalidConsumerError(f"prefetch is {prefetch}.", fix=f"Use a number from 1 to {MAX_PREFETCH:,}.")
         if not 0.5 <= ack_wait <= 86_400:
             raise InvalidConsumerError(f"ack_wait is {ack_wait:g} s.", fix="Use 0.5 to 86,400 seconds.")
-        if start not in get_args(Start):
-            raise InvalidConsumerError(f"start is {start!r}.", fix="Use 'all' or 'new'.")
         for source in sources:
             if (problem := subject_syntax_error(source)) is not None:
                 raise InvalidConsumerError(f"Nothing can be read from {source!r}: {problem}.", fix="Correct `sources`.")
@@ -106,7 +101,6 @@ class NatsSource(ThreadedSource):
             "ack_wait": int(ack_wait * 1e9),
             "max_deliver": -1,  # unlimited, because the server would silently drop a message that reaches a limit
             "max_ack_pending": MAX_ACK_PENDING,
-            "deliver_policy": start,
             "replay_policy": "instant",
         }
         self._connection: Connection | None = None
@@ -116,10 +110,14 @@ class NatsSource(ThreadedSource):
         self._pullers: list[Puller] = []
         self._first_server_index = 0  # each reconnect starts with the next server in the URL
         self._closing = False
+        self._at_latest = set[str]()
 
     def fit_prefetch(self, messages: int) -> None:
         """Allow this many unacknowledged messages per source, unless the user set ``prefetch``."""
         self._prefetch = self._prefetch or min(max(messages * len(self._sources), DEFAULT_PREFETCH), MAX_PREFETCH)
+
+    def start_at_latest(self, sources: Collection[str]) -> None:
+        self._at_latest = set(sources)
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
         """Return the received messages whose ``ack_wait`` has not expired."""
@@ -188,10 +186,12 @@ class NatsSource(ThreadedSource):
         self._connection = connection
 
     async def _ensure_durables(self, api: JetStreamApi) -> list[Durable]:
-        return [
-            await api.ensure_durable(await api.find_stream(source), self.consumer, source, self._durable_config)
-            for source in self._sources
-        ]
+        durables = []
+        for source in self._sources:
+            config = {**self._durable_config, "deliver_policy": "new" if source in self._at_latest else "all"}
+            durables.append(await api.ensure_durable(await api.find_stream(source), self.consumer, source, config))
+        self._at_latest.clear()  # If a durable is deleted later, this consumer is not new.
+        return durables
 
     async def receive_until_lost(self) -> str:
         connection = self._connection

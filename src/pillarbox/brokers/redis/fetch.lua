@@ -22,7 +22,8 @@ local stream, state_key = KEYS[1], KEYS[2]
 local group, member = ARGV[1], 'member:' .. ARGV[2]
 local old_partitions, cursor = ARGV[3], ARGV[4] -- as the previous call returned them
 local limit, lease, keep = tonumber(ARGV[5]), tonumber(ARGV[6]), tonumber(ARGV[7]) -- a negative `keep` means forever
-local refuses_trimmed = ARGV[8] == '1'
+-- Where a missing group starts: at the 'latest' entry, the 'oldest' remaining one, or the 'first' one that was ever added.
+local start_at = ARGV[8]
 
 -- The server runs nothing else during a script, so one call reads only about this many bytes.
 local budget = 4 * 1024 * 1024
@@ -91,12 +92,12 @@ end
 local groups, state = read_groups(), to_table(redis.call('HGETALL', state_key))
 local created = not groups[group]
 if created then
-  if refuses_trimmed and redis.call('EXISTS', stream) == 1 then
+  if start_at == 'first' and redis.call('EXISTS', stream) == 1 then
     local info = to_table(redis.call('XINFO', 'STREAM', stream))
     if info['entries-added'] > info.length then return info['entries-added'] - info.length end
   end
-  redis.call('XGROUP', 'CREATE', stream, group, '0', 'MKSTREAM')
-  groups[group] = '0-0'
+  redis.call('XGROUP', 'CREATE', stream, group, start_at == 'latest' and '$' or '0', 'MKSTREAM')
+  groups = read_groups()
 end
 if created or not state.started then
   state.started = now

@@ -8,7 +8,7 @@ import secrets
 import socket
 import time
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from importlib.resources import files
 from typing import Any, Final, NamedTuple
@@ -88,6 +88,7 @@ class RedisSource:
         self._keep_ms = -1 if keep is None else int(keep * 1000)
         self._script_hash = b""
         self._opened = False
+        self._at_latest = set[str]()
         self._received: deque[IncomingMessage] = deque()
         self._outage = OutageTracker(_log, f"consumer {consumer}", "Redis", time.monotonic)
         self._reconnect_at = 0.0
@@ -97,6 +98,9 @@ class RedisSource:
     def outage_reason(self) -> str:
         """Why the server cannot be read, for the consumer's readiness check. Empty if it can be read."""
         return self._outage.reason
+
+    def start_at_latest(self, sources: Collection[str]) -> None:
+        self._at_latest = set(sources)
 
     def open(self) -> None:
         """Create and join the groups. Raise InvalidConsumerError (PB-041) if a new one would miss trimmed entries."""
@@ -157,8 +161,8 @@ class RedisSource:
     def _fetch_command(self, stream: _Stream, limit: int) -> Command:
         keys = (stream.name, group_state_key(stream.name, self._consumer))
         position = (self._consumer, self._member, stream.partitions, stream.cursor)
-        refuses_trimmed = int(not self._opened)  # A running consumer is not new.
-        arguments = (*position, limit, self._lease_ms, self._keep_ms, refuses_trimmed)
+        start = "oldest" if self._opened else "latest" if stream.name in self._at_latest else "first"
+        arguments = (*position, limit, self._lease_ms, self._keep_ms, start)
         return ("EVALSHA", self._script_hash, len(keys), *keys, *arguments)
 
     def _receive(self, stream: _Stream, reply: Sequence[Any] | int, requested_at: float) -> None:
@@ -167,7 +171,7 @@ class RedisSource:
                 f"The consumer {self._consumer!r} has no group on the stream {stream.name!r}, and would miss the"
                 f" {reply:,} entries that were already trimmed or deleted.",
                 fix=f"To start at the oldest remaining entry, run `XGROUP CREATE {stream.name} {self._consumer} 0`."
-                " To also get the earlier events, see 'Add a consumer later' in docs/guides/redis.md.",
+                " To handle only new events, pass start_at='latest'. See `pillarbox runbook new-consumer`.",
             )
         partitions, cursor, changed, lease_ms, created, deleted, entries = reply
         if changed:

@@ -1,0 +1,71 @@
+"""Decides where a consumer group starts in a topic for which it has no committed offsets.
+
+``auto.offset.reset=latest`` is not safe for this. It applies whenever a partition has no offset, so it skips events
+after a restart before the first commit, and in partitions that are added later.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing
+from typing import Any, Final
+
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
+from confluent_kafka.cimpl import Consumer
+
+from pillarbox.brokers.consuming import warn_about_deleted_history
+from pillarbox.brokers.kafka.reader import fetch_offset_ranges
+
+_NOT_A_MEMBER: Final = frozenset(
+    {KafkaError.UNKNOWN_MEMBER_ID, KafkaError.REBALANCE_IN_PROGRESS, KafkaError.ILLEGAL_GENERATION}
+)
+_JOIN_SECONDS: Final = 60.0
+_POLL_SECONDS: Final = 0.1
+
+
+def report_deleted_history(client: Consumer, consumer: str, topic: str, timeout: float) -> None:
+    """Warn if the group is new to the topic, and retention has deleted records. Raise KafkaException."""
+    if not _has_offsets(client, topic, client.list_topics(topic, timeout=timeout).topics[topic].partitions, timeout):
+        ranges = fetch_offset_ranges(client, topic, timeout).values()
+        warn_about_deleted_history(consumer, topic, sum(offsets.start for offsets in ranges))
+
+
+def commit_end_offsets(create_client: Callable[[Mapping[str, Any]], Consumer], topic: str, timeout: float) -> None:
+    """Commit the end of every partition, unless the group has offsets for the topic. Raise KafkaException."""
+    results: list[KafkaError | None] = []
+
+    def on_commit(error: KafkaError | None, partitions: list[TopicPartition]) -> None:
+        results.append(next((partition.error for partition in partitions if partition.error), error))
+
+    with closing(create_client({"on_commit": on_commit})) as client:
+        # Read the ends first. They are then older than the start of any process that commits after the check below.
+        ranges = fetch_offset_ranges(client, topic, timeout)
+        if not ranges:
+            raise KafkaException(KafkaError(KafkaError.LEADER_NOT_AVAILABLE))
+        if _has_offsets(client, topic, ranges, timeout):
+            return
+        ends = [TopicPartition(topic, number, offsets.stop) for number, offsets in ranges.items()]
+        deadline, has_subscribed = time.monotonic() + _JOIN_SECONDS, False
+        client.commit(offsets=ends, asynchronous=True)
+        while time.monotonic() < deadline:
+            client.poll(_POLL_SECONDS)
+            if not results:
+                continue
+            if (error := results.pop()) is None:
+                return
+            if error.code() not in _NOT_A_MEMBER:
+                raise KafkaException(error)
+            if not has_subscribed:  # The group is reading other topics. Kafka then accepts commits only from members.
+                client.subscribe([topic])
+                has_subscribed = True
+            client.commit(offsets=ends, asynchronous=True)
+        raise KafkaException(KafkaError(KafkaError._TIMED_OUT, "the group did not accept the offsets in time"))
+
+
+def _has_offsets(client: Consumer, topic: str, numbers: Iterable[int], timeout: float) -> bool:
+    partitions = [TopicPartition(topic, number) for number in numbers]
+    committed = client.committed(partitions, timeout=timeout) if partitions else []
+    if error := next((partition.error for partition in committed if partition.error), None):
+        raise KafkaException(error)
+    return any(partition.offset >= 0 for partition in committed)
