@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from functools import lru_cache
 from typing import Any, TypeVar
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, CursorResult
 
 T = TypeVar("T")
 
@@ -18,6 +18,16 @@ def fetch(connection: Connection, sql: str, parameters: tuple[Any, ...] = ()) ->
     rows: Sequence[tuple[Any, ...]] = result.cursor.fetchall()
     result.close()
     return rows
+
+
+def execute(connection: Connection, sql: str, *parameters: object) -> CursorResult[Any]:
+    """Run a statement that has ``?`` as its placeholder, with any driver."""
+    return connection.exec_driver_sql(with_paramstyle(sql, connection.dialect.paramstyle), parameters)
+
+
+def placeholders(values: Sized) -> str:
+    """Return one ``?`` for each value, separated by commas."""
+    return ", ".join("?" * len(values))
 
 
 def chunked(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
@@ -55,7 +65,7 @@ def with_paramstyle(sql: str, paramstyle: str) -> str:
     return sql if paramstyle == "qmark" else _number_placeholders(sql)
 
 
-@cache
+@lru_cache(maxsize=256)
 def _number_placeholders(sql: str) -> str:
     head, *tail = sql.split("?")
     return head + "".join(f"${number}{fragment}" for number, fragment in enumerate(tail, start=1))

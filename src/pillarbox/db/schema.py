@@ -7,7 +7,7 @@ for each unpublished delivery (a *ready row* or a *parked row*). They have no fo
 a key, deleting an event would lock index gaps in the nearly empty ``outbox_ready`` and block the application's inserts.
 
 To avoid deadlocks, every transaction locks rows in this order: ``outbox_partition``, ``outbox_hold``, the queue tables
-(by primary key), ``outbox_event``, ``outbox_receipt``.
+(by primary key), ``outbox_event``, ``outbox_receipt``. In the inbox, ``inbox_hold`` is locked before ``inbox_parked``.
 """
 
 from __future__ import annotations
@@ -423,6 +423,83 @@ inbox_event = Table(
     Column("consumer", _text(100, indexed=True), primary_key=True),  # The consumer's name.
     Column("event_id", _text(100, indexed=True), primary_key=True),  # The event's ID.
     Column("applied_at", _TIMESTAMP, nullable=False),  # When the consumer processed the event.
+    sqlite_with_rowid=False,
+    **_INNODB,
+)
+
+# One row for each ordering key that has parked events. An event that holds no key has a row of its own.
+inbox_hold = Table(
+    "inbox_hold",
+    inbox_metadata,
+    # The hash of the source and the ordering key, or of the event ID.
+    Column("key_hash", BigInteger, primary_key=True, autoincrement=False),
+    Column("consumer", _text(100, indexed=True), primary_key=True),
+    Column("source", _text(255), nullable=False),  # The topic or queue that delivered the events.
+    # When the first event is tried next, or when the claim's lease expires. NULL if the first event is a dead letter.
+    Column("due_at", _TIMESTAMP, nullable=True),
+    Column("claim", _ascii(32), nullable=False),  # The random token of the process that runs the events, or empty.
+    Column("crashes", SmallInteger, nullable=False),  # The number of claims on the first event that have expired.
+    # The event type or task for which a process had no handler. A process that has one does not wait for `due_at`.
+    Column("missing_handler", _text(255), nullable=True),
+    Column("since", _TIMESTAMP, nullable=False),  # When the hold began.
+    # The index is partial so that PostgreSQL does not choose it for lookups that should use the primary key.
+    Index("inbox_hold_due", "consumer", "due_at", postgresql_where=text("due_at IS NOT NULL")),
+    sqlite_with_rowid=False,
+    **_INNODB,
+)
+
+# One row for each event that a consumer has acknowledged to the broker, but has not finished.
+inbox_parked = Table(
+    "inbox_parked",
+    inbox_metadata,
+    Column("key_hash", BigInteger, primary_key=True, autoincrement=False),
+    Column("consumer", _text(100, indexed=True), primary_key=True),
+    Column("key_position", BigInteger, primary_key=True, autoincrement=False),  # Orders the events of one hold.
+    Column("event_id", _text(100, indexed=True), nullable=False),  # A message without an ID gets a hash of its content.
+    # RETRY (the event has failed and will be tried again), DEAD (a dead letter) or HELD (it waits for its turn).
+    Column("state", _ascii(9, indexed=True), nullable=False),
+    Column("parked_at", _TIMESTAMP, nullable=False),  # When the event was parked.
+    Column("size", Integer, nullable=False),  # The size of the payload and the headers, in bytes.
+    Column("source", _text(255), nullable=False),
+    Column("origin", _text(255), nullable=False),  # The message's position on the broker, such as partition/offset.
+    Column("event_type", _text(255), nullable=True),  # The event's type, if the message has one.
+    Column("aggregate_type", _text(255), nullable=True),
+    Column("aggregate_id", _text(255), nullable=True),
+    Column("attempts", SmallInteger, nullable=False),  # The number of failed attempts.
+    Column("failed_at", _TIMESTAMP, nullable=True),  # When `error` was recorded.
+    Column("error", _LONG_TEXT, nullable=False),  # The latest error, or empty if the event has not failed.
+    Column("traceback", _LONG_TEXT, nullable=False),  # The traceback of that error, or empty.
+    Column("message_key", _LONG_TEXT, nullable=False),  # The message's key, as JSON.
+    Column("headers", _LONG_TEXT, nullable=False),  # All headers of the message, as JSON.
+    Column("payload", _BLOB, nullable=False),
+    UniqueConstraint("event_id", "consumer", name="inbox_parked_event"),
+    Index("inbox_parked_state", "state", "consumer", "parked_at", "size"),
+    **_INNODB,
+)
+
+# The audit log of parked events: who replayed, retried or discarded an event, why, and what its error was.
+inbox_replay = Table(
+    "inbox_replay",
+    inbox_metadata,
+    Column("seq", _ROW_ID, Identity(), primary_key=True, autoincrement=True),  # The entry's sequence number.
+    Column("consumer", _text(100), nullable=False),
+    Column("event_id", _text(100, indexed=True), nullable=False),
+    Column("action", _ascii(9), nullable=False),  # "replay", "retry", "discard" or "erase"
+    Column("acted_at", _TIMESTAMP, nullable=False),  # When the operator acted.
+    Column("acted_by", _text(255), nullable=False),  # The operator's name.
+    Column("reason", _LONG_TEXT, nullable=False),  # The operator's reason.
+    Column("attempts", SmallInteger, nullable=False),
+    Column("error", _LONG_TEXT, nullable=False),
+    Index("inbox_replay_event", "event_id"),
+    **_INNODB,
+)
+
+# One row for each event that `pillarbox erase` has erased. A consumer that still has a copy does not park it.
+inbox_erasure = Table(
+    "inbox_erasure",
+    inbox_metadata,
+    Column("event_id", _text(100, indexed=True), primary_key=True),  # The event's ID.
+    Column("erased_at", _TIMESTAMP, nullable=False),  # When the event was erased.
     sqlite_with_rowid=False,
     **_INNODB,
 )

@@ -32,6 +32,7 @@ class Report(msgspec.Struct, frozen=True):
         rate: The messages finished per second, over the last two intervals.
         retried: The failed attempts since the start. `duplicates` also counts from the start.
         buffered: The messages that are fetched but not finished. The oldest has waited for at least `lag`.
+        max_parked: The process stops fetching at this many parked events, or at `max_parked_bytes`.
         handling: Describes the message that has been in a handler for the longest time, `handling_seconds`.
     """
 
@@ -53,6 +54,8 @@ class Report(msgspec.Struct, frozen=True):
     handling_source: str = ""
     handling_seconds: float = 0.0
     handler_timeout: float | None = None
+    max_parked: int = 0
+    max_parked_bytes: int = 0
 
 
 class Heartbeat(msgspec.Struct, frozen=True):

@@ -1,0 +1,232 @@
+"""The SQL with which a consumer process claims due holds, runs their events, and releases the holds.
+
+A *claim* is a lease on a hold (see ``parking.py``). It stores the process's token in the hold, and moves ``due_at`` to
+the end of the lease. If the process crashes, the hold therefore becomes due again. Claims only schedule work: the
+inbox record still ensures that a handler's writes are committed once.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Any, Final, NamedTuple
+
+from sqlalchemy import Connection
+
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.raw_sql import execute, placeholders
+from pillarbox.db.schema import MAX_ATTEMPTS
+from pillarbox.inbox import parking
+from pillarbox.inbox.deduplication_sql import find_records, insert_records
+from pillarbox.inbox.parking import Failure, Hold, Schedule
+
+PAGE_SIZE: Final = 100
+PAGE_BYTES: Final = 1_000_000
+"""The most events, and bytes, that one claim reads. A claim always reads at least one event."""
+
+_MAX_MISSING_HANDLERS: Final = 1_000
+
+
+class ParkedEvent(NamedTuple):
+    """A parked event that was read for a claim.
+
+    Attributes:
+        attempts: The number of failed attempts so far.
+        age: The seconds since it was parked.
+        is_recorded: True if the inbox already has the event, so that it must not run.
+    """
+
+    event_id: str
+    source: str
+    origin: str
+    key: str | None
+    headers: dict[str, str]
+    body: bytes
+    state: str
+    attempts: int
+    age: float
+    is_recorded: bool
+
+
+class ClaimedHold(NamedTuple):
+    """A claimed hold with its first events. ``crashes`` counts the expired claims on the first event."""
+
+    key_hash: int
+    crashes: int
+    events: Sequence[ParkedEvent]
+
+
+class Release(NamedTuple):
+    """The result of a claim.
+
+    Attributes:
+        finished: The IDs of the events to delete, because they are recorded in the inbox or were dropped.
+        failed: The ID of the event that failed, and its failure.
+        unrecorded: The IDs among ``finished`` whose handlers ran without a transaction and need an inbox record.
+    """
+
+    key_hash: int
+    finished: Sequence[str] = ()
+    failed: tuple[str, Failure] | None = None
+    unrecorded: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Claimant:
+    """One process of a consumer. Each method runs in the caller's transaction, which must be READ COMMITTED.
+
+    Attributes:
+        token: A random value that identifies this process's claims.
+        lease: The duration of a claim in seconds.
+        skip_locked: Whether the server supports ``FOR UPDATE SKIP LOCKED``.
+    """
+
+    consumer: str
+    sources: Sequence[str]
+    token: str
+    lease: float
+    skip_locked: bool
+
+    @property
+    def lease_schedule(self) -> Schedule:
+        return Schedule(self.lease, self.token)
+
+    def find_next(self, connection: Connection, limit: int, excluded: Collection[int]) -> list[tuple[int, float]]:
+        """Return the holds that are due first, as their hash and the seconds until they are due (or a negative value)."""
+        dialect = dialect_of(connection)
+        others = f" AND NOT {dialect.id_in(excluded, 'key_hash')}" if excluded else ""
+        columns = f"key_hash, {dialect.seconds_since('due_at')}"
+        rows = self._select_scheduled(connection, columns, f"{others} ORDER BY due_at LIMIT {limit:d}")
+        return [(key_hash, -float(overdue)) for key_hash, overdue in rows]
+
+    def find_missing_handlers(self, connection: Connection) -> list[str]:
+        """Return the event types and tasks for which events wait, because some process had no handler for them."""
+        condition = f" AND missing_handler IS NOT NULL LIMIT {_MAX_MISSING_HANDLERS}"
+        return [name for (name,) in self._select_scheduled(connection, "DISTINCT missing_handler", condition)]
+
+    def find_waiting_for(self, connection: Connection, names: Sequence[str], limit: int) -> list[int]:
+        """Return the hashes of the holds that wait for a handler of these event types or tasks."""
+        condition = f" AND missing_handler IN ({placeholders(names)}) LIMIT {limit:d}"
+        return [key_hash for (key_hash,) in self._select_scheduled(connection, "key_hash", condition, *names)]
+
+    def find_future_leases(self, connection: Connection) -> list[int]:
+        """Return the hashes of the claims that end too late, because the database's clock was set back."""
+        too_late = dialect_of(connection).now_plus(f"{2 * self.lease:.3f}")
+        condition = f" AND due_at > (SELECT {too_late}) AND claim <> '' LIMIT {PAGE_SIZE}"
+        return [key_hash for (key_hash,) in self._select_scheduled(connection, "key_hash", condition)]
+
+    def _select_scheduled(self, connection: Connection, columns: str, rest: str, *parameters: str) -> Sequence[Any]:
+        sql = (
+            f"SELECT {columns} FROM inbox_hold{dialect_of(connection).force_index('inbox_hold_due')}"
+            f" WHERE consumer = ? AND due_at IS NOT NULL AND source IN ({placeholders(self.sources)}){rest}"
+        )
+        return execute(connection, sql, self.consumer, *self.sources, *parameters).all()
+
+    def claim(
+        self, connection: Connection, hashes: Collection[int], delay_of: Callable[[Hold], float | None], page_size: int
+    ) -> list[ClaimedHold]:
+        """Claim these holds, and read their first events. An expired claim counts as a crash and as an attempt.
+
+        Args:
+            delay_of: Decides for each locked hold, whose ``crashes`` include an expired claim. It returns 0 to claim the
+                hold, a number of seconds to postpone it, or None to leave it unchanged.
+            page_size: The most events to read for one hold. Only one is read if that event has failed before.
+        """
+        crash_counts: dict[int, int] = {}
+        for hold in parking.lock_holds(connection, self.consumer, hashes, skip_locked=self.skip_locked).values():
+            has_crashed = hold.claim not in ("", self.token)
+            delay = delay_of(hold._replace(crashes=hold.crashes + has_crashed))
+            if delay is None:
+                continue
+            if has_crashed:
+                self._count_crash(connection, hold.key_hash)
+            if delay:
+                parking.schedule_holds(connection, self.consumer, [hold.key_hash], Schedule(delay), crashes="crashes")
+            else:
+                crash_counts[hold.key_hash] = hold.crashes + has_crashed
+        heads = parking.read_first_events(connection, self.consumer, crash_counts, self._event_columns(connection))
+        claimed = []
+        for key_hash, row in heads.items():
+            events, crashes = [_to_event(row)], crash_counts[key_hash]
+            if page_size > 1 and events[0].state == "HELD" and not crashes:
+                events = self._read_page(connection, key_hash, page_size)
+            if events[0].state != "DEAD":
+                claimed.append(ClaimedHold(key_hash, crashes, events))
+        claimed_hashes = {hold.key_hash for hold in claimed}
+        parking.schedule_holds(connection, self.consumer, claimed_hashes, self.lease_schedule, crashes="crashes")
+        parking.advance_holds(connection, self.consumer, crash_counts.keys() - claimed_hashes)
+        return claimed
+
+    def _count_crash(self, connection: Connection, key_hash: int) -> None:
+        """Delete the events that the crashed process has finished, and count an attempt for the next event."""
+        event_ids = [event_id for (event_id,) in self._select_events(connection, key_hash, "event_id", PAGE_SIZE + 1)]
+        recorded = find_records(connection, self.consumer, event_ids)
+        parking.delete_events(connection, self.consumer, [*recorded])
+        if unfinished := [event_id for event_id in event_ids if event_id not in recorded]:
+            sql = "UPDATE inbox_parked SET attempts = attempts + 1 WHERE event_id = ? AND consumer = ? AND attempts < ?"
+            execute(connection, sql, unfinished[0], self.consumer, MAX_ATTEMPTS)
+        parking.schedule_holds(connection, self.consumer, [key_hash], Schedule(), crashes="crashes + 1")
+
+    def _read_page(self, connection: Connection, key_hash: int, page_size: int) -> list[ParkedEvent]:
+        """Read the first events of a hold, up to the first one that has failed before."""
+        summaries = self._select_events(connection, key_hash, "size, state", page_size)
+        count = 1
+        for total, (_, state) in zip(accumulate(size for size, _ in summaries), summaries, strict=True):
+            if total > PAGE_BYTES or state != "HELD":
+                break
+            count += 1
+        rows = self._select_events(connection, key_hash, self._event_columns(connection), max(1, count - 1))
+        return [*map(_to_event, rows)]
+
+    def _select_events(self, connection: Connection, key_hash: int, columns: str, limit: int) -> Sequence[Any]:
+        sql = (
+            f"SELECT {columns} FROM inbox_parked AS p{dialect_of(connection).force_index()}"
+            f" WHERE key_hash = {key_hash:d} AND consumer = ? ORDER BY key_position LIMIT {limit:d}"
+        )
+        return execute(connection, sql, self.consumer).all()
+
+    @staticmethod
+    def _event_columns(connection: Connection) -> str:
+        return (
+            "p.event_id, p.source, p.origin, p.message_key, p.headers, p.payload, p.state, p.attempts,"
+            f" {dialect_of(connection).seconds_since('p.parked_at')},"
+            " (SELECT 1 FROM inbox_event AS e WHERE e.consumer = p.consumer AND e.event_id = p.event_id)"
+        )
+
+    def renew(self, connection: Connection, hashes: Collection[int]) -> set[int]:
+        """Extend the leases of these claims, and return the hashes of those that another process has taken over."""
+        holds = parking.lock_holds(connection, self.consumer, hashes, skip_locked=self.skip_locked)
+        own = {key_hash for key_hash, hold in holds.items() if hold.claim == self.token}
+        parking.schedule_holds(connection, self.consumer, own, self.lease_schedule, crashes="crashes")
+        return holds.keys() - own
+
+    def release(self, connection: Connection, releases: Sequence[Release], *, ascii_only: bool = False) -> set[str]:
+        """Store the results of claims and end them. Return the IDs of the events whose failure was stored.
+
+        If a claim was lost, its hold and events are left to the new owner. The inbox records are still written, so
+        that the new owner does not start a handler that has already succeeded.
+        """
+        holds = parking.lock_holds(connection, self.consumer, [release.key_hash for release in releases])
+        if unrecorded := [event_id for release in releases for event_id in release.unrecorded]:
+            insert_records(connection, self.consumer, unrecorded)
+        own = [each for each in releases if each.key_hash in holds and holds[each.key_hash].claim == self.token]
+        finished, failures = [event_id for release in own for event_id in release.finished], {}
+        for key_hash, (event_id, failure) in [(release.key_hash, release.failed) for release in own if release.failed]:
+            if find_records(connection, self.consumer, [event_id]):  # Only the response to the commit was lost.
+                finished.append(event_id)
+            elif parking.record_failure(connection, self.consumer, key_hash, event_id, failure, ascii_only=ascii_only):
+                failures[event_id] = failure
+        parking.delete_events(connection, self.consumer, finished)
+        # A claim whose event has not run keeps its count of crashes.
+        unused = {release.key_hash for release in own if not (release.finished or release.failed)}
+        parking.schedule_holds(connection, self.consumer, unused, Schedule(), crashes="crashes")
+        parking.advance_holds(connection, self.consumer, {release.key_hash for release in own} - unused, failures)
+        return set(failures)
+
+
+def _to_event(row: Sequence[Any]) -> ParkedEvent:
+    event_id, source, origin, key, headers, body, state, attempts, age, is_recorded = row
+    message = (json.loads(key), json.loads(headers), bytes(body))
+    return ParkedEvent(event_id, source, origin, *message, state, attempts, float(age), bool(is_recorded))

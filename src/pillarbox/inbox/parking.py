@@ -1,0 +1,462 @@
+"""The SQL that parks a consumer's events in its database. ``claims.py`` has the SQL that runs them later.
+
+A *parked event* is a row of ``inbox_parked``: an event that was acknowledged to the broker but is not finished. A
+*hold* is a row of ``inbox_hold``. It groups the parked events of one ordering key and says when the first of them is
+due. While a key has a hold, its new events are parked too. An event that holds no key has a hold of its own.
+
+These rules always apply:
+
+1. An acknowledged event is recorded in the inbox, parked, or dropped by the failure policy.
+2. Every parked event has a hold, and every hold has a parked event. Changing either requires the hold's row lock.
+3. An event starts only after the earlier events of its key are recorded or dropped.
+
+Each function runs in the caller's transaction, which must be READ COMMITTED: a statement that follows the lock has to
+see the changes of the transaction that had the lock before. Handlers never lock a hold.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, Final, Literal, NamedTuple
+
+from sqlalchemy import Connection
+
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.raw_sql import chunked, chunked_by_weight, execute, placeholders
+from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_text
+from pillarbox.events.cloudevents import to_plain
+from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, TYPE
+from pillarbox.events.partitions import UNORDERED, hash_of
+from pillarbox.inbox.deduplication_sql import ROWS_PER_STATEMENT, insert_records
+
+ParkedState = Literal["RETRY", "DEAD", "HELD"]
+Action = Literal["replay", "retry", "discard", "erase"]
+
+STATES: Final[tuple[ParkedState, ...]] = ("DEAD", "HELD", "RETRY")
+
+STATEMENT_BYTES: Final = 400_000
+"""Events share an INSERT up to this size. With escaping, that fits into a ``max_allowed_packet`` of 1 MiB."""
+
+_EVENTS_PER_INSERT: Final = 100
+_MAX_NAME_LENGTH: Final = 255
+_ONE_EVENT: Final = "event_id = ? AND consumer = ?"
+
+
+def hash_key(source: str, key: str) -> int:
+    """Return the ``key_hash`` of the hold on an ordering key of one topic or queue."""
+    return hash_of(f"{source}\0{key}".encode("utf-8", "backslashreplace").decode())
+
+
+def hash_event_id(event_id: str) -> int:
+    """Return the ``key_hash`` of the hold for an event that holds no key. It is at least ``UNORDERED``."""
+    return hash_of(event_id) | UNORDERED
+
+
+class Failure(NamedTuple):
+    """Why an event has failed, and what happens to it next.
+
+    Attributes:
+        error: One line that describes the error.
+        attempts: The event's number of failed attempts, including this one if it counts.
+        delay: The seconds until the next attempt, or None if the event becomes a dead letter.
+        holds_key: Whether the later events of the key wait for this event.
+        missing_handler: The event type or task that the process has no handler for.
+    """
+
+    error: str
+    attempts: int
+    delay: float | None
+    traceback: str = ""
+    holds_key: bool = True
+    missing_handler: str | None = None
+
+    @property
+    def state(self) -> ParkedState:
+        return "DEAD" if self.delay is None else "RETRY"
+
+
+class NewEvent(NamedTuple):
+    """A message to park. ``origin`` is its position on the broker, as text."""
+
+    key_hash: int
+    event_id: str
+    source: str
+    origin: str
+    key: str | None
+    headers: Mapping[str, str]
+    body: bytes
+    failure: Failure | None = None
+
+
+class Schedule(NamedTuple):
+    """The values of a hold. It is due in ``delay`` seconds, or never if that is None."""
+
+    delay: float | None = 0.0
+    claim: str = ""
+    missing_handler: str | None = None
+
+    @classmethod
+    def after(cls, failure: Failure | None) -> Schedule:
+        return cls() if failure is None else cls(failure.delay, missing_handler=failure.missing_handler)
+
+
+class ParkResult(NamedTuple):
+    """The IDs of the events that `park` has stored, and of those among them that are the first of their hold."""
+
+    stored: set[str]
+    first: set[str]
+
+
+def park(
+    connection: Connection,
+    consumer: str,
+    events: Sequence[NewEvent],
+    claims: Mapping[str, Schedule] | None = None,
+    *,
+    ascii_only: bool = False,
+) -> ParkResult:
+    """Store events behind the parked events of their holds, in the order of ``events``.
+
+    An event is not stored if it is already parked, is recorded in the inbox, or was erased.
+
+    Args:
+        claims: By event ID, the claim to take if that event becomes the first of a new hold.
+        ascii_only: Escape all other characters, for a database whose encoding cannot store them.
+    """
+    first_events = {event.key_hash: event for event in reversed(events)}
+    holds = {
+        key_hash: (event.source, (claims or {}).get(event.event_id) or Schedule.after(event.failure))
+        for key_hash, event in first_events.items()
+    }
+    _insert_holds(connection, consumer, holds)
+    last_positions = _read_positions(connection, consumer, first_events, "DESC")
+    known_ids, erased_ids = _find_known(connection, consumer, [event.event_id for event in events])
+
+    positions, rows, result = dict(last_positions), [], ParkResult(set(), set())
+    for event in events:
+        if event.event_id not in known_ids and event.event_id not in result.stored:
+            if event.key_hash not in last_positions and event is first_events[event.key_hash]:
+                result.first.add(event.event_id)
+            positions[event.key_hash] = positions.get(event.key_hash, 0) + 1
+            rows.append((event, positions[event.key_hash]))
+            result.stored.add(event.event_id)
+    _insert_events(connection, consumer, rows, ascii_only)
+    if erased_ids:
+        insert_records(connection, consumer, erased_ids)
+
+    # A new hold was scheduled for its first event. Correct the holds whose first event was not stored after all.
+    new_holds = first_events.keys() - last_positions.keys()
+    advance_holds(connection, consumer, [key for key in new_holds if first_events[key].event_id not in result.first])
+    return result
+
+
+def _insert_holds(connection: Connection, consumer: str, holds: Mapping[int, tuple[str, Schedule]]) -> None:
+    """Create the missing holds, each with its source and schedule, and lock the existing ones in sorted order."""
+    dialect = dialect_of(connection)
+    for hashes in chunked(sorted(holds), _EVENTS_PER_INSERT):
+        rows, parameters = [], list[object]()
+        for key_hash in hashes:
+            source, schedule = holds[key_hash]
+            rows.append(f"({key_hash:d}, ?, ?, {_due_sql(connection, schedule.delay)}, ?, 0, ?, {dialect.now})")
+            parameters += (consumer, source, schedule.claim, schedule.missing_handler)
+        sql = (
+            "INSERT INTO inbox_hold (key_hash, consumer, source, due_at, claim, crashes, missing_handler, since)"
+            f" VALUES {', '.join(rows)}{dialect.on_conflict_update('key_hash, consumer', ['source'])}"
+        )
+        execute(connection, sql, *parameters)
+
+
+def _find_known(connection: Connection, consumer: str, event_ids: Sequence[str]) -> tuple[set[str], set[str]]:
+    """Return the IDs that are parked, recorded or erased, and separately the erased ones."""
+    known_ids, erased_ids = set[str](), set[str]()
+    for ids in chunked(event_ids, ROWS_PER_STATEMENT):
+        matches = f"event_id IN ({placeholders(ids)})"
+        sql = (
+            f"SELECT event_id, 0 FROM inbox_event WHERE consumer = ? AND {matches}"
+            f" UNION ALL SELECT event_id, 0 FROM inbox_parked WHERE consumer = ? AND {matches}"
+            f" UNION ALL SELECT event_id, 1 FROM inbox_erasure WHERE {matches} LIMIT {3 * len(ids)}"
+        )
+        for event_id, is_erased in execute(connection, sql, consumer, *ids, consumer, *ids, *ids):
+            known_ids.add(event_id)
+            if is_erased:
+                erased_ids.add(event_id)
+    return known_ids, erased_ids
+
+
+def _insert_events(
+    connection: Connection, consumer: str, events: Sequence[tuple[NewEvent, int]], ascii_only: bool
+) -> None:
+    now, rows = dialect_of(connection).now, []
+    for event, position in events:
+        plain_headers, headers = to_plain(event.headers), json.dumps(event.headers, separators=(",", ":"))
+        names = (event.origin, *map(plain_headers.get, (TYPE, AGGREGATE_TYPE, AGGREGATE_ID)))
+        failure, size = event.failure, len(event.body) + len(headers)
+        outcome = f"'{failure.state}', {min(failure.attempts, MAX_ATTEMPTS):d}, {now}" if failure else "'HELD', 0, NULL"
+        errors = _format_errors(failure, ascii_only) if failure else ("", "")
+        parameters = (
+            *(consumer, event.event_id, event.source),
+            *(name and _escape(sanitize_text(name), ascii_only)[:_MAX_NAME_LENGTH] for name in names),
+            *(*errors, json.dumps(event.key), headers, event.body),
+        )
+        values = f"({event.key_hash:d}, {position:d}, {size:d}, {now}, {outcome}, {placeholders(parameters)})"
+        rows.append((values, parameters, size + sum(map(len, errors))))
+    for chunk in chunked_by_weight(rows, _EVENTS_PER_INSERT, lambda row: row[2], STATEMENT_BYTES):
+        sql = (
+            "INSERT INTO inbox_parked (key_hash, key_position, size, parked_at, state, attempts, failed_at, consumer,"
+            " event_id, source, origin, event_type, aggregate_type, aggregate_id, error, traceback, message_key,"
+            f" headers, payload) VALUES {', '.join(values for values, _, _ in chunk)}"
+        )
+        execute(connection, sql, *(value for _, parameters, _ in chunk for value in parameters))
+
+
+def record_failure(
+    connection: Connection, consumer: str, key_hash: int, event_id: str, failure: Failure, *, ascii_only: bool = False
+) -> bool:
+    """Store the failure of a parked event whose hold is locked. Return False if the event is no longer parked.
+
+    An event that no longer holds its key moves to a hold of its own. The caller must then advance the old hold.
+    """
+    new_hash = key_hash if failure.holds_key else hash_event_id(event_id)
+    found = execute(connection, f"SELECT source FROM inbox_parked WHERE {_ONE_EVENT} LIMIT 1", event_id, consumer)
+    if (source := found.scalar()) is None:
+        return False
+    if new_hash != key_hash:
+        _insert_holds(connection, consumer, {new_hash: (source, Schedule.after(failure))})
+    sql = (
+        f"UPDATE inbox_parked SET key_hash = {new_hash:d}, state = '{failure.state}', error = ?, traceback = ?,"
+        f" attempts = {min(failure.attempts, MAX_ATTEMPTS):d}, failed_at = {dialect_of(connection).now}"
+        f" WHERE {_ONE_EVENT}"
+    )
+    execute(connection, sql, *_format_errors(failure, ascii_only), event_id, consumer)
+    return True
+
+
+def _format_errors(failure: Failure, ascii_only: bool) -> tuple[str, str]:
+    return _escape(failure.error, ascii_only), _escape(failure.traceback, ascii_only)
+
+
+def _escape(text: str, ascii_only: bool) -> str:
+    return text.encode("ascii", "backslashreplace").decode() if ascii_only else text
+
+
+# Holds
+
+
+class Hold(NamedTuple):
+    """A row of ``inbox_hold``. ``due_in`` is negative if the hold is overdue, and None behind a dead letter."""
+
+    key_hash: int
+    claim: str
+    crashes: int
+    missing_handler: str | None
+    due_in: float | None
+
+
+def find_holds(connection: Connection, consumer: str, hashes: Collection[int]) -> set[int]:
+    """Return the hashes that have a hold. This neither takes nor waits for a lock."""
+    sql = f"SELECT key_hash FROM {hold_table(connection)} WHERE {match_holds(connection, hashes)} LIMIT {len(hashes)}"
+    return set(execute(connection, sql, consumer).scalars()) if hashes else set()
+
+
+def lock_holds(
+    connection: Connection, consumer: str, hashes: Collection[int], *, skip_locked: bool = False
+) -> dict[int, Hold]:
+    """Lock the holds that exist, in the order of their hashes, and return them by hash."""
+    if not hashes:
+        return {}
+    dialect = dialect_of(connection)
+    sql = (
+        f"SELECT key_hash, claim, crashes, missing_handler, {dialect.seconds_since('due_at')}"
+        f" FROM {hold_table(connection)} WHERE {match_holds(connection, hashes)}"
+        f" ORDER BY key_hash LIMIT {len(hashes)}{dialect.for_update(skip_locked=skip_locked)}"
+    )
+    return {
+        key_hash: Hold(key_hash, claim, crashes, missing_handler, None if overdue is None else -float(overdue))
+        for key_hash, claim, crashes, missing_handler, overdue in execute(connection, sql, consumer)
+    }
+
+
+def schedule_holds(
+    connection: Connection, consumer: str, hashes: Collection[int], schedule: Schedule, *, crashes: str = "0"
+) -> None:
+    """Update locked holds. ``crashes`` is a SQL expression."""
+    if hashes:
+        sql = (
+            f"UPDATE {hold_table(connection)} SET due_at = {_due_sql(connection, schedule.delay)}, claim = ?,"
+            f" missing_handler = ?, crashes = {crashes} WHERE {match_holds(connection, hashes)}"
+        )
+        execute(connection, sql, schedule.claim, schedule.missing_handler, consumer)
+
+
+def advance_holds(
+    connection: Connection, consumer: str, hashes: Collection[int], failures: Mapping[str, Failure] | None = None
+) -> None:
+    """End the claims on locked holds, and schedule each hold for its first event. Delete the holds that are empty.
+
+    A hold is due immediately, unless its first event is a dead letter or is among the ``failures`` (by event ID).
+    """
+    # This must be a separate statement after the lock. Within one DELETE ... WHERE NOT EXISTS, PostgreSQL would not
+    # see an event that was parked while the DELETE waited for the lock, and that event would lose its hold.
+    heads = read_first_events(connection, consumer, hashes, "p.event_id, p.state")
+    if empty := [key_hash for key_hash in hashes if key_hash not in heads]:
+        _delete(connection, "inbox_hold", "PRIMARY", match_holds(connection, empty), consumer)
+    by_schedule: dict[Schedule, list[int]] = {}
+    for key_hash, (event_id, state) in heads.items():
+        schedule = Schedule(None) if state == "DEAD" else Schedule.after((failures or {}).get(event_id))
+        by_schedule.setdefault(schedule, []).append(key_hash)
+    for schedule, group in by_schedule.items():
+        schedule_holds(connection, consumer, group, schedule)
+
+
+def read_first_events(
+    connection: Connection, consumer: str, hashes: Collection[int], columns: str
+) -> dict[int, Sequence[Any]]:
+    """Return ``columns`` of each hold's first event. The alias of ``inbox_parked`` is ``p``."""
+    positions = _read_positions(connection, consumer, hashes, "ASC")
+    rows: dict[int, Sequence[Any]] = {}
+    for chunk in chunked([*positions.items()], _EVENTS_PER_INSERT):
+        matches = " OR ".join(f"(p.key_hash = {key:d} AND p.key_position = {position:d})" for key, position in chunk)
+        sql = (
+            f"SELECT p.key_hash, {columns} FROM inbox_parked AS p{dialect_of(connection).force_index()}"
+            f" WHERE p.consumer = ? AND ({matches}) LIMIT {len(chunk)}"
+        )
+        rows |= {row[0]: row[1:] for row in execute(connection, sql, consumer)}
+    return rows
+
+
+def _read_positions(
+    connection: Connection, consumer: str, hashes: Collection[int], order: Literal["ASC", "DESC"]
+) -> dict[int, int]:
+    """Return the first or last position of each hold that has events. The cost does not depend on their number."""
+    if not hashes:
+        return {}
+    # MySQL reads only one row if the ORDER BY lists the whole primary key.
+    position = (
+        f"SELECT key_position FROM inbox_parked AS p{dialect_of(connection).force_index()}"
+        " WHERE p.key_hash = inbox_hold.key_hash AND p.consumer = inbox_hold.consumer"
+        f" ORDER BY p.key_hash {order}, p.consumer {order}, p.key_position {order} LIMIT 1"
+    )
+    sql = (
+        f"SELECT key_hash, ({position}) FROM {hold_table(connection)}"
+        f" WHERE {match_holds(connection, hashes)} LIMIT {len(hashes)}"
+    )
+    return {key_hash: position for key_hash, position in execute(connection, sql, consumer) if position is not None}
+
+
+def delete_events(connection: Connection, consumer: str, event_ids: Sequence[str]) -> None:
+    """Delete parked events whose holds are locked. The caller must then advance those holds."""
+    for ids in chunked(event_ids, ROWS_PER_STATEMENT):
+        condition = f"event_id IN ({placeholders(ids)}) AND consumer = ?"
+        _delete(connection, "inbox_parked", "inbox_parked_event", condition, *ids, consumer)
+
+
+def _delete(connection: Connection, table: str, index: str, condition: str, *parameters: object) -> None:
+    # MySQL scans a small table and waits for each locked row. Only its multiple-table syntax accepts an index hint.
+    hint = dialect_of(connection).force_index(index)
+    execute(connection, f"DELETE {table if hint else ''} FROM {table}{hint} WHERE {condition}", *parameters)
+
+
+def hold_table(connection: Connection) -> str:
+    return f"inbox_hold{dialect_of(connection).force_index()}"
+
+
+def match_holds(connection: Connection, hashes: Iterable[int]) -> str:
+    """Return a condition for these holds. Its only parameter is the consumer's name."""
+    return f"{dialect_of(connection).id_in(hashes, 'key_hash')} AND consumer = ?"
+
+
+def _due_sql(connection: Connection, delay: float | None) -> str:
+    return "NULL" if delay is None else dialect_of(connection).now_plus(f"{delay:.3f}")
+
+
+# Limits
+
+
+class Usage(NamedTuple):
+    """The number of a consumer's parked events, and their total size in bytes."""
+
+    events: int = 0
+    size: int = 0
+
+
+def read_usage(connection: Connection, consumer: str) -> Usage:
+    """Count a consumer's parked events. This reads only the index ``inbox_parked_state``."""
+    sql = f"SELECT COUNT(*), SUM(size) FROM inbox_parked WHERE state IN {STATES} AND consumer = ?"
+    events, size = execute(connection, sql, consumer).one()
+    return Usage(events, int(size or 0))
+
+
+# Operators' actions
+
+
+class Operator(NamedTuple):
+    """Who acts on parked events and why, for the audit log."""
+
+    name: str
+    reason: str
+
+
+def act(connection: Connection, consumer: str, event_ids: Sequence[str], action: Action, by: Operator) -> list[str]:
+    """Apply an operator's action to at most 400 parked events, and record it in ``inbox_replay``.
+
+    * ``"replay"`` gives a dead letter a new set of attempts. It keeps its position among the events of its key.
+    * ``"retry"`` makes an event that waits for a retry due now. It keeps its count of attempts.
+    * ``"discard"`` and ``"erase"`` delete an event in any state. They write its inbox record, so that a redelivery is a
+      duplicate. ``"erase"`` does not copy the error to the audit log.
+
+    Returns:
+        The IDs of the events that the action applied to. The others are not parked, or are in another state.
+    """
+    states = {"replay": ("DEAD",), "retry": ("RETRY",)}.get(action, STATES)
+    holds, rows = _lock_events(connection, consumer, event_ids)
+    rows = [row for row in rows if row.state in states]
+    ids = [row.event_id for row in rows]
+    heads = read_first_events(connection, consumer, holds, "p.event_id")
+    for row in rows:
+        sql = (
+            "INSERT INTO inbox_replay (consumer, event_id, action, acted_at, acted_by, reason, attempts, error)"
+            f" VALUES (?, ?, ?, {dialect_of(connection).now}, ?, ?, ?, ?)"
+        )
+        error = "" if action == "erase" else row.error
+        execute(connection, sql, consumer, row.event_id, action, by.name, sanitize_text(by.reason), row.attempts, error)
+        if action == "replay":
+            sql = f"UPDATE inbox_parked SET state = 'RETRY', attempts = 0 WHERE {_ONE_EVENT}"
+            execute(connection, sql, row.event_id, consumer)
+    if ids and action in ("discard", "erase"):
+        insert_records(connection, consumer, ids)
+        delete_events(connection, consumer, ids)
+    # A claimed hold keeps its claim while it has events, because its handler may be running. Otherwise the next event
+    # could start beside that handler.
+    changed = [key_hash for key_hash, (first_id,) in heads.items() if first_id in ids]
+    remaining = _read_positions(connection, consumer, changed, "ASC")
+    advance_holds(connection, consumer, [key for key in changed if not (holds[key].claim and key in remaining)])
+    return ids
+
+
+def _lock_events(
+    connection: Connection, consumer: str, event_ids: Sequence[str]
+) -> tuple[dict[int, Hold], Sequence[Any]]:
+    """Lock the holds of these events, and return the holds and the events' current rows."""
+    if not event_ids:
+        return {}, []
+    sql = (
+        "SELECT key_hash, event_id, state, attempts, error FROM inbox_parked"
+        f" WHERE event_id IN ({placeholders(event_ids)}) AND consumer = ? LIMIT {len(event_ids)}"
+    )
+    holds: dict[int, Hold] = {}
+    for _ in range(3):  # An event can move once, to a hold of its own. The third read confirms that.
+        rows = execute(connection, sql, *event_ids, consumer).all()
+        if not (unlocked := {row.key_hash for row in rows} - holds.keys()):
+            break
+        holds |= lock_holds(connection, consumer, unlocked)
+    return holds, [row for row in rows if row.key_hash not in unlocked]
+
+
+def find_erased(connection: Connection, event_ids: Sequence[str]) -> list[str]:
+    """Return the IDs that are in ``inbox_erasure``."""
+    erased_ids: list[str] = []
+    for ids in chunked(event_ids, ROWS_PER_STATEMENT):
+        sql = f"SELECT event_id FROM inbox_erasure WHERE event_id IN ({placeholders(ids)}) LIMIT {len(ids)}"
+        erased_ids += execute(connection, sql, *ids).scalars()
+    return erased_ids
