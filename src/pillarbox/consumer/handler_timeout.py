@@ -1,14 +1,16 @@
 """Interrupt handlers that exceed their timeout, and log their stack.
 
-Python can interrupt a thread between two bytecodes, and a database can cancel a running statement. Nothing can
-interrupt other blocking C code, such as ``time.sleep`` or a socket read without a timeout. Until such a call returns,
-the handler's transaction stays open, its inbox record blocks duplicates of the event, and the timeout is logged again.
+Python can interrupt a thread between two bytecodes, and a database can cancel a running statement. In the main thread,
+a signal also ends a blocking system call, such as ``time.sleep`` or a socket read without a timeout. Nothing can end
+such a call in another thread. Until it returns, the handler's transaction stays open, its inbox record blocks
+duplicates of the event, and the timeout is logged again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ctypes
+import signal
 import sys
 import threading
 import time
@@ -27,6 +29,10 @@ _log = get_logger("pillarbox.consumer")
 
 MIN_REPORT_INTERVAL_SECONDS: Final = 10.0
 """The minimum time between two log entries about the same handler call."""
+
+WAKE_SIGNAL: Final[int | None] = getattr(signal, "SIGURG", None)
+"""Ends a blocking system call in the main thread while ``Consumer.run()`` handles signals. At other times, processes
+ignore this signal. Windows does not have it."""
 
 _CANCEL_TIMEOUT_SECONDS: Final = 5.0
 _NO_STACK: Final = "(the handler has finished)"
@@ -67,11 +73,13 @@ class ThreadInterrupter:
         self._cancel_statement = cancel_statement
 
     def interrupt(self) -> None:
-        _raise_in_thread(self._thread_id, HandlerInterrupted)
+        raise_in_thread(self._thread_id, HandlerInterrupted)
         self._cancel_statement()
+        if WAKE_SIGNAL is not None and self._thread_id == threading.main_thread().ident:
+            signal.pthread_kill(self._thread_id, WAKE_SIGNAL)  # the pending exception is raised in the signal handler
 
     def cancel_pending(self) -> None:
-        _raise_in_thread(self._thread_id, None)
+        raise_in_thread(self._thread_id, None)
 
     def format_stack(self) -> str:
         frame = sys._current_frames().get(self._thread_id)
@@ -220,7 +228,7 @@ class HandlerWatchdog:
             _log.exception("consumer %s: interrupting %s failed", self._consumer, call.name)
 
 
-def _raise_in_thread(thread_id: int, error_class: type[BaseException] | None) -> None:
+def raise_in_thread(thread_id: int, error_class: type[BaseException] | None) -> None:
     """Make a thread raise an exception at its next bytecode. None withdraws a pending exception."""
     exception = ctypes.py_object(error_class) if error_class is not None else None
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread_id), exception)

@@ -30,6 +30,7 @@ from pillarbox.db.dialects import dialect_of
 from pillarbox.db.engines import BEGIN_OPTION
 from pillarbox.db.errors import rejects_all_writes, translate_error
 from pillarbox.db.inspection import check_schema
+from pillarbox.db.network_timeouts import copy_engine_with_timeouts, set_client_timeouts, set_server_timeouts
 from pillarbox.db.pooler import disable_prepare_behind_pooler
 from pillarbox.db.private_sqlalchemy import get_pool_capacity
 from pillarbox.db.transaction_state import driver_of, ends_transaction
@@ -67,12 +68,16 @@ class InboxConnection:
         """Return the maximum number of connections that the engine can open, or None if there is no limit."""
         return get_pool_capacity(engine)
 
+    @staticmethod
+    def prepare_engine(engine: Engine) -> Engine:
+        """Return the engine for a consumer's connections. On a server, it is a copy with timeouts and its own pool."""
+        return copy_engine_with_timeouts(engine) if dialect_of(engine).has_server else engine
+
     def __init__(self, engine: Engine, watchdog: HandlerWatchdog | None = None) -> None:
         self.engine = engine
         self.dialect = dialect_of(engine)
         handler_timeout = watchdog.timeout if watchdog is not None else None
         self.idle_timeout = max(IDLE_TIMEOUT_SECONDS, 2 * (handler_timeout or 0.0))
-        self._idle_timeout_sql = self.dialect.set_idle_session_timeout(self.idle_timeout)
         self._write_timeouts = self.dialect.limit_transaction(lock_wait=LOCK_WAIT_SECONDS, idle=self.idle_timeout)
         self._restore_timeouts_sql: str | None = None  # Set while the session has the timeouts of write().
         self._watchdog = watchdog
@@ -93,7 +98,14 @@ class InboxConnection:
 
     def is_outage(self, error: BaseException) -> bool:
         """Return whether a handler's error was caused by the database, and would occur for any event."""
-        return self.lost or rejects_all_writes(error) or self._is_driver_busy()
+        return self.rejects_writes(error) or self.lost or self._is_driver_busy()
+
+    def rejects_writes(self, error: BaseException) -> bool:
+        """Return whether a handler or a commit failed because the database is read-only or its disk is full.
+
+        Unlike a lost connection, which the handler itself may have caused, this never counts as an attempt.
+        """
+        return rejects_all_writes(error)
 
     def _is_driver_busy(self) -> bool:
         """Return True if the driver is still busy. libpq may report this if the connection broke during a send."""
@@ -218,14 +230,14 @@ class InboxConnection:
             self.engine.dispose()
 
     def close(self) -> None:
-        """Return the connection to its pool. If an idle timeout was set on the connection, disconnect it instead."""
+        """Disconnect from the server. On SQLite, return the connection to its pool."""
         connection, self._connection, self._guard, self._must_reconnect = self._connection, None, None, False
         self._restore_timeouts_sql = None
         if connection is None or connection.closed:
             return
         try:
-            if self._idle_timeout_sql and not connection.invalidated:
-                connection.detach()  # other users of the pool must not inherit the timeout
+            if self.dialect.has_server and not connection.invalidated:
+                connection.detach()  # the pool must not reuse a session that has these timeouts or is in a bad state
             connection.close()
         except SQLAlchemyError as error:
             _log.debug("closing a database connection failed: %s", error)
@@ -237,9 +249,10 @@ class InboxConnection:
         if recently_used and connection is not None and not connection.closed and not connection.invalidated:
             return connection
         self.close()
-        connection = self.engine.connect()
+        connection = self._open()
         try:
             if self.dialect.has_server:  # SQLite needs no settings, and has only one isolation level
+                set_client_timeouts(connection)
                 with connection.begin():
                     self._configure(connection)
                 connection = connection.execution_options(isolation_level="READ COMMITTED")
@@ -255,11 +268,16 @@ class InboxConnection:
         self._connection, self._guard, self._last_used_at = connection, TransactionGuard(connection), time.monotonic()
         return connection
 
+    def _open(self) -> Connection:
+        try:
+            return self.engine.connect()
+        except OSError as error:  # SQLAlchemy does not wrap asyncpg's timeouts and network errors
+            raise OperationalError("(connecting)", None, error) from error
+
     def _configure(self, connection: Connection) -> None:
-        """Prepare a new connection. This runs inside a transaction."""
+        """Prepare a new connection to a server. This runs inside a transaction."""
         disable_prepare_behind_pooler(connection)
-        if self._idle_timeout_sql:  # MySQL only; on PostgreSQL, each transaction sets the timeout
-            connection.exec_driver_sql(self._idle_timeout_sql)
+        set_server_timeouts(connection, self.idle_timeout)
 
 
 class AsyncInboxConnection(InboxConnection):

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from queue import Empty, SimpleQueue
 from types import FrameType
+from typing import Any, Final
 
-from pillarbox.consumer.handler_timeout import ShutdownInterrupted
+from pillarbox.consumer.handler_timeout import WAKE_SIGNAL, ShutdownInterrupted, raise_in_thread
 from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
+
+_STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
 class Flag:
@@ -165,52 +170,92 @@ def shutdown_on_signals(stop: Callable[[], None], timeout: float) -> Iterator[No
 
     If the block is still running ``timeout`` seconds later, or if a second signal arrives, raise ShutdownInterrupted.
 
-    The previous signal handlers are restored on exit. Outside the main thread, where Python does not allow signal
-    handlers, this does nothing. Python handles a signal that arrives just before a blocking call after that call.
+    The previous signal handlers are restored on exit, and in forked processes. Outside the main thread, where Python
+    does not allow signal handlers, this does nothing. Python handles a signal that arrives just before a blocking call
+    after that call.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    handler = _SignalHandler(stop, timeout)
-    previous_handlers = {number: signal.signal(number, handler) for number in (signal.SIGTERM, signal.SIGINT)}
+    shutdown = _SignalShutdown(stop, timeout)
     try:
+        shutdown.install()
         yield
     finally:
-        handler.disable()
-        for signal_number, previous in previous_handlers.items():
-            signal.signal(signal_number, previous if previous is not None else signal.SIG_DFL)
+        shutdown.uninstall()
 
 
-class _SignalHandler:
+class _SignalShutdown:
+    """Queues SIGTERM and SIGINT for a thread that stops the consumer.
+
+    The signal handler is a C function. In a Python function, the pending exception of a handler timeout would be raised
+    before the first statement, and the signal would be lost.
+    """
+
     def __init__(self, stop: Callable[[], None], timeout: float) -> None:
         self._stop = stop
         self._timeout = timeout
-        self._timer: threading.Timer | None = None
-        self._disabled = False
+        self._signals: SimpleQueue[int | None] = SimpleQueue()  # None ends the thread
+        self._thread = threading.Thread(target=self._watch, name="pillarbox-signals", daemon=True)
+        self._previous_handlers: dict[int, Any] = {}
+        self._must_interrupt = False
+        self._finished = threading.Event()
+        self._forking_thread = threading.local()
 
-    def __call__(self, _number: int, _frame: FrameType | None) -> None:
-        if self._disabled:
+    def install(self) -> None:
+        self._thread.start()
+        # Python passes the current frame as the second argument, `block`, which SimpleQueue ignores.
+        handlers: dict[int, Any] = dict.fromkeys(_STOP_SIGNALS, self._signals.put)
+        if WAKE_SIGNAL is not None:
+            handlers[WAKE_SIGNAL] = self._on_wake
+            os.register_at_fork(before=self._block, after_in_parent=self._unblock, after_in_child=self._reset_child)
+        for number, handler in handlers.items():
+            self._previous_handlers[number] = signal.signal(number, handler)
+
+    def uninstall(self) -> None:
+        self._finished.set()
+        self._signals.put(None)
+        self._restore_handlers()
+        self._thread.join()
+
+    def _restore_handlers(self) -> None:
+        while self._previous_handlers:
+            number, previous = self._previous_handlers.popitem()
+            signal.signal(number, previous if previous is not None else signal.SIG_DFL)
+
+    def _watch(self) -> None:
+        if self._signals.get() is None:
             return
-        if self._timer is not None:  # this is a second signal, from the user or from the timer
-            raise ShutdownInterrupted
         self._stop()
-        self._timer = threading.Timer(self._timeout, _signal_main_thread)
-        self._timer.daemon = True
-        self._timer.start()
+        with suppress(Empty):
+            if self._signals.get(timeout=self._timeout) is None:
+                return
+        main_thread_id = threading.main_thread().ident or 0
+        if WAKE_SIGNAL is None:
+            raise_in_thread(main_thread_id, ShutdownInterrupted)
+            return
+        self._must_interrupt = True
+        # Repeat the signal, because it has no effect just before a system call, or together with a handler timeout.
+        while self._must_interrupt and not self._finished.is_set():
+            signal.pthread_kill(main_thread_id, WAKE_SIGNAL)
+            self._finished.wait(0.1)
 
-    def disable(self) -> None:
-        self._disabled = True
-        if self._timer is not None:
-            self._timer.cancel()
+    def _on_wake(self, _number: int, _frame: FrameType | None) -> None:
+        if self._must_interrupt and not self._finished.is_set():
+            self._must_interrupt = False
+            raise ShutdownInterrupted
 
+    # A process that a handler forks must not inherit these signal handlers, or it would ignore terminate(). Signals are
+    # blocked during the fork, so that one that arrives immediately waits until the child has reset its handlers.
 
-def _signal_main_thread() -> None:
-    """Send SIGTERM to the main thread. This interrupts even an event handler that is blocked in a system call.
+    def _block(self) -> None:
+        if self._previous_handlers:  # fork hooks cannot be unregistered, so they still run after uninstall()
+            self._forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
 
-    A signal that is sent to the whole process could reach the timer's thread, and the system call would stay blocked.
-    """
-    main_thread_id = threading.main_thread().ident
-    if main_thread_id is not None and hasattr(signal, "pthread_kill"):
-        signal.pthread_kill(main_thread_id, signal.SIGTERM)
-    else:
-        signal.raise_signal(signal.SIGTERM)
+    def _unblock(self) -> None:
+        if (mask := vars(self._forking_thread).pop("mask", None)) is not None:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, set(_STOP_SIGNALS) - mask)
+
+    def _reset_child(self) -> None:
+        self._restore_handlers()
+        self._unblock()

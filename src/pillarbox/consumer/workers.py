@@ -29,8 +29,7 @@ from pillarbox.consumer.inbox_connection import AsyncInboxConnection, InboxConne
 from pillarbox.consumer.processor import ProcessJobs
 from pillarbox.consumer.settings import ConsumerSettings
 from pillarbox.consumer.work_queue import WorkQueue
-from pillarbox.db.private_sqlalchemy import copy_engine_with_new_pool
-from pillarbox.db.sessions import same_engine
+from pillarbox.db.network_timeouts import copy_engine_with_timeouts
 from pillarbox.errors import InvalidConsumerError
 from pillarbox.logs import get_logger
 
@@ -97,13 +96,13 @@ class _SyncWorkers(Workers):
         owns_engine: bool,
         connection_class: type[InboxConnection],
     ) -> None:
-        self._engine = engine
+        self._engine = connection_class.prepare_engine(engine)
         self._settings = settings
         self._name = name
-        self._owns_engine = owns_engine
+        self._owns_engine = owns_engine or self._engine is not engine
         self._connection_class = connection_class
         with _active_workers_lock:
-            in_use = sum(other._settings.workers for other in _active_workers if same_engine(other._engine, engine))
+            in_use = sum(other._settings.workers for other in _active_workers if other._engine.pool is engine.pool)
             check_pool(engine, settings.workers, connection_class, in_use)
             _active_workers.add(self)
 
@@ -175,7 +174,7 @@ class AsyncWorkers(Workers):
     def __init__(self, engine: AsyncEngine, settings: ConsumerSettings, name: str) -> None:
         check_pool(engine.sync_engine, settings.workers)
         # An async connection works only in the event loop that opened it, so the application's pool cannot be used.
-        self._engine = AsyncEngine(copy_engine_with_new_pool(engine.sync_engine))
+        self._engine = AsyncEngine(copy_engine_with_timeouts(engine.sync_engine))
         self._worker_count = settings.workers
         self._loop = LoopThread(f"pillarbox-loop-{name}")
         self._work_available = asyncio.Event()

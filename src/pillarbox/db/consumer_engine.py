@@ -1,7 +1,7 @@
 """Create the engine of a consumer that was given a database URL.
 
 Handlers run arbitrary queries. So this engine, unlike the relay's, has no statement timeout and does not restrict
-query plans. It only has timeouts for connecting and for an unresponsive network.
+query plans. The consumer adds the timeouts of ``network_timeouts``, as it does for an application's engine.
 """
 
 from __future__ import annotations
@@ -21,26 +21,17 @@ from pillarbox.db.tls import enforce_tls
 
 E = TypeVar("E", Engine, AsyncEngine)
 
-_CONNECT_TIMEOUT_SECONDS: Final = 10
-_ASYNC_MYSQL_ARGS: Final = {"connect_timeout": _CONNECT_TIMEOUT_SECONDS, "charset": "utf8mb4"}
+_ASYNC_MYSQL_ARGS: Final = {"charset": "utf8mb4"}
 _MYSQL_ARGS: Final = {**_ASYNC_MYSQL_ARGS, "read_timeout": 300, "write_timeout": 60}
-_LIBPQ_ARGS: Final = {
-    "connect_timeout": _CONNECT_TIMEOUT_SECONDS,
-    # By default, the driver uses the database's encoding, such as LATIN1, and fails on text that it cannot encode.
-    # With UTF-8, the driver can send any text, and the server rejects the characters that it cannot store.
-    "client_encoding": "utf8",
-    "keepalives_idle": 30,
-    "keepalives_interval": 10,
-    "keepalives_count": 3,
-    "tcp_user_timeout": 60_000,
-}
+# By default, the driver uses the database's encoding, such as LATIN1, and fails on text that it cannot encode.
+# With UTF-8, the driver can send any text, and the server rejects the characters that it cannot store.
+_LIBPQ_ARGS: Final = {"client_encoding": "utf8"}
 _CONNECT_ARGS: Final[Mapping[str, Mapping[str, Any]]] = {
     "pymysql": _MYSQL_ARGS,
     "mysqldb": _MYSQL_ARGS,
     "psycopg": _LIBPQ_ARGS,
     "psycopg2": _LIBPQ_ARGS,
     "psycopg_async": _LIBPQ_ARGS,
-    "asyncpg": {"timeout": _CONNECT_TIMEOUT_SECONDS},
     "aiomysql": _ASYNC_MYSQL_ARGS,
     "asyncmy": _ASYNC_MYSQL_ARGS,
 }

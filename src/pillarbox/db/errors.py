@@ -58,12 +58,18 @@ _MYSQL_CODES: Final = {
     **dict.fromkeys(
         (1158, 1159, 1160, 1161, 1180, 1184, 1203, 1226, 1317, 1927, 1969, 3024, 3032, 4031), ErrorKind.UNAVAILABLE
     ),
+    **dict.fromkeys((14, 1026, 1030, 3019, 3675), ErrorKind.UNAVAILABLE),
     **dict.fromkeys((2002, 2003, 2005, 2006, 2013, 2014, 2026, 2045, 2055), ErrorKind.UNAVAILABLE),
     **dict.fromkeys((9001, 9002, 9006), ErrorKind.UNAVAILABLE),  # ProxySQL could not reach a backend server.
 }
 _MYSQL_CLIENT_ERRORS: Final = range(2000, 3000)
-_MYSQL_DISK_FULL: Final = (3, 1021, 1114)
+_MYSQL_DISK_FULL: Final = (3, 1021, 1114, 3019, 3675)
+_MYSQL_FILE_ERRORS: Final = (14, 1026, 1030, 1180)
+"""MySQL's codes whose message quotes the operating system's error number. A full disk has the number 28."""
 _POSTGRES_DISK_FULL: Final = "53100"
+_SQLITE_DISK_ERRORS: Final = (10, 13)  # SQLite reports a full disk as an I/O error if it cannot extend its WAL index.
+_TEMPORARY_FILE_NAMES: Final = ("pgsql_tmp", "#sql")
+_MAX_CAUSES: Final = 10
 _POSTGRES_CODES: Final = {
     **dict.fromkeys(("40001", "40P01", "55P03"), ErrorKind.LOCK_CONFLICT),
     "25006": ErrorKind.READ_ONLY,
@@ -123,12 +129,26 @@ def sqlstate_of(driver_error: BaseException | None) -> str | None:
 
 
 def rejects_all_writes(error: BaseException) -> bool:
-    """Return True if the error shows that the server is read-only or its disk is full."""
-    if not isinstance(error, exc.DBAPIError) or error.orig is None:
+    """Return True if the error, or one that it was raised from, shows that the server is read-only or its disk is full.
+
+    A lack of memory or of space for temporary files does not count, because a single large query can cause it.
+    """
+    cause: BaseException | None = error
+    for _ in range(_MAX_CAUSES):
+        if isinstance(cause, exc.DBAPIError) and cause.orig is not None:
+            return classify_error(cause) is ErrorKind.READ_ONLY or _is_disk_full(cause.orig)
+        cause = cause.__cause__ if cause is not None else None
+    return False
+
+
+def _is_disk_full(error: BaseException) -> bool:
+    if any(name in str(error) for name in _TEMPORARY_FILE_NAMES):
         return False
-    sqlstate = sqlstate_of(error.orig)
-    code = error.orig.args[0] if error.orig.args else None
-    return classify_error(error) is ErrorKind.READ_ONLY or code in _MYSQL_DISK_FULL or sqlstate == _POSTGRES_DISK_FULL
+    if error.args and isinstance(code := error.args[0], int):
+        return code in _MYSQL_DISK_FULL or (code in _MYSQL_FILE_ERRORS and " 28 " in str(error))
+    return (
+        sqlstate_of(error) == _POSTGRES_DISK_FULL or getattr(error, "sqlite_errorcode", 0) & 0xFF in _SQLITE_DISK_ERRORS
+    )
 
 
 def _classify_driver_error(error: BaseException) -> ErrorKind:

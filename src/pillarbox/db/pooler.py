@@ -20,7 +20,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 
 # Keys in Connection.info
 _SETUP_SQL_KEY: Final = "pillarbox.settings"
-_POOLER_CHECKED_KEY: Final = "pillarbox.pooler"
+_IS_POOLED_KEY: Final = "pillarbox.pooler"
 
 _STARTUP_OPTION: Final = re.compile(r"(?:-c\s*|--)([\w.]+)=((?:\\.|\S)*)")
 _SELECT_PID: Final = "SELECT pg_backend_pid()"
@@ -56,12 +56,12 @@ def support_poolers(engine: Engine, connect: Callable[..., Any] | None = None) -
                 raise
             connection = open_connection(*args, **without_options)
             options_rejected = True
-        record.info[_POOLER_CHECKED_KEY] = True
         try:
             is_direct = not options_rejected and not is_pooled(connection)
         except BaseException:
             connection.close()
             raise
+        record.info[_IS_POOLED_KEY] = not is_direct
         if is_direct:
             return connection
         apply_options_per_transaction(record, connection, options)
@@ -98,14 +98,19 @@ def disable_prepare_behind_pooler(connection: Connection) -> None:
     psycopg prepares a statement after five executions and then runs it by name. In another server session, that name
     may belong to a different statement. If its parameter types match, that statement runs instead, without an error.
     """
-    if connection.dialect.name != "postgresql" or _POOLER_CHECKED_KEY in connection.info:
+    if connection.dialect.name != "postgresql":
         return
-    connection.info[_POOLER_CHECKED_KEY] = True
     driver_connection: Any = connection.connection.driver_connection
-    if getattr(driver_connection, "prepare_threshold", None) is not None:
-        actual_pid = connection.exec_driver_sql(_SELECT_PID).scalar_one()
-        if actual_pid != _get_announced_pid(driver_connection):
-            driver_connection.prepare_threshold = None
+    if getattr(driver_connection, "prepare_threshold", None) is not None and leads_to_pooler(connection):
+        driver_connection.prepare_threshold = None
+
+
+def leads_to_pooler(connection: Connection) -> bool:
+    """Return True if a PostgreSQL connection leads to a pooler, or if its driver cannot tell."""
+    if _IS_POOLED_KEY not in connection.info:
+        announced_pid = _get_announced_pid(connection.connection.driver_connection)
+        connection.info[_IS_POOLED_KEY] = connection.exec_driver_sql(_SELECT_PID).scalar_one() != announced_pid
+    return bool(connection.info[_IS_POOLED_KEY])
 
 
 def is_pooled(dbapi_connection: Any) -> bool:
@@ -119,11 +124,11 @@ def is_pooled(dbapi_connection: Any) -> bool:
     return bool(actual_pid != _get_announced_pid(getattr(dbapi_connection, "driver_connection", dbapi_connection)))
 
 
-def _get_announced_pid(driver_connection: Any) -> int:
-    """Return the server's process ID that the driver's connection object received when it connected."""
-    is_asyncpg = hasattr(driver_connection, "get_server_pid")
-    pid: int = driver_connection.get_server_pid() if is_asyncpg else driver_connection.info.backend_pid
-    return pid
+def _get_announced_pid(driver_connection: Any) -> int | None:
+    """Return the server's process ID that the driver received when it connected, or None for an unknown driver."""
+    if hasattr(driver_connection, "get_server_pid"):  # asyncpg
+        return int(driver_connection.get_server_pid())
+    return int(driver_connection.info.backend_pid) if hasattr(driver_connection, "info") else None
 
 
 def _is_rejection_of_options(message: str) -> bool:

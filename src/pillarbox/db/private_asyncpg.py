@@ -1,4 +1,4 @@
-"""Every use of asyncpg's private attributes. ``tests/integration/outbox/test_plain_drivers.py`` covers them."""
+"""Every use of asyncpg's private attributes. ``test_plain_drivers.py`` and ``test_silent_hosts.py`` cover them."""
 
 from __future__ import annotations
 
@@ -12,3 +12,7 @@ def get_real_connection(connection: Any) -> Any:
     no public way to get it, and neither the proxy nor the result of ``get_settings()`` supports weak references.
     """
     return getattr(connection, "_con", connection)
+
+
+def get_file_descriptor(connection: Any) -> int:
+    return int(connection._transport.get_extra_info("socket").fileno())

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from inspect import getclosurevars, isfunction
 from typing import TYPE_CHECKING, Any
 
@@ -63,6 +63,26 @@ def get_connect_arguments(engine: Engine) -> tuple[list[Any], dict[str, Any]] | 
     variables = getclosurevars(creator).nonlocals if isfunction(creator) else {}
     positional = variables.get("cargs_tup", variables.get("cargs", ()))  # The name depends on the 2.0.x release.
     return (list(positional), dict(variables["cparams"])) if "cparams" in variables else None
+
+
+def add_default_connect_arguments(engine: Engine, defaults: Mapping[str, Any]) -> None:
+    """Add connect arguments for this engine's pool only. This has no effect if the engine has a custom ``creator``.
+
+    A ``do_connect`` listener cannot do this, because an engine shares such listeners with its copies.
+    """
+    if (arguments := get_connect_arguments(engine)) is None:
+        return
+    # `get_connect_arguments` finds these variables by name, as it does in SQLAlchemy's own creator.
+    dialect, cargs, cparams = engine.dialect, arguments[0], {**defaults, **arguments[1]}
+
+    def connect(connection_record: ConnectionPoolEntry | None = None) -> Any:
+        args, kwargs = list(cargs), dict(cparams)
+        for listener in dialect.dispatch.do_connect:
+            if (connection := listener(dialect, connection_record, args, kwargs)) is not None:
+                return connection
+        return dialect.connect(*args, **kwargs)
+
+    engine.pool._creator = connect
 
 
 def call_creator(engine: Engine, record: ConnectionPoolEntry) -> Any:

@@ -79,13 +79,7 @@ def _check_consumers() -> Iterator[checks.CheckMessage]:
     consumers = discover(import_errors.append)
     yield from (_message(error) for error in import_errors)
     for name, consumer in consumers.items():
-        if isinstance(consumer, Consumer):
-            try:
-                consumer.check_pool()
-            except InvalidConsumerError as error:
-                error.message = f"The consumer {name!r} cannot start: {error.message}"
-                yield _message(error)
-        else:
+        if not isinstance(consumer, Consumer):
             text = f"The consumer {name!r} has its own connections, so ORM writes do not commit with its inbox records."
             yield _message(InvalidConsumerError(text, fix="Import Consumer from pillarbox.django."))
 

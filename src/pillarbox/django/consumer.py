@@ -26,7 +26,7 @@ from pillarbox.consumer.consumer import H
 from pillarbox.consumer.handlers import Handler
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.runtime import ConsumerRuntime
-from pillarbox.consumer.workers import check_pool
+from pillarbox.db.network_timeouts import timeout_arguments
 from pillarbox.django import conf
 from pillarbox.django.engines import standalone_engine
 from pillarbox.django.transactions import atomic_engine
@@ -42,7 +42,6 @@ from pillarbox.relay_factory import import_consumer_broker
 
 log = get_logger("pillarbox.consumer")
 
-_DEFAULT_POOL_SIZE: Final = 4  # psycopg_pool's default
 _USES_PILLARBOX: Final = re.compile(rb"pillarbox|\.on(?:_batch)?\(")  # an import, or a handler's decorator
 
 
@@ -50,54 +49,67 @@ class _DjangoConnection(InboxConnection):
     """Gives a worker the connection that Django keeps for the worker's thread."""
 
     _statement_error: BaseException | None = None  # The driver's error for the handler's last failed statement.
-
-    pool_setting = '"pool": {{"max_size": {size}}} in the OPTIONS of the database'
+    _replaced_settings: tuple[Any, dict[str, Any]] | None = None  # Django's connection, and its original settings.
 
     @staticmethod
-    def get_pool_size(engine: Engine) -> int | None:
-        """Return the size of Django's connection pool, or None without a pool.
-
-        This reads the settings, because system checks must not create the pool.
-        """
-        pool = connections[engine.dialect.alias].settings_dict["OPTIONS"].get("pool")  # type: ignore[attr-defined]
-        if not pool:
-            return None
-        options = {} if pool is True else pool
-        return int(options.get("max_size") or options.get("min_size", _DEFAULT_POOL_SIZE))
+    def prepare_engine(engine: Engine) -> Engine:
+        """Return the engine unchanged, because Django opens the connections. `_open` adds the timeouts."""
+        return engine
 
     @property
     def _db(self) -> Any:
         return connections[self.engine.dialect.alias]  # type: ignore[attr-defined]
 
     def is_outage(self, error: BaseException) -> bool:
-        """Return whether the database is unavailable. Also invalidate the connection if it was lost.
-
-        If a statement of the handler failed, examine that statement's error instead of `error`, because the handler
-        may have caught the statement's error and raised a different exception. The saved error is then cleared.
-        """
-        statement_error, self._statement_error = self._statement_error, None
-        cause = error.__cause__ if isinstance(error, Error) and statement_error is None else statement_error
-        if isinstance(cause, self._db.Database.Error):
-            if self._connection and self.engine.dialect.is_disconnect(cause, self._db.connection, None):
-                self._connection.invalidate(cause)
-            error = DBAPIError(None, None, cause)
+        """Return whether the database is unavailable. Also invalidate the connection if it was lost."""
+        cause = self._find_driver_error(error)
+        if cause and self._connection and self.engine.dialect.is_disconnect(cause, self._db.connection, None):
+            self._connection.invalidate(cause)
         return super().is_outage(error)
+
+    def rejects_writes(self, error: BaseException) -> bool:
+        cause = self._find_driver_error(error)
+        return super().rejects_writes(DBAPIError(None, None, cause) if cause else error)
+
+    def _find_driver_error(self, error: BaseException) -> Any:
+        """Return the driver's error for the handler's last failed statement, or the one behind ``error``, or None.
+
+        The statement's error comes first, because the handler may have caught it and raised a different exception.
+        """
+        cause = self._statement_error or (error.__cause__ if isinstance(error, Error) else None)
+        return cause if isinstance(cause, self._db.Database.Error) else None
 
     def end(self, session: Session) -> None:
         """End the transaction, and return connections to other databases to their pools, for other workers to use."""
         super().end(session)
+        self._statement_error = None
         if not self._db.in_atomic_block:
             for other in connections.all(initialized_only=True):
                 if other is not self._db and not other.in_atomic_block and getattr(other, "pool", None):
                     other.close()
 
     def close(self) -> None:
-        was_open, must_reconnect, db = self._connection is not None, self._must_reconnect, self._db
+        was_open, db = self._connection is not None, self._db
         super().close()
-        if was_open and not db.in_atomic_block:
-            if must_reconnect and db.connection is not None and getattr(db, "pool", None):
-                db.connection.close()  # Otherwise Django's pool would reuse this connection, even after a failover.
+        if (was_open or self._replaced_settings) and not db.in_atomic_block:
             db.close()
+        if self._replaced_settings:
+            (db, settings), self._replaced_settings = self._replaced_settings, None
+            db.settings_dict = settings
+
+    def _open(self) -> Connection:
+        """Reconnect this thread with timeouts. Other threads keep the project's settings.
+
+        The connection bypasses Django's pool, whose idle connections would hang after a failover.
+        """
+        db = self._db
+        if self.dialect.has_server and not db.in_atomic_block:
+            db.close()
+            options = timeout_arguments(self.engine.dialect.driver) | db.settings_dict["OPTIONS"]
+            options.pop("pool", None)
+            self._replaced_settings = db, db.settings_dict
+            db.settings_dict = db.settings_dict | {"OPTIONS": options}
+        return super()._open()
 
     def _connect(self) -> Connection:
         """Return the worker's connection, after cleaning up old connections as Django does between requests.
@@ -256,14 +268,6 @@ class Consumer(consume.Consumer):
             broker_options=broker_options,
             schema_registry=schema_registry or conf.current().values["SCHEMA_REGISTRY"],
         )
-
-    def check_pool(self) -> None:
-        """Check that Django's connection pool has a connection for each worker.
-
-        Raises:
-            InvalidConsumerError: The pool is too small (PB-041).
-        """
-        check_pool(atomic_engine(conf.resolve_alias(self.using)), self._runtime.settings.workers, _DjangoConnection)
 
     def _register(self, event_type: type | str, local_names: Mapping[str, Any], *, batched: bool) -> Callable[[H], H]:
         register: Callable[[H], H] = super()._register(event_type, local_names, batched=batched)

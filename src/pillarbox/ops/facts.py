@@ -245,6 +245,7 @@ class Facts:
     orphans: Orphans | None = None
     log: LogFacts | None = None
     locks: Sequence[BlockingSession] = ()
+    handler_blockers: Mapping[str, Sequence[BlockingSession]] = field(default_factory=dict)  # by inbox database
     incidents: Sequence[Incident] = ()
     stats: Sequence[MinuteStats] = ()
     write_rate: float = 0.0

@@ -33,7 +33,7 @@ from pillarbox.ops.facts import Backlog, Facts, Finding
 from pillarbox.ops.missed_events import Read, add_missed_events
 from pillarbox.ops.sql import facts as queries
 from pillarbox.ops.sql.inbox import is_read_only, summarize_problems
-from pillarbox.ops.sql.locks import MIN_LOCK_SECONDS, find_blocking_sessions
+from pillarbox.ops.sql.locks import MIN_LOCK_SECONDS, find_blocking_sessions, find_handler_blockers
 from pillarbox.ops.sql.retention import has_forced_prune, read_retention, read_unpruned_inbox_age
 from pillarbox.ops.subscriptions import add_consumers
 
@@ -212,8 +212,11 @@ class Monitor:
         }
         latest = [consumer.heartbeats[0] for consumer in facts.consumers if consumer.heartbeats]
         silent = {beat.database for beat in latest if not is_running(beat)}
+        running = (beat for consumer in facts.consumers for beat in consumer.running)
+        slow = {beat.database for beat in running if beat.report.handling_seconds >= MIN_LOCK_SECONDS}
         facts = replace(
             facts,
+            handler_blockers={database: inboxes[database](find_handler_blockers) or () for database in slow},
             read_only=[database for database in silent if inboxes[database](is_read_only)],
             forced_prune=any(inboxes[database](has_forced_prune) for database in {beat.database for beat in latest}),
         )

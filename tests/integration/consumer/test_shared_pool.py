@@ -1,4 +1,4 @@
-"""Consumers that share an engine must fit into its connection pool together."""
+"""Consumers that share a SQLite engine must fit into its connection pool together."""
 
 from pathlib import Path
 
@@ -9,8 +9,8 @@ from pillarbox import Consumer, ConsumerSettings, install
 from pillarbox.errors import InvalidConsumerError
 
 
-def test_consumer_is_rejected_while_another_uses_the_rest_of_the_pool(postgres_url: str, tmp_path: Path) -> None:
-    engine = create_engine(postgres_url, pool_size=3, max_overflow=0)
+def test_consumer_is_rejected_while_another_uses_the_rest_of_the_pool(sqlite_url: str, tmp_path: Path) -> None:
+    engine = create_engine(sqlite_url, pool_size=3, max_overflow=0)
     install(engine)
     stock, mail = (
         Consumer(

@@ -108,3 +108,77 @@ def test_second_signal_interrupts_the_handler_immediately(harness: ConsumerHarne
     _, err = process.communicate(timeout=60)
     assert "ShutdownInterrupted" in err
     assert harness.effects() == []
+
+
+HANDLER_SCRIPT = """
+    import multiprocessing, os, signal, socket, sys, threading, time
+    from pillarbox import Consumer, ConsumerSettings, Received
+    from pillarbox.consumer.handler_timeout import HandlerInterrupted, raise_in_thread
+
+    consumer = Consumer(
+        "stock", database=sys.argv[1], broker=sys.argv[2], sources=[sys.argv[3]], settings=ConsumerSettings({settings})
+    )
+
+    @consumer.on("thing.happened")
+    def handle(event: Received) -> None:
+{body}
+    consumer.run()
+"""
+
+
+def run_handler(harness: ConsumerHarness, body: str, settings: str = "") -> str:
+    """Run a consumer with this handler in the main thread of a new process, until it stops. Return its output."""
+    script = HANDLER_SCRIPT.format(settings=settings, body=textwrap.indent(textwrap.dedent(body), " " * 8))
+    harness.send(harness.message())
+    arguments = [str(harness.database.url), str(harness.under_test.broker), harness.source]
+    result = subprocess.run(
+        [sys.executable, "-c", textwrap.dedent(script), *arguments], capture_output=True, text=True, timeout=30
+    )
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def test_handler_timeout_interrupts_a_system_call_in_the_main_thread(harness: ConsumerHarness) -> None:
+    body = """
+        ours, silent_peer = socket.socketpair()
+        try:
+            ours.recv(1)
+        finally:
+            print(sys.exc_info()[0].__name__)
+            consumer.stop()
+    """
+    assert run_handler(harness, body, "handler_timeout=0.2") == "HandlerInterrupted\n"
+
+
+def test_sigterm_is_not_lost_while_the_exception_of_a_handler_timeout_is_pending(harness: ConsumerHarness) -> None:
+    body = """
+        ours, peer = socket.socketpair()
+
+        def time_out_and_terminate():
+            peer.recv(1)  # The handler is now inside sendall(), and stays there until all data is read.
+            raise_in_thread(threading.main_thread().ident, HandlerInterrupted)
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+            while peer.recv(65_536):
+                pass
+
+        threading.Thread(target=time_out_and_terminate, daemon=True).start()
+        try:
+            ours.sendall(bytes(10_000_000))
+            time.sleep(0)
+        except HandlerInterrupted:
+            print("interrupted")
+    """
+    assert run_handler(harness, body) == "interrupted\n"
+
+
+def test_a_process_that_a_handler_forks_can_be_terminated_immediately(harness: ConsumerHarness) -> None:
+    body = """
+        for _ in range(5):
+            child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(20,))
+            child.start()
+            child.terminate()
+            child.join()
+            print(child.exitcode)
+        os.kill(os.getpid(), signal.SIGTERM)
+    """
+    assert run_handler(harness, body).split() == [str(-signal.SIGTERM)] * 5

@@ -6,6 +6,8 @@ import pytest
 
 from pillarbox.db.migrations.install import install
 from tests.integration.frameworks.test_django import Project
+from tests.integration.frameworks.test_django_packages import run_script
+from tests.paths import ROOT
 
 PRINT_ISOLATION_LEVELS = """
 from django.db import connection
@@ -38,5 +40,64 @@ def test_only_handlers_use_the_isolation_level_of_the_project(
     project = Project(tmp_path, database_url)
     project.settings["DATABASES"]["default"]["OPTIONS"]["isolation_level"] = level
     install(database_url, ["inbox"])
-    output = project.run("-c", "import django; django.setup()" + PRINT_ISOLATION_LEVELS)
+    output = run_script(project, PRINT_ISOLATION_LEVELS)
     assert f"in_write=True in_handler={reads_committed} inbox.reads_committed={reads_committed}" in output
+
+
+SURVIVE_A_SILENT_SERVER = """
+from django.db import connection
+from pillarbox.db import network_timeouts
+from pillarbox.django import Consumer
+from shop.models import Reservation
+from shop.orders import place_order
+from tests.silent_sockets import CLIENT_PORT_SQL, silence_server
+
+def silence():
+    with connection.cursor() as cursor:
+        cursor.execute(CLIENT_PORT_SQL[connection.vendor])
+        silence_server(cursor.fetchone()[0])
+
+network_timeouts.KEEPALIVE_SECONDS = network_timeouts.KEEPALIVE_PROBES = 1
+settings, calls = connection.settings_dict, []
+options = dict(settings["OPTIONS"])
+consumer = Consumer("stock", sources=["orders"])
+
+@consumer.on("order.placed")
+def reserve(event):
+    calls.append(event.id)
+    if len(calls) == 1:
+        silence()
+    Reservation.objects.create(order_id=event.aggregate[1])
+    if len(calls) == 2:
+        consumer.stop()
+
+call_command("migrate")
+place_order(1)
+call_command("pillarbox", "relay", "--until-empty")
+silence()  # The consumer must not use this connection, or get it from the pool.
+consumer.run()
+assert consumer.stats.applied == 1
+assert connection.settings_dict is settings and settings["OPTIONS"] == options
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("database_name", "driver", "options"),
+    [
+        ("postgres", "psycopg", {"pool": {"min_size": 1, "max_size": 1}}),
+        ("postgres", "psycopg2", {}),
+        ("mysql", "pymysql", {}),
+        ("mariadb", "mysqldb", {}),
+    ],
+    indirect=["database_name"],
+)
+def test_a_consumer_reconnects_when_the_server_goes_silent(
+    database_url: str, driver: str, options: dict[str, object], tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    if driver == "mysqldb":
+        request.getfixturevalue("mysqldb")
+    project = Project(tmp_path, database_url, driver)
+    project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.django"], "MIDDLEWARE": []}
+    project.settings["DATABASES"]["default"]["OPTIONS"] |= options
+    run_script(project, f"import sys; sys.path.append({str(ROOT)!r})" + SURVIVE_A_SILENT_SERVER)

@@ -90,9 +90,6 @@ def test_workers_never_wait_for_a_pooled_connection_that_is_idle(postgres_url: s
         from pillarbox import ConsumerSettings
         from pillarbox.django import Consumer
 
-        too_many = Consumer("too-many", sources=["orders"], settings=ConsumerSettings(workers=8))
-        too_many.on("order.placed")(lambda event: None)
-
         report = Consumer("report", sources=["orders"], settings=ConsumerSettings(workers=2))
         both_workers = threading.Barrier(2)
 
@@ -105,22 +102,17 @@ def test_workers_never_wait_for_a_pooled_connection_that_is_idle(postgres_url: s
     project = Project(tmp_path, postgres_url, "psycopg")
     project.settings |= {"INSTALLED_APPS": ["shop", "reports", "pillarbox.django"], "MIDDLEWARE": []}
     project.settings["DATABASES"] = {
-        "default": database(postgres_url, OPTIONS={"pool": True}),
+        "default": database(postgres_url, OPTIONS={"pool": {"min_size": 1, "max_size": 1}}),
         "other": database(postgres_url, OPTIONS={"pool": {"min_size": 1, "max_size": 1}}),
     }
     script = """
-        import pytest
-        from pillarbox.errors import InvalidConsumerError
-        from reports.consumers import report, too_many
+        from reports.consumers import report
         from shop.orders import place_order
 
         call_command("migrate", skip_checks=False)
-        with pytest.raises(InvalidConsumerError, match='"max_size": 8'), too_many.start():
-            pass
-
         place_order(1), place_order(2)
         call_command("pillarbox", "relay", "--until-empty")
         with report.start() as running:
             running.wait_until(lambda: running.stats.applied == 2)
     """
-    assert "(pillarbox.PB-041) The consumer 'too-many' cannot start: 8 workers" in run_script(project, script)
+    run_script(project, script)

@@ -217,14 +217,7 @@ class Dialect(ABC):
     def limit_transaction(self, *, lock_wait: int, idle: float) -> TimeoutStatements | None:
         """Return the SQL that limits a transaction's lock waits and idle time, in seconds, or None if there is none.
 
-        MySQL limits the idle time with `set_idle_session_timeout` instead.
-        """
-        return None
-
-    def set_idle_session_timeout(self, seconds: float) -> str | None:
-        """Return the statement that makes the server end this session after ``seconds`` of idle time, to free locks.
-
-        Return None if the database has a timeout for idle transactions instead, or has no server.
+        MySQL can limit the idle time only for a whole session. See ``network_timeouts.set_server_timeouts``.
         """
         return None
 

@@ -74,9 +74,6 @@ class MysqlDialect(Dialect):
             "SET " + ", ".join(f"SESSION {name} = @pillarbox_{name}" for name in names),
         )
 
-    def set_idle_session_timeout(self, seconds: float) -> str:
-        return f"SET SESSION wait_timeout = CAST(LEAST(@@wait_timeout, {seconds:.0f}) AS UNSIGNED)"
-
     def idle_lock_holder_query(self, table: str) -> str:
         # ``table`` is ignored, because InnoDB does not report which table the locked rows belong to.
         return (

@@ -35,6 +35,7 @@ RULES: Final = (
     events.check_dead_letters,
     events.check_held_keys,
     events.check_retries,
+    database.check_handler_locks,
     consumers.check_consumer_health,
     consumers.check_missed_events,
     consumers.check_unconsumed,

@@ -10,6 +10,8 @@ from typing import Final
 
 from pillarbox.errors import StatementRejectedError
 from pillarbox.i18n import gettext
+from pillarbox.ops.consumer_health import GRACE_SECONDS
+from pillarbox.ops.diagnose.consumers import CRITICAL_SECONDS
 from pillarbox.ops.facts import Facts, Finding
 
 ACCESS_DENIED: Final = re.compile(
@@ -71,6 +73,29 @@ def check_locks(facts: Facts) -> Iterator[Finding]:
             events=facts.count("READY") or None,
             subject=str(lock.session or ""),
         )
+
+
+def check_handler_locks(facts: Facts) -> Iterator[Finding]:
+    """Report each session that has kept handlers waiting for a lock, such as the session of a frozen consumer."""
+    beats = [beat for consumer in facts.consumers for beat in consumer.running]
+    for database, locks in facts.handler_blockers.items():
+        # The server may hide the age of another user's transaction, so the handlers' waiting time counts too.
+        waited = max((beat.report.handling_seconds for beat in beats if beat.database == database), default=0.0)
+        for lock in locks:
+            if max(lock.seconds, waited) > GRACE_SECONDS:
+                yield Finding(
+                    "handler-stuck",
+                    "critical" if max(lock.seconds, waited) > CRITICAL_SECONDS else "warning",
+                    gettext("Session {id} ({user}) holds a lock that handlers need", id=lock.session, user=lock.user),
+                    gettext(
+                        "Ask the session's owner to commit or roll back."
+                        " Or terminate the session in an SQL client, which rolls back its transaction."
+                    ),
+                    commands=[lock.kill_statement],
+                    evidence=[f"its last statement in {database}: {lock.statement or 'not shown by this server'}"],
+                    since=facts.now - timedelta(seconds=lock.seconds),
+                    subject=str(lock.session),
+                )
 
 
 def check_rewind(facts: Facts) -> Iterator[Finding]:

@@ -1,4 +1,4 @@
-"""Find the database sessions that block the relays.
+"""Find the database sessions that block the relays or the consumers' handlers.
 
 The queries read only the server's system views, because the outbox tables themselves may be locked.
 """
@@ -23,16 +23,19 @@ _TABLES: Final = ", ".join(
     f"'outbox_{name}'" for name in ("event", "ready", "parked", "partition", "hold", "relay", "receipt", "meta")
 )
 
+# PostgreSQL shows the statements and times of other users' sessions only to members of pg_read_all_stats.
+_POSTGRES_SESSIONS: Final = (
+    "SELECT pid, usename || COALESCE(' from ' || host(client_addr), '') || COALESCE(', ' || state, ''),"
+    f" COALESCE(EXTRACT(EPOCH FROM clock_timestamp() - xact_start), {MIN_LOCK_SECONDS}), LEFT(query, 500)"
+    " FROM pg_stat_activity"
+)
 # Selects a session in two cases: it has locked an outbox table against writes, or a session that uses an outbox table
 # is waiting for it.
-# PostgreSQL shows the statements and times of other users' sessions only to members of pg_read_all_stats.
 _POSTGRES_BLOCKERS: Final = (
     "WITH table_locks AS (SELECT l.pid, l.mode, l.granted FROM pg_locks l JOIN pg_class c ON c.oid = l.relation"
     f" WHERE c.relname IN ({_TABLES}) AND pg_table_is_visible(c.oid)"
     " AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()))"
-    " SELECT pid, usename || COALESCE(' from ' || host(client_addr), '') || COALESCE(', ' || state, ''),"
-    f" COALESCE(EXTRACT(EPOCH FROM clock_timestamp() - xact_start), {MIN_LOCK_SECONDS}), LEFT(query, 500)"
-    " FROM pg_stat_activity WHERE pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_activity"
+    f" {_POSTGRES_SESSIONS} WHERE pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_activity"
     " WHERE pid IN (SELECT pid FROM table_locks)"
     " AND (application_name = 'pillarbox' OR strpos(query, 'outbox_') > 0) UNION SELECT pid FROM table_locks"
     " WHERE granted AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock'))"
@@ -71,22 +74,56 @@ _MYSQL_LAST_STATEMENTS: Final = (
 )
 
 
+# A handler's session is recognized by its inbox record, which it has inserted before the handler runs.
+_POSTGRES_HANDLER_BLOCKERS: Final = (
+    f"{_POSTGRES_SESSIONS} WHERE pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM pg_locks"
+    " WHERE relation = to_regclass('inbox_event') AND mode = 'RowExclusiveLock'"
+    " AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))"
+    " AND cardinality(pg_blocking_pids(pid)) = 0"
+)
+_MYSQL_HANDLER_LOCK_WAITS: Final = (
+    "SELECT b.processlist_id, r.processlist_id FROM performance_schema.data_lock_waits w"
+    " JOIN performance_schema.threads b ON b.thread_id = w.blocking_thread_id"
+    " JOIN performance_schema.threads r ON r.thread_id = w.requesting_thread_id"
+    " WHERE w.requesting_thread_id IN (SELECT thread_id FROM performance_schema.data_locks"
+    " WHERE object_schema = DATABASE() AND object_name = 'inbox_event')",
+    # MySQL 5.7 and MariaDB show only that the waiting session has written some row.
+    "SELECT b.trx_mysql_thread_id, r.trx_mysql_thread_id FROM information_schema.innodb_lock_waits w"
+    " JOIN information_schema.innodb_trx r ON r.trx_id = w.requesting_trx_id"
+    " JOIN information_schema.innodb_trx b ON b.trx_id = w.blocking_trx_id"
+    " JOIN information_schema.processlist p ON p.id = r.trx_mysql_thread_id"
+    " WHERE p.db = DATABASE() AND r.trx_rows_modified > 0",
+)
+
+
+def find_handler_blockers(connection: Connection) -> list[BlockingSession]:
+    """Return up to five sessions that block handlers and are not blocked themselves, oldest first. Empty on SQLite."""
+    blockers = _find(connection, _POSTGRES_HANDLER_BLOCKERS, _MYSQL_HANDLER_LOCK_WAITS)
+    blockers = [blocker for blocker in blockers if blocker.seconds >= MIN_LOCK_SECONDS and blocker.session is not None]
+    return sorted(blockers, key=lambda blocker: -blocker.seconds)[:5]
+
+
 def find_blocking_sessions(connection: Connection) -> list[BlockingSession]:
     """Return up to five sessions that block others and are not blocked themselves, oldest first. Empty on SQLite."""
-    find = {POSTGRES: _find_on_postgres, MYSQL: _find_on_mysql}.get(dialect_of(connection))
-    blockers = find(connection) if find else []
+    blockers = _find(connection, _POSTGRES_BLOCKERS, _MYSQL_LOCK_WAITS)
     blockers = [blocker for blocker in blockers if blocker.seconds >= MIN_LOCK_SECONDS or blocker.session is None]
     return sorted(blockers, key=lambda blocker: -blocker.seconds)[:5]
 
 
-def _find_on_postgres(connection: Connection) -> list[BlockingSession]:
+def _find(connection: Connection, postgres_query: str, mysql_lock_waits: Sequence[str]) -> list[BlockingSession]:
+    if dialect_of(connection) is POSTGRES:
+        return _find_on_postgres(connection, postgres_query)
+    return _find_on_mysql(connection, mysql_lock_waits) if dialect_of(connection) is MYSQL else []
+
+
+def _find_on_postgres(connection: Connection, query: str) -> list[BlockingSession]:
     return [
         BlockingSession(pid, user or "the server", float(seconds), sql or "", f"SELECT pg_terminate_backend({pid:d});")
-        for pid, user, seconds, sql in connection.execute(text(_POSTGRES_BLOCKERS))
+        for pid, user, seconds, sql in connection.execute(text(query))
     ]
 
 
-def _find_on_mysql(connection: Connection) -> list[BlockingSession]:
+def _find_on_mysql(connection: Connection, lock_waits: Sequence[str]) -> list[BlockingSession]:
     sessions = _fetch_if_available(connection, _MYSQL_SESSIONS)
     # The sessions that wait for a table lock. If no blocker is found, one of them is reported, without a session ID.
     table_waiters = {
@@ -97,7 +134,7 @@ def _find_on_mysql(connection: Connection) -> list[BlockingSession]:
         and (state or "").startswith("Waiting")
         and state.endswith(" lock")
     }
-    waits = [row for query in _MYSQL_LOCK_WAITS for row in _fetch_if_available(connection, query)]
+    waits = [row for query in lock_waits for row in _fetch_if_available(connection, query)]
     blocker_ids = {blocker for blocker, _ in waits} - {waiter for _, waiter in waits} - table_waiters.keys()
     last_statements = dict(_fetch_if_available(connection, _MYSQL_LAST_STATEMENTS)) if blocker_ids else {}
     blockers = []
