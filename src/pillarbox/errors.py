@@ -88,6 +88,7 @@ __all__ = [
     "ProxyClosedError",
     "PruneLockedError",
     "ReadOnlyModelError",
+    "RetryLaterError",
     "SchemaMismatchError",
     "SchemaRegistryUnavailableError",
     "SchemaRejectedError",
@@ -547,6 +548,27 @@ class HandlerTimeoutError(ConsumerError, code="PB-049"):
     fix = (
         "Check the handler's stack trace in the log. Add a timeout to the call that blocked, or raise handler_timeout."
     )
+
+
+class RetryLaterError(ConsumerError, code="PB-055"):
+    """A handler asks for its event to be retried after a given time, for example because of a ``Retry-After`` header.
+
+    This counts as a failed attempt, so the event still becomes a dead letter after its last attempt.
+
+    Args:
+        message: What happened.
+        seconds: How long to wait, in seconds. Values outside the range from 0 to 24 hours are clamped.
+
+    Example:
+        if response.status_code == 429:
+            raise RetryLaterError("The mail service is busy.", seconds=float(response.headers["Retry-After"]))
+    """
+
+    fix = "No action is needed. The event is retried after the requested time."
+
+    def __init__(self, message: str, *, seconds: float) -> None:
+        super().__init__(message)
+        self.seconds = min(max(0.0, float(seconds)), 86_400.0)
 
 
 class DuplicateEventTypeError(ConsumerError, code="PB-053"):

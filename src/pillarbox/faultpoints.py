@@ -29,8 +29,10 @@ FAULT_POINTS: Final = (
     "consumer.received",  # The broker has delivered a message, which is not processed yet.
     "consumer.after-handler",  # The handler has returned, and its transaction is not committed.
     "consumer.after-commit",  # The handler's writes and the inbox record are committed. No ack is sent yet.
+    "consumer.before-park-commit",  # Events are parked or their claims released, and this is not committed.
+    "consumer.after-park",  # That transaction is committed. No ack is sent yet.
+    "consumer.after-claim",  # A claim on parked events is committed, and their handlers have not started.
     "consumer.after-ack",  # The message is acknowledged.
-    "dead-letters.sent",  # The broker has confirmed a replayed dead letter, and the original is not removed yet.
     "effect.before-start",  # The handler has requested an external effect, and nothing is recorded or called yet.
     "effect.started",  # The start of the effect is committed, and the external call is not made yet.
     "effect.called",  # The external call has returned, and its result is not stored.

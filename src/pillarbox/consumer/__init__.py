@@ -2,9 +2,18 @@
 
 from pillarbox.brokers.registry import Broker
 from pillarbox.consumer.consumer import Consumer
-from pillarbox.consumer.decoding import Received
+from pillarbox.consumer.decoding import FailedEvent, Received
 from pillarbox.consumer.lifecycle import RunningConsumer
 from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
 
-__all__ = ["Broker", "Consumer", "ConsumerSettings", "ConsumerStats", "FailurePolicy", "Received", "RunningConsumer"]
+__all__ = [
+    "Broker",
+    "Consumer",
+    "ConsumerSettings",
+    "ConsumerStats",
+    "FailedEvent",
+    "FailurePolicy",
+    "Received",
+    "RunningConsumer",
+]

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.brokers.registry import Broker, require_component
 from pillarbox.consumer.decoding import Received
-from pillarbox.consumer.handlers import HandlerKind, make_handler
+from pillarbox.consumer.handlers import HandlerKind, make_dead_letter_callback, make_handler
 from pillarbox.consumer.lifecycle import RunningConsumer, shutdown_on_signals
 from pillarbox.consumer.runtime import ConsumerRuntime
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
@@ -60,7 +60,7 @@ class Consumer:
 
     Args:
         name: The consumer's identity: 1 to 100 characters from ``A-Z a-z 0-9 . _ -``. It identifies the consumer's
-            inbox records, group and dead-letter destinations. A renamed consumer therefore handles every event again.
+            inbox records, parked events and group. A renamed consumer therefore handles every event again.
         database: An Engine, an AsyncEngine, a URL, or a function that returns one of these when it is needed.
             The database must contain the inbox tables (``pillarbox init --part inbox``).
         broker: A broker URL, such as ``kafka://kafka:9092``, or a ``Broker`` object.
@@ -69,7 +69,7 @@ class Consumer:
         start_at: Where a new consumer starts in a topic: at the "earliest" stored event (the default), or after the
             "latest" one. RabbitMQ and SQS keep no history, and do not support "latest".
         settings: Concurrency, buffer sizes and timeouts. Defaults to one worker and one event per transaction.
-        failures: Retries and dead-lettering. By default, an event is dead-lettered after five failed attempts.
+        failures: Retries and dead-lettering. By default, an event is retried for about 7 hours.
         broker_options: Keyword arguments for the broker's client, such as ``{"instance_id": "stock-1"}`` on Kafka.
             Defaults to none.
         schema_registry: The URL of the schema registry, for Avro and Protobuf records. Defaults to none.
@@ -178,6 +178,40 @@ class Consumer:
                 session.add_all(Reservation(sku=event.payload.sku) for event in events)
         """
         return self._register(event_type, sys._getframe(1).f_locals, batched=True)
+
+    def on_dead_letter(self, function: H) -> H:
+        """Register the decorated function to be called in the transaction that creates each dead letter.
+
+        The function takes a `FailedEvent`, and optionally a session or connection as a handler does. Its writes commit
+        together with the dead letter. If it raises an exception, its writes are rolled back, the error is logged, and
+        the dead letter is still stored. It should be quick, because other failed events wait for it.
+
+        Events that the function adds to an outbox get the header ``deadLetterOf``. If such an event becomes a dead
+        letter itself, no callback is called for it.
+
+        Args:
+            function: The callback. With an async database it is ``async def``.
+
+        Returns:
+            The function, unchanged.
+
+        Raises:
+            InvalidHandlerError: A parameter cannot be supplied, or the consumer already has a callback (PB-040).
+
+        Example:
+            @consumer.on_dead_letter
+            def report(event: FailedEvent, session: Session) -> None:
+                outbox.add(session, Event({"id": event.id}, type="stock.failed"), to="dead-letters")
+        """
+        handlers = self._runtime.handlers
+        if handlers.dead_letter_callback is not None:
+            raise InvalidHandlerError(
+                f"The consumer {self.name!r} already has the callback {handlers.dead_letter_callback.name!r}.",
+                fix="Call both functions from one callback.",
+            )
+        local_names = sys._getframe(1).f_locals
+        handlers.dead_letter_callback = make_dead_letter_callback(function, local_names, asynchronous=self.asynchronous)
+        return function
 
     def _register(self, event_type: type | str, local_names: Mapping[str, Any], *, batched: bool) -> Callable[[H], H]:
         """Return the decorator. The handler's annotations may refer to ``local_names``, the application's locals."""

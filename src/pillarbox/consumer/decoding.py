@@ -39,6 +39,7 @@ class Received(msgspec.Struct, Generic[T], frozen=True):
         content_type: The media type of the body.
         source: The topic or queue that delivered the event.
         redelivered: Whether the broker flagged this message as a redelivery. This is only a hint.
+        attempt: The number of this attempt, starting at 1. A replay of a dead letter starts at 1 again.
 
     Example:
         >>> from pillarbox import Consumer, Received
@@ -59,10 +60,44 @@ class Received(msgspec.Struct, Generic[T], frozen=True):
     content_type: str
     source: str
     redelivered: bool
+    attempt: int = 1
+
+
+class FailedEvent(msgspec.Struct, frozen=True):
+    """A message that is becoming a dead letter, as the callback of `Consumer.on_dead_letter` receives it.
+
+    The message may be malformed, so its payload is not decoded.
+
+    Attributes:
+        id: The event's ID. A message without one gets a hash of its content.
+        type: The name of the event type, or None if the message has none.
+        consumer: The consumer's name.
+        source: The topic or queue that delivered the message.
+        key: The ordering key, if there is one.
+        headers: All headers of the message, including those that Pillarbox added.
+        payload: The body.
+        error: The last error, as one line. It may quote the payload.
+        attempts: The number of failed attempts.
+
+    Example:
+        @consumer.on_dead_letter
+        def report(event: FailedEvent) -> None:
+            log.error("gave up on %s after %d attempts", event.id, event.attempts)
+    """
+
+    id: str
+    type: str | None
+    consumer: str
+    source: str
+    key: str | None
+    headers: Mapping[str, str]
+    payload: bytes
+    error: str
+    attempts: int
 
 
 def make_received(
-    message: Message, payload_type: Any, *, redelivered: bool, schemas: SchemaRegistry | None = None
+    message: Message, payload_type: Any, *, redelivered: bool, attempt: int = 1, schemas: SchemaRegistry | None = None
 ) -> Received[Any]:
     """Build the handler's argument from a message. Raises the same errors as ``decode_payload``."""
     payload = decode_payload(message, payload_type, schemas)
@@ -81,6 +116,7 @@ def make_received(
         content_type=message.content_type,
         source=message.destination,
         redelivered=redelivered,
+        attempt=attempt,
     )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import json
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any, Final, Literal, NamedTuple, cast, get_args, get_origin, get_type_hints
 
@@ -18,9 +18,15 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.decoding import Received, make_received
-from pillarbox.consumer.settings import MessageAction
-from pillarbox.errors import DeserializationError, DuplicateEventTypeError, InvalidConsumerError, InvalidHandlerError
+from pillarbox.consumer.decoding import FailedEvent, Received, make_received
+from pillarbox.consumer.settings import FailurePolicy, MessageAction
+from pillarbox.errors import (
+    DeserializationError,
+    DuplicateEventTypeError,
+    InvalidConsumerError,
+    InvalidHandlerError,
+    UnknownEventTypeError,
+)
 from pillarbox.events.codec import find_decoding_problem, is_json
 from pillarbox.events.limits import MAX_NAME_LENGTH, check_name
 from pillarbox.events.message import ID, TYPE, VERSION, Message, from_wire
@@ -37,23 +43,32 @@ _log = get_logger("pillarbox.consumer")
 Role = Literal["event", "events", "session", "connection"]
 """Which value the consumer passes to a handler's parameter. ``"events"`` is the list that a batch handler takes."""
 
+HandlerArgument = Received[Any] | FailedEvent
+
 _MAX_UNKNOWN_TYPES_LOGGED: Final = 1_000
 _UNKNOWN_TYPE_LOG: Final[Mapping[MessageAction, tuple[int, str]]] = {
     "skip": (logging.INFO, "these events are skipped"),
-    "dead_letter": (logging.WARNING, "these events are dead-lettered; to ignore them, set on_unknown_type='skip'"),
+    "dead_letter": (
+        logging.WARNING,
+        "these events wait up to {wait:g} s for a process that has one, and are then "
+        "dead-lettered; to ignore them, set on_unknown_type='skip'",
+    ),
     "raise": (logging.ERROR, "the consumer stops"),
 }
 
 
 class HandlerKind(NamedTuple):
-    """Whether a handler must be ``async def``, and whether it takes a list of events."""
+    """Whether a handler must be ``async def``, whether it takes a list of events, and the class of its events."""
 
     asynchronous: bool = False
     batched: bool = False
+    event_class: type[Any] = Received
 
     @property
     def event_annotation(self) -> str:
         """The expected annotation of the event parameter, for error messages."""
+        if self.event_class is not Received:
+            return self.event_class.__name__
         return "list[Received[T]]" if self.batched else "Received[T]"
 
     @property
@@ -96,12 +111,12 @@ class Handler(NamedTuple):
     def name(self) -> str:
         return _function_name(self.function)
 
-    def describe_call(self, events: Sequence[Received[Any]]) -> str:
+    def describe_call(self, events: Sequence[HandlerArgument]) -> str:
         """Return the function's name and the event's ID, for logs and error messages."""
         more = f" and {len(events) - 1} more" if len(events) > 1 else ""
         return f"{self.name!r} (event {events[0].id}{more})"
 
-    def call(self, events: Sequence[Received[Any]], session: object, get_connection: Callable[[], object]) -> object:
+    def call(self, events: Sequence[HandlerArgument], session: object, get_connection: Callable[[], object]) -> object:
         """Call the function. Unless the handler is batched, ``events`` must contain exactly one event."""
         roles, positional_only = self.signature.roles, self.signature.positional_only
         values: dict[str, object] = {"session": session}
@@ -113,13 +128,33 @@ class Handler(NamedTuple):
             values["connection"] = get_connection()
         args = [values[role] for name, role in roles if name in positional_only]
         kwargs = {name: values[role] for name, role in roles if name not in positional_only}
-        return self.function(*args, **kwargs)
+        try:
+            result = self.function(*args, **kwargs)
+        except SystemExit as error:
+            raise self._exit_error(error) from error
+        return self._await(result) if inspect.iscoroutine(result) else result
+
+    async def _await(self, coroutine: Awaitable[object]) -> object:
+        try:
+            return await coroutine
+        except SystemExit as error:
+            raise self._exit_error(error) from error
+
+    def _exit_error(self, error: SystemExit) -> RuntimeError:
+        """``sys.exit()``, for example in a management command, must fail the event instead of ending the consumer."""
+        return RuntimeError(f"The handler {self.name!r} raised SystemExit({error.code!r}).")
 
 
 class HandlerRegistry:
-    """The handlers of one consumer, by event type and in order of registration."""
+    """The handlers of one consumer, by event type and in order of registration.
+
+    Attributes:
+        has_task: For a consumer of tasks, returns whether this process has the task with the given name.
+    """
 
     def __init__(self) -> None:
+        self.dead_letter_callback: Handler | None = None
+        self.has_task: Callable[[str], bool] = lambda _: False
         self._by_type: dict[str, tuple[Handler, ...]] = {}
         self._payload_classes: dict[EventType, type] = {}
         self._session_class: type[Any] | None = None
@@ -196,12 +231,17 @@ class HandlerRegistry:
     def for_type(self, event_type: str) -> tuple[Handler, ...]:
         return self._by_type.get(event_type, ())
 
-    def log_unknown_type(self, event_type: str, consumer: str, action: MessageAction) -> None:
+    def can_handle(self, name: str) -> bool:
+        """Return whether this process has a handler for the event type or task."""
+        return name in self._by_type or self.has_task(name)
+
+    def log_unknown_type(self, event_type: str, consumer: str, policy: FailurePolicy) -> None:
         """Log that an event type has no handler, once for each type."""
         logged = self._logged_unknown_types
         if event_type not in logged and len(logged) < _MAX_UNKNOWN_TYPES_LOGGED:
             logged.add(event_type)
-            level, consequence = _UNKNOWN_TYPE_LOG[action]
+            level, consequence = _UNKNOWN_TYPE_LOG[policy.on_unknown_type]
+            consequence = consequence.format(wait=policy.unknown_type_wait)
             _log.log(level, "consumer %s has no handler for %r: %s", consumer, event_type, consequence)
 
     def __iter__(self) -> Iterator[str]:
@@ -226,10 +266,19 @@ class MalformedMessageError(DeserializationError):
     """The message is not an event: it has no ID or type, an unexpected content type, or invalid JSON."""
 
 
-class DecodedEvent(msgspec.Struct, frozen=True):
+class UnknownTaskError(UnknownEventTypeError):
+    """This process does not have the task ``name``. The consumer treats it like an unknown event type."""
+
+    def __init__(self, name: str, *, fix: str) -> None:
+        super().__init__(f"{name[:200]!r} is not a task that this process has imported.", fix=fix)
+        self.name = name
+
+
+class DecodedEvent(msgspec.Struct):
     """An event that is ready for its handlers. ``calls`` pairs each handler with that handler's argument.
 
-    ``source`` is the topic or queue that delivered the event.
+    ``source`` is the topic or queue that delivered the event. ``hold_hashes`` identify the holds that prevent the event
+    from running: first the one for its own ID, then the one for its key. A claimed event has none.
     """
 
     event_id: str
@@ -237,6 +286,7 @@ class DecodedEvent(msgspec.Struct, frozen=True):
     source: str
     calls: Sequence[tuple[Handler, Received[Any]]]
     key: str | None = None
+    hold_hashes: tuple[int, ...] = ()
 
     @property
     def ordering_key(self) -> tuple[str, str] | None:
@@ -254,7 +304,7 @@ class Unhandled(NamedTuple):
     event_type: str
 
 
-def decode_message(incoming: IncomingMessage, registry: HandlerRegistry) -> DecodedEvent | Unhandled:
+def decode_message(incoming: IncomingMessage, registry: HandlerRegistry, attempt: int = 1) -> DecodedEvent | Unhandled:
     """Find the handlers for a message and decode its payload for each of them.
 
     Raises:
@@ -274,7 +324,9 @@ def decode_message(incoming: IncomingMessage, registry: HandlerRegistry) -> Deco
     calls, schemas = [], registry.schemas
     try:
         for handler in handlers:
-            event = make_received(message, handler.payload_type, redelivered=incoming.redelivered, schemas=schemas)
+            event = make_received(
+                message, handler.payload_type, redelivered=incoming.redelivered, attempt=attempt, schemas=schemas
+            )
             calls.append((handler, event))
     except DeserializationError as error:
         if not _has_json_body(message) and not any(find_codec(handler.payload_type) for handler in handlers):
@@ -329,6 +381,14 @@ def make_handler(
             fix="Change that type (a union needs tagged members, see msgspec), or take Received[Any] and decode there.",
         )
     return handler
+
+
+def make_dead_letter_callback(
+    function: Callable[..., object], local_names: Mapping[str, Any], *, asynchronous: bool
+) -> Handler:
+    """Check a function like a handler, except that it takes a `FailedEvent`."""
+    signature = _SignatureReader(function, local_names, HandlerKind(asynchronous, event_class=FailedEvent)).read()
+    return Handler(function, "", bytes, signature)
 
 
 def event_type_name(event_type: type | str) -> str:
@@ -403,7 +463,7 @@ class _SignatureReader:
         empty = inspect.Parameter.empty
         parameters = [item for item in parameters if item.annotation is not empty or item.default is empty]
         if len(parameters) == 1 and parameters[0].annotation is empty:
-            annotation = list[Received] if self._kind.batched else Received  # type: ignore[type-arg]
+            annotation = list[Received] if self._kind.batched else self._kind.event_class  # type: ignore[type-arg]
             return [parameters[0].replace(annotation=annotation)]
         return parameters
 
@@ -432,7 +492,7 @@ class _SignatureReader:
     def _choose_role(self, parameter: inspect.Parameter, annotation: object) -> Role | None:
         """Return which value the consumer passes to the parameter, or None if the parameter keeps its default."""
         kind = self._kind
-        if _is_received(annotation) and not kind.batched:
+        if kind.event_class in (annotation, get_origin(annotation)) and not kind.batched:
             return "event"
         if kind.batched and get_origin(annotation) in (list, Sequence) and _is_received(get_args(annotation)[0]):
             return "events"

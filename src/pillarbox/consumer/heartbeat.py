@@ -69,7 +69,7 @@ def send_heartbeats(runtime: SampledRuntime) -> Iterator[None]:
 
 def _may_skip(policy: FailurePolicy) -> bool:
     actions = {*policy.on_error.values(), policy.on_malformed, policy.on_newer_version}
-    return policy.retry_mode == "non_blocking" or not actions.isdisjoint({"drop", "skip"})
+    return not actions.isdisjoint({"drop", "skip"})
 
 
 class _Sampler:
@@ -118,6 +118,8 @@ class _Sampler:
             handling_source=incoming.source if incoming else "",
             handling_seconds=now - since,
             handler_timeout=runtime.settings.handler_timeout,
+            max_parked=runtime.failures.max_parked,
+            max_parked_bytes=runtime.failures.max_parked_bytes,
         )
 
 

@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine
@@ -17,7 +17,6 @@ from sqlalchemy.exc import DBAPIError, OperationalError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from pillarbox.consumer.decoding import Received
 from pillarbox.consumer.handler_timeout import (
     HandlerWatchdog,
     Interrupter,
@@ -25,14 +24,13 @@ from pillarbox.consumer.handler_timeout import (
     ThreadInterrupter,
     cancel_statement,
 )
-from pillarbox.consumer.handlers import Handler
+from pillarbox.consumer.handlers import Handler, HandlerArgument
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.engines import BEGIN_OPTION
 from pillarbox.db.errors import rejects_all_writes, translate_error
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.network_timeouts import copy_engine_with_timeouts, set_client_timeouts, set_server_timeouts
 from pillarbox.db.pooler import disable_prepare_behind_pooler
-from pillarbox.db.private_sqlalchemy import get_pool_capacity
 from pillarbox.db.transaction_state import driver_of, ends_transaction
 from pillarbox.errors import HandlerEndedTransactionError, HandlerTimeoutError, InvalidConsumerError
 from pillarbox.logs import get_logger
@@ -60,17 +58,9 @@ class InboxConnection:
     """False if handlers' transactions do not run at READ COMMITTED, which only a Django project can cause.
     Read it after `begin` or `write`."""
 
-    pool_setting = "pool_size={size} on the engine"
-    """A template for error messages that tells the user which setting enlarges the pool."""
-
-    @staticmethod
-    def get_pool_size(engine: Engine) -> int | None:
-        """Return the maximum number of connections that the engine can open, or None if there is no limit."""
-        return get_pool_capacity(engine)
-
     @staticmethod
     def prepare_engine(engine: Engine) -> Engine:
-        """Return the engine for a consumer's connections. On a server, it is a copy with timeouts and its own pool."""
+        """Return the engine for a consumer. On a server, that is a copy with timeouts and without a pool."""
         return copy_engine_with_timeouts(engine) if dialect_of(engine).has_server else engine
 
     def __init__(self, engine: Engine, watchdog: HandlerWatchdog | None = None) -> None:
@@ -142,6 +132,12 @@ class InboxConnection:
             self.close()
             raise translate_error(error, self.engine.url) from error
 
+    def connect(self) -> Self:
+        """Connect if necessary. Raises SQLAlchemy's errors."""
+        if self._connection is None or self._connection.closed:
+            self._connect()
+        return self
+
     def begin(self, session_class: type[Any] | None = None) -> Session:
         """Return a new session on the connection, connecting first if necessary. Raises SQLAlchemy's errors."""
         connection = self._connect()
@@ -161,11 +157,29 @@ class InboxConnection:
         The transaction is READ COMMITTED, has the idle timeout, and waits at most `LOCK_WAIT_SECONDS` for each lock.
         On SQLite, the engine's busy timeout limits the wait.
         """
-        session = self._make_session(self._connect(), None)
+        return self.write_in_session(lambda session: work(session.connection()))
+
+    def write_in_session(self, work: Callable[[Session], T], session_class: type[Any] | None = None) -> T:
+        """Like `write`, but pass a session that `call` accepts."""
+        session = self._make_session(self._connect(), session_class)
         try:
             self._prepare_write(session.connection())
-            result = work(session.connection())
+            result = work(session)
             session.commit()
+            return result
+        finally:
+            self.end(session)
+
+    def read(self, work: Callable[[Connection], T]) -> T:
+        """Run ``work``, which must not write, in a separate transaction. Raises SQLAlchemy's errors."""
+        connection = self._connect()
+        if not self.dialect.has_row_locks:  # Do not take SQLite's write lock, and discard this option afterwards.
+            connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
+            self.require_reconnect()
+        session = self._make_session(connection, None)
+        try:
+            result = work(session.connection())
+            session.commit()  # psycopg discards its prepared statements after a rollback.
             return result
         finally:
             self.end(session)
@@ -181,7 +195,7 @@ class InboxConnection:
         session: Session = (session_class or Session)(bind=connection, close_resets_only=False)
         return session
 
-    def call(self, handler: Handler, events: Sequence[Received[Any]], session: Session) -> None:
+    def call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session) -> None:
         """Run a handler in the session's transaction. Raise HandlerTimeoutError (PB-049) if it takes too long."""
         if self._watchdog is None:
             self._call(handler, events, session)
@@ -190,7 +204,7 @@ class InboxConnection:
             self._run_with_watchdog(handler, events, lambda: self._call(handler, events, session), interrupter)
 
     def _run_with_watchdog(
-        self, handler: Handler, events: Sequence[Received[Any]], run: Callable[[], None], interrupter: Interrupter
+        self, handler: Handler, events: Sequence[HandlerArgument], run: Callable[[], None], interrupter: Interrupter
     ) -> None:
         assert self._watchdog is not None
         try:
@@ -199,7 +213,7 @@ class InboxConnection:
             self.require_reconnect()  # the interrupt may have left the driver in an inconsistent state
             raise
 
-    def _call(self, handler: Handler, events: Sequence[Received[Any]], session: Session) -> None:
+    def _call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session) -> None:
         result = handler.call(events, session, session.connection)
         if hasattr(result, "__await__"):
             raise TypeError(f"The handler {handler.name!r} returned an awaitable, which will never be awaited.")
@@ -294,7 +308,7 @@ class AsyncInboxConnection(InboxConnection):
         self._async_wrappers = (async_connection, session)
         return session.sync_session
 
-    def call(self, handler: Handler, events: Sequence[Received[Any]], _session: Session) -> None:
+    def call(self, handler: Handler, events: Sequence[HandlerArgument], _session: Session) -> None:
         """Run an async handler to completion, in a separate task so that it can be cancelled."""
         assert self._async_wrappers is not None, "call begin() first"
         connection, session = self._async_wrappers

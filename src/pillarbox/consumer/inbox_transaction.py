@@ -7,9 +7,11 @@ may have aborted the transaction.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
+from enum import Enum
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError, SQLAlchemyError
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
@@ -19,6 +21,7 @@ from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.errors import HandlerEndedTransactionError, HandlerTimeoutError
 from pillarbox.inbox.deduplication_sql import delete_record, insert_records_nowait, record_exists
+from pillarbox.inbox.parking import find_holds
 
 T = TypeVar("T")
 
@@ -41,23 +44,34 @@ class Failed(NamedTuple):
     final: bool = False
 
 
-class DatabaseFailure(NamedTuple):
-    """The database caused an error that is not specific to the event.
+class Held(NamedTuple):
+    """The event's key has a hold, so no handler ran. The event must be parked behind the earlier ones."""
 
-    If the response to a commit was lost, the commit may have succeeded. The retry then finds the inbox record.
+
+class FailureCause(Enum):
+    """How the database made a transaction fail. Each value is only a description."""
+
+    OUTAGE = "the database failed before any handler ran"
+    RECORD_LOCKED = "another transaction has locked the inbox record"
+    CONNECTION_LOST = "the connection ended after a handler had started"
+    WRITES_REJECTED = "a handler's statement or the commit found the database read-only or its disk full"
+
+
+class DatabaseFailure(NamedTuple):
+    """The database caused an error.
+
+    If the response to a commit was lost, the commit may have succeeded. Parking the event then finds the inbox record.
 
     Attributes:
-        in_handler: The inbox record was written, and then a handler lost the connection or found the database
-            read-only.
-        lock_holder: A description of the other transaction that has locked the inbox record, or "" if there is none.
+        lock_holder: With ``RECORD_LOCKED``, a description of the other transaction.
     """
 
     error: Exception
-    in_handler: bool = False
+    cause: FailureCause = FailureCause.OUTAGE
     lock_holder: str = ""
 
 
-Result = Applied | Duplicate | Failed | DatabaseFailure
+Result = Applied | Duplicate | Held | Failed | DatabaseFailure
 
 BatchResult = dict[int, Result] | Failed | DatabaseFailure
 """One failure for the whole batch, or the results by index. An event whose index is missing was not attempted."""
@@ -70,17 +84,22 @@ def apply_event(inbox: InboxConnection, consumer: str, event: DecodedEvent) -> R
 
 
 def apply_events(inbox: InboxConnection, consumer: str, events: Sequence[DecodedEvent]) -> BatchResult:
-    """Apply all events that are not duplicates, in one transaction.
+    """Apply all events that are neither duplicates nor held, in one transaction.
 
     If an event occurs twice in the batch, the second occurrence is a duplicate. A handler's exception is returned as
     ``Failed``. Interrupts such as KeyboardInterrupt roll back and propagate.
     """
+    hashes = [key_hash for event in events for key_hash in event.hold_hashes]
+    holds: set[int] | None = None if hashes else set()
     try:
+        # Above READ COMMITTED, a check inside the transaction would lock gaps on MySQL and block other keys' parking.
+        if hashes and not inbox.connect().reads_committed:
+            holds = inbox.read(partial(find_holds, consumer=consumer, hashes=hashes))
         session = inbox.begin(_session_class(events))
     except SQLAlchemyError as error:
         return _handle_database_error(inbox, error)
     try:
-        return _apply_in_session(inbox, session, consumer, events)
+        return _apply_in_session(inbox, session, consumer, events, holds)
     finally:
         inbox.end(session)
 
@@ -94,20 +113,42 @@ def _session_class(events: Sequence[DecodedEvent]) -> type[Any] | None:
     return max(classes, key=lambda cls: len(cls.__mro__)) if classes else None  # type: ignore[union-attr]
 
 
+def _insert_records(
+    inbox: InboxConnection, session: Session, consumer: str, events: Sequence[DecodedEvent], holds: set[int] | None
+) -> tuple[set[str], set[int]]:
+    """Insert the records of the events that have no hold. Return the new IDs, and the hashes that have a hold.
+
+    If ``holds`` is None, the INSERT itself checks for holds, so that the usual case needs only one statement.
+    """
+    insert = partial(insert_records_nowait, session.connection(), consumer, idle_timeout=inbox.idle_timeout)
+    if holds is None:
+        hashes = [key_hash for event in events for key_hash in event.hold_hashes]
+        if new_ids := insert([event.event_id for event in events], unless_held=hashes):
+            return new_ids, set()
+        holds = find_holds(session.connection(), consumer, hashes)
+    event_ids = [event.event_id for event in events if holds.isdisjoint(event.hold_hashes)]
+    return insert(event_ids) if event_ids else set(), holds
+
+
 def _apply_in_session(
-    inbox: InboxConnection, session: Session, consumer: str, events: Sequence[DecodedEvent]
+    inbox: InboxConnection, session: Session, consumer: str, events: Sequence[DecodedEvent], holds: set[int] | None
 ) -> BatchResult:
     # 1. Insert the inbox records first, so that a duplicate is detected before its handlers run.
     event_ids = [event.event_id for event in events]
     try:
-        new_ids = insert_records_nowait(session.connection(), consumer, event_ids, inbox.idle_timeout)
+        new_ids, holds = _insert_records(inbox, session, consumer, events, holds)
     except SQLAlchemyError as error:
         # No handler has run yet. The connection was lost, a table is missing, or another worker has locked the record.
-        return _handle_database_error(inbox, error)._replace(lock_holder=_describe_lock_holder(inbox, session, error))
+        if lock_holder := _describe_lock_holder(inbox, session, error):
+            return DatabaseFailure(error, FailureCause.RECORD_LOCKED, lock_holder)
+        return _handle_database_error(inbox, error)
     results: dict[int, Result] = {}
     new_indexes: list[int] = []
     for index, event_id in enumerate(event_ids):
-        if event_id in new_ids:
+        if holds and not holds.isdisjoint(events[index].hold_hashes):
+            # If the first hash has a hold, this very event is parked, and does not hold its key.
+            results[index] = Duplicate() if events[index].hold_hashes[0] in holds else Held()
+        elif event_id in new_ids:
             new_ids.discard(event_id)
             new_indexes.append(index)
         else:
@@ -129,8 +170,13 @@ def _apply_in_session(
             return _recover_from_early_commit(
                 inbox, session, consumer, event_ids, results, groups, completed_count, error
             )
-        if inbox.is_outage(error) and not isinstance(error, HandlerTimeoutError):
-            return _handle_database_error(inbox, error)._replace(in_handler=True)
+        if isinstance(error, HandlerTimeoutError):
+            return Failed(error)
+        if inbox.rejects_writes(error):  # The error may also come from another database that the handler uses.
+            is_own = inbox.guard.statement_failed
+            return _handle_database_error(inbox, error, FailureCause.WRITES_REJECTED) if is_own else Failed(error)
+        if inbox.is_outage(error):
+            return _handle_database_error(inbox, error, FailureCause.CONNECTION_LOST)
         return Failed(error)
     faultpoints.reach("consumer.after-handler")
 
@@ -140,17 +186,14 @@ def _apply_in_session(
 
 
 def _commit(inbox: InboxConnection, session: Session) -> Applied | Failed | DatabaseFailure:
-    lost_in_handler = inbox.lost  # a handler may have caught the connection error
     try:
         session.commit()
-    except (OperationalError, InterfaceError) as error:
-        return (
-            Failed(error) if classify_error(error) is ErrorKind.LOCK_CONFLICT else _handle_database_error(inbox, error)
-        )
     except Exception as error:  # noqa: BLE001 - deferred constraints and the user's before_commit hooks
-        return (
-            _handle_database_error(inbox, error)._replace(in_handler=lost_in_handler) if inbox.lost else Failed(error)
-        )
+        if inbox.rejects_writes(error):
+            return _handle_database_error(inbox, error, FailureCause.WRITES_REJECTED)
+        if inbox.lost or (isinstance(error, DBAPIError) and classify_error(error) is ErrorKind.UNAVAILABLE):
+            return _handle_database_error(inbox, error, FailureCause.CONNECTION_LOST)
+        return Failed(error)
     return Applied()
 
 
@@ -230,10 +273,12 @@ def check_transaction_survived(session: Session, consumer: str, event_id: str) -
         raise aborted
 
 
-def _handle_database_error(inbox: InboxConnection, error: Exception) -> DatabaseFailure:
+def _handle_database_error(
+    inbox: InboxConnection, error: Exception, cause: FailureCause = FailureCause.OUTAGE
+) -> DatabaseFailure:
     """Make the inbox use a new connection for the next event, and return the error as a result."""
     inbox.require_reconnect(after_failover=classify_error(error) is ErrorKind.READ_ONLY)
-    return DatabaseFailure(error)
+    return DatabaseFailure(error, cause)
 
 
 def _describe_lock_holder(inbox: InboxConnection, session: Session, error: SQLAlchemyError) -> str:

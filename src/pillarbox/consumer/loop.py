@@ -3,41 +3,47 @@
 1. Poll the broker and schedule each message behind the earlier messages of its key (``scheduler.py``).
 2. A worker decodes the message (``processor.py``) and runs its handlers in the transaction that also writes its
    inbox record (``inbox_transaction.py``).
-3. A failed message is retried or dead-lettered (``failure_handling.py``).
-4. A finished message is acknowledged.
+3. If the event fails, or an earlier event of its key has failed, it is parked in the database (``parking_worker.py``).
+4. A message that is applied or parked is acknowledged.
+5. When a parked event is due, a process of the consumer claims it (``claiming.py``) and continues with step 2.
 
     broker ──poll──▶ work queue ──take──▶ workers: inbox record, handlers, commit
-      ▲  ▲               │  ◀───results───┘
-      │  └───forward─────┤   dead letters and non-blocking retries
-      └────acknowledge───┘   finished messages, in groups
+      ▲               │  ▲  │  ◀───results───┘
+      └─acknowledge───┘  │  └──park──▶ inbox_parked
+                         └───claim───────┘
 
-To "forward" a failed message means to copy it to the retry or dead-letter topic or queue.
 In this module, ``source`` is the broker client. It is not thread-safe, so only the thread that runs this loop (the
-polling thread) uses it. The one exception is while a slow handler occupies that thread (``keep_alive.py``).
+polling thread) uses it.
 """
 
 from __future__ import annotations
 
-import logging
-import time
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from typing import Final
+from typing import Final, Protocol
 
-from pillarbox import faultpoints, retry
+from pillarbox import faultpoints
 from pillarbox.brokers.consuming import IncomingMessage, Source
-from pillarbox.consumer.failure_handling import MoveToDeadLetters, MoveToRetryQueue
+from pillarbox.consumer.claiming import HoldClaimer, LeaseRenewer
+from pillarbox.consumer.database_outage import DatabaseOutage
+from pillarbox.consumer.failure_handling import Crashed, NotAttempted
 from pillarbox.consumer.handler_timeout import HandlerWatchdog, ShutdownInterrupted
 from pillarbox.consumer.handlers import HandlerRegistry
-from pillarbox.consumer.keep_alive import KEEP_ALIVE_SECONDS, KeepAliveThread
+from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.lifecycle import Flag
+from pillarbox.consumer.limits import Limits
 from pillarbox.consumer.monitoring import ConsumerStats, Instruments, LoopState
+from pillarbox.consumer.parking_worker import ParkingWorker
 from pillarbox.consumer.poison_detection import PoisonDetector
-from pillarbox.consumer.processor import ProcessJobs, Processor
-from pillarbox.consumer.scheduler import Scheduler
+from pillarbox.consumer.processor import Processor
+from pillarbox.consumer.scheduler import Job, Scheduler
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, buffer_capacity
-from pillarbox.consumer.work_queue import PendingForward, WorkQueue
+from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.consumer.workers import Workers
-from pillarbox.errors import BrokerUnavailableError, PillarboxError
+from pillarbox.db.engines import is_in_memory
+from pillarbox.db.outages import OutageTracker, is_transient
+from pillarbox.errors import BrokerUnavailableError
+from pillarbox.inbox.claims import Claimant
 from pillarbox.logs import get_logger
 from pillarbox.memory_limit import cap_to_memory_limit
 
@@ -49,15 +55,11 @@ POLL_SECONDS: Final = 0.1
 BUSY_POLL_SECONDS: Final = 0.01
 """The timeout of a poll while workers are busy and may finish a message at any moment."""
 
+KEEP_ALIVE_SECONDS: Final = 1.0
+"""How often a consumer polls while it cannot accept messages. Each step of a Kafka rebalance waits for that poll."""
+
 REVOCATION_CHECK_SECONDS: Final = 0.05
 """How often the loop checks whether the broker has revoked buffered messages, for example in a rebalance."""
-
-FORWARD_BUDGET_SECONDS: Final = 1.0
-"""The time that one iteration may spend on forwarding.
-
-Without this limit, an unresponsive broker would block the loop for one full timeout per message. A blocked loop cannot
-poll, acknowledge or stop.
-"""
 
 MAX_ACK_DELAY_SECONDS: Final = 1.0
 """The longest delay of an acknowledgment under constant load. This limits the redeliveries after a crash."""
@@ -65,166 +67,179 @@ MAX_ACK_DELAY_SECONDS: Final = 1.0
 EMPTY_POLL_ACK_DELAY_SECONDS: Final = 0.05
 """The longest delay of an acknowledgment after an empty poll. The broker may be waiting for acknowledgments."""
 
+LEAVE_AFTER_SECONDS: Final = 10.0
+"""A process leaves the broker after this long without its database, so that other processes get its partitions."""
+
+MIN_RECONNECT_SECONDS: Final = 1.0
+
+
+class LoopRuntime(Protocol):
+    """The parts of ``ConsumerRuntime`` that the loop uses."""
+
+    name: str
+    settings: ConsumerSettings
+    failures: FailurePolicy
+    handlers: HandlerRegistry
+    stats: ConsumerStats
+    instruments: Instruments
+    stop_flag: Flag
+    pause_flag: Flag
+    outage: OutageTracker
+
 
 class ConsumerLoop:
-    """One run of a consumer. The broker client must be open, and the database must have been checked.
+    """One run of a consumer. The database must have been checked.
 
-    The loop waits for outages to end. It raises only errors that waiting cannot fix.
+    The loop waits for outages to end, and running handlers continue meanwhile. It raises only errors that waiting
+    cannot fix.
+
+    Args:
+        open_source: Returns a new, open broker client.
+        crash_loop: Whether the consumer's recent processes have crashed (see ``poison_detection.py``).
     """
 
     def __init__(
         self,
-        name: str,
-        settings: ConsumerSettings,
-        failures: FailurePolicy,
-        *,
-        source: Source,
+        runtime: LoopRuntime,
+        open_source: Callable[[], Source],
         workers: Workers,
-        handlers: HandlerRegistry,
-        stats: ConsumerStats,
-        instruments: Instruments,
-        stop: Flag,
-        pause: Flag,
-        detect_poison: bool,
+        limits: Limits,
+        claimant: Claimant,
+        *,
+        crash_loop: bool,
     ) -> None:
+        name, settings, policy, handlers = runtime.name, runtime.settings, runtime.failures, runtime.handlers
         self._name = name
-        self._source = source
+        self._open_source = open_source
+        self._source: Source | None = None
         self._workers = workers
-        self._stats = stats
-        self._stop = stop
-        self._clock = settings.clock
-        self._rng = failures.rng
+        self._stats = runtime.stats
+        self._stop = runtime.stop_flag
+        self._broker_outage = runtime.outage
+        self._monotonic = monotonic = settings.clock.monotonic
         self._shutdown_timeout = settings.shutdown_timeout
 
         # Acknowledge half of the buffer at a time, so that the broker refills it while the other half is handled.
-        capacity = buffer_capacity(settings)
+        capacity = buffer_capacity(settings, limits.workers)
         self._ack_batch_size = capacity // 2
-        scheduler = Scheduler(capacity, cap_to_memory_limit(settings.prefetch_bytes))
-        self._queue = WorkQueue(
-            scheduler, stats, self._clock, stop, pause, batch=settings.batch, ack_batch=self._ack_batch_size
+        self._queue = queue = WorkQueue(
+            Scheduler(capacity, cap_to_memory_limit(settings.prefetch_bytes)),
+            limits,
+            self._stats,
+            settings.clock,
+            self._stop,
+            runtime.pause_flag,
+            batch=settings.batch,
+            ack_batch=self._ack_batch_size,
         )
-        self._keep_alive_thread = KeepAliveThread(name, self._keep_alive_during_handler, source.owns)
-        # Workers in other threads must not use the broker client, so they assume that every message is still assigned
-        # to this consumer. _poll() removes the revoked messages from their queue.
-        is_assigned = self._keep_alive_thread.owns if workers.uses_polling_thread else lambda _: True
-        self._processor = Processor(name, handlers, failures, self._queue, instruments, is_assigned)
-        self._process: ProcessJobs = self._processor.process
-        if detect_poison:
-            self._process = PoisonDetector(name, self._process, self._clock.monotonic).process
-        if workers.uses_polling_thread:
-            self._process = self._keep_alive_thread.watch(self._process)
-        self._watchdog = HandlerWatchdog(name, settings.handler_timeout, lambda: self._queue.increment("timeouts"))
+        self._database_outage = outage = DatabaseOutage(name, monotonic, policy.rng)
+        processor = Processor(name, handlers, policy, queue, runtime.instruments, outage, monotonic)
+        self._poison_detector = PoisonDetector(
+            name, processor.process, monotonic, crash_loop=crash_loop, holds_key=policy.on_failure == "hold"
+        )
+        self._claimer = HoldClaimer(claimant, settings, policy, handlers, queue, outage, processor.unknown_types)
+        self._parking_worker = ParkingWorker(claimant, self._claimer, settings, handlers, queue, outage)
+        self._renewer = LeaseRenewer(claimant, queue, monotonic, workers.with_independent_connection)
+        self._watchdog = HandlerWatchdog(name, settings.handler_timeout, lambda: queue.increment("timeouts"))
 
         self._to_acknowledge: list[IncomingMessage] = []
         self._ack_pending_since = 0.0
-        self._started_at = self._clock.monotonic()
-        self._polled_at = 0.0
+        self._polled_at = monotonic()
         self._revocations_checked_at = 0.0
+        self._reopen_at = 0.0
 
-    def run(self) -> None:
-        """Consume until the stop flag is set, then finish and acknowledge the events in progress."""
-        with self._watchdog.running():
-            self._workers.start(self._queue, self._process, self._watchdog)
-            try:
-                with self._keep_alive_thread.running() if self._workers.uses_polling_thread else nullcontext():
+    def run(self, on_ready: Callable[[], None]) -> None:
+        """Open the broker client, consume until the stop flag is set, and finish the events in progress."""
+        self._source = self._open_source()
+        # No other process can take over a claim in an in-memory database, which may have only one connection.
+        renewing = nullcontext() if is_in_memory(self._workers.engine.url) else self._renewer.running()
+        try:
+            with self._watchdog.running(), renewing:
+                self._workers.start(self._queue, self._run_jobs, self._parking_worker, self._watchdog)
+                try:
+                    on_ready()
                     while not self._stop.is_set():
-                        self._poll_and_schedule()
-                        self._workers.work_in_polling_thread(self._forward_and_acknowledge)
-                        self._forward_and_acknowledge()
-                self._finish_running_handlers()
-            finally:
-                self._workers.stop()
-                self._acknowledge_all()
+                        self._queue.raise_worker_error()
+                        self._use_broker()
+                    self._finish_running_handlers()
+                finally:
+                    self._workers.stop()
+                    self._acknowledge_all()
+        finally:
+            if self._source is not None:
+                self._source.close()
 
     # Poll and schedule
 
-    def _poll_and_schedule(self) -> None:
-        free_slots = self._queue.free_slots
-        messages = self._poll(0.0, free_slots) if free_slots else []
-        idle = not messages and self._queue.is_idle
-        self._acknowledge_if_due(poll_was_empty=not messages, idle=idle)
-        if messages:
-            self._queue.put(messages)
-        elif idle:
-            self._queue.put(self._poll(self._queue.seconds_until_due(POLL_SECONDS), self._queue.free_slots))
-        elif free_slots:
-            self._queue.put(self._poll(BUSY_POLL_SECONDS, free_slots))
-        else:
-            self._queue.wait_for_workers(POLL_SECONDS)
-            self._keep_alive()
+    def _use_broker(self) -> None:
+        try:
+            if self._source is None:
+                self._wait_and_reopen()
+            elif self._database_outage.seconds >= LEAVE_AFTER_SECONDS:
+                _log.warning("consumer %s leaves the broker until its database is available again", self._name)
+                self._acknowledge_all()
+                self._close_source()
+            else:
+                self._poll_and_schedule(self._source)
+        except Exception as error:
+            if not is_transient(error):
+                raise
+            self._reopen_at = self._monotonic() + self._broker_outage.record_failure(error, MIN_RECONNECT_SECONDS)
+            self._close_source()
 
-    def _poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
-        messages = self._source.poll(timeout, limit)
-        self._polled_at = self._clock.monotonic()
+    def _poll_and_schedule(self, source: Source) -> None:
+        queue = self._queue
+        free_slots = queue.free_slots
+        messages = self._poll(source, 0.0, free_slots) if free_slots else []
+        timeout = BUSY_POLL_SECONDS if free_slots and queue.is_active else POLL_SECONDS
+        self._acknowledge_if_due(poll_was_empty=not messages, idle=not messages and queue.is_empty)
+        if not free_slots:
+            queue.wait_for_workers(queue.seconds_until_due(timeout))
+            self._keep_alive()
+        elif not messages:
+            messages = self._poll(source, queue.seconds_until_due(timeout), free_slots)
+        queue.put(messages, claim_first=self._poison_detector.must_claim(messages))
+
+    def _poll(self, source: Source, timeout: float, limit: int) -> list[IncomingMessage]:
+        messages = source.poll(timeout, limit)
+        self._polled_at = self._monotonic()
         if self._polled_at - self._revocations_checked_at >= REVOCATION_CHECK_SECONDS:
             self._revocations_checked_at = self._polled_at
-            self._queue.remove_revoked(self._source.owns)
+            self._queue.remove_revoked(source.owns)
         return messages
 
     def _keep_alive(self) -> None:
-        if self._clock.monotonic() - self._polled_at >= KEEP_ALIVE_SECONDS:
+        if self._source is not None and self._monotonic() - self._polled_at >= KEEP_ALIVE_SECONDS:
             # Acknowledge first, because the poll may revoke partitions, whose offsets can then no longer be committed.
             self._acknowledge_all()
-            self._poll(0.0, 0)
+            self._poll(self._source, 0.0, 0)
 
-    def _keep_alive_during_handler(self) -> None:
-        """Poll from the keep-alive thread. Leave ``_polled_at`` as it is, so that health checks detect a hang."""
-        if self._queue.closed:
-            return  # a consumer that is stopping must not keep its partitions if its handler never returns
+    def _close_source(self) -> None:
+        source, self._source, self._to_acknowledge = self._source, None, []
+        self._queue.revoke_all()
+        if source is not None:
+            source.close()
+
+    def _wait_and_reopen(self) -> None:
+        self._queue.wait_for_workers(POLL_SECONDS)
+        self._queue.revoke_all()
+        self._queue.put([])
+        self._polled_at = self._monotonic()
+        if not self._database_outage.reason and self._polled_at >= self._reopen_at:
+            self._source = self._open_source()
+            self._broker_outage.record_success()
+
+    # Run the handlers. The workers call this method.
+
+    def _run_jobs(self, jobs: Sequence[Job], inbox: InboxConnection) -> None:
         try:
-            self._acknowledge_all()
-            self._source.poll(0.0, 0)
+            outcomes = self._poison_detector.process(jobs, inbox)
         except BaseException as error:  # noqa: BLE001 - raised again in the polling thread
             self._queue.report_worker_error(error)
-
-    # The workers now decode each message and run its handlers. The methods below deal with their results.
-
-    def _forward_and_acknowledge(self) -> bool:
-        """Send the workers' results to the broker. Return False if the consumer is stopping."""
-        self._queue.raise_worker_error()
-        if self._stop.is_set():
-            return False  # _finish_running_handlers() forwards the remaining failed messages
-        self._forward_failed()
-        self._acknowledge_if_due()
-        self._keep_alive()
-        return True
-
-    # Retry or dead-letter
-
-    def _forward_failed(self) -> None:
-        """Copy failed messages to the retry or dead-letter destination, for as long as the time budget allows."""
-        due_forwards = self._queue.take_due_forwards()
-        deadline = time.monotonic() + FORWARD_BUDGET_SECONDS
-        for attempted, forward in enumerate(due_forwards, start=1):
-            if self._source.owns(forward.job.incoming):
-                self._forward(forward)
-            else:
-                self._queue.complete_forward(forward, revoked=True)
-            if time.monotonic() >= deadline:
-                self._queue.return_forwards(due_forwards[attempted:])
-                return
-
-    def _forward(self, forward: PendingForward) -> None:
-        """Copy one message.
-
-        Until the broker confirms the copy, the original stays unacknowledged, and later messages with its key wait.
-        """
-        incoming, step = forward.job.incoming, forward.step
-        try:
-            if isinstance(step, MoveToRetryQueue):
-                self._source.retry_later(incoming, step.seconds, step.reason, step.attempts)
-            else:
-                self._source.dead_letter(incoming, step.reason, step.attempts)
-        except PillarboxError as error:
-            self._stats.broker_errors += 1
-            kind = "retry" if isinstance(step, MoveToRetryQueue) else "dead-letter"
-            _log.warning("consumer %s: could not send %s to the %s destination: %s", self._name, incoming, kind, error)
-            self._queue.postpone_forward(forward, retry.OUTAGE_RETRY.delay(forward.failures + 1, self._rng()))
-            return
-        if isinstance(step, MoveToDeadLetters):
-            level = logging.DEBUG if step.already_logged else logging.ERROR
-            _log.log(level, "consumer %s: %s was dead-lettered: %s", self._name, incoming, step.reason)
-        self._queue.complete_forward(forward)
+            # A shutdown or an action such as on_malformed="raise" is not a crash, so the claims are released.
+            step = NotAttempted() if isinstance(error, ShutdownInterrupted | Exception) else Crashed()
+            outcomes = [(job, step) for job in jobs]
+        self._queue.settle(outcomes)
 
     # Acknowledge
 
@@ -232,13 +247,13 @@ class ConsumerLoop:
         """Acknowledge in groups, which is much cheaper than one request for each message."""
         if not self._collect_finished():
             return
-        delay = self._clock.monotonic() - self._ack_pending_since
+        delay = self._monotonic() - self._ack_pending_since
         max_delay = EMPTY_POLL_ACK_DELAY_SECONDS if poll_was_empty else MAX_ACK_DELAY_SECONDS
         if idle or len(self._to_acknowledge) >= self._ack_batch_size or delay >= max_delay:
             self._acknowledge_all()
 
     def _acknowledge_all(self) -> None:
-        if not self._collect_finished():
+        if self._source is None or not self._collect_finished():
             return
         messages, self._to_acknowledge = self._to_acknowledge, []
         try:
@@ -255,7 +270,7 @@ class ConsumerLoop:
         """Take the finished messages from the queue, and return whether there is anything to acknowledge."""
         if finished := self._queue.take_finished():
             if not self._to_acknowledge:
-                self._ack_pending_since = self._clock.monotonic()
+                self._ack_pending_since = self._monotonic()
             self._to_acknowledge += finished
         return bool(self._to_acknowledge)
 
@@ -264,25 +279,28 @@ class ConsumerLoop:
     def _finish_running_handlers(self) -> None:
         """Wait for the handlers in progress. Raise ShutdownInterrupted if they exceed the shutdown timeout."""
         self._queue.close()
-        deadline = self._clock.monotonic() + self._shutdown_timeout
-        while True:
-            self._queue.raise_worker_error()
-            self._forward_failed()
-            if self._queue.in_progress == 0:
-                return
-            if self._clock.monotonic() >= deadline:
-                self._watchdog.interrupt_all()
-                raise ShutdownInterrupted(f"A handler of the consumer {self._name!r} exceeded the shutdown timeout.")
-            self._queue.wait_for_workers(BUSY_POLL_SECONDS)
-            self._acknowledge_if_due()
-            self._keep_alive()
+        deadline = self._monotonic() + self._shutdown_timeout
+        try:
+            while self._queue.in_progress:
+                self._queue.raise_worker_error()
+                if self._monotonic() >= deadline:
+                    message = f"A handler of the consumer {self._name!r} exceeded the shutdown timeout."
+                    raise ShutdownInterrupted(message)
+                self._queue.wait_for_workers(BUSY_POLL_SECONDS)
+                self._acknowledge_if_due()
+                self._keep_alive()
+        except ShutdownInterrupted:
+            self._watchdog.interrupt_all()
+            raise
+        self._queue.raise_worker_error()
 
     def state(self) -> LoopState:
         """Return a snapshot for health checks. This is safe to call from any thread."""
-        buffered = self._queue.buffered()
-        # An idle consumer does not use the database, so its last database error may be out of date.
-        database_error = self._processor.outage.reason if buffered else ""
-        broker_error = getattr(self._source, "outage_reason", "")
-        seconds_since_poll = self._clock.monotonic() - max(self._polled_at, self._started_at)
-        errors = [database_error, broker_error, self._queue.find_problem()]
-        return LoopState(seconds_since_poll, errors, buffered, self._queue.running())
+        errors = [
+            self._database_outage.reason,
+            self._broker_outage.reason,
+            getattr(self._source, "outage_reason", ""),
+            self._queue.find_problem(),
+            self._claimer.problem,
+        ]
+        return LoopState(self._monotonic() - self._polled_at, errors, self._queue.buffered(), self._queue.running())

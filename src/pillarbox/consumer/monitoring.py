@@ -29,8 +29,7 @@ from pillarbox.relay.health import Health
 from pillarbox.telemetry.metrics import ConsumerCollector
 from pillarbox.telemetry.server import ListenAddress, consumer_routes, serve
 
-# How long the consumer may go without polling the broker before it is reported as not ready or not live. With a single
-# worker, the loop does not poll while a handler runs, so these limits are higher than a relay's.
+# How long the consumer may go without polling the broker before it is reported as not ready or not live.
 NOT_READY_AFTER_SECONDS: Final = 60.0
 NOT_LIVE_AFTER_SECONDS: Final = 300.0
 
@@ -46,7 +45,7 @@ class ConsumerStats:
 
     Attributes:
         received: Messages that the broker delivered. Each message is later also counted in one of the counters from
-            ``applied`` to ``revoked``, unless it is moved to a retry queue or is unfinished at shutdown.
+            ``applied`` to ``revoked``, unless it is still parked, or another process finishes it.
         applied: Events whose handlers ran and committed.
         duplicates: Events that were already in the inbox.
         unhandled: Events that were skipped because their type has no handler.
@@ -56,6 +55,7 @@ class ConsumerStats:
         revoked: Messages that the broker took back before they were finished, for example in a rebalance.
         acknowledged: Messages that were acknowledged to the broker.
         retried: Failed attempts that were scheduled for a retry.
+        held: Events that were parked without running, because they wait for an earlier event of their key.
         database_unavailable: Times that an event had to wait for the database.
         broker_errors: Failed requests to the broker.
         batches_split: Batches that failed and were then applied one event at a time.
@@ -78,6 +78,7 @@ class ConsumerStats:
     revoked: int = 0
     acknowledged: int = 0
     retried: int = 0
+    held: int = 0
     database_unavailable: int = 0
     broker_errors: int = 0
     batches_split: int = 0

@@ -1,51 +1,60 @@
 """The steps that a worker performs for each message: decode it, apply it, and choose the next step.
 
 To *apply* an event is to insert its inbox record and run its handlers, in one transaction. A *job* is a received
-message with its retry state. ``job.queue`` is the queue of all jobs with the same ordering key.
+message with its processing state. ``job.queue`` is the queue of all jobs with the same ordering key.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
 from pillarbox import faultpoints, retry
-from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.consumer.database_outage import DatabaseOutage, describe_database_error
 from pillarbox.consumer.failure_handling import (
-    Acknowledge,
-    Drop,
-    MoveToDeadLetters,
-    MoveToRetryQueue,
+    Finished,
     NextStep,
     NotAttempted,
+    Park,
     Postpone,
-    RetryLater,
-    Revoked,
     WaitForDatabase,
     choose_error_action,
     decide_after_failure,
     format_reason,
-    record_dead_letter,
-    record_failed_attempt,
 )
-from pillarbox.consumer.handlers import DecodedEvent, HandlerRegistry, MalformedMessageError, Unhandled, decode_message
+from pillarbox.consumer.handlers import (
+    DecodedEvent,
+    HandlerRegistry,
+    MalformedMessageError,
+    Unhandled,
+    UnknownTaskError,
+    decode_message,
+)
 from pillarbox.consumer.inbox_connection import InboxConnection
-from pillarbox.consumer.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, Result
+from pillarbox.consumer.inbox_transaction import (
+    Applied,
+    DatabaseFailure,
+    Duplicate,
+    Failed,
+    FailureCause,
+    Held,
+    Result,
+)
 from pillarbox.consumer.monitoring import Instruments
 from pillarbox.consumer.scheduler import Job
-from pillarbox.consumer.settings import FailurePolicy, MessageAction
+from pillarbox.consumer.settings import FailurePolicy
 from pillarbox.consumer.work_queue import JobOutcome, WorkQueue
-from pillarbox.db.outages import OutageTracker
+from pillarbox.db.schema import sanitize_text
 from pillarbox.errors import (
-    DeserializationError,
+    DatabaseUnavailableError,
     MissingDependencyError,
     NewerSchemaVersionError,
     PillarboxError,
     SchemaRegistryUnavailableError,
-    SchemaRejectedError,
     UnknownEventTypeError,
 )
+from pillarbox.events.limits import MAX_NAME_LENGTH
+from pillarbox.inbox.parking import Failure, hash_event_id, hash_key
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -53,15 +62,15 @@ _log = get_logger("pillarbox.consumer")
 DecodedJob = tuple[Job, DecodedEvent]
 ProcessJobs = Callable[[Sequence[Job], InboxConnection], list[JobOutcome]]
 
-MAX_DISCONNECTS: Final = 10
-"""Dead-letter an event if the database connection breaks this many times in a row while its handlers run. The event is
-then the likely cause: for example, a statement that exceeds the server's packet size ends the connection every time."""
+_MAX_UNKNOWN_TYPES: Final = 1_000
+_FINISHED: Final = Finished()
 
 
 class Processor:
     """Processes the jobs of one transaction. All workers share one instance, and each passes its own connection.
 
-    ``is_assigned`` returns False for a message that the broker has taken back, for example in a rebalance.
+    Attributes:
+        unknown_types: For each event type or task without a handler, the monotonic time at which it first arrived.
     """
 
     def __init__(
@@ -71,90 +80,101 @@ class Processor:
         policy: FailurePolicy,
         queue: WorkQueue,
         instruments: Instruments,
-        is_assigned: Callable[[IncomingMessage], bool],
+        outage: DatabaseOutage,
+        monotonic: Callable[[], float],
     ) -> None:
+        self.unknown_types: dict[str, float] = {}
         self._name = name
         self._handlers = handlers
         self._policy = policy
         self._queue = queue
         self._instruments = instruments
-        self._is_assigned = is_assigned
-        self._outage_attempts = 0
-        self.outage = OutageTracker(_log, f"consumer {name}", "the database", time.monotonic)
+        self._outage = outage
+        self._monotonic = monotonic
 
     def process(self, jobs: Sequence[Job], inbox: InboxConnection) -> list[JobOutcome]:
-        """Return the next step for each job. Interrupts such as KeyboardInterrupt roll back and propagate."""
+        """Return the next step for each job, in order. Interrupts such as KeyboardInterrupt roll back and propagate."""
         outcomes: list[JobOutcome] = []
         decoded: list[DecodedJob] = []
-        waiting_queues: set[int] = set()  # Later events must not overtake one that waits for the schema registry.
+        blocked_queues: set[int] = set()  # Later events must not overtake one that could not be decoded.
         for job in jobs:
-            event_or_step = NotAttempted() if waiting_queues and id(job.queue) in waiting_queues else self._decode(job)
+            event_or_step = NotAttempted() if blocked_queues and id(job.queue) in blocked_queues else self._decode(job)
             if isinstance(event_or_step, DecodedEvent):
                 decoded.append((job, event_or_step))
             else:
                 outcomes.append((job, event_or_step))
-                if isinstance(event_or_step, Postpone | RetryLater):
-                    waiting_queues.add(id(job.queue))
-        outcomes += self._apply_batch(decoded, inbox) if len(decoded) > 1 else self._apply_separately(decoded, inbox)
-        for job, step in outcomes:
-            if isinstance(step, MoveToDeadLetters):
-                record_dead_letter(inbox, self._name, job, step)
-        return outcomes
+                if not isinstance(event_or_step, Finished):
+                    blocked_queues.add(id(job.queue))
+        applied = self._apply_batch(decoded, inbox) if len(decoded) > 1 else self._apply_separately(decoded, inbox)
+        return sorted(outcomes + applied, key=lambda outcome: outcome[0].sequence) if outcomes else applied
 
     # Decode
 
     def _decode(self, job: Job) -> DecodedEvent | NextStep:
-        """Return the decoded event, or the next step for a message that cannot be passed to a handler."""
-        if not self._is_assigned(job.incoming):
-            return Revoked()
+        """Return the decoded event, or the next step for a message that is not passed to a handler."""
+        if job.parked and job.parked.is_recorded:
+            self._queue.increment("duplicates")
+            return _FINISHED
+        if job.failure:
+            return Park(job.failure)
         try:
-            event = decode_message(job.incoming, self._handlers)
+            event = decode_message(job.incoming, self._handlers, job.attempts + 1)
         except MalformedMessageError as error:
-            return self._reject(job, self._policy.on_malformed, error)
+            failure = Failure(format_reason(error), job.attempts + 1, None, holds_key=False)
+            return self._skip_or_raise(job, self._policy.on_malformed, error) or Park(failure)
         except NewerSchemaVersionError as error:
-            return self._reject(job, self._policy.on_newer_version, error)
-        except DeserializationError as error:
-            return MoveToDeadLetters(format_reason(error), job.failures + 1)
+            return self._skip_or_raise(job, self._policy.on_newer_version, error) or self._park_failed(job, error)
         except (SchemaRegistryUnavailableError, MissingDependencyError) as error:
-            job.registry_waits += 1
-            return Postpone(retry.OUTAGE_RETRY.delay(job.registry_waits, self._policy.rng()), str(error))
-        except SchemaRejectedError as error:  # A replica of the registry may not have a new schema yet.
-            return decide_after_failure(error, job.failures + 1, self._policy.retry, self._policy.rng())
+            job.waits += 1
+            return Postpone(retry.OUTAGE_RETRY.delay(job.waits, self._policy.rng()), str(error))
         except MemoryError:
-            raise  # the message may not be the cause, so do not dead-letter it
-        except Exception as error:  # noqa: BLE001 - stopping would not help: the message would fail again
-            _log.exception("consumer %s: %s could not be parsed", self._name, job.incoming)
-            return MoveToDeadLetters(format_reason(error), job.failures + 1)
+            raise  # the message may not be the cause, so do not count an attempt
+        except Exception as error:  # noqa: BLE001 - for example a payload mismatch, which a new release may fix
+            return self._park_failed(job, error)
         if isinstance(event, Unhandled):
-            self._handlers.log_unknown_type(event.event_type, self._name, self._policy.on_unknown_type)
             unknown = UnknownEventTypeError(f"The consumer {self._name!r} has no handler for {event.event_type!r}.")
-            return self._reject(job, self._policy.on_unknown_type, unknown)
+            return self._wait_for_handler(job, event.event_type, unknown)
+        if job.claim is None:
+            own_hash, ordering_key = hash_event_id(event.event_id), job.queue.ordering_key
+            event.hold_hashes = (own_hash, hash_key(*ordering_key) if ordering_key else own_hash)
         return event
 
-    def _reject(self, job: Job, action: MessageAction, error: PillarboxError) -> NextStep:
-        # `_decode` logs each unknown event type once, so such an error is not logged again for every message.
-        is_unknown_type = isinstance(error, UnknownEventTypeError)
-        match action:
-            case "raise":
-                raise error
-            case "dead_letter":
-                return MoveToDeadLetters(format_reason(error), job.failures + 1, already_logged=is_unknown_type)
-            case "skip":
-                self._queue.increment("unhandled" if is_unknown_type else "skipped")
-                if not is_unknown_type:
-                    _log.warning("consumer %s: skipped %s: %s", self._name, job.incoming, error)
-                return Acknowledge()
+    def _skip_or_raise(self, job: Job, action: str, error: PillarboxError) -> Finished | None:
+        if action == "raise":
+            raise error
+        if action != "skip":
+            return None
+        self._queue.increment("skipped")
+        _log.warning("consumer %s: skipped %s: %s", self._name, job.incoming, error)
+        return _FINISHED
+
+    def _wait_for_handler(self, job: Job, name: str, error: UnknownEventTypeError) -> NextStep:
+        """Choose the next step for an unknown event type or task. A rolling deployment may be about to add it."""
+        policy, now = self._policy, self._monotonic()
+        self._handlers.log_unknown_type(name, self._name, policy)
+        if policy.on_unknown_type == "raise":
+            raise error
+        if policy.on_unknown_type == "skip":
+            self._queue.increment("unhandled")
+            return _FINISHED
+        name = sanitize_text(name)[:MAX_NAME_LENGTH]
+        is_tracked = name in self.unknown_types or len(self.unknown_types) < _MAX_UNKNOWN_TYPES
+        first_seen_at = self.unknown_types.setdefault(name if is_tracked else "", now)
+        remaining = policy.unknown_type_wait - max(now - first_seen_at, job.parked.age if job.parked else 0.0)
+        if remaining <= 0:  # It holds no key, because a type that this consumer never handles would stop keys forever.
+            return Park(Failure(format_reason(error), job.attempts + 1, None, holds_key=False))
+        holds_key = policy.on_failure == "hold"
+        return Park(Failure(format_reason(error), job.attempts, remaining, holds_key=holds_key, missing_handler=name))
 
     # Run the inbox transaction and the handlers
 
     def _apply_batch(self, decoded: Sequence[DecodedJob], inbox: InboxConnection) -> list[JobOutcome]:
         """Apply all events in one transaction. If it fails and an event may be the cause, apply each one separately."""
         results = self._instruments.apply_events(inbox, [event for _, event in decoded])
-        if isinstance(results, DatabaseFailure) and not (results.in_handler or results.lock_holder):
+        if isinstance(results, DatabaseFailure) and results.cause is FailureCause.OUTAGE:
             # No event caused this outage. The first job waits for the database, and the other jobs are not tried.
-            (first_job, first_event), *others = decoded
-            step = self._next_step(first_job, first_event, results, inbox)
-            return [(first_job, step), *((job, NotAttempted()) for job, _ in others)]
+            (first_job, _), *others = decoded
+            return [(first_job, self._next_step(first_job, results)), *((job, NotAttempted()) for job, _ in others)]
         if isinstance(results, Failed | DatabaseFailure):
             template = "consumer %s: a batch of %d events failed, retrying each event separately: %s"
             _log.warning(template, self._name, len(decoded), format_reason(results.error))
@@ -163,8 +183,8 @@ class Processor:
         if len(results) == len(decoded) and all(isinstance(result, Applied) for result in results.values()):
             return self._after_applying([job for job, _ in decoded])
         return [
-            (job, self._next_step(job, event, results[index], inbox) if index in results else NotAttempted())
-            for index, (job, event) in enumerate(decoded)
+            (job, self._next_step(job, results[index]) if index in results else NotAttempted())
+            for index, (job, _) in enumerate(decoded)
         ]
 
     def _apply_separately(self, decoded: Sequence[DecodedJob], inbox: InboxConnection) -> list[JobOutcome]:
@@ -178,88 +198,75 @@ class Processor:
                 outcomes.append((job, NotAttempted()))
                 continue
             results = self._instruments.apply_events(inbox, (event,))
-            step = self._next_step(job, event, results[0] if isinstance(results, dict) else results, inbox)
+            step = self._next_step(job, results[0] if isinstance(results, dict) else results)
             outcomes.append((job, step))
-            if not isinstance(step, Acknowledge | Drop):
-                database_is_down = isinstance(step, WaitForDatabase) and step.blocks_all
-                job.isolated = not database_is_down  # if True, the next attempt gets a transaction of its own
+            if not isinstance(step, Finished):
+                database_is_down = isinstance(step, WaitForDatabase)
                 blocked_queues.add(id(job.queue))
         return outcomes
 
     # Choose the next step
 
     def _after_applying(self, jobs: Sequence[Job]) -> list[JobOutcome]:
-        """Do what ``_next_step`` does for an applied event, but once for a whole batch."""
-        self.outage.record_success()
-        self._outage_attempts = 0
+        self._outage.record_success()
         self._queue.increment("applied", len(jobs))
         for _ in jobs:
             faultpoints.reach("consumer.after-commit")
-        step = Acknowledge()
-        return [(job, step) for job in jobs]
+        return [(job, _FINISHED) for job in jobs]
 
-    def _next_step(self, job: Job, event: DecodedEvent, result: Result, inbox: InboxConnection) -> NextStep:
+    def _next_step(self, job: Job, result: Result) -> NextStep:
         if not isinstance(result, DatabaseFailure):
-            self.outage.record_success()
-            self._outage_attempts = job.disconnects = 0
+            self._outage.record_success()
         match result:
             case Applied():
-                self._queue.increment("applied")
-                faultpoints.reach("consumer.after-commit")
-                return Acknowledge()
+                return self._after_applying([job])[0][1]
             case Duplicate():
                 self._queue.increment("duplicates")
-                return Acknowledge()
+                return _FINISHED
+            case Held():
+                return Park()
             case Failed(error, final):  # final: the handler committed part of its work, so it must not be retried
-                return self._after_handler_failure(job, event, error, inbox, final=final)
+                return self._after_handler_failure(job, error, final=final)
             case DatabaseFailure():
-                return self._after_database_failure(job, event, result)
+                return self._after_database_failure(job, result)
 
-    def _after_handler_failure(
-        self, job: Job, event: DecodedEvent, error: Exception, inbox: InboxConnection, *, final: bool
-    ) -> NextStep:
-        policy = self._policy
-        action, attempts = choose_error_action(error, policy.on_error), job.failures + 1
-        if action == "retry" and policy.retry_mode == "blocking" and not final:
-            # Store the attempt count in the database. Non-blocking retries carry it in a message header instead.
-            attempts = record_failed_attempt(inbox, self._name, job, event, error)
-        step = decide_after_failure(error, attempts, policy.retry, policy.rng(), action=action, final=final)
-        match step:
-            case MoveToDeadLetters():
-                _log.error("consumer %s: %s failed %d times", self._name, event, step.attempts, exc_info=error)
-            case Drop():
-                self._queue.increment("dropped")
-                _log.warning("consumer %s: %s was dropped: %s", self._name, event, step.reason)
-            case RetryLater():
-                template = "consumer %s: %s failed (attempt %d), retrying in %.1f s"
-                _log.warning(template, self._name, event, step.attempts, step.seconds, exc_info=error)
-                if policy.retry_mode == "non_blocking":
-                    return MoveToRetryQueue(step.seconds, format_reason(error), step.attempts)
-        return step
+    def _after_handler_failure(self, job: Job, error: Exception, *, final: bool) -> NextStep:
+        if isinstance(error, UnknownTaskError):
+            return self._wait_for_handler(job, error.name, error)
+        action = "dead_letter" if final else choose_error_action(error, self._policy.on_error)
+        if action == "drop":
+            self._queue.increment("dropped")
+            _log.warning("consumer %s: %s was dropped: %s", self._name, job.incoming, format_reason(error))
+            return _FINISHED
+        may_be_outage = isinstance(error, DatabaseUnavailableError) and not final  # `Effects` raises this error.
+        return self._park_failed(job, error, retry=action == "retry", may_be_outage=may_be_outage)
 
-    def _after_database_failure(
-        self, job: Job, event: DecodedEvent, failure: DatabaseFailure
-    ) -> WaitForDatabase | MoveToDeadLetters:
-        """Choose the next step after an outage, a database failure inside a handler, or a lock on the inbox record."""
-        if failure.in_handler:
-            job.disconnects += 1
-        elif not failure.lock_holder:
-            # A lock conflict does not reset the count: the lock may belong to the connection that has just broken.
-            job.disconnects = 0
-        if job.disconnects >= MAX_DISCONNECTS:
-            _log.error("consumer %s: %s lost the database connection %d times", self._name, event, job.disconnects)
-            return MoveToDeadLetters(format_reason(failure.error), job.failures + job.disconnects)
+    def _after_database_failure(self, job: Job, failure: DatabaseFailure) -> NextStep:
+        match failure.cause:
+            case FailureCause.OUTAGE:
+                return WaitForDatabase(self._outage.record_failure(failure.error))
+            case FailureCause.CONNECTION_LOST:
+                # The handler may be the cause, for example if it was idle for too long or sent an oversized statement.
+                return self._park_failed(job, failure.error, may_be_outage=True)
+            case FailureCause.WRITES_REJECTED:
+                reason = describe_database_error(failure.error)
+            case FailureCause.RECORD_LOCKED:
+                reason = f"Its inbox record is locked by {failure.lock_holder}."
+        self._queue.increment("database_unavailable")
+        _log.warning("consumer %s: %s is delayed, and other keys continue: %s", self._name, job.incoming, reason)
+        return Park(self._wait_without_attempt(job, reason))
 
-        if not failure.lock_holder:
-            # SQLAlchemy appends the statement and its parameters, which may come from the payload. The heartbeat and
-            # `/ready` show this reason to people who may not see payloads.
-            reason = format_reason(failure.error).partition(" [SQL: ")[0]
-            self.outage.record_failure(reason, 0.0)  # logs once for all workers
-        if failure.lock_holder or failure.in_handler:  # other events may still succeed
-            job.database_waits += 1
-            if failure.lock_holder and job.database_waits > 1 and job.database_waits.bit_count() == 1:  # 2, 4, 8, ...
-                template = "consumer %s: %s is delayed because its inbox record is locked by %s; other keys continue"
-                _log.warning(template, self._name, event, failure.lock_holder)
-            return WaitForDatabase(retry.OUTAGE_RETRY.delay(job.database_waits, self._policy.rng()), blocks_all=False)
-        self._outage_attempts += 1
-        return WaitForDatabase(retry.OUTAGE_RETRY.delay(self._outage_attempts, self._policy.rng()), blocks_all=True)
+    def _park_failed(self, job: Job, error: Exception, *, retry: bool = True, may_be_outage: bool = False) -> Park:
+        failure = decide_after_failure(error, job.attempts + 1, self._policy, retry=retry)
+        if failure.delay is None:
+            _log.error("consumer %s: %s failed %d times", self._name, job.incoming, failure.attempts, exc_info=error)
+        else:
+            template = "consumer %s: %s failed (attempt %d), retrying in %.1f s"
+            _log.warning(template, self._name, job.incoming, failure.attempts, failure.delay, exc_info=error)
+        return Park(failure, self._wait_without_attempt(job, failure.error) if may_be_outage else None)
+
+    def _wait_without_attempt(self, job: Job, reason: str) -> Failure:
+        """Return a failure that the event did not cause. Its delay grows with the time that it has been parked."""
+        backoff = retry.OUTAGE_RETRY
+        delay = min(max(backoff.base, job.parked.age / 2 if job.parked else 0.0), backoff.cap)
+        return Failure(reason, job.attempts, delay)

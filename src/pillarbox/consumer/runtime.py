@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack, closing, nullcontext
-from typing import Any, ClassVar, Final
+from contextlib import closing, nullcontext
+from functools import partial
+from typing import Any, ClassVar
 
 from sqlalchemy.engine import URL, Engine
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.pool import SingletonThreadPool
 
-from pillarbox.brokers.consuming import IncomingMessage, PrefetchingSource
+from pillarbox.brokers.consuming import IncomingMessage, PrefetchingSource, Source
 from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.registry import Broker, make_source, may_reach, scheme_of
 from pillarbox.consumer.handlers import HandlerRegistry, Unhandled, decode_message
@@ -19,23 +23,27 @@ from pillarbox.consumer.heartbeat import send_heartbeats
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
 from pillarbox.consumer.lifecycle import Flag
-from pillarbox.consumer.loop import POLL_SECONDS, ConsumerLoop
+from pillarbox.consumer.limits import Limits
+from pillarbox.consumer.loop import MIN_RECONNECT_SECONDS, POLL_SECONDS, ConsumerLoop
 from pillarbox.consumer.monitoring import ConsumerStats, Instruments, LoopState, evaluate_health
-from pillarbox.consumer.poison_detection import record_start
+from pillarbox.consumer.poison_detection import is_crash_loop
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy, broker_prefetch
 from pillarbox.consumer.starting import StartAt, open_at_latest
-from pillarbox.consumer.workers import AsyncWorkers, PollingThreadWorker, ThreadWorkers, Workers
+from pillarbox.consumer.workers import AsyncWorkers, ThreadWorkers, Workers
 from pillarbox.db.consumer_engine import consumer_async_engine, consumer_engine, is_async_url
 from pillarbox.db.credentials import Database
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.engines import is_in_memory
+from pillarbox.db.errors import translate_error
+from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.errors import InvalidConsumerError, PillarboxError
 from pillarbox.events.message import Message, to_headers
+from pillarbox.inbox.claims import Claimant
 from pillarbox.logs import get_logger
 from pillarbox.relay.health import Health
 
 _log = get_logger("pillarbox.consumer")
-
-_MIN_RECONNECT_SECONDS: Final = 1.0
 
 
 class ConsumerRuntime:
@@ -74,7 +82,7 @@ class ConsumerRuntime:
         self._broker_options = dict(broker_options)
         self._schema_registry_url = schema_registry
         self._run_lock = threading.Lock()
-        self._outage = OutageTracker(_log, f"consumer {name}", "its database or broker", settings.clock.monotonic)
+        self.outage = OutageTracker(_log, f"consumer {name}", "its database or broker", settings.clock.monotonic)
         self._loop: ConsumerLoop | None = None
 
     def run(self, on_ready: Callable[[], None], *, retry_on_start: bool = True) -> None:
@@ -107,7 +115,7 @@ class ConsumerRuntime:
         def on_connected() -> None:
             nonlocal has_connected
             has_connected = True
-            self._outage.record_success()
+            self.outage.record_success()
             on_ready()
 
         while True:
@@ -120,7 +128,7 @@ class ConsumerRuntime:
                 may_retry_first_connection = retry_on_start and isinstance(error, PillarboxError)
                 if not (has_connected or may_retry_first_connection) or not is_transient(error):
                     raise
-                retry_at = time.monotonic() + self._outage.record_failure(error, _MIN_RECONNECT_SECONDS)
+                retry_at = time.monotonic() + self.outage.record_failure(error, MIN_RECONNECT_SECONDS)
             while time.monotonic() < retry_at and not self.stop_flag.is_set():
                 time.sleep(POLL_SECONDS)
             if self.stop_flag.is_set():
@@ -128,52 +136,63 @@ class ConsumerRuntime:
 
     def connect_and_consume(self, on_ready: Callable[[], None]) -> None:
         """Connect to the database and the broker, run the loop until it stops or fails, and close both."""
+        with closing(self._create_workers()) as workers:
+            workers.with_connection(InboxConnection.check)
+            claimant, crash_loop = workers.with_connection(self._inspect_database)
+            limits = Limits(self.settings.workers, self.settings.workers)
+            if not dialect_of(workers.engine).has_row_locks:
+                limits = Limits(self.settings.workers, 1, single_writer=True)
+            open_source = partial(self._open_source, workers, broker_prefetch(self.settings, limits.workers))
+            loop = ConsumerLoop(self, open_source, workers, limits, claimant, crash_loop=crash_loop)
+
+            def on_connected() -> None:
+                self._loop = loop
+                on_ready()
+
+            try:
+                loop.run(on_connected)
+            finally:
+                self._loop = None
+
+    def _inspect_database(self, inbox: InboxConnection) -> tuple[Claimant, bool]:
+        """Return this run's identity for claims, and whether the consumer's recent processes have crashed."""
+        if isinstance(inbox.engine.pool, SingletonThreadPool) and is_in_memory(inbox.engine.url):
+            raise InvalidConsumerError(
+                "Handlers run in other threads, which cannot see this in-memory SQLite database.",
+                fix="Use a SQLite file. In a test, you can also call events.deliver_to(consumer).",
+            )
+        try:
+            skip_locked = inbox.read(detect_capabilities).skip_locked
+            crash_loop = inbox.read(partial(is_crash_loop, consumer=self.name))
+        except DBAPIError as error:
+            raise translate_error(error, inbox.engine.url) from error
+        return Claimant(self.name, self.sources, secrets.token_hex(16), self.settings.lease, skip_locked), crash_loop
+
+    def _open_source(self, workers: Workers, prefetch: int) -> Source:
         options = dict(self._broker_options)
         table_prefix = options.pop("table_prefix", "") if self._broker == "database" else ""
         broker = bind(self._broker, self.database_for_broker, table_prefix)
         source = make_source(broker, self.name, self.sources, options)
         if isinstance(source, PrefetchingSource):
-            source.fit_prefetch(broker_prefetch(self.settings))
-        with ExitStack() as cleanup:
-            workers = cleanup.enter_context(closing(self._create_workers()))
-            workers.with_connection(InboxConnection.check)
-            # `record_start` returns True if the process has restarted repeatedly. The loop then looks for a poison
-            # event, which is an event that crashes the process.
-            detect_poison = workers.with_connection(lambda inbox: record_start(self.name, inbox))
-            cleanup.callback(source.close)
+            source.fit_prefetch(prefetch)
+        try:
             if self._start_at == "latest":
                 open_at_latest(source, self.name, self.sources, workers)
             else:
                 source.open()
-            self._loop = ConsumerLoop(
-                self.name,
-                self.settings,
-                self.failures,
-                source=source,
-                workers=workers,
-                handlers=self.handlers,
-                stats=self.stats,
-                instruments=self.instruments,
-                stop=self.stop_flag,
-                pause=self.pause_flag,
-                detect_poison=detect_poison,
-            )
-            cleanup.callback(setattr, self, "_loop", None)
-            on_ready()
-            self._loop.run()
+        except BaseException:
+            source.close()
+            raise
+        return source
 
     def _create_workers(self) -> Workers:
         engine = self.resolve_database()
         owns_engine = isinstance(engine, str)
         if isinstance(engine, str):
-            create_engine = consumer_async_engine if self.is_async() else consumer_engine
-            engine = create_engine(engine, connections=self.settings.workers)
+            engine = (consumer_async_engine if self.is_async() else consumer_engine)(engine)
         if isinstance(engine, AsyncEngine):
-            return AsyncWorkers(engine, self.settings, self.name)
-        workers_class = PollingThreadWorker if self.settings.workers == 1 else ThreadWorkers
-        return workers_class(
-            engine, self.settings, self.name, owns_engine=owns_engine, connection_class=self.connection_class
-        )
+            return AsyncWorkers(engine, self.name)
+        return ThreadWorkers(engine, self.name, owns_engine=owns_engine, connection_class=self.connection_class)
 
     def resolve_database(self) -> Engine | AsyncEngine | str:
         """Return the engine or URL that handlers use, calling the ``database`` function if there is one."""
@@ -194,7 +213,7 @@ class ConsumerRuntime:
 
     def loop_state(self) -> LoopState:
         loop = self._loop
-        return LoopState(None, [self._outage.reason]) if loop is None else loop.state()
+        return LoopState(None, [self.outage.reason]) if loop is None else loop.state()
 
     def health(self) -> Health:
         """Return the current liveness and readiness, without any I/O."""
@@ -248,5 +267,5 @@ class ConsumerRuntime:
                 stats.applied += 1
             case Duplicate():
                 stats.duplicates += 1
-            case Failed(error, _) | DatabaseFailure(error, _):
+            case Failed(error) | DatabaseFailure(error):
                 raise error

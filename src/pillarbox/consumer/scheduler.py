@@ -2,7 +2,7 @@
 
 A *job* is a buffered message. Messages with the same source (topic or queue) and key form a ``KeyQueue``. A worker
 takes one or more messages from the front of such a queue. The rest wait until the worker has finished or requeued all
-of those. A message without a key has a queue of its own.
+of those. A message without a key has a queue of its own, and so do the parked events that were read for one claim.
 
     add ──▶ queued ──take──▶ in progress ──finish──▶ removed
               ▲                   │
@@ -14,19 +14,54 @@ The scheduler does not perform I/O or take locks. The caller passes the current 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from enum import IntEnum
 from heapq import heappop, heappush
 from operator import attrgetter
 
 import msgspec
 
 from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.events.ids import derive_id_from_content, read_event_id
+from pillarbox.events.message import ORDERED, read_header
+from pillarbox.inbox.claims import ParkedEvent
+from pillarbox.inbox.parking import Failure
 
 OVERHEAD_BYTES = 500
 """The approximate memory that a buffered message needs in addition to its body."""
 
 
-# These two are structs, because they are created for each message and a struct is several times faster to create.
+class Step(IntEnum):
+    """What a job needs next. The scheduler has one list of ready queues for each step."""
+
+    APPLY_NEW = 0
+    """Run the handlers of a message from the broker, in a transaction."""
+    CLAIM = 1
+    """Park and claim a message from the broker before its handlers run."""
+    APPLY_CLAIMED = 2
+    """Run the handlers of a claimed event, in a transaction."""
+    RUN_CLAIMED = 3
+    """Run the handlers of a claimed event without a transaction."""
+
+
+# These are structs, because they are created for each message and a struct is several times faster to create.
+
+
+class Claim(msgspec.Struct, eq=False):
+    """This process's lease on a hold (see ``inbox/claims.py``).
+
+    Attributes:
+        renewed_at: The monotonic time at which the lease began or was last renewed.
+        is_retry: False if the event came straight from the broker, and was claimed when it was parked.
+        crashes: The number of processes that crashed while they had claimed the first event.
+        finished: The IDs of the events that are finished, but still have their parked row.
+    """
+
+    key_hash: int
+    renewed_at: float
+    is_retry: bool = False
+    crashes: int = 0
+    finished: list[str] = []
 
 
 class KeyQueue(msgspec.Struct, eq=False):
@@ -35,7 +70,7 @@ class KeyQueue(msgspec.Struct, eq=False):
     ordering_key: tuple[str, str] | None
     jobs: list[Job] = []  # Most queues have one job, for which a deque would allocate 64 slots.
     in_progress: int = 0
-    scheduled: bool = False  # true while the queue is in the scheduler's _ready or _delayed list
+    scheduled: bool = False  # true while the queue is in one of the scheduler's _ready lists or in _delayed
 
 
 class Job(msgspec.Struct, eq=False):
@@ -43,30 +78,51 @@ class Job(msgspec.Struct, eq=False):
 
     Attributes:
         sequence: Its position in the order of arrival.
-        size: The approximate memory use in bytes.
-        failures: The number of failed attempts, which count towards the retry limit.
-        database_waits: How often this message was retried because its inbox record was locked or its handler hit a
-            database outage. The delay before the next retry grows with this count.
-        registry_waits: How often this message was postponed because the schema registry was unavailable.
+        size: The approximate memory use in bytes. 0 for a retry, which does not count towards the buffer's limits.
+        atomic: False if its handlers run without a transaction.
+        claim: The claim on its hold, if the event is parked.
+        parked: Its stored state, if it was read from the parked events.
+        failure: A failure that is not stored yet, because an earlier event of its key failed in the same batch.
+        needs_ack: False once the message is acknowledged or revoked.
+        waits: How often it was postponed because of a deadlock or an unavailable schema registry.
         problem: The error for which its latest attempt was postponed, if any.
-        disconnects: How many times in a row the database connection was lost while a handler ran for this message.
         isolated: True if it needs a transaction of its own, for example because it made a batch fail.
         due: The monotonic time before which it must not run. 0 means that it can run immediately.
-        in_progress: True from when a worker takes it until it is finished or requeued.
+        in_progress: True from when it is taken until it is finished or requeued.
+        started_at: The monotonic time at which a worker last took it.
     """
 
     incoming: IncomingMessage
     sequence: int
     queue: KeyQueue
     size: int
-    failures: int = 0
-    database_waits: int = 0
-    registry_waits: int = 0
+    step: Step = Step.APPLY_NEW
+    atomic: bool = True
+    claim: Claim | None = None
+    parked: ParkedEvent | None = None
+    failure: Failure | None = None
+    needs_ack: bool = True
+    waits: int = 0
     problem: str = ""
-    disconnects: int = 0
     isolated: bool = False
     due: float = 0.0
     in_progress: bool = False
+    started_at: float = 0.0
+
+    @property
+    def attempts(self) -> int:
+        """The number of failed attempts so far."""
+        return self.parked.attempts if self.parked else 0
+
+    @property
+    def event_id(self) -> str:
+        """The ID under which the message is parked."""
+        incoming = self.incoming
+        return read_event_id(incoming.headers) or derive_id_from_content(incoming.headers, incoming.body)
+
+    def set_claim(self, claim: Claim) -> None:
+        self.claim, self.needs_ack = claim, False
+        self.step = Step.APPLY_CLAIMED if self.atomic else Step.RUN_CLAIMED
 
 
 class Scheduler:
@@ -85,62 +141,83 @@ class Scheduler:
         self._max_messages = max_messages
         self._max_bytes = max_bytes
         self._queues: dict[tuple[str, str], KeyQueue] = {}
-        self._ready: deque[KeyQueue] = deque()
+        self._ready: list[deque[KeyQueue]] = [deque() for _ in Step]
         self._delayed: list[tuple[float, int, KeyQueue]] = []  # a heap of (due time, first job's sequence, queue)
         self._next_sequence = 0
         self._jobs: set[Job] = set()
+        self._retry_count = 0
         self._bytes = 0
-        self.in_progress = 0
 
     def __len__(self) -> int:
         return len(self._jobs)
 
-    def buffered(self) -> list[IncomingMessage]:
-        """Return all unfinished messages, in no particular order."""
-        return [job.incoming for job in self._jobs]
-
-    def find_problem(self) -> str:
-        return next((job.problem for job in self._jobs if job.problem), "")
-
-    def running(self) -> list[Job]:
-        """Return the jobs that are in progress."""
-        return [job for job in self._jobs if job.in_progress] if self.in_progress else []
+    def __iter__(self) -> Iterator[Job]:
+        """Iterate over all unfinished jobs, in no particular order."""
+        return iter(self._jobs)
 
     @property
     def free_slots(self) -> int:
         """The number of messages that may still be added."""
-        return 0 if self._bytes >= self._max_bytes else max(0, self._max_messages - len(self._jobs))
+        free = self._max_messages - len(self._jobs) + self._retry_count
+        return 0 if self._bytes >= self._max_bytes else max(0, free)
 
-    def add(self, incoming: IncomingMessage) -> Job:
+    def add(self, incoming: IncomingMessage, *, atomic: bool = True, claim_first: bool = False) -> Job:
         """Queue a message behind the other messages of its source and key."""
-        queue, size, attempts = self._queue_for(incoming), len(incoming.body) + OVERHEAD_BYTES, 0
-        job = Job(incoming, self._next_sequence, queue, size, failures=attempts, isolated=attempts > 0)
-        self._next_sequence += 1
-        self._jobs.add(job)
+        queue, size = self._queue_for(incoming), len(incoming.body) + OVERHEAD_BYTES
+        step = Step.CLAIM if claim_first or not atomic else Step.APPLY_NEW
+        job = Job(incoming, self._next_sequence, queue, size, step, atomic)
         self._bytes += size
-        queue.jobs.append(job)
-        self._schedule(queue)
+        self._append(job)
         return job
 
-    def take(self, now: float, limit: int) -> list[Job]:
-        """Start up to ``limit`` jobs that may share a transaction, and return them in order of arrival."""
+    def add_retries(self, claim: Claim, events: Iterable[tuple[ParkedEvent, IncomingMessage, bool]]) -> None:
+        """Queue the parked events of a claim, each with its message and whether it needs a transaction."""
+        queue = KeyQueue(None)
+        for parked, incoming, atomic in events:
+            isolated = parked.attempts > 0 or claim.crashes > 0
+            job = Job(incoming, self._next_sequence, queue, 0, atomic=atomic, parked=parked, isolated=isolated)
+            job.set_claim(claim)
+            self._retry_count += 1
+            self._append(job)
+
+    def is_ready(self, now: float, step: Step) -> bool:
+        """Return whether ``take`` would return a job for this step."""
         while self._delayed and self._delayed[0][0] <= now:
-            self._ready.append(heappop(self._delayed)[2])
-        if limit == 1:
-            return self._take_one_job()
+            queue = heappop(self._delayed)[2]
+            self._ready[queue.jobs[0].step].append(queue)
+        return bool(self._ready[step])
+
+    def take(self, now: float, limit: int, step: Step = Step.APPLY_NEW) -> list[Job]:
+        """Start up to ``limit`` jobs that may share a transaction, and return them in order of arrival."""
+        if not self.is_ready(now, step):
+            return []
+        ready = self._ready[step]
+        if limit == 1 or ready[0].jobs[0].isolated:
+            queue = ready.popleft()
+            return self._start(queue, [queue.jobs[0]])
         taken: list[Job] = []
         skipped: list[KeyQueue] = []
-        while self._ready and len(taken) < limit:
-            queue = self._ready.popleft()
+        while ready and len(taken) < limit:
+            queue = ready.popleft()
             if queue.jobs[0].isolated:
-                if not taken:
-                    return self._start(queue, [queue.jobs[0]])
                 skipped.append(queue)
-                continue
-            taken += self._start(queue, _batchable_jobs(queue, limit - len(taken)))
-        self._ready.extendleft(reversed(skipped))
+            else:
+                taken += self._start(queue, _batchable_jobs(queue, limit - len(taken)))
+        ready.extendleft(reversed(skipped))
         taken.sort(key=attrgetter("sequence"))
         return taken
+
+    def take_waiting(self, queue: KeyQueue, max_size: int) -> list[Job]:
+        """Start the jobs that wait in a queue, up to the first one that is larger than ``max_size``."""
+        if queue.scheduled:
+            self._ready[queue.jobs[0].step].remove(queue)
+        jobs: list[Job] = []
+        for job in queue.jobs:
+            if not job.in_progress:
+                if job.size > max_size:
+                    break
+                jobs.append(job)
+        return self._start(queue, jobs)
 
     def finish(self, job: Job) -> None:
         """Remove a job that was in progress."""
@@ -154,28 +231,29 @@ class Scheduler:
 
     def remove_revoked(self, is_assigned: Callable[[IncomingMessage], bool]) -> int:
         """Remove the waiting messages that the broker has taken back, as in a rebalance. Return their number."""
-        scheduled = [*self._ready, *(queue for _, _, queue in sorted(self._delayed, key=lambda entry: entry[:2]))]
-        busy = [queue for queue in self._queues.values() if queue.in_progress]
-        removed = 0
-        for queue in [*scheduled, *busy]:
-            for job in [job for job in queue.jobs if not job.in_progress and not is_assigned(job.incoming)]:
-                self._remove(job)
-                removed += 1
-        self._ready.clear()
-        self._delayed.clear()
+        revoked = [
+            job
+            for job in self._jobs
+            if not (job.in_progress or job.claim or (job.needs_ack and is_assigned(job.incoming)))
+        ]
+        if not revoked:
+            return 0
+        for job in revoked:
+            self._remove(job)
+        delayed = (queue for _, _, queue in sorted(self._delayed, key=lambda entry: entry[:2]))
+        scheduled = [*(queue for ready in self._ready for queue in ready), *delayed]
+        self._ready, self._delayed = [deque() for _ in Step], []
         for queue in scheduled:
             queue.scheduled = False
             self._schedule_or_delete(queue)
-        return removed
+        return len(revoked)
 
-    def seconds_until_due(self, now: float) -> float | None:
-        """Return the time until a job can be taken, or None if every queue is empty or in progress."""
-        if self._ready:
-            return 0.0
-        return max(0.0, self._delayed[0][0] - now) if self._delayed else None
+    def next_due(self) -> float:
+        """Return the time at which the first postponed job is due, or infinity."""
+        return self._delayed[0][0] if self._delayed else float("inf")
 
     def _queue_for(self, incoming: IncomingMessage) -> KeyQueue:
-        if incoming.key is None:
+        if incoming.key is None or read_header(incoming.headers, ORDERED) == "false":
             return KeyQueue(None)
         ordering_key = (incoming.source, incoming.key)
         queue = self._queues.get(ordering_key)
@@ -183,16 +261,15 @@ class Scheduler:
             queue = self._queues[ordering_key] = KeyQueue(ordering_key)
         return queue
 
-    def _take_one_job(self) -> list[Job]:
-        if not self._ready:
-            return []
-        queue = self._ready.popleft()
-        return self._start(queue, [queue.jobs[0]])
+    def _append(self, job: Job) -> None:
+        self._next_sequence += 1
+        self._jobs.add(job)
+        job.queue.jobs.append(job)
+        self._schedule(job.queue)
 
     def _start(self, queue: KeyQueue, jobs: list[Job]) -> list[Job]:
         queue.scheduled = False
-        queue.in_progress = len(jobs)
-        self.in_progress += len(jobs)
+        queue.in_progress += len(jobs)
         for job in jobs:
             job.in_progress = True
         return jobs
@@ -200,7 +277,6 @@ class Scheduler:
     def _end_attempt(self, job: Job) -> None:
         job.in_progress = False
         job.queue.in_progress -= 1
-        self.in_progress -= 1
         if job.queue.in_progress == 0:
             self._schedule_or_delete(job.queue)
 
@@ -218,19 +294,21 @@ class Scheduler:
         if head.due > 0.0:
             heappush(self._delayed, (head.due, head.sequence, queue))
         else:
-            self._ready.append(queue)
+            self._ready[head.step].append(queue)
 
     def _remove(self, job: Job) -> None:
         job.queue.jobs.remove(job)
         self._jobs.remove(job)
         self._bytes -= job.size
+        self._retry_count -= job.parked is not None
 
 
 def _batchable_jobs(queue: KeyQueue, limit: int) -> list[Job]:
-    """Return up to ``limit`` jobs from the front of a queue, stopping before one that needs its own transaction."""
+    """Return up to ``limit`` jobs from the front of a queue, stopping before one that cannot share the transaction."""
     jobs: list[Job] = []
+    step = queue.jobs[0].step
     for job in queue.jobs:
-        if job.isolated or len(jobs) == limit:
+        if job.isolated or job.step is not step or len(jobs) == limit:
             break
         jobs.append(job)
     return jobs

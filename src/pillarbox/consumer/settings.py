@@ -18,11 +18,11 @@ ErrorAction = Literal["retry", "dead_letter", "drop"]
 MessageAction = Literal["dead_letter", "skip", "raise"]
 """The action to take for a message that cannot be passed to a handler."""
 
-RetryMode = Literal["blocking", "non_blocking"]
-"""Whether an event that waits for a retry blocks the later events of its key."""
+KeyAction = Literal["hold", "skip"]
+"""Whether a failed event blocks the later events of its key."""
 
-DEFAULT_RETRY: Final = RetryPolicy(base=1.0, cap=30.0, max_attempts=5)
-"""Short delays, because a blocking retry also delays the later events of the same key."""
+DEFAULT_RETRY: Final = RetryPolicy(base=2.0, cap=3600.0, max_attempts=25)
+"""7 hours on average and 14 at most. Job queues such as Sidekiq retry for weeks, but their jobs block no others."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +42,8 @@ class ConsumerSettings:
             as a failed attempt. Defaults to no timeout.
         shutdown_timeout: The number of seconds that running handlers get to finish when the consumer is stopped.
             Defaults to 10.
+        lease: For how many seconds a process claims a parked event. It renews the claim while the handler runs. After
+            a crash, another process takes the event over when the lease has expired. Defaults to 30.
         clock: The source of time, for tests. Defaults to the system clock.
 
     Raises:
@@ -64,10 +66,11 @@ class ConsumerSettings:
     prefetch_bytes: int = 64 * 1024 * 1024
     handler_timeout: float | None = None
     shutdown_timeout: float = 10.0
+    lease: float = 30.0
     clock: Clock = field(default_factory=SystemClock, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        for name in ("shutdown_timeout", "handler_timeout"):
+        for name in ("shutdown_timeout", "handler_timeout", "lease"):
             seconds = getattr(self, name)
             if seconds is not None and seconds <= 0:
                 raise InvalidConsumerError(
@@ -80,45 +83,52 @@ class ConsumerSettings:
                 )
 
 
-def buffer_capacity(settings: ConsumerSettings) -> int:
+def buffer_capacity(settings: ConsumerSettings, workers: int) -> int:
     """Return how many messages a consumer buffers: at least a batch in progress and a waiting one for each worker."""
-    return max(settings.prefetch, 2 * settings.workers * settings.batch)
+    return max(settings.prefetch, 2 * workers * settings.batch)
 
 
-def broker_prefetch(settings: ConsumerSettings) -> int:
+def broker_prefetch(settings: ConsumerSettings, workers: int) -> int:
     """Return how many unacknowledged messages the broker must allow, so that batches are full.
 
     Besides the two buffered batches of each worker, one batch awaits its acknowledgment and one is in transit.
     """
-    return max(settings.prefetch, 4 * settings.workers * settings.batch)
+    return max(settings.prefetch, 4 * workers * settings.batch)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailurePolicy:
     """How a consumer treats failing handlers and messages that it cannot handle.
 
-    ``on_malformed``, ``on_unknown_type`` and ``on_newer_version`` take one of three actions. ``"dead_letter"``
-    (the default) moves the message to the dead-letter topic or queue, ``<source>.<consumer>.dead``. ``"skip"``
-    acknowledges the message and counts it in the consumer's statistics. ``"raise"`` stops the consumer with an error
-    and leaves the message at the broker.
+    A failed event is *parked*: the consumer stores it in its database, acknowledges it to the broker, and retries it
+    from there. After its last attempt, it stays in the database as a dead letter until you replay or discard it.
+
+    ``on_malformed``, ``on_unknown_type`` and ``on_newer_version`` take one of three actions. With ``"dead_letter"``
+    (the default), the message ends as a dead letter. ``"skip"`` acknowledges the message and counts it in the
+    consumer's statistics. ``"raise"`` stops the consumer with an error and does not acknowledge the message.
 
     Args:
-        retry: The backoff and the number of attempts before an event is dead-lettered.
-            Defaults to 5 attempts, with delays that start at 1 second and never exceed 30 seconds.
-        retry_mode: With ``"blocking"`` (the default), a failed event waits in memory. Later events with the same
-            key from the same topic or queue wait for it, so they stay in order. Other keys continue. With
-            ``"non_blocking"``, the event waits in a retry topic or queue, and later events of its key may overtake it.
+        retry: The backoff and the number of attempts before an event is dead-lettered. Defaults to 25 attempts, with
+            delays that double from 2 seconds to an hour. With jitter, that is 7 hours on average and 14 at most.
+        on_failure: With ``"hold"`` (the default), later events with the same key from the same topic or queue wait
+            for a failed event, even after it has become a dead letter. With ``"skip"``, they overtake it.
         on_error: Maps exception classes to ``"retry"``, ``"dead_letter"`` (without a retry) or ``"drop"``
             (acknowledge and log). The most specific class wins. By default, exceptions are retried.
         on_malformed: The action for a message that is not a Pillarbox event: it has no ID or type, an unexpected
-            content type, or invalid JSON.
+            content type, or invalid JSON. Such a dead letter is created immediately, and holds no key.
         on_unknown_type: The action for an event whose type has no handler. Use ``"skip"`` if the consumer
             needs only some of the event types in its topics or queues.
+        unknown_type_wait: For how many seconds an unknown event type or task waits for a process that handles it, as
+            in a rolling deployment. Afterwards, its events become dead letters that hold no key. Defaults to 900.
         on_newer_version: The action for an event with a higher schema version than the handler's payload class has.
+            With ``"dead_letter"``, the event is first retried like any failed event.
+        max_parked: Stop fetching from the broker when this many events are parked. Retries continue.
+            Defaults to 100,000.
+        max_parked_bytes: The same limit for the total size of the parked events. Defaults to 1 GiB.
         rng: Returns a random number in [0, 1) for the jitter of retry delays. Defaults to ``random.random``.
 
     Raises:
-        InvalidConsumerError: A value is not one of the allowed choices (PB-041).
+        InvalidConsumerError: A value is out of range or not one of the allowed choices (PB-041).
 
     Example:
         >>> from pillarbox import Consumer, FailurePolicy
@@ -132,15 +142,23 @@ class FailurePolicy:
     """
 
     retry: RetryPolicy = DEFAULT_RETRY
-    retry_mode: RetryMode = "blocking"
+    on_failure: KeyAction = "hold"
     on_error: Mapping[type[Exception], ErrorAction] = field(default_factory=dict)
     on_malformed: MessageAction = "dead_letter"
     on_unknown_type: MessageAction = "dead_letter"
+    unknown_type_wait: float = 900.0
     on_newer_version: MessageAction = "dead_letter"
+    max_parked: int = 100_000
+    max_parked_bytes: int = 1024**3
     rng: Callable[[], float] = field(default=random.random, repr=False)
 
     def __post_init__(self) -> None:
-        _check_choice("retry_mode", self.retry_mode, RetryMode)
+        _check_choice("on_failure", self.on_failure, KeyAction)
+        for name, minimum in (("unknown_type_wait", 0), ("max_parked", 1), ("max_parked_bytes", 1)):
+            if not minimum <= (value := getattr(self, name)) < float("inf"):
+                raise InvalidConsumerError(
+                    f"{name} must be at least {minimum}, got {value}.", fix="Pass a larger number, or omit the setting."
+                )
         for name in ("on_malformed", "on_unknown_type", "on_newer_version"):
             _check_choice(name, getattr(self, name), MessageAction)
         for error_class, action in self.on_error.items():

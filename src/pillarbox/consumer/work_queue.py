@@ -1,9 +1,9 @@
-"""The thread-safe queue between a consumer's polling thread, which talks to the broker, and its workers.
+"""The thread-safe state that a consumer's polling thread, its workers and its parking worker share.
 
-The polling thread adds each fetched message as a *job*. Workers take jobs, run their handlers, and record the outcomes
-with `settle`. The polling thread then acknowledges each finished message. Before it acknowledges a failed message,
-the polling thread may *forward* the message, which means copying it to the retry or dead-letter destination. A message
-is *revoked* if the broker has taken it back, for example in a rebalance.
+* The *polling thread* talks to the broker. It adds each fetched message as a *job*, and acknowledges finished messages.
+* *Workers* take jobs, run their handlers, and record the outcomes with `WorkQueue.settle`.
+* The *parking worker* (``parking_worker.py``) stores the outcomes that are not complete until they are in the
+  database, and adds the parked events that it has claimed as jobs.
 
 The queue's lock is never held while a handler runs or during network I/O.
 """
@@ -11,59 +11,87 @@ The queue's lock is never held while a handler runs or during network I/O.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple, assert_never
+from collections.abc import Callable, Iterable, Sequence
+from math import inf
+from typing import Final, assert_never
+
+import msgspec
 
 from pillarbox import faultpoints
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.clock import Clock
 from pillarbox.consumer.failure_handling import (
-    Acknowledge,
-    Drop,
-    MoveToDeadLetters,
-    MoveToRetryQueue,
+    Crashed,
+    Finished,
     NextStep,
     NotAttempted,
+    Park,
     Postpone,
-    RetryLater,
-    Revoked,
+    Succeeded,
     WaitForDatabase,
 )
 from pillarbox.consumer.lifecycle import Flag
+from pillarbox.consumer.limits import Limits, Slots
 from pillarbox.consumer.monitoring import ConsumerStats
-from pillarbox.consumer.scheduler import Job, Scheduler
+from pillarbox.consumer.scheduler import Claim, Job, KeyQueue, Scheduler, Step
+from pillarbox.inbox.claims import ClaimedHold
+from pillarbox.inbox.parking import STATEMENT_BYTES
 
 JobOutcome = tuple[Job, NextStep]
+Wake = Callable[[], object]
+"""Wakes one waiting worker. It is called under the queue's lock, so it must not block."""
 
 REFILL_FRACTION: Final = 0.25
 """A full buffer is refilled once this fraction of it is free, instead of one message at a time."""
 
+HELD_WRITE_DELAY_SECONDS: Final = 0.02
+"""How long an event behind a hold waits for others that can be parked in the same transaction."""
 
-class PendingForward(NamedTuple):
-    """A message that must be copied to the dead-letter or retry destination before it is acknowledged.
+STALL_SECONDS: Final = 1.0
+"""Workers count as stalled if all of them are busy and none has finished for this long."""
 
-    ``failures`` counts the failed attempts to copy it, and ``due`` is the monotonic time of the next attempt.
+
+class Write(msgspec.Struct, eq=False):
+    """A change to one hold that the parking worker has to store. Its jobs stay in progress until then.
+
+    Attributes:
+        jobs: The jobs of one key, in order.
+        step: The outcome of the first job.
+        claim: The claim to release. None if the jobs come from the broker and have to be parked.
+        wants_claim: Claim the first job when it is parked, so that it can run next.
+        due: The monotonic time by which to store it, or after an error, the time of the next try.
+        errors: The number of failed tries.
+        problem: The latest error, for health checks.
     """
 
-    job: Job
-    step: MoveToDeadLetters | MoveToRetryQueue
-    failures: int = 0
+    jobs: list[Job]
+    step: NextStep
+    claim: Claim | None = None
+    wants_claim: bool = False
     due: float = 0.0
+    errors: int = 0
+    problem: str = ""
 
 
 class WorkQueue:
-    """Adds locking to a ``Scheduler``, which orders the jobs, and lists the messages to forward and to acknowledge.
+    """Adds locking and concurrency limits to a ``Scheduler``, which orders the jobs.
 
     Args:
         stop: Once this is set, workers do not get any more jobs.
         pause: While this is set, workers do not get jobs and ``free_slots`` is 0.
         batch: The maximum number of messages in one transaction.
         ack_batch: Wake the polling thread when this many messages are ready to be acknowledged.
+        is_atomic: Returns whether a message's handlers run in a transaction.
+
+    Attributes:
+        start_worker: Called if there is work but no idle worker. The new worker must call `take`.
+        parking_is_full: While this is true, ``free_slots`` is 0.
     """
 
     def __init__(
         self,
         scheduler: Scheduler,
+        limits: Limits,
         stats: ConsumerStats,
         clock: Clock,
         stop: Flag,
@@ -71,22 +99,34 @@ class WorkQueue:
         *,
         batch: int,
         ack_batch: int,
+        is_atomic: Callable[[IncomingMessage], bool] = lambda _: True,
     ) -> None:
+        self.start_worker: Wake = lambda: None
+        self.wake_parking_worker: Wake = lambda: None
+        self.parking_is_full = False
         self._scheduler = scheduler
+        self._limits = limits
+        self._slots = Slots(limits)
         self._stop = stop
         self._pause = pause
         self._stats = stats
         self._clock = clock
         self._batch = batch
         self._ack_batch = ack_batch
+        self._is_atomic = is_atomic
         self._min_slots_to_refill = scheduler.free_slots * REFILL_FRACTION
         self._lock = threading.Lock()
-        self._wake_workers = threading.Condition(self._lock)
         self._wake_polling_thread = threading.Condition(self._lock)
-        self._idle_worker_threads = 0
-        self._listener: Callable[[], object] | None = None
-        self._listener_is_waiting = False
-        self._forwards: list[PendingForward] = []
+        self._idle_workers: list[Wake] = []  # a stack, so that a light load keeps only one worker and its connection
+        self._worker_count = 0
+        self._running: set[Job] = set()
+        self._progress_at = 0.0
+        self._writes: list[Write] = []
+        self._claims: dict[int, Claim] = {}
+        self._releasing = 0  # the number of claims that only wait for their release
+        self._claim_at = 0.0
+        self._is_parking = self._parking_worker_sleeps = False
+        self._parking_worker_wakes_at = 0.0
         self._finished: list[IncomingMessage] = []
         self._database_retry_at = 0.0
         self._closed = False
@@ -94,70 +134,83 @@ class WorkQueue:
 
     # Called by the workers
 
-    def take(self, timeout: float = 0.0) -> list[Job]:
-        """Return the jobs for one transaction, or an empty list after ``timeout`` seconds."""
-        now = self._clock.monotonic()
-        deadline = now + timeout
-        with self._lock:
-            while True:
-                jobs = self._take(now)
-                if jobs or now >= deadline or self.closed:
-                    return jobs
-                self._idle_worker_threads += 1
-                self._wake_workers.wait(min(deadline - now, self._seconds_until_work(now)))
-                self._idle_worker_threads -= 1
-                now = self._clock.monotonic()
-
-    def take_or_listen(self) -> tuple[list[Job], float]:
-        """Return jobs without blocking, and the seconds until the next job is due. Async workers use this.
-
-        If there are no jobs, the listener (see ``set_listener``) is called as soon as a job may be ready.
-        """
+    def take(self, wake: Wake) -> list[Job]:
+        """Return the jobs for one transaction. If there are none, ``wake`` is called later when there may be some."""
         with self._lock:
             now = self._clock.monotonic()
-            jobs = self._take(now)
-            self._listener_is_waiting = self._listener_is_waiting or not jobs
-            return jobs, self._seconds_until_work(now)
+            step = self._choose_step(now)
+            if step is None or not self._slots.acquire(atomic=step is not Step.RUN_CLAIMED):
+                self._idle_workers.append(wake)
+                if self._closed:
+                    self._idle_workers.pop()()
+                return []
+            jobs = self._scheduler.take(now, 1 if step is Step.RUN_CLAIMED else self._batch, step)
+            if _is_retry(jobs[0]):
+                self._slots.start_retry()
+            for job in jobs:
+                job.started_at = now
+            self._running.update(jobs)
+            self._progress_at = now
+            self._notify_worker(now)
+            return jobs
 
-    def set_listener(self, listener: Callable[[], object]) -> None:
-        """Set the callback for ``take_or_listen``. It runs under the lock, so it must not block."""
-        self._listener = listener
+    def retire(self, wake: Wake) -> bool:
+        """Remove an idle worker. Return False if it has just been woken, and must call `take` again."""
+        with self._lock:
+            if wake not in self._idle_workers:
+                return False
+            self._idle_workers.remove(wake)
+            self._worker_count -= 1
+            return True
 
     def settle(self, outcomes: Sequence[JobOutcome]) -> None:
-        """Record the outcomes of all jobs that were taken together."""
+        """Record the outcomes of all jobs that were taken together, in the order of the jobs."""
         with self._lock:
-            was_full = self._free_slots() == 0
-            now = self._clock.monotonic()
+            now, first = self._clock.monotonic(), outcomes[0][0]
+            was_full = self._free_slots(now) == 0
+            self._slots.release(
+                now - first.started_at,
+                atomic=first.step is not Step.RUN_CLAIMED,
+                is_retry=_is_retry(first),
+                new_events_wait=self._new_events_wait(now),
+            )
+            self._running.difference_update(job for job, _ in outcomes)
+            blocked_queues: set[KeyQueue] = set()
             for job, step in outcomes:
+                if blocked_queues and job.queue in blocked_queues and (job.claim or not isinstance(step, Finished)):
+                    job.failure = step.failure if isinstance(step, Park) else None
+                    self._scheduler.requeue(job)  # It is parked or tried again after the earlier event of its key.
+                    continue
+                if not isinstance(step, Finished):
+                    blocked_queues.add(job.queue)
                 self._settle(job, step, now)
-            self._notify_workers(len(outcomes))
-            needs_broker = self._forwards or len(self._finished) >= self._ack_batch
-            if needs_broker or self._closed or (was_full and self._free_slots() > 0):
-                self._wake_polling_thread.notify()
+            self._progress_at = now
+            self._notify_parking_worker(now)
+            self._notify_polling_thread(now, was_full)
 
     def _settle(self, job: Job, step: NextStep, now: float) -> None:
         match step:
-            case Acknowledge() | Drop():
-                self._finished.append(job.incoming)
+            case Finished() if job.claim is None:
+                self._finish(job)
+            case Finished() if job.claim and job.parked and job is not job.queue.jobs[-1]:
+                job.claim.finished.append(job.parked.event_id)  # The claim is released after its last event.
                 self._scheduler.finish(job)
-            case RetryLater(seconds, attempts):
-                job.failures = attempts
-                self._stats.retried += 1
-                self._scheduler.requeue(job, now + seconds)
-            case WaitForDatabase(seconds, blocks_all):  # If blocks_all is true, all jobs wait, not only this one.
+            case Finished() | Succeeded() | Park():
+                is_held = isinstance(step, Park) and step.failure is None
+                self._writes.append(Write([job], step, job.claim, due=now + HELD_WRITE_DELAY_SECONDS * is_held))
+                self._releasing += job.claim is not None
+            case WaitForDatabase(seconds):
                 self._stats.database_unavailable += 1
-                self._scheduler.requeue(job, 0.0 if blocks_all else now + seconds)
-                if blocks_all:
-                    self._database_retry_at = now + seconds
-            case MoveToDeadLetters() | MoveToRetryQueue():
-                self._forwards.append(PendingForward(job, step))
+                self._database_retry_at = now + seconds
+                self._scheduler.requeue(job)
             case NotAttempted():
                 self._scheduler.requeue(job)
             case Postpone(seconds, problem):
                 self._scheduler.requeue(job, now + seconds, problem)
-            case Revoked():
-                self._stats.revoked += 1
-                self._scheduler.finish(job)
+            case Crashed():  # The job stays in progress, so that no later event of its key starts.
+                self._closed = True
+                if job.claim:
+                    self._claims.pop(job.claim.key_hash, None)
             case _:
                 assert_never(step)
 
@@ -168,28 +221,149 @@ class WorkQueue:
 
     def report_worker_error(self, error: BaseException) -> None:
         """Close the queue because a worker has failed. The polling thread raises the error."""
+        self._worker_error = self._worker_error or error
+        self.close()
+
+    # Called by the parking worker
+
+    def begin_parking(self) -> float:
+        """Return how long the parking worker may sleep unless it is woken. With 0, it works and calls `end_parking`."""
         with self._lock:
-            self._worker_error = self._worker_error or error
-            self._closed = True
-            self._wake_workers.notify_all()
-            self._wake_polling_thread.notify_all()
+            now = self._clock.monotonic()
+            self._parking_worker_wakes_at = due = self._parking_due(now)
+            self._is_parking, self._parking_worker_sleeps = due <= now, due > now
+            return max(0.0, due - now)
+
+    def end_parking(self) -> None:
+        with self._lock:
+            self._is_parking = False
+            self._notify_worker(self._clock.monotonic())
+
+    def take_writes(self) -> list[Write]:
+        """Return the writes to store now. Each must be passed to `complete_writes` or `postpone_writes`."""
+        with self._lock:
+            now = self._clock.monotonic()
+            due = [write for write in self._writes if not write.errors or write.due <= now or self._closed]
+            self._writes = [write for write in self._writes if write.errors and write.due > now and not self._closed]
+            for write in due:
+                queue, step = write.jobs[0].queue, write.step
+                holds_key = isinstance(step, Park) and (step.failure is None or step.failure.holds_key)
+                if holds_key and not (write.claim or write.wants_claim or write.errors):
+                    write.jobs += self._scheduler.take_waiting(queue, STATEMENT_BYTES)
+            for _ in range(self._free_claims(now) - sum(write.wants_claim for write in due)):
+                if not (jobs := self._scheduler.take(now, 1, Step.CLAIM)):
+                    break
+                due.append(Write(jobs, Park(), wants_claim=True))
+            return due
+
+    def complete_writes(self, writes: Iterable[Write], claims: dict[Write, Claim]) -> None:
+        """Finish the jobs of stored writes. The first job of a write in ``claims`` is queued to run instead."""
+        with self._lock:
+            now = self._clock.monotonic()
+            was_full = self._free_slots(now) == 0
+            for write in writes:
+                first = write.jobs[0]
+                if write.claim is not None:
+                    del self._claims[write.claim.key_hash]
+                    self._releasing -= 1
+                    if first.parked:  # Forget the rest of the claim's events. They are read again with the next claim.
+                        write.jobs += self._scheduler.take_waiting(first.queue, max_size=0)
+                if claim := claims.get(write):
+                    self._acknowledge(first)
+                    first.set_claim(claim)
+                    self._claims[claim.key_hash] = claim
+                    self._scheduler.requeue(first)
+                for job in write.jobs[1:] if claim else write.jobs:
+                    self._finish(job)
+            self._notify_worker(now)
+            self._notify_polling_thread(now, was_full)
+
+    def postpone_writes(self, writes: Iterable[Write], seconds: float, problem: str = "") -> None:
+        """Try to store the writes again after ``seconds``. Later messages with the same keys keep waiting."""
+        with self._lock:
+            for write in writes:
+                write.due, write.errors, write.problem = self._clock.monotonic() + seconds, write.errors + 1, problem
+                self._writes.append(write)
+
+    def wait_for_database(self, seconds: float) -> None:
+        """Stop all work for ``seconds``, because the database is unavailable."""
+        with self._lock:
+            self._database_retry_at = self._clock.monotonic() + seconds
+
+    def claim_after(self, seconds: float) -> None:
+        """Make the parking worker look for due holds after ``seconds`` at the latest."""
+        with self._lock:
+            now = self._clock.monotonic()
+            self._claim_at = min(self._claim_at, now + seconds)
+            self._notify_parking_worker(now)
+
+    def begin_claiming(self) -> int:
+        """Return how many holds to claim now. If that is not 0, the caller must then call `claim_after`."""
+        with self._lock:
+            now = self._clock.monotonic()
+            limit = self._free_retries(now) if self._claim_at <= now else 0
+            if limit:
+                self._claim_at = inf
+            return limit
+
+    def add_retries(self, holds: Iterable[ClaimedHold], claimed_at: float) -> None:
+        """Queue the events of holds that the parking worker began to claim at the time ``claimed_at``."""
+        with self._lock:
+            now = self._clock.monotonic()
+            for hold in holds:
+                claim = self._claims[hold.key_hash] = Claim(hold.key_hash, claimed_at, True, hold.crashes)
+                events = []
+                for parked in hold.events:
+                    message = (parked.source, parked.headers, parked.body, parked.key)
+                    incoming = IncomingMessage(*message, None, redelivered=True, origin=parked.origin)
+                    events.append((parked, incoming, self._is_atomic(incoming)))
+                self._scheduler.add_retries(claim, events)
+            self._notify_worker(now)
+
+    def claims(self) -> dict[int, Claim]:
+        """Return this process's claims by hash. Any thread may call this."""
+        with self._lock:
+            return self._claims.copy()
+
+    def is_running(self, claim: Claim) -> bool:
+        with self._lock:
+            return any(job.claim is claim for job in self._running)
+
+    def take_open_claims(self) -> list[tuple[Claim, bool]]:
+        """Remove the claims that remain at shutdown. Each comes with whether its handler is still running."""
+        with self._lock:
+            running = {job.claim for job in self._running}
+            claims, self._claims = self._claims, {}
+            return [(claim, claim in running) for claim in claims.values()]
 
     # Called by the polling thread
 
-    def put(self, messages: Sequence[IncomingMessage]) -> None:
-        """Add the messages that the broker delivered."""
+    def put(self, messages: Sequence[IncomingMessage], *, claim_first: bool = False) -> None:
+        """Add the messages that the broker delivered, and start any work that has become due."""
         for _ in messages:
             faultpoints.reach("consumer.received")  # Tests can inject a crash here.
         with self._lock:
+            now = self._clock.monotonic()
+            if self.is_empty:
+                self._progress_at = now
             self._stats.received += len(messages)
             for incoming in messages:
-                self._scheduler.add(incoming)
-            self._notify_workers(len(messages))
+                self._scheduler.add(incoming, atomic=self._is_atomic(incoming), claim_first=claim_first)
+            self._notify_worker(now)
+            self._notify_parking_worker(now)
 
     def remove_revoked(self, is_assigned: Callable[[IncomingMessage], bool]) -> None:
-        """Remove the waiting messages that the broker has revoked."""
+        """Remove the waiting messages that the broker has taken back, for example in a rebalance."""
         with self._lock:
             self._stats.revoked += self._scheduler.remove_revoked(is_assigned)
+
+    def revoke_all(self) -> None:
+        """Forget all messages of a source that was closed. The broker delivers them again."""
+        with self._lock:
+            for job in self._scheduler:
+                job.needs_ack = False
+            self._stats.revoked += self._scheduler.remove_revoked(lambda _: False)
+            self._finished.clear()
 
     @property
     def free_slots(self) -> int:
@@ -198,46 +372,48 @@ class WorkQueue:
         This is 0 while the buffer is nearly full and jobs are ready to run, so that messages are fetched in groups.
         """
         with self._lock:
-            return self._free_slots()
+            return self._free_slots(self._clock.monotonic())
 
     @property
     def in_progress(self) -> int:
-        """The number of messages that workers are handling. Messages that wait to be forwarded are not counted."""
-        return self._scheduler.in_progress - len(self._forwards)
+        """The number of messages that workers are handling."""
+        return len(self._running)
 
     @property
-    def is_idle(self) -> bool:
-        """True if no job is in progress and none is ready to run."""
-        with self._lock:
-            return self.in_progress == 0 and self._seconds_until_work(self._clock.monotonic()) > 0.0
+    def is_empty(self) -> bool:
+        return not len(self._scheduler)
+
+    @property
+    def is_active(self) -> bool:
+        """True if a message may be finished at any moment, because jobs are buffered and the workers make progress."""
+        return not self.is_empty and self._clock.monotonic() - self._progress_at < STALL_SECONDS
 
     def buffered(self) -> list[IncomingMessage]:
         """Return the messages that are fetched but not finished. Any thread may call this."""
         with self._lock:
-            return self._scheduler.buffered()
+            return [job.incoming for job in self._scheduler if job.parked is None]
 
     def find_problem(self) -> str:
         """Return the error for which a message is postponed, or an empty string. Any thread may call this."""
         with self._lock:
-            return self._scheduler.find_problem()
+            return next((item.problem for item in (*self._writes, *self._scheduler) if item.problem), "")
 
     def running(self) -> dict[object, IncomingMessage]:
         """Return the messages that workers are handling, with a key for each attempt. Any thread may call this."""
         with self._lock:
-            jobs = set(self._scheduler.running()).difference(forward.job for forward in self._forwards)
-            return {(job, job.failures, job.database_waits): job.incoming for job in jobs}
+            return {(job, job.started_at): job.incoming for job in self._running}
 
     def seconds_until_due(self, limit: float) -> float:
-        """Return the seconds until a job can run or a message must be forwarded, but no more than ``limit``."""
+        """Return the seconds until a postponed job can run, but no more than ``limit``."""
         with self._lock:
             now = self._clock.monotonic()
-            next_forward = min((forward.due for forward in self._forwards), default=now + limit)
-            return max(0.0, min(limit, self._seconds_until_work(now), next_forward - now))
+            due = min(time for time in (self._scheduler.next_due(), self._database_retry_at, inf) if time > now)
+            return min(limit, due - now)
 
     def wait_for_workers(self, timeout: float) -> None:
         """Block until the workers have results for the polling thread, or for ``timeout`` seconds."""
         with self._lock:
-            if self._worker_error is None and not self._forwards and len(self._finished) < self._ack_batch:
+            if self._worker_error is None and len(self._finished) < self._ack_batch:
                 self._wake_polling_thread.wait(timeout)
 
     def take_finished(self) -> list[IncomingMessage]:
@@ -246,49 +422,13 @@ class WorkQueue:
             finished, self._finished = self._finished, []
         return finished
 
-    def take_due_forwards(self) -> list[PendingForward]:
-        """Remove and return the messages to forward now.
-
-        The caller must pass each one to `complete_forward`, `postpone_forward` or `return_forwards`.
-        """
-        if not self._forwards:
-            return []
-        now = self._clock.monotonic()
-        with self._lock:
-            due = [forward for forward in self._forwards if forward.due <= now]
-            self._forwards = [forward for forward in self._forwards if forward.due > now]
-        return due
-
-    def postpone_forward(self, forward: PendingForward, seconds: float) -> None:
-        """Try to forward a message again after ``seconds``. Later messages with the same key keep waiting."""
-        with self._lock:
-            due = self._clock.monotonic() + seconds
-            self._forwards.append(forward._replace(failures=forward.failures + 1, due=due))
-
-    def return_forwards(self, forwards: Sequence[PendingForward]) -> None:
-        """Put back messages that the caller took but did not try to forward."""
-        with self._lock:
-            self._forwards[:0] = forwards
-
-    def complete_forward(self, forward: PendingForward, *, revoked: bool = False) -> None:
-        """Finish a job because the broker has confirmed the copy, or has ``revoked`` the original message."""
-        with self._lock:
-            if revoked:
-                self._stats.revoked += 1
-            else:
-                if isinstance(forward.step, MoveToDeadLetters):
-                    self._stats.dead += 1
-                else:
-                    self._stats.retried += 1
-                self._finished.append(forward.job.incoming)
-            self._scheduler.finish(forward.job)
-            self._notify_workers(1)
-
     def close(self) -> None:
         """Stop giving jobs to the workers."""
         with self._lock:
             self._closed = True
-            self._wake_workers.notify_all()
+            while self._idle_workers:
+                self._idle_workers.pop()()
+            self._wake_polling_thread.notify_all()
 
     @property
     def closed(self) -> bool:
@@ -301,27 +441,85 @@ class WorkQueue:
 
     # The following methods require the lock.
 
-    def _notify_workers(self, count: int) -> None:
-        if self._idle_worker_threads:
-            self._wake_workers.notify(count)
-        if self._listener_is_waiting and self._listener is not None:
-            self._listener_is_waiting = False
-            self._listener()
+    def _finish(self, job: Job) -> None:
+        self._acknowledge(job)
+        self._scheduler.finish(job)
 
-    def _take(self, now: float) -> list[Job]:
-        if self.closed or self._pause.is_set() or now < self._database_retry_at:
-            return []
-        return self._scheduler.take(now, self._batch)
+    def _acknowledge(self, job: Job) -> None:
+        if job.needs_ack:
+            self._finished.append(job.incoming)
 
-    def _free_slots(self) -> int:
-        free = 0 if self._pause.is_set() else self._scheduler.free_slots
-        if free < self._min_slots_to_refill and self._scheduler.seconds_until_due(self._clock.monotonic()) == 0.0:
+    def _may_start(self, now: float) -> bool:
+        return not (self.closed or self._pause.is_set() or now < self._database_retry_at)
+
+    def _new_events_wait(self, now: float) -> bool:
+        return self._scheduler.is_ready(now, Step.APPLY_NEW) or self._scheduler.is_ready(now, Step.CLAIM)
+
+    def _choose_step(self, now: float) -> Step | None:
+        """Return the step of the jobs that a worker should take next, or None if it has to wait."""
+        if not self._may_start(now):
+            return None
+        is_ready = self._scheduler.is_ready
+        if is_ready(now, Step.RUN_CLAIMED) and self._slots.is_free(atomic=False):
+            return Step.RUN_CLAIMED
+        if not self._slots.is_free(atomic=True):
+            return None
+        if self._limits.single_writer and (self._is_parking or self._parking_due(now) <= now):
+            return None
+        has_new = is_ready(now, Step.APPLY_NEW)
+        if is_ready(now, Step.APPLY_CLAIMED) and (not has_new or self._slots.retry_share > 0):
+            return Step.APPLY_CLAIMED
+        return Step.APPLY_NEW if has_new else None
+
+    def _free_claims(self, now: float) -> int:
+        """Return how many more claims this process can start soon. Other processes can take the remaining holds."""
+        is_stalled = len(self._slots) >= self._limits.workers and now - self._progress_at > STALL_SECONDS
+        if is_stalled or not self._may_start(now):
             return 0
-        return free
+        return max(0, self._limits.workers * self._batch - len(self._claims) + self._releasing)
 
-    def _seconds_until_work(self, now: float) -> float:
-        """Return the time until a job can be taken, or infinity if the queue is paused or no job is waiting."""
-        if self._pause.is_set():
-            return float("inf")
-        seconds = self._scheduler.seconds_until_due(now)
-        return float("inf") if seconds is None else max(seconds, self._database_retry_at - now)
+    def _free_retries(self, now: float) -> int:
+        free = self._free_claims(now)
+        return max(0, min(free, self._slots.retry_share * self._batch)) if free and self._new_events_wait(now) else free
+
+    def _parking_due(self, now: float) -> float:
+        """Return the time at which the parking worker has work."""
+        if self._limits.single_writer and self._slots.transactions:
+            return inf
+        due = min(write.due for write in self._writes) if self._writes else inf
+        if self._scheduler.is_ready(now, Step.CLAIM) and self._free_claims(now) > self._count_wanted_claims():
+            due = now
+        elif self._claim_at < due and (self._claim_at > now or self._free_retries(now)):
+            due = self._claim_at
+        return max(due, self._database_retry_at)
+
+    def _count_wanted_claims(self) -> int:
+        return sum(write.wants_claim for write in self._writes)
+
+    def _notify_worker(self, now: float) -> None:
+        if self._choose_step(now) is None:
+            return
+        if self._idle_workers:
+            self._idle_workers.pop()()
+        elif self._worker_count < self._limits.workers:
+            self._worker_count += 1
+            self.start_worker()
+
+    def _notify_parking_worker(self, now: float) -> None:
+        if self._parking_worker_sleeps:
+            due = self._parking_due(now)
+            if due <= now or due < self._parking_worker_wakes_at:
+                self._parking_worker_sleeps = False
+                self.wake_parking_worker()
+
+    def _notify_polling_thread(self, now: float, was_full: bool) -> None:
+        if len(self._finished) >= self._ack_batch or self._closed or (was_full and self._free_slots(now) > 0):
+            self._wake_polling_thread.notify()
+
+    def _free_slots(self, now: float) -> int:
+        free = 0 if self._pause.is_set() or self.parking_is_full else self._scheduler.free_slots
+        return 0 if free < self._min_slots_to_refill and self._new_events_wait(now) else free
+
+
+def _is_retry(job: Job) -> bool:
+    return job.parked is not None

@@ -1,7 +1,7 @@
-"""The three ways to run handlers: in the polling thread, in worker threads, or in asyncio tasks.
+"""The two ways to run a consumer's workers: in threads, or in asyncio tasks.
 
-The *polling thread* fetches messages from the broker and queues each one as a *job*. A worker takes jobs, runs their
-handlers on its own database connection, and reports the outcomes with `WorkQueue.settle`.
+A worker takes jobs from the `WorkQueue`, runs their handlers, and reports the outcomes. Workers start when there is
+work, and exit after some idle time. One more worker, the *parking worker*, runs for as long as the consumer does.
 
 Async workers run the same synchronous transaction code as the others, but inside a greenlet, as SQLAlchemy's
 AsyncSession does. Whenever that code waits for the database or a handler, other tasks can run.
@@ -13,11 +13,9 @@ import asyncio
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from concurrent.futures import Future
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import closing, suppress
-from typing import Final, TypeVar
-from weakref import WeakSet
+from typing import Any, Final, Protocol, TypeVar
 
 from sqlalchemy.engine import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -26,20 +24,21 @@ from sqlalchemy.util import greenlet_spawn
 from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.consumer.handler_timeout import HandlerWatchdog
 from pillarbox.consumer.inbox_connection import AsyncInboxConnection, InboxConnection
-from pillarbox.consumer.processor import ProcessJobs
-from pillarbox.consumer.settings import ConsumerSettings
+from pillarbox.consumer.scheduler import Job
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.db.network_timeouts import copy_engine_with_timeouts
-from pillarbox.errors import InvalidConsumerError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
 
-IDLE_WAIT_SECONDS: Final = 0.5
-"""How often an idle worker checks whether it should exit. New work wakes it immediately."""
+IDLE_EXIT_SECONDS: Final = 10.0
+"""A worker exits, and closes its connection, after this long without work."""
+
+MAX_SLEEP_SECONDS: Final = 1.0
+"""How often a sleeping parking worker checks for work, even if nothing wakes it."""
 
 JOIN_TIMEOUT_SECONDS: Final = 2.0
-"""How long idle workers may take to exit."""
+"""How long the workers may take to exit. The parking worker then gets the same time again."""
 
 ASYNC_CALL_TIMEOUT_SECONDS: Final = 60.0
 """The timeout of ``AsyncWorkers.with_connection``. It rarely expires, because the connection timeout is shorter."""
@@ -49,31 +48,36 @@ ASYNC_CLOSE_TIMEOUT_SECONDS: Final = 3.0
 
 T = TypeVar("T")
 
-_active_workers: Final[WeakSet[_SyncWorkers]] = WeakSet()
-"""The workers of all running consumers in this process, to check that a shared connection pool is large enough."""
-_active_workers_lock: Final = threading.Lock()
+RunJobs = Callable[[Sequence[Job], InboxConnection], None]
+
+
+class Parking(Protocol):
+    """The work of the parking worker."""
+
+    def work(self, inbox: InboxConnection) -> None: ...
+    def finish(self, inbox: InboxConnection) -> None: ...
 
 
 class Workers(ABC):
     """The workers and the database engine of a consumer. They are created again each time the consumer reconnects."""
 
-    uses_polling_thread = False
+    engine: Engine
 
     @abstractmethod
     def with_connection(self, work: Callable[[InboxConnection], T]) -> T:
         """Call ``work`` with a temporary connection and return its result."""
 
-    def start(self, queue: WorkQueue, process: ProcessJobs, watchdog: HandlerWatchdog) -> None:
-        """Start taking jobs from the queue."""
+    def with_independent_connection(self, work: Callable[[InboxConnection], T]) -> T:
+        """Like `with_connection`, but do not wait for anything that a handler can block."""
+        return self.with_connection(work)
+
+    def start(self, queue: WorkQueue, run_jobs: RunJobs, parking: Parking, watchdog: HandlerWatchdog) -> None:
+        """Start the parking worker, and let the queue start the other workers."""
         self._queue = queue
-        self._process = process
+        self._run_jobs = run_jobs
+        self._parking = parking
         self._watchdog = watchdog
-
-    def work_in_polling_thread(self, after_transaction: Callable[[], bool]) -> None:  # noqa: B027
-        """Process the jobs that are ready, until ``after_transaction`` returns False.
-
-        Workers with their own threads or tasks do nothing here.
-        """
+        self._handlers_stopped = False
 
     @abstractmethod
     def stop(self) -> None:
@@ -84,69 +88,31 @@ class Workers(ABC):
         """Release the engine."""
 
 
-class _SyncWorkers(Workers):
-    """Workers on a synchronous engine. With ``owns_engine``, ``close()`` also disposes of the engine."""
+class ThreadWorkers(Workers):
+    """One thread for each worker. They are daemon threads, so that a hanging handler cannot keep the process alive.
+
+    With ``owns_engine``, ``close()`` also disposes of the engine.
+    """
 
     def __init__(
-        self,
-        engine: Engine,
-        settings: ConsumerSettings,
-        name: str,
-        *,
-        owns_engine: bool,
-        connection_class: type[InboxConnection],
+        self, engine: Engine, name: str, *, owns_engine: bool, connection_class: type[InboxConnection]
     ) -> None:
-        self._engine = connection_class.prepare_engine(engine)
-        self._settings = settings
+        self.engine = connection_class.prepare_engine(engine)
         self._name = name
-        self._owns_engine = owns_engine or self._engine is not engine
+        self._owns_engine = owns_engine or self.engine is not engine
         self._connection_class = connection_class
-        with _active_workers_lock:
-            in_use = sum(other._settings.workers for other in _active_workers if other._engine.pool is engine.pool)
-            check_pool(engine, settings.workers, connection_class, in_use)
-            _active_workers.add(self)
+        self._threads: list[threading.Thread] = []
+        self._parking_has_work = threading.Event()
+        self._parking_thread = threading.Thread(target=self._park, name=f"pillarbox-parking-{name}", daemon=True)
 
     def with_connection(self, work: Callable[[InboxConnection], T]) -> T:
-        with closing(self._connection_class(self._engine)) as connection:
+        with closing(self._connection_class(self.engine)) as connection:
             return work(connection)
 
-    def close(self) -> None:
-        with _active_workers_lock:
-            _active_workers.discard(self)
-        if self._owns_engine:
-            self._engine.dispose()
-
-
-class PollingThreadWorker(_SyncWorkers):
-    """A single worker in the polling thread. This avoids thread switches and lets a signal interrupt a handler."""
-
-    uses_polling_thread = True
-
-    def start(self, queue: WorkQueue, process: ProcessJobs, watchdog: HandlerWatchdog) -> None:
-        super().start(queue, process, watchdog)
-        self._connection = self._connection_class(self._engine, watchdog if self._settings.handler_timeout else None)
-
-    def work_in_polling_thread(self, after_transaction: Callable[[], bool]) -> None:
-        while jobs := self._queue.take():
-            self._queue.settle(self._process(jobs, self._connection))
-            if not after_transaction():
-                return
-
-    def stop(self) -> None:
-        self._connection.close()
-
-
-class ThreadWorkers(_SyncWorkers):
-    """One thread for each worker. They are daemon threads, so that a hanging handler cannot keep the process alive."""
-
-    def start(self, queue: WorkQueue, process: ProcessJobs, watchdog: HandlerWatchdog) -> None:
-        super().start(queue, process, watchdog)
-        self._threads = [
-            threading.Thread(target=self._main, name=f"pillarbox-worker-{self._name}-{number}", daemon=True)
-            for number in range(1, self._settings.workers + 1)
-        ]
-        for thread in self._threads:
-            thread.start()
+    def start(self, queue: WorkQueue, run_jobs: RunJobs, parking: Parking, watchdog: HandlerWatchdog) -> None:
+        super().start(queue, run_jobs, parking, watchdog)
+        queue.start_worker, queue.wake_parking_worker = self._start_thread, self._parking_has_work.set
+        self._parking_thread.start()
 
     def stop(self) -> None:
         self._queue.close()
@@ -155,13 +121,44 @@ class ThreadWorkers(_SyncWorkers):
             thread.join(max(0.0, deadline - time.monotonic()))
             if thread.is_alive():
                 _log.error("abandoning the thread %s, because its handler is still running", thread.name)
+        self._handlers_stopped = True
+        self._parking_has_work.set()
+        self._parking_thread.join(JOIN_TIMEOUT_SECONDS)
 
-    def _main(self) -> None:
-        connection = self._connection_class(self._engine, self._watchdog)
+    def close(self) -> None:
+        if self._owns_engine:
+            self.engine.dispose()
+
+    def _start_thread(self) -> None:
+        thread = threading.Thread(target=self._work, name=f"pillarbox-worker-{self._name}", daemon=True)
+        thread.start()
+        self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
+
+    def _work(self) -> None:
+        connection, has_work = self._connection_class(self.engine, self._watchdog), threading.Event()
         try:
             while not self._queue.closed:
-                if jobs := self._queue.take(IDLE_WAIT_SECONDS):
-                    self._queue.settle(self._process(jobs, connection))
+                if jobs := self._queue.take(has_work.set):
+                    self._run_jobs(jobs, connection)
+                elif not has_work.wait(IDLE_EXIT_SECONDS) and self._queue.retire(has_work.set):
+                    return
+                else:
+                    has_work.clear()
+        except BaseException as error:  # noqa: BLE001 - raised again in the polling thread
+            self._queue.report_worker_error(error)
+        finally:
+            connection.close()
+
+    def _park(self) -> None:
+        connection = self._connection_class(self.engine, self._watchdog)
+        try:
+            while not self._handlers_stopped:
+                if seconds := self._queue.begin_parking():
+                    self._parking_has_work.wait(min(seconds, MAX_SLEEP_SECONDS))
+                    self._parking_has_work.clear()
+                else:
+                    self._parking.work(connection)
+            self._parking.finish(connection)
         except BaseException as error:  # noqa: BLE001 - raised again in the polling thread
             self._queue.report_worker_error(error)
         finally:
@@ -171,79 +168,114 @@ class ThreadWorkers(_SyncWorkers):
 class AsyncWorkers(Workers):
     """One task for each worker, in an event loop that belongs to the consumer."""
 
-    def __init__(self, engine: AsyncEngine, settings: ConsumerSettings, name: str) -> None:
-        check_pool(engine.sync_engine, settings.workers)
+    def __init__(self, engine: AsyncEngine, name: str) -> None:
         # An async connection works only in the event loop that opened it, so the application's pool cannot be used.
         self._engine = AsyncEngine(copy_engine_with_timeouts(engine.sync_engine))
-        self._worker_count = settings.workers
+        self.engine = self._engine.sync_engine
         self._loop = LoopThread(f"pillarbox-loop-{name}")
-        self._work_available = asyncio.Event()
-        self._tasks: list[Future[None]] = []
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._parking_has_work = asyncio.Event()
+        self._spare_connections: list[AsyncInboxConnection] = []  # shared, because there are far more tasks
 
     def with_connection(self, work: Callable[[InboxConnection], T]) -> T:
-        def connect_and_work() -> T:
-            with closing(AsyncInboxConnection(self._engine)) as connection:
-                return work(connection)
+        return self._loop.run(self._connect_and_work(work), ASYNC_CALL_TIMEOUT_SECONDS)
 
-        return self._loop.run(greenlet_spawn(connect_and_work), ASYNC_CALL_TIMEOUT_SECONDS)
+    def with_independent_connection(self, work: Callable[[InboxConnection], T]) -> T:
+        return asyncio.run(asyncio.wait_for(self._connect_and_work(work), ASYNC_CALL_TIMEOUT_SECONDS))
 
-    def start(self, queue: WorkQueue, process: ProcessJobs, watchdog: HandlerWatchdog) -> None:
-        super().start(queue, process, watchdog)
-        queue.set_listener(self._wake_tasks)
-        self._tasks = [self._loop.start(self._main()) for _ in range(self._worker_count)]
+    async def _connect_and_work(self, work: Callable[[InboxConnection], T]) -> T:
+        connection = AsyncInboxConnection(self._engine)
+        try:
+            return await greenlet_spawn(work, connection)
+        finally:
+            await greenlet_spawn(connection.close)
+
+    def start(self, queue: WorkQueue, run_jobs: RunJobs, parking: Parking, watchdog: HandlerWatchdog) -> None:
+        super().start(queue, run_jobs, parking, watchdog)
+        queue.start_worker = lambda: self._loop.call_soon(self._start_task)
+        queue.wake_parking_worker = lambda: self._loop.call_soon(self._parking_has_work.set)
+        self._parking_task = self._loop.start(self._report_errors(self._park()))
 
     def stop(self) -> None:
         self._queue.close()
-        self._wake_tasks()
         try:
             self._loop.start(self._join_tasks()).result(JOIN_TIMEOUT_SECONDS)
         except TimeoutError:
             _log.error("abandoning async handlers that did not respond to cancellation")
+        self._handlers_stopped = True
+        self._loop.call_soon(self._parking_has_work.set)
+        with suppress(TimeoutError):  # Its messages are delivered again, and its claims expire.
+            self._parking_task.result(JOIN_TIMEOUT_SECONDS)
 
     def close(self) -> None:
         try:
-            self._loop.run(greenlet_spawn(self._engine.sync_engine.dispose), ASYNC_CLOSE_TIMEOUT_SECONDS)
+            self._loop.run(self._close_connections(keep=0), ASYNC_CLOSE_TIMEOUT_SECONDS)
         except TimeoutError:
             _log.error("could not close the database connections, because a handler is blocking the event loop")
         finally:
             self._loop.stop(seconds=JOIN_TIMEOUT_SECONDS)
 
-    def _wake_tasks(self) -> None:
-        self._loop.call_soon(self._work_available.set)
+    def _start_task(self) -> None:
+        task = asyncio.create_task(self._report_errors(self._work()))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def _join_tasks(self) -> None:
-        await asyncio.wait([asyncio.wrap_future(task) for task in self._tasks])
+        if self._tasks:
+            await asyncio.wait(self._tasks)
 
-    async def _main(self) -> None:
-        connection = AsyncInboxConnection(self._engine, self._watchdog)
+    async def _report_errors(self, coroutine: Coroutine[Any, Any, None]) -> None:
         try:
-            while not self._queue.closed:
-                self._work_available.clear()
-                jobs, seconds_until_due = self._queue.take_or_listen()
-                if jobs:
-                    self._queue.settle(await greenlet_spawn(self._process, jobs, connection))
-                    continue
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._work_available.wait(), min(seconds_until_due, IDLE_WAIT_SECONDS))
+            await coroutine
         except BaseException as error:
             self._queue.report_worker_error(error)
             if isinstance(error, asyncio.CancelledError):
                 raise
+
+    async def _work(self) -> None:
+        has_work = asyncio.Event()
+
+        def wake() -> None:
+            self._loop.call_soon(has_work.set)
+
+        while not self._queue.closed:
+            if jobs := self._queue.take(wake):
+                await greenlet_spawn(self._run_with_spare_connection, jobs)
+            elif not await _wait(has_work, IDLE_EXIT_SECONDS) and self._queue.retire(wake):
+                await self._close_connections(keep=len(self._tasks) - 1)
+                return
+
+    def _run_with_spare_connection(self, jobs: Sequence[Job]) -> None:
+        spare = self._spare_connections if jobs[0].atomic else []  # Without a transaction, it never connects.
+        connection = spare.pop() if spare else AsyncInboxConnection(self._engine, self._watchdog)
+        try:
+            self._run_jobs(jobs, connection)
+        finally:
+            spare.append(connection)
+
+    async def _close_connections(self, keep: int) -> None:
+        while len(self._spare_connections) > keep:
+            await greenlet_spawn(self._spare_connections.pop(0).close)
+
+    async def _park(self) -> None:
+        connection = AsyncInboxConnection(self._engine, self._watchdog)
+        try:
+            while not self._handlers_stopped:
+                if seconds := self._queue.begin_parking():
+                    await _wait(self._parking_has_work, min(seconds, MAX_SLEEP_SECONDS))
+                else:
+                    await greenlet_spawn(self._parking.work, connection)
+            await greenlet_spawn(self._parking.finish, connection)
         finally:
             await greenlet_spawn(connection.close)
 
 
-def check_pool(
-    engine: Engine, workers: int, connection_class: type[InboxConnection] = InboxConnection, in_use: int = 0
-) -> None:
-    """Raise InvalidConsumerError (PB-041) if the pool is too small to give each worker a connection.
-
-    ``in_use`` is the number of connections that the workers of other consumers hold.
-    """
-    size, needed = connection_class.get_pool_size(engine), workers + in_use
-    if size is not None and size < needed:
-        shared = f" ({in_use} of them in other consumers of this process)" if in_use else ""
-        raise InvalidConsumerError(
-            f"{needed} workers need a connection each{shared}; the connection pool has {size}.",
-            fix=f"Set {connection_class.pool_setting.format(size=needed)}, or use fewer workers.",
-        )
+async def _wait(event: asyncio.Event, seconds: float) -> bool:
+    """Wait for an event and clear it. Return False after ``seconds``."""
+    try:
+        async with asyncio.timeout(seconds):
+            await event.wait()
+    except TimeoutError:
+        return False
+    event.clear()
+    return True

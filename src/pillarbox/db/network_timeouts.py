@@ -15,7 +15,7 @@ from sqlalchemy import Connection, Engine
 
 from pillarbox.db import private_async_mysql, private_asyncpg, private_pymysql
 from pillarbox.db.pooler import leads_to_pooler
-from pillarbox.db.private_sqlalchemy import add_default_connect_arguments, copy_engine_with_new_pool
+from pillarbox.db.private_sqlalchemy import add_default_connect_arguments, copy_engine_without_pool
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.db")
@@ -54,11 +54,11 @@ def timeout_arguments(driver: str) -> dict[str, int]:
 
 
 def copy_engine_with_timeouts(engine: Engine) -> Engine:
-    """Return a copy of an engine with its own pool and with `timeout_arguments`. The engine's own arguments win.
+    """Return a copy of an engine without a pool and with `timeout_arguments`. The engine's own arguments win.
 
     The original pool is not usable after a failover: even ``pool_pre_ping`` hangs on its idle connections.
     """
-    copy = copy_engine_with_new_pool(engine)
+    copy = copy_engine_without_pool(engine)
     add_default_connect_arguments(copy, timeout_arguments(engine.dialect.driver))
     return copy
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from inspect import getclosurevars, isfunction
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import ClauseElement, Connection, Engine, event
+from sqlalchemy import ClauseElement, Connection, Engine, NullPool, event
 from sqlalchemy.engine.interfaces import ConnectionEventsTarget
 from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.util import LRUCache
@@ -97,18 +97,11 @@ def get_pool_entry(connection: Connection) -> ConnectionPoolEntry:
     return record
 
 
-def get_pool_capacity(engine: Engine) -> int | None:
-    """Return the maximum number of connections that the engine can open, or None if there is no limit."""
-    size, overflow = getattr(engine.pool, "size", None), getattr(engine.pool, "_max_overflow", None)
-    if not callable(size) or not isinstance(overflow, int) or overflow < 0 or size() == 0:
-        return None
-    return int(size()) + overflow
-
-
-def copy_engine_with_new_pool(engine: Engine) -> Engine:
-    """Return an engine with the same options and event listeners, but a separate connection pool."""
+def copy_engine_without_pool(engine: Engine) -> Engine:
+    """Return an engine with the same options and event listeners, which opens a new connection for each checkout."""
+    pool = NullPool(engine.pool._creator, _dispatch=engine.pool.dispatch, dialect=engine.pool._dialect)
     options = dict(engine.get_execution_options())
-    copy = Engine(engine.pool.recreate(), engine.dialect, engine.url, execution_options=options, echo=engine.echo)
+    copy = Engine(pool, engine.dialect, engine.url, execution_options=options, echo=engine.echo)
     copy.dispatch = copy.dispatch._join(engine.dispatch)  # Engine.execution_options() does the same.
     copy._has_events = engine._has_events  # Connections skip all listeners unless this is set.
     return copy

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from functools import lru_cache
 from typing import Any, TypeVar
 
-from sqlalchemy import Connection, CursorResult
+from sqlalchemy import Connection
 
 T = TypeVar("T")
 
@@ -20,8 +20,8 @@ def fetch(connection: Connection, sql: str, parameters: tuple[Any, ...] = ()) ->
     return rows
 
 
-def execute(connection: Connection, sql: str, *parameters: object) -> CursorResult[Any]:
-    """Run a statement that has ``?`` as its placeholder, with any driver."""
+def execute(connection: Connection, sql: str, *parameters: object) -> Any:
+    """Run a statement that has ``?`` as its placeholder, with any driver. Return SQLAlchemy's result."""
     return connection.exec_driver_sql(with_paramstyle(sql, connection.dialect.paramstyle), parameters)
 
 

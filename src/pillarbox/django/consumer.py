@@ -23,7 +23,7 @@ from sqlalchemy.orm import Session
 from pillarbox import consumer as consume
 from pillarbox.consumer import Broker, ConsumerSettings, FailurePolicy
 from pillarbox.consumer.consumer import H
-from pillarbox.consumer.handlers import Handler
+from pillarbox.consumer.handlers import Handler, HandlerArgument
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.runtime import ConsumerRuntime
 from pillarbox.consumer.starting import StartAt
@@ -142,7 +142,7 @@ class _DjangoConnection(InboxConnection):
             connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
         super()._prepare_write(connection)
 
-    def _call(self, handler: Handler, events: Sequence[consume.Received[Any]], session: Session) -> None:
+    def _call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session) -> None:
         db = self._db
         self._statement_error = None
         depth, callback_count = len(db.atomic_blocks), len(db.run_on_commit)

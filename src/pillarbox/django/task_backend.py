@@ -23,12 +23,12 @@ from django.utils import timezone
 from django.utils.module_loading import module_has_submodule
 
 from pillarbox.consumer import Broker, ConsumerSettings, FailurePolicy, Received
+from pillarbox.consumer.handlers import UnknownTaskError
 from pillarbox.django import conf, outbox
 from pillarbox.django.consumer import Consumer, import_module_attributes
 from pillarbox.django.transactions import find_atomic_aliases
 from pillarbox.errors import (
     ConfigError,
-    DeserializationError,
     EngineMismatchError,
     InvalidConsumerError,
     InvalidEventError,
@@ -190,6 +190,7 @@ class TaskConsumer(Consumer):
         )
         self._queue, self._backend = queue, backend
         self.on(TaskCall)(self._run_task)
+        self._runtime.handlers.has_task = lambda name: _find_task(name) is not None
         for app in apps.get_app_configs():
             if module_has_submodule(app.module, "tasks"):
                 import_module_attributes(f"{app.name}.tasks")
@@ -197,8 +198,8 @@ class TaskConsumer(Consumer):
     def _run_task(self, event: Received[TaskCall]) -> None:
         call = event.payload
         if (declared := _find_task(call.task)) is None:
-            raise DeserializationError(
-                f"{call.task[:200]!r} is not a task that this process has imported.",
+            raise UnknownTaskError(
+                call.task,
                 fix="Declare the task in an app's tasks.py, or import its module in consumers.py. Then replay it.",
             )
         task = declared.using(priority=0, queue_name=self._queue, backend=self._backend)

@@ -13,7 +13,7 @@ from pillarbox.errors import AggregateIdMissingError, InvalidEventError, Payload
 from pillarbox.events.codec import JSON, encode_payload, encode_with_codec
 from pillarbox.events.destination import Destination
 from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES, MAX_HEADERS_BYTES, check_name
-from pillarbox.events.message import RESERVED_HEADERS, Message
+from pillarbox.events.message import DEAD_LETTER_OF, ORDERED, RESERVED_HEADERS, Message, dead_letter_being_reported
 from pillarbox.events.types import EventType, check_version, declared_type, find_codec
 
 P = TypeVar("P")
@@ -39,7 +39,7 @@ class Event(Generic[P]):
         content_type: The payload's media type. It is required for bytes, and otherwise defaults to that of the
             class's codec or to ``application/json``.
         ordered: If False, the broker still receives the key, but the event does not wait for earlier events with that
-            key and does not block later ones. Defaults to True.
+            key and does not block later ones, in the relay or in a consumer. Defaults to True.
 
     Example:
         >>> event = Event({"total": "19.90"}, type="order.created", aggregate=("order", 7))
@@ -107,15 +107,19 @@ def to_message(
         raise PayloadTooLargeError(
             f"The payload of {type_name!r} has {len(payload):,} bytes, the limit is {max_payload_bytes:,}."
         )
+    key = aggregate_id if event.key is None else check_name("key", event.key)
+    own_headers = {} if event.ordered or key is None else {ORDERED: "false"}
+    if (dead_letter_id := dead_letter_being_reported.get()) is not None:
+        own_headers[DEAD_LETTER_OF] = dead_letter_id
     return Message(
         str(_choose_id(event, event_id)),
         type_name,
         version,
         aggregate_type,
         aggregate_id,
-        aggregate_id if event.key is None else check_name("key", event.key),
+        key,
         to_utc("occurred_at", occurred_at if event.occurred_at is None else event.occurred_at),
-        _encode_headers(event.headers),
+        _encode_headers(event.headers, own_headers),
         content_type,
         payload,
         destination.name,
@@ -178,9 +182,11 @@ def to_utc(name: str, value: object) -> datetime:
         ) from error
 
 
-def _encode_headers(headers: Mapping[str, str] | None) -> str | None:
-    if not headers:
+def _encode_headers(headers: Mapping[str, str] | None, own_headers: dict[str, str]) -> str | None:
+    """Validate the user's headers, and encode them together with those that Pillarbox stores in the same column."""
+    if not (headers or own_headers):
         return None
+    headers = headers or {}
     if not isinstance(headers, Mapping):
         raise InvalidEventError(
             f"headers must be a mapping of strings, got {type(headers).__name__}.", fix="Pass a dict."
@@ -192,7 +198,7 @@ def _encode_headers(headers: Mapping[str, str] | None) -> str | None:
                 f"The header {name!r} is reserved for Pillarbox.", fix="Choose another header name."
             )
         check_name(f"header {name!r}", value, allow_empty=True, max_length=MAX_HEADERS_BYTES)
-    text = json.dumps(dict(headers), ensure_ascii=False, separators=(",", ":"))
+    text = json.dumps({**headers, **own_headers}, ensure_ascii=False, separators=(",", ":"))
     if len(text.encode()) > MAX_HEADERS_BYTES:
         raise InvalidEventError(
             f"The headers have {len(text.encode()):,} bytes, the limit is {MAX_HEADERS_BYTES:,}.",

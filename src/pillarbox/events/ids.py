@@ -100,6 +100,11 @@ def storable_id(event_id: str) -> str:
     return _derive_id(event_id)
 
 
+def derive_id_from_content(headers: Mapping[str, str], body: bytes) -> str:
+    """Return an ID for a message that has none, so that a redelivery gets the same one."""
+    return f"no-id~{sha256(json.dumps(sorted(headers.items())).encode() + body).hexdigest()[:40]}"
+
+
 def _derive_id(event_id: str, source: str | None = None) -> str:
     # Inboxes store the result, so never change this calculation. Otherwise they would not recognize earlier events.
     digest = sha256(json.dumps([source, event_id]).encode()).hexdigest()

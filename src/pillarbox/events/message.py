@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from contextvars import ContextVar
 from datetime import datetime
 from typing import Annotated, Any, Final, NamedTuple
 
@@ -27,13 +29,18 @@ OCCURRED_AT: Final = "occurredAt"
 CONTENT_TYPE: Final = "contentType"
 KEY: Final = "key"  # Only on brokers that have no message key (RabbitMQ, NATS, Redis).
 PACKED: Final = "packedHeaders"  # The user's headers as JSON. Sent by Debezium when it lacks Pillarbox's plugin.
+ORDERED: Final = "ordered"  # "false" if the event has a key but was added with ordered=False.
+DEAD_LETTER_OF: Final = "deadLetterOf"  # On an event that a dead-letter callback added: the dead letter's event ID.
 ORIGINAL_ID: Final = "originalId"  # The ID that the producer sent, if read_event_id() derived a different ID.
 PROPERTIES: Final = "amqpProperties"  # AmqpProperties as JSON.
 CORRELATION_ID: Final = "correlation_id"  # On RabbitMQ, this header also sets the AMQP property of the same name.
 
 RESERVED_HEADERS: Final = frozenset(
-    {ID, TYPE, VERSION, AGGREGATE_TYPE, AGGREGATE_ID, OCCURRED_AT, CONTENT_TYPE, KEY, PACKED}
+    {ID, TYPE, VERSION, AGGREGATE_TYPE, AGGREGATE_ID, OCCURRED_AT, CONTENT_TYPE, KEY, PACKED, ORDERED}
 )
+
+dead_letter_being_reported: Final[ContextVar[str | None]] = ContextVar("dead_letter_being_reported", default=None)
+"""While a consumer's dead-letter callback runs, the dead letter's event ID. New events get it as `DEAD_LETTER_OF`."""
 
 _decode: Final = msgspec.json.Decoder().decode
 
@@ -110,6 +117,14 @@ def unpack_headers(packed: str | bytes) -> dict[str, str]:
         raise ValueError(f"{PACKED}: {error}") from error
 
 
+def read_header(headers: Mapping[str, str], name: str) -> str | None:
+    """Return a header that the outbox stores with the user's headers, which Debezium may have packed into one."""
+    if PACKED in headers and name not in headers:
+        with suppress(ValueError):  # `from_wire` reports the error.
+            return unpack_headers(headers[PACKED]).get(name)
+    return headers.get(name)
+
+
 def from_wire(
     headers: Mapping[str, str] | Iterable[tuple[str, str]], body: bytes, *, source: str, key: str | None
 ) -> Message:
@@ -152,6 +167,7 @@ def from_wire(
     content_type = plain_headers.pop(CONTENT_TYPE, JSON)
     aggregate_type, aggregate_id = plain_headers.pop(AGGREGATE_TYPE, None), plain_headers.pop(AGGREGATE_ID, None)
     key = plain_headers.pop(KEY, key)
+    plain_headers.pop(ORDERED, None)
     user_headers = json.dumps(plain_headers, ensure_ascii=False, separators=(",", ":")) if plain_headers else None
     return Message(
         event_id,

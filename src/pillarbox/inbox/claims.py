@@ -65,12 +65,14 @@ class Release(NamedTuple):
         finished: The IDs of the events to delete, because they are recorded in the inbox or were dropped.
         failed: The ID of the event that failed, and its failure.
         unrecorded: The IDs among ``finished`` whose handlers ran without a transaction and need an inbox record.
+        delay: The seconds until the hold is due again, if no event has finished or failed.
     """
 
     key_hash: int
     finished: Sequence[str] = ()
     failed: tuple[str, Failure] | None = None
     unrecorded: Sequence[str] = ()
+    delay: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +96,7 @@ class Claimant:
         return Schedule(self.lease, self.token)
 
     def find_next(self, connection: Connection, limit: int, excluded: Collection[int]) -> list[tuple[int, float]]:
-        """Return the holds that are due first, as their hash and the seconds until they are due (or a negative value)."""
+        """Return the hashes of the holds that are due first, each with the seconds until then (negative if overdue)."""
         dialect = dialect_of(connection)
         others = f" AND NOT {dialect.id_in(excluded, 'key_hash')}" if excluded else ""
         columns = f"key_hash, {dialect.seconds_since('due_at')}"
@@ -130,8 +132,8 @@ class Claimant:
         """Claim these holds, and read their first events. An expired claim counts as a crash and as an attempt.
 
         Args:
-            delay_of: Decides for each locked hold, whose ``crashes`` include an expired claim. It returns 0 to claim the
-                hold, a number of seconds to postpone it, or None to leave it unchanged.
+            delay_of: Decides for each locked hold, whose ``crashes`` include an expired claim. It returns 0 to claim
+                the hold, a number of seconds to postpone it, or None to leave it unchanged.
             page_size: The most events to read for one hold. Only one is read if that event has failed before.
         """
         crash_counts: dict[int, int] = {}
@@ -195,15 +197,19 @@ class Claimant:
             " (SELECT 1 FROM inbox_event AS e WHERE e.consumer = p.consumer AND e.event_id = p.event_id)"
         )
 
-    def renew(self, connection: Connection, hashes: Collection[int]) -> set[int]:
-        """Extend the leases of these claims, and return the hashes of those that another process has taken over."""
+    def renew(self, connection: Connection, hashes: Collection[int]) -> tuple[set[int], set[int]]:
+        """Extend the leases of these claims. Return the hashes of the renewed ones, and of those that were lost."""
         holds = parking.lock_holds(connection, self.consumer, hashes, skip_locked=self.skip_locked)
         own = {key_hash for key_hash, hold in holds.items() if hold.claim == self.token}
         parking.schedule_holds(connection, self.consumer, own, self.lease_schedule, crashes="crashes")
-        return holds.keys() - own
+        return own, holds.keys() - own
 
-    def release(self, connection: Connection, releases: Sequence[Release], *, ascii_only: bool = False) -> set[str]:
-        """Store the results of claims and end them. Return the IDs of the events whose failure was stored.
+    def release(
+        self, connection: Connection, releases: Sequence[Release], *, ascii_only: bool = False
+    ) -> tuple[set[str], float]:
+        """Store the results of claims and end them.
+
+        Return the IDs of the events whose failure was stored, and the seconds until one of the holds is due.
 
         If a claim was lost, its hold and events are left to the new owner. The inbox records are still written, so
         that the new owner does not start a handler that has already succeeded.
@@ -220,10 +226,12 @@ class Claimant:
                 failures[event_id] = failure
         parking.delete_events(connection, self.consumer, finished)
         # A claim whose event has not run keeps its count of crashes.
-        unused = {release.key_hash for release in own if not (release.finished or release.failed)}
-        parking.schedule_holds(connection, self.consumer, unused, Schedule(), crashes="crashes")
-        parking.advance_holds(connection, self.consumer, {release.key_hash for release in own} - unused, failures)
-        return set(failures)
+        used = {release.key_hash for release in own if release.finished or release.failed}
+        for release in own:
+            if release.key_hash not in used:
+                schedule = Schedule(release.delay)
+                parking.schedule_holds(connection, self.consumer, [release.key_hash], schedule, crashes="crashes")
+        return set(failures), parking.advance_holds(connection, self.consumer, used, failures)
 
 
 def _to_event(row: Sequence[Any]) -> ParkedEvent:

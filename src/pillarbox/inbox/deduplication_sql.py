@@ -25,7 +25,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, Dialect, dialect_of, is_mariadb
 from pillarbox.db.errors import ErrorKind, classify_error, sqlstate_of
 from pillarbox.db.private_sqlalchemy import get_engine_isolation_level
-from pillarbox.db.raw_sql import chunked, fetch, with_paramstyle
+from pillarbox.db.raw_sql import array_literal, chunked, fetch, with_paramstyle
 from pillarbox.errors import InvalidEventError
 
 ROWS_PER_STATEMENT: Final = 400
@@ -33,6 +33,9 @@ ROWS_PER_STATEMENT: Final = 400
 
 _INSERT_INTO: Final = "INSERT INTO inbox_event (consumer, event_id, applied_at)"
 _SKIP_DUPLICATES: Final = "ON CONFLICT (consumer, event_id) DO NOTHING"
+_UNLESS_HELD: Final = "NOT EXISTS (SELECT 1 FROM inbox_hold WHERE key_hash IN ({}) AND consumer = ?)"
+_UNLESS_EVENT_HELD: Final = _UNLESS_HELD.format("?, ?")
+_NO_HASHES: Final = (-1, -1)  # No hold has a negative hash.
 
 
 def insert_record(connection: Connection, consumer: str, event_id: str) -> bool:
@@ -56,7 +59,11 @@ def insert_records(connection: Connection, consumer: str, event_ids: Iterable[st
 
 
 def insert_records_nowait(
-    connection: Connection, consumer: str, event_ids: Sequence[str], idle_timeout: float
+    connection: Connection,
+    consumer: str,
+    event_ids: Sequence[str],
+    idle_timeout: float,
+    unless_held: Sequence[int] = (),
 ) -> set[str]:
     """Insert inbox records as ``insert_records`` does, but raise a lock error instead of waiting for long.
 
@@ -67,12 +74,17 @@ def insert_records_nowait(
     * PostgreSQL waits for one second. The server also ends this transaction after ``idle_timeout`` idle seconds.
     * MySQL 8 does not wait, and MariaDB waits for one second.
     * MySQL 5.7, and batches on MySQL and MariaDB, wait for ``innodb_lock_wait_timeout`` (50 seconds by default).
+
+    ``unless_held`` has two hashes for each event. If any of them has a row in ``inbox_hold``, nothing is inserted. At
+    READ COMMITTED, that check neither takes nor waits for a lock. With hashes, the result may also be empty because
+    some of the records exist, so the caller must repeat the call without them to find out which events are new.
     """
     _check_no_trailing_space(consumer, event_ids)
     inserter = _INSERTERS[dialect_of(connection)]
     if len(event_ids) > 1:
-        return inserter.insert_many_nowait(connection, consumer, sorted(set(event_ids)), idle_timeout)
-    return set(event_ids) if inserter.insert_nowait(connection, consumer, event_ids[0], idle_timeout) else set()
+        return inserter.insert_many_nowait(connection, consumer, sorted(set(event_ids)), idle_timeout, unless_held)
+    is_new = inserter.insert_nowait(connection, consumer, event_ids[0], idle_timeout, unless_held or _NO_HASHES)
+    return set(event_ids) if is_new else set()
 
 
 def record_exists(connection: Connection, consumer: str, event_id: str) -> bool:
@@ -113,6 +125,7 @@ class _Inserter(ABC):
     """Inserts inbox records on one kind of database. By default, it inserts and catches the duplicate key error."""
 
     def __init__(self, dialect: Dialect) -> None:
+        self._now = dialect.now
         self._row = f"(?, ?, {dialect.now})"
         self._insert_sql = f"{_INSERT_INTO} VALUES {self._row}"
 
@@ -125,13 +138,24 @@ class _Inserter(ABC):
             new_ids |= self._insert_chunk(connection, consumer, list(chunk))
         return new_ids
 
-    def insert_nowait(self, connection: Connection, consumer: str, event_id: str, _idle_timeout: float) -> bool:
-        return self.insert(connection, consumer, event_id)
+    def insert_nowait(
+        self, connection: Connection, consumer: str, event_id: str, _idle_timeout: float, hashes: Sequence[int]
+    ) -> bool:
+        sql = f"{_INSERT_INTO} SELECT ?, ?, {self._now} WHERE {_UNLESS_EVENT_HELD}"
+        return self._try_insert(connection, sql, (consumer, event_id, *hashes, consumer))
 
     def insert_many_nowait(
-        self, connection: Connection, consumer: str, ids: list[str], _idle_timeout: float
+        self, connection: Connection, consumer: str, ids: list[str], _idle_timeout: float, hashes: Sequence[int]
     ) -> set[str]:
-        return self.insert_many(connection, consumer, ids)
+        if not hashes:
+            return self.insert_many(connection, consumer, ids)
+        first_ids, other_ids = ids[:ROWS_PER_STATEMENT], ids[ROWS_PER_STATEMENT:]
+        rows = "SELECT ? AS new_id" + " UNION ALL SELECT ?" * (len(first_ids) - 1)
+        unless_held = _UNLESS_HELD.format(str([*hashes])[1:-1])
+        sql = f"{_INSERT_INTO} SELECT ?, new_id, {self._now} FROM ({rows}) AS new_ids WHERE {unless_held}"
+        if not self._try_insert(connection, sql, (consumer, *first_ids, consumer)):
+            return set()
+        return {*first_ids, *self.insert_many(connection, consumer, other_ids)}
 
     @abstractmethod
     def _insert_chunk(self, connection: Connection, consumer: str, ids: list[str]) -> set[str]:
@@ -141,15 +165,14 @@ class _Inserter(ABC):
     def _is_duplicate(self, driver_error: BaseException) -> bool:
         """Return whether the error is a violation of the primary key of ``inbox_event``."""
 
-    def _try_insert(self, connection: Connection, sql: str, parameters: tuple[str, ...]) -> bool:
-        """Run an INSERT and return False on a duplicate, which rolls back only that statement."""
+    def _try_insert(self, connection: Connection, sql: str, parameters: tuple[object, ...]) -> bool:
+        """Run an INSERT and return whether it inserted anything. A duplicate rolls back only that statement."""
         try:
-            _execute(connection, sql, parameters)
+            return _execute(connection, sql, parameters).rowcount > 0
         except IntegrityError as error:
             if error.orig is not None and self._is_duplicate(error.orig):
                 return False
             raise
-        return True
 
     def _build_multi_row_insert(self, consumer: str, ids: list[str]) -> tuple[str, tuple[str, ...]]:
         sql = f"{_INSERT_INTO} VALUES {', '.join([self._row] * len(ids))}"
@@ -177,7 +200,8 @@ class _MysqlInserter(_Inserter):
     _BATCH_ATTEMPTS: Final = 3
 
     _MARIADB_NOWAIT: Final = (
-        f"/*M!100102 SET STATEMENT innodb_lock_wait_timeout = 1 FOR */ {_INSERT_INTO} VALUES (?, ?, UTC_TIMESTAMP(6))"
+        f"/*M!100102 SET STATEMENT innodb_lock_wait_timeout = 1 FOR */ {_INSERT_INTO}"
+        f" SELECT ?, ?, UTC_TIMESTAMP(6) FROM DUAL WHERE {_UNLESS_EVENT_HELD}"
     )
     # The subquery fails at once if another transaction has locked the record. Only MySQL 8.0.1+ runs the SQL in
     # /*!80001 … */. READ COMMITTED does not lock a missing key, so the subquery cannot cause the gap lock deadlock that
@@ -185,13 +209,17 @@ class _MysqlInserter(_Inserter):
     _MYSQL_NOWAIT: Final = (
         f"{_INSERT_INTO} SELECT ?, ?, /*!80001 COALESCE("
         "(SELECT applied_at FROM inbox_event WHERE consumer = ? AND event_id = ? FOR UPDATE NOWAIT), */"
-        " UTC_TIMESTAMP(6) /*!80001 ) */"
+        f" UTC_TIMESTAMP(6) /*!80001 ) */ FROM DUAL WHERE {_UNLESS_EVENT_HELD}"
     )
 
-    def insert_nowait(self, connection: Connection, consumer: str, event_id: str, _idle_timeout: float) -> bool:
+    def insert_nowait(
+        self, connection: Connection, consumer: str, event_id: str, _idle_timeout: float, hashes: Sequence[int]
+    ) -> bool:
         if is_mariadb(connection):
-            return self._try_insert(connection, self._MARIADB_NOWAIT, (consumer, event_id))
-        return self._try_insert(connection, self._MYSQL_NOWAIT, (consumer, event_id, consumer, event_id))
+            return self._try_insert(connection, self._MARIADB_NOWAIT, (consumer, event_id, *hashes, consumer))
+        return self._try_insert(
+            connection, self._MYSQL_NOWAIT, (consumer, event_id, consumer, event_id, *hashes, consumer)
+        )
 
     def _insert_chunk(self, connection: Connection, consumer: str, ids: list[str]) -> set[str]:
         for _ in range(self._BATCH_ATTEMPTS):
@@ -248,13 +276,15 @@ class _PostgresInserter(_Inserter):
     )
     _RESET_LOCK_TIMEOUT: Final = _replace_setting_sql("lock_timeout", "1001ms", "'0'")
     _INSERT_NOWAIT: Final = (
-        "INSERT INTO inbox_event (applied_at, consumer, event_id) VALUES"
-        f" (CASE WHEN {_SET_TIMEOUTS} <> '' THEN clock_timestamp() END, ?, ?)"
+        "INSERT INTO inbox_event (applied_at, consumer, event_id)"
+        f" SELECT CASE WHEN {_SET_TIMEOUTS} <> '' THEN clock_timestamp() END, CAST(? AS varchar), CAST(? AS varchar)"
+        f" WHERE {_UNLESS_HELD.format('CAST(? AS bigint), CAST(? AS bigint)')}"
         f" {_SKIP_DUPLICATES} RETURNING {_RESET_LOCK_TIMEOUT}"
     )
     _INSERT_MANY_NOWAIT: Final = (
         f"WITH inserted AS ({_INSERT_FROM_ARRAY} WHERE (SELECT {_SET_TIMEOUTS} <> '')"
-        f" {_SKIP_DUPLICATES} RETURNING event_id)"
+        " AND NOT EXISTS (SELECT 1 FROM inbox_hold WHERE key_hash = ANY(CAST(CAST(? AS text) AS bigint[]))"
+        f" AND consumer = ?) {_SKIP_DUPLICATES} RETURNING event_id)"
         f" SELECT ARRAY(SELECT event_id FROM inserted), {_RESET_LOCK_TIMEOUT}"
     )
 
@@ -270,17 +300,23 @@ class _PostgresInserter(_Inserter):
             raise
         return True
 
-    def insert_nowait(self, connection: Connection, consumer: str, event_id: str, idle_timeout: float) -> bool:
+    def insert_nowait(
+        self, connection: Connection, consumer: str, event_id: str, idle_timeout: float, hashes: Sequence[int]
+    ) -> bool:
         sql = with_paramstyle(self._INSERT_NOWAIT, connection.dialect.paramstyle)
-        return bool(fetch(connection, sql, (f"{idle_timeout:.0f}s", consumer, event_id)))
+        return bool(fetch(connection, sql, (f"{idle_timeout:.0f}s", consumer, event_id, *hashes, consumer)))
 
     def insert_many_nowait(
-        self, connection: Connection, consumer: str, ids: list[str], idle_timeout: float
+        self, connection: Connection, consumer: str, ids: list[str], idle_timeout: float, hashes: Sequence[int]
     ) -> set[str]:
         sql = with_paramstyle(self._INSERT_MANY_NOWAIT, connection.dialect.paramstyle)
         new_ids: set[str] = set()
         for chunk in chunked(ids, ROWS_PER_STATEMENT):
-            new_ids.update(fetch(connection, sql, (consumer, chunk, f"{idle_timeout:.0f}s"))[0][0])
+            parameters = (consumer, chunk, f"{idle_timeout:.0f}s", array_literal(hashes), consumer)
+            new_ids.update(fetch(connection, sql, parameters)[0][0])
+            if hashes and not new_ids:
+                break
+            hashes = ()  # The first statement has checked the holds of all events.
         return new_ids
 
     def _insert_chunk(self, connection: Connection, consumer: str, ids: list[str]) -> set[str]:

@@ -21,7 +21,7 @@ These rows have the state ``done``, so that they are deleted when they are old, 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Literal, NamedTuple
@@ -147,65 +147,6 @@ def fail_attempt(connection: Connection, effect_id: str, claim: str, state: Effe
         .where(_columns.effect_id == effect_id, _columns.claim == claim, _columns.state != "done")
         .values(state=state, error=mask_text(error, MAX_ERROR_LENGTH))
     )
-
-
-# A consumer's counters and dead letters
-
-
-class StoredCounter(NamedTuple):
-    """A counter that survives a crash. The process with the ID ``writer`` wrote it ``age`` seconds ago."""
-
-    value: int = 0
-    age: float = 0.0
-    writer: str = ""
-
-
-def read_counters(connection: Connection, keys: Collection[EffectKey]) -> dict[EffectKey, StoredCounter]:
-    """Return a counter for each key. A missing counter is zero."""
-    query = (
-        select(_columns.effect_id, _columns.attempts, _age_sql(connection), _columns.claim)
-        .where(_columns.effect_id.in_([key.id for key in keys]))
-        .limit(len(keys))
-    )
-    rows = connection.execute(query)
-    counters = {effect_id: StoredCounter(value, float(age), writer) for effect_id, value, age, writer in rows}
-    return {key: counters.get(key.id, StoredCounter()) for key in keys}
-
-
-def write_counters(connection: Connection, values: Mapping[EffectKey, int], writer: str = "") -> None:
-    """Replace the counters. A value of 0 deletes the counter."""
-    # Wait at most 2 seconds for locks, because a process that hangs may still have these rows locked.
-    if sql := dialect_of(connection).set_transaction_lock_timeout(2):
-        connection.exec_driver_sql(sql)
-    connection.execute(delete(inbox_effect).where(_columns.effect_id.in_([key.id for key in values])))
-    if rows := [{**key.as_row(), "attempts": value} for key, value in values.items() if value]:
-        connection.execute(
-            insert(inbox_effect).values(state="done", claim=writer, started_at=_now_sql(connection)), rows
-        )
-
-
-def count_attempt(connection: Connection, key: EffectKey, minimum: int, error: str) -> int:
-    """Add a failed attempt to an event's count, and return the new count, which is at least ``minimum``."""
-    existing = find_effect(connection, key.id)
-    attempts = max(minimum, 1 if existing is None else existing.attempts + 1)
-    values = {
-        "state": "done",
-        "attempts": attempts,
-        "claim": "",
-        "started_at": _now_sql(connection),
-        "error": error[:MAX_ERROR_LENGTH],
-    }
-    if existing is None:
-        connection.execute(insert(inbox_effect).values(**key.as_row(), **values))
-    else:
-        connection.execute(update(inbox_effect).where(_columns.effect_id == key.id).values(**values))
-    return attempts
-
-
-def record_dead_letter(connection: Connection, key: EffectKey, source: str, attempts: int, error: str) -> None:
-    """Record a dead letter for operators. ``source`` is its topic or queue, and is stored in the ``answer`` column."""
-    count_attempt(connection, key, attempts, error)
-    connection.execute(update(inbox_effect).where(_columns.effect_id == key.id).values(state="dead", answer=source))
 
 
 # Inspection and manual resolution

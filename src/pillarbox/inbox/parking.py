@@ -18,6 +18,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from hashlib import sha256
+from math import inf
 from typing import Any, Final, Literal, NamedTuple
 
 from sqlalchemy import Connection
@@ -45,7 +47,7 @@ _ONE_EVENT: Final = "event_id = ? AND consumer = ?"
 
 def hash_key(source: str, key: str) -> int:
     """Return the ``key_hash`` of the hold on an ordering key of one topic or queue."""
-    return hash_of(f"{source}\0{key}".encode("utf-8", "backslashreplace").decode())
+    return int.from_bytes(sha256(f"{source}\0{key}".encode("utf-8", "surrogatepass")).digest()[:8]) >> 4
 
 
 def hash_event_id(event_id: str) -> int:
@@ -291,10 +293,11 @@ def schedule_holds(
 
 def advance_holds(
     connection: Connection, consumer: str, hashes: Collection[int], failures: Mapping[str, Failure] | None = None
-) -> None:
+) -> float:
     """End the claims on locked holds, and schedule each hold for its first event. Delete the holds that are empty.
 
     A hold is due immediately, unless its first event is a dead letter or is among the ``failures`` (by event ID).
+    Return the seconds until the first of the holds is due, or infinity.
     """
     # This must be a separate statement after the lock. Within one DELETE ... WHERE NOT EXISTS, PostgreSQL would not
     # see an event that was parked while the DELETE waited for the lock, and that event would lose its hold.
@@ -307,6 +310,7 @@ def advance_holds(
         by_schedule.setdefault(schedule, []).append(key_hash)
     for schedule, group in by_schedule.items():
         schedule_holds(connection, consumer, group, schedule)
+    return min((schedule.delay for schedule in by_schedule if schedule.delay is not None), default=inf)
 
 
 def read_first_events(

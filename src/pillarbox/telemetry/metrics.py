@@ -98,6 +98,7 @@ CONSUMER_COUNTERS: Final[Mapping[str, str]] = {
     "revoked": "Unfinished messages that the broker revoked and will redeliver",
     "acknowledged": "Messages acknowledged to the broker",
     "retried": "Failed attempts that will be retried",
+    "held": "Events that were parked behind an earlier event of their key",
     "database_unavailable": "Times that the consumer waited for an unavailable database",
     "broker_errors": "Failed broker calls",
     "batches_split": "Batches that failed and were processed again one event at a time",

@@ -96,7 +96,8 @@ def with_current_trace(message: Message, user_headers: Mapping[str, str]) -> Mes
     _PROPAGATOR.inject(trace_headers)
     if not trace_headers or any(name.lower() == "traceparent" for name in user_headers):
         return message
-    headers = json.dumps({**trace_headers, **user_headers}, ensure_ascii=False, separators=(",", ":"))
+    stored_headers = json.loads(message.headers) if message.headers else {}
+    headers = json.dumps({**trace_headers, **stored_headers}, ensure_ascii=False, separators=(",", ":"))
     return message._replace(headers=headers) if len(headers.encode()) <= MAX_HEADERS_BYTES else message
 
 

@@ -10,7 +10,7 @@ from contextlib import closing
 from typing import Any
 
 import pymysql
-from sqlalchemy import Connection, Engine, QueuePool, create_engine, event, insert, literal, select
+from sqlalchemy import Connection, Engine, create_engine, event, insert, literal, select
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session
 
@@ -62,15 +62,10 @@ def test_sqlalchemy_can_call_a_custom_creator_outside_the_pool() -> None:
             assert opened is not entry.dbapi_connection
 
 
-def test_sqlalchemy_stores_the_overflow_limit_of_a_pool() -> None:
-    engine = create_engine("sqlite://", poolclass=QueuePool, pool_size=3, max_overflow=2)
-    assert private_sqlalchemy.get_pool_capacity(engine) == 5
-
-
 def test_sqlalchemy_can_share_an_engines_listeners_with_a_copy() -> None:
     engine, begun = create_engine("sqlite://"), []
     event.listen(engine, "begin", lambda connection: begun.append(connection.engine))
-    copy = private_sqlalchemy.copy_engine_with_new_pool(engine)
+    copy = private_sqlalchemy.copy_engine_without_pool(engine)
     with copy.connect() as connection:
         # The copy's connections only dispatch events once they have a listener of their own, as a consumer's do.
         event.listen(connection, "commit", lambda _connection: None)

@@ -20,7 +20,7 @@ To test only a new broker, subclass `DeliveryConformance`. To test only a new da
 from __future__ import annotations
 
 from pillarbox_lab.conformance.consumer_deliveries import DeliveryConformance
-from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest, ConsumerCapabilities, DeadLetterCopy
+from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest, ConsumerCapabilities
 from pillarbox_lab.conformance.consumer_transactions import TransactionConformance
 
 
@@ -32,7 +32,6 @@ __all__ = [
     "BrokerUnderTest",
     "ConsumerCapabilities",
     "ConsumerConformance",
-    "DeadLetterCopy",
     "DeliveryConformance",
     "TransactionConformance",
 ]

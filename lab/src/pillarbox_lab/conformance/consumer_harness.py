@@ -5,21 +5,23 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, Protocol
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import Column, Engine, Integer, MetaData, String, Table, delete, func, insert, select
+from sqlalchemy import Column, Engine, Integer, MetaData, Row, String, Table, delete, func, insert, select
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
 from pillarbox.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy, Received
-from pillarbox.db.schema import inbox_event
+from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.db.schema import inbox_event, inbox_hold, inbox_parked
 from pillarbox.events.codec import JSON
 from pillarbox.events.message import Message
+from pillarbox.inbox.parking import Action, Operator, act
 from pillarbox.retry import RetryPolicy
 
 
@@ -42,14 +44,6 @@ class ConsumerCapabilities(NamedTuple):
     unacknowledged: bool = True
 
 
-class DeadLetterCopy(NamedTuple):
-    """A message read from a dead letter topic or queue."""
-
-    key: str | None
-    headers: dict[str, str]
-    body: bytes
-
-
 class BrokerUnderTest(Protocol):
     """The operations that the consumer suites perform on a broker. Implement this protocol for your broker."""
 
@@ -70,10 +64,6 @@ class BrokerUnderTest(Protocol):
 
     def send_raw(self, source: str, body: bytes) -> None:
         """Publish a message without headers, as a producer other than Pillarbox might."""
-        ...
-
-    def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
-        """Return all messages of a dead letter topic or queue, waiting a few seconds for `at_least` to arrive."""
         ...
 
     def unacknowledged(self, source: str, consumer: str) -> int:
@@ -201,9 +191,28 @@ class ConsumerHarness:
             remaining = self.under_test.unacknowledged(self.source, consumer.name)
         assert remaining <= 0, f"{remaining} messages are not acknowledged"
 
-    def dead_letters(self, consumer: Consumer, at_least: int = 1) -> list[DeadLetterCopy]:
-        """Return the consumer's dead letters for `source`, waiting for `at_least` to arrive."""
-        return self.under_test.dead_letters(f"{self.source}.{consumer.name}.dead", at_least)
+    def parked(self, consumer: Consumer, state: str | None = None) -> Sequence[Row[Any]]:
+        """Return the consumer's rows of `inbox_parked`, optionally only those in one state. Each key is in order."""
+        columns = inbox_parked.c
+        query = select(inbox_parked).where(columns.consumer == consumer.name).order_by(columns.key_position)
+        with self._reader.connect() as connection:
+            return connection.execute(query.where(columns.state == state) if state else query).all()
+
+    def dead_letters(self, consumer: Consumer) -> Sequence[Row[Any]]:
+        """Return the consumer's dead letters, as rows of `inbox_parked`."""
+        return self.parked(consumer, "DEAD")
+
+    def hold_count(self, consumer: Consumer) -> int:
+        """Return the number of the consumer's rows in `inbox_hold`."""
+        with self._reader.connect() as connection:
+            return int(connection.scalar(select(func.count()).where(inbox_hold.c.consumer == consumer.name)) or 0)
+
+    def act(self, consumer: Consumer, action: Action, *event_ids: str) -> list[str]:
+        """Replay, retry or discard parked events as an operator would. Return the IDs that were affected."""
+        with closing(InboxConnection(self.database)) as inbox:
+            return inbox.write(
+                lambda connection: act(connection, consumer.name, event_ids, action, Operator("ann", ""))
+            )
 
 
 def make_message(source: str, n: int = 1, /, **changes: Any) -> Message:

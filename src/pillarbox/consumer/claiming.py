@@ -1,0 +1,218 @@
+"""Claim the holds that are due, keep the leases of the claims alive, and enforce the limits on parked events."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from functools import partial
+from math import inf
+from typing import Any, Final
+
+from sqlalchemy import Connection
+
+from pillarbox import faultpoints
+from pillarbox.consumer.database_outage import DatabaseOutage, describe_database_error
+from pillarbox.consumer.handlers import HandlerRegistry
+from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.poison_detection import CRASHES_BEFORE_ISOLATION, required_uptime
+from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
+from pillarbox.consumer.work_queue import WorkQueue
+from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.raw_sql import execute
+from pillarbox.inbox.claims import PAGE_SIZE, Claimant
+from pillarbox.inbox.parking import Hold, Usage, read_usage
+from pillarbox.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+POLL_SECONDS: Final = 1.0
+"""How often a process looks for holds that another process or an operator has made due."""
+
+REVIEW_SECONDS: Final = 5.0
+"""How often a process counts the parked events, and looks for event types that only it can handle."""
+
+_MAX_CLAIMS_PER_TRANSACTION: Final = 100
+
+
+class HoldClaimer:
+    """Finds due holds and adds their events to the work queue. Only the parking worker calls its methods.
+
+    Args:
+        unknown_types: The event types that have arrived without a handler, for the warning about the limits.
+
+    Attributes:
+        problem: Why the consumer has stopped fetching, or an empty string.
+    """
+
+    def __init__(
+        self,
+        claimant: Claimant,
+        settings: ConsumerSettings,
+        policy: FailurePolicy,
+        handlers: HandlerRegistry,
+        queue: WorkQueue,
+        outage: DatabaseOutage,
+        unknown_types: Collection[str],
+    ) -> None:
+        self.problem = ""
+        self._claimant = claimant
+        self._monotonic = settings.clock.monotonic
+        self._policy = policy
+        self._handlers = handlers
+        self._queue = queue
+        self._outage = outage
+        self._unknown_types = unknown_types
+        self._started_at = self._monotonic()
+        self._reviewed_at = -inf
+        self._usage = Usage()
+        self._has_warned = False
+        self._awaited_handlers: list[str] = []  # the types that other processes have parked and this one handles
+        self._skipped_until: dict[int, float] = {}  # the due holds that could not be claimed, such as locked ones
+        self._has_suspect = False
+
+    def claim_due_holds(self, inbox: InboxConnection, limit: int) -> None:
+        """Claim up to ``limit`` holds, and tell the queue when to look again."""
+        started_at, own_claims = self._monotonic(), self._queue.claims()
+        self._skipped_until = {key: until for key, until in self._skipped_until.items() if until > started_at}
+        self._has_suspect = any(claim.crashes >= CRASHES_BEFORE_ISOLATION for claim in own_claims.values())
+        limit, hashes = min(limit, _MAX_CLAIMS_PER_TRANSACTION), list[int]()
+        try:
+            if self._outage.reason:  # A replica would answer the queries below, but could not run any handler.
+                inbox.write(lambda connection: execute(connection, "UPDATE inbox_hold SET crashes = 0 WHERE 1 = 0"))
+            excluded = own_claims.keys() | self._skipped_until.keys()
+            hashes, next_due = inbox.read(partial(self._find_due, limit=limit, excluded=excluded))
+            claim = partial(self._claimant.claim, hashes=hashes, delay_of=self._choose_delay, page_size=PAGE_SIZE)
+            holds = inbox.write(claim) if hashes else []
+        except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything
+            if classify_error(error) is ErrorKind.LOCK_CONFLICT and hashes and inbox.dialect.has_row_locks:
+                self._skipped_until |= dict.fromkeys(hashes, self._monotonic() + self._claimant.lease)
+            else:
+                inbox.close()
+                self._queue.wait_for_database(self._outage.record_failure(error))
+            self._queue.claim_after(0.0)
+            return
+        if self._queue.is_empty:  # Otherwise the buffered events show whether the outage has ended.
+            self._outage.record_success()
+        if holds:
+            faultpoints.reach("consumer.after-claim")
+        skipped = set(hashes).difference(hold.key_hash for hold in holds)
+        self._skipped_until |= dict.fromkeys(skipped, started_at + POLL_SECONDS)
+        self._queue.add_retries(holds, started_at)
+        self._queue.claim_after(min(next_due, POLL_SECONDS))
+
+    def _find_due(self, connection: Connection, limit: int, excluded: Collection[int]) -> tuple[list[int], float]:
+        """Return up to ``limit`` holds to claim, and the seconds until another one is due."""
+        hashes = self._review(connection)
+        if self._awaited_handlers:
+            hashes += self._claimant.find_waiting_for(connection, self._awaited_handlers, limit + 1)
+        upcoming = [(key_hash, 0.0) for key_hash in hashes if key_hash not in excluded]
+        upcoming += self._claimant.find_next(connection, limit + 1, excluded)
+        due = [key_hash for key_hash, seconds in upcoming[:limit] if seconds <= 0]
+        return due, max(0.0, upcoming[len(due)][1]) if len(upcoming) > len(due) else inf
+
+    def _review(self, connection: Connection) -> list[int]:
+        """Run the queries that are too expensive for every poll. Return the claims whose lease is invalid."""
+        now = self._monotonic()
+        if now - self._reviewed_at < (POLL_SECONDS if self.problem else REVIEW_SECONDS):
+            return []
+        self._reviewed_at, self._usage = now, read_usage(connection, self._claimant.consumer)
+        self._check_limits()
+        names = self._claimant.find_missing_handlers(connection) if self._usage.events else []
+        self._awaited_handlers = [name for name in names if self._handlers.can_handle(name)]
+        return self._claimant.find_future_leases(connection) if self._usage.events else []
+
+    def _choose_delay(self, hold: Hold) -> float | None:
+        """Return 0 to claim a locked hold, the seconds by which to postpone it, or None to leave it as it is."""
+        now, lease = self._monotonic(), self._claimant.lease
+        if hold.due_in is None:
+            return None
+        if hold.claim:
+            # After an outage, the owner of an expired claim gets time to renew it. It has probably not crashed.
+            if 0 < hold.due_in <= 2 * lease or now - self._outage.last_failure_at < lease / 3:
+                return None
+        elif hold.due_in > 0 and hold.missing_handler not in self._awaited_handlers:
+            return None
+        if hold.crashes >= CRASHES_BEFORE_ISOLATION:
+            remaining = self._started_at + required_uptime(hold.crashes, lease) - now
+            if remaining > 0 or self._has_suspect:
+                return min(max(remaining, POLL_SECONDS), lease)
+            self._has_suspect = True
+        return 0.0
+
+    def add_usage(self, events: int, size: int) -> None:
+        """Count newly parked events towards the limits, until the next review counts them in the database."""
+        self._usage = Usage(self._usage.events + events, self._usage.size + size)
+        self._check_limits()
+
+    def _check_limits(self) -> None:
+        (events, size), policy, name = self._usage, self._policy, self._claimant.consumer
+        fraction = max(events / policy.max_parked, size / policy.max_parked_bytes)
+        was_full, had_warned = bool(self.problem), self._has_warned
+        self._has_warned, self._queue.parking_is_full, self.problem = fraction >= 0.5, fraction >= 1, ""
+        if fraction < 0.5:
+            return
+        usage = (
+            f"{events:,} of {policy.max_parked:,} events and {size:,} of {policy.max_parked_bytes:,} bytes are parked"
+        )
+        if unknown_types := sorted(self._unknown_types)[:3]:
+            usage += f'; there is no handler for {unknown_types}, and on_unknown_type="skip" would ignore such events'
+        if fraction >= 1:
+            self.problem = f"fetching has stopped, because {usage}"
+            if not was_full:
+                _log.error("consumer %s: %s", name, self.problem)
+        elif not had_warned:
+            _log.warning("consumer %s: %s; fetching stops at the limit", name, usage)
+
+
+class LeaseRenewer:
+    """A thread that renews the claims whose handlers are slow. It connects only while it has something to renew.
+
+    Args:
+        with_connection: Calls a function with a new connection. It must not depend on the consumer's workers.
+    """
+
+    def __init__(
+        self,
+        claimant: Claimant,
+        queue: WorkQueue,
+        monotonic: Callable[[], float],
+        with_connection: Callable[[Callable[[InboxConnection], Any]], Any],
+    ) -> None:
+        self._claimant = claimant
+        self._queue = queue
+        self._monotonic = monotonic
+        self._with_connection = with_connection
+        self._stopped = threading.Event()
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Run the thread until the block ends."""
+        threading.Thread(target=self._main, name=f"pillarbox-leases-{self._claimant.consumer}", daemon=True).start()
+        try:
+            yield
+        finally:
+            self._stopped.set()
+
+    def _main(self) -> None:
+        lease = self._claimant.lease
+        while not self._stopped.wait(lease / 10):
+            now, claims = self._monotonic(), self._queue.claims()
+            if not any(now - claim.renewed_at >= lease / 4 for claim in claims.values()):
+                continue
+            renew = partial(
+                self._claimant.renew, hashes=[key for key, claim in claims.items() if claim.renewed_at < inf]
+            )
+            try:
+                renewed, lost = self._with_connection(partial(InboxConnection.write, work=renew))
+            except Exception as error:  # noqa: BLE001 - the workers report an outage, and this thread must try again
+                reason = describe_database_error(error)
+                _log.info("consumer %s: could not renew its claims: %s", self._claimant.consumer, reason)
+                continue
+            for key_hash in renewed:
+                claims[key_hash].renewed_at = now
+            if lost := {key_hash for key_hash in lost if self._queue.is_running(claims[key_hash])}:
+                template = "consumer %s: %d claims expired while their handlers ran, so the events may run twice"
+                _log.warning(template, self._claimant.consumer, len(lost))
+            for key_hash in lost:
+                claims[key_hash].renewed_at = inf

@@ -1,0 +1,59 @@
+"""Whether a consumer can use its database, as its workers and its parking worker have found."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+from pillarbox import retry
+from pillarbox.consumer.failure_handling import format_reason
+from pillarbox.db.outages import OutageTracker
+from pillarbox.logs import get_logger
+
+
+class DatabaseOutage:
+    """Logs an outage once for all workers, and calculates the backoff. Any thread may use it.
+
+    Attributes:
+        last_failure_at: The monotonic time of the latest failure, even if that outage has ended.
+    """
+
+    def __init__(self, consumer: str, monotonic: Callable[[], float], rng: Callable[[], float]) -> None:
+        self._tracker = OutageTracker(
+            get_logger("pillarbox.consumer"), f"consumer {consumer}", "the database", monotonic
+        )
+        self._monotonic = monotonic
+        self._rng = rng
+        self._failures = 0
+        self._started_at = self.last_failure_at = -inf
+
+    @property
+    def reason(self) -> str:
+        """The latest error, or an empty string if there is no outage."""
+        return self._tracker.reason
+
+    @property
+    def seconds(self) -> float:
+        """The time from the first to the latest failure of the current outage, or 0."""
+        return self.last_failure_at - self._started_at if self._failures else 0.0
+
+    def record_failure(self, error: BaseException) -> float:
+        """Record a failure, and return the seconds to wait before the next try."""
+        self.last_failure_at = self._monotonic()
+        if not self._failures:
+            self._started_at = self.last_failure_at
+        self._failures += 1
+        self._tracker.record_failure(describe_database_error(error), 0.0)
+        return retry.OUTAGE_RETRY.delay(self._failures, self._rng())
+
+    def record_success(self) -> None:
+        self._failures = 0
+        self._tracker.record_success()
+
+
+def describe_database_error(error: BaseException) -> str:
+    """Format an error without the statement and the parameters that SQLAlchemy appends.
+
+    The parameters may come from the payload. The heartbeat and ``/ready`` are visible to people who may not see it.
+    """
+    return format_reason(error).partition(" [SQL: ")[0]
