@@ -14,7 +14,7 @@ from typing import Any
 from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.brokers.nats.connection import Connection, connect
 from pillarbox.brokers.nats.headers import unescape_headers
-from pillarbox.brokers.nats.url import DEAD_STREAM, RETRY_STREAM, parse_nats_url
+from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.ports import free_port
 from services.layout import PORTS_IN_A_BLOCK, Layout
@@ -77,14 +77,9 @@ class Streams:
         assert "seq" in json.loads(self._loop.run(send(self._connection), 20))
 
     def close(self) -> None:
-        """Delete the streams, and their consumers' retry and dead-letter data."""
-        durables = self.api(f"CONSUMER.NAMES.{RETRY_STREAM}").get("consumers") or []
+        """Delete the streams."""
         for name in self._created:
             self.delete(name)
-            for durable in durables:
-                if durable.partition("@")[2].startswith(name):
-                    self.api(f"CONSUMER.DELETE.{RETRY_STREAM}.{durable}")
-            self.api(f"STREAM.PURGE.{DEAD_STREAM}", {"filter": f"pillarbox.dead.*.{name}"})
         self._loop.stop(self._connection.shut_down() if self._connection else None)
 
 

@@ -32,7 +32,6 @@ def under_test(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Broke
         fixtures = [request.getfixturevalue(name) for name in ("kafka_url", "kafka_admin", "make_topic")]
         kafka = Kafka(*fixtures)
         yield kafka
-        kafka.clean_up()
     elif request.param == "nats":
         nats = Nats(request.getfixturevalue("nats_url"))
         yield nats

@@ -81,16 +81,18 @@ def test_retiring_one_topic_of_a_running_consumer_is_confirmed_and_audited(inlin
     shop = Shop.create(sqlite_url, "database")
     shop.add_events(2)
     inline.run("relay", "--until-empty", env=shop.env)
-    consume(shop, "stock", 2, fail_on=1)
+    consume(shop, "stock", 2)
+    shop.add_events(1)
+    inline.run("relay", "--until-empty", env=shop.env)
     shop.execute("DELETE FROM inbox_consumer")
     consumer = Consumer("stock", database=shop.database, broker=shop.broker, sources=["returns"])
     consumer.on("order.created")(ignore)
     with consumer.start():
         wait_until(lambda: shop.rows("SELECT 1 FROM inbox_consumer"))
         assert inline.run("retire", "stock", "--reason", "moved", env=shop.env).code == 2
-        assert shop.rows("SELECT COUNT(*) FROM outbox_broker_failure") == [(1,)]
+        assert shop.rows("SELECT COUNT(*) FROM outbox_broker_offset") == [(32,)]
         assert "retired on orders" in inline.run("retire", "stock", "--reason", "moved", "--yes", env=shop.env).out
-    assert shop.rows("SELECT COUNT(*) FROM outbox_broker_failure") == [(0,)]
+    assert shop.rows("SELECT COUNT(*) FROM outbox_broker_offset") == [(16,)]
     ((body,),) = shop.rows("SELECT body FROM outbox_incident WHERE subject = 'stock on orders'")
     assert json.loads(str(body)) == {"action": "retire", "reason": "moved", "count": 1}
 

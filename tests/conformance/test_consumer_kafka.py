@@ -1,6 +1,5 @@
 """Runs the consumer delivery suite against a real Kafka cluster and MySQL."""
 
-import time
 from collections.abc import Iterator, Sequence
 
 import pytest
@@ -12,7 +11,7 @@ from sqlalchemy import Engine
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadLetterCopy, DeliveryConformance
+from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeliveryConformance
 from tests.conformance.shared_database import shared_database
 from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic
@@ -25,11 +24,9 @@ class Kafka:
         self.broker = url
         self.admin = admin
         self.make_topic = make_topic
-        self.sources: list[str] = []
 
     def new_source(self) -> str:
-        self.sources.append(self.make_topic(3))
-        return self.sources[-1]
+        return self.make_topic(3)
 
     def send(self, messages: Sequence[Message]) -> None:
         publisher = open_publisher(self.broker)
@@ -41,22 +38,6 @@ class Kafka:
         producer.produce(source, body)
         assert producer.flush(20) == 0
 
-    def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
-        client = self._client("dead-letter-reader")
-        client.assign([TopicPartition(name, 0, 0)])
-        letters: list[DeadLetterCopy] = []
-        deadline = time.monotonic() + 20
-        while time.monotonic() < deadline:
-            for message in client.consume(100, timeout=0.2):
-                if message.error() is None:
-                    headers = {key: value.decode() for key, value in message.headers() or ()}
-                    key = message.key()
-                    letters.append(DeadLetterCopy(key and key.decode(), headers, message.value()))
-            if len(letters) >= max(at_least, client.get_watermark_offsets(TopicPartition(name, 0), timeout=10)[1]):
-                break
-        client.close()
-        return letters
-
     def unacknowledged(self, source: str, consumer: str) -> int:
         client = self._client(consumer)
         lag = 0
@@ -66,25 +47,13 @@ class Kafka:
         client.close()
         return lag
 
-    def clean_up(self) -> None:
-        topics = [
-            name
-            for name in self.admin.list_topics(timeout=10).topics
-            if name.endswith((".dead", ".retry")) and any(name.startswith(f"{source}.") for source in self.sources)
-        ]
-        if topics:
-            for deleted in self.admin.delete_topics(topics, operation_timeout=20).values():
-                deleted.result(30)
-
     def _client(self, group: str) -> Client:
         return Client({"bootstrap.servers": bootstrap_of(self.broker), "group.id": group, "log_level": 0})
 
 
 @pytest.fixture
-def under_test(kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic) -> Iterator[Kafka]:
-    under_test = Kafka(kafka_url, kafka_admin, make_topic)
-    yield under_test
-    under_test.clean_up()
+def under_test(kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic) -> Kafka:
+    return Kafka(kafka_url, kafka_admin, make_topic)
 
 
 @pytest.fixture(scope="module")

@@ -1,17 +1,15 @@
 """Runs the consumer delivery suite against a real NATS server and PostgreSQL."""
 
-import time
 from collections.abc import Iterator, Sequence
 
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox.brokers.nats.url import DEAD_STREAM, dead_letter_subject, durable_name
+from pillarbox.brokers.nats.url import durable_name
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.events.message import KEY, Message
-from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadLetterCopy, DeliveryConformance
-from pillarbox_lab.conformance.publisher_harness import Arrived
+from pillarbox.events.message import Message
+from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeliveryConformance
 from tests.conformance.shared_database import shared_database
 from tests.nats_server import Streams
 
@@ -35,22 +33,9 @@ class Nats:
     def send_raw(self, source: str, body: bytes) -> None:
         self.streams.publish(source, body)
 
-    def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
-        source, consumer = name.removesuffix(".dead").rsplit(".", 1)
-        deadline = time.monotonic() + 10
-        while True:
-            letters = self.streams.messages(DEAD_STREAM, dead_letter_subject(source, consumer))
-            if len(letters) >= at_least or time.monotonic() > deadline:
-                return [DeadLetterCopy(message.key, _headers_with_key(message), message.body) for message in letters]
-
     def unacknowledged(self, source: str, consumer: str) -> int:
         info = self.streams.api(f"CONSUMER.INFO.{source}.{durable_name(consumer, source)}")
         return int(info["num_pending"] + info["num_ack_pending"])
-
-
-def _headers_with_key(message: Arrived) -> dict[str, str]:
-    """Return the headers including the key, which NATS carries as a header."""
-    return message.headers if message.key is None else {**message.headers, KEY: message.key}
 
 
 class NatsBroker:

@@ -31,10 +31,8 @@ class InMemoryBroker:
 
 class KafkaBroker:
     @pytest.fixture
-    def under_test(self, kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic) -> Iterator[Kafka]:
-        under_test = Kafka(kafka_url, kafka_admin, make_topic)
-        yield under_test
-        under_test.clean_up()
+    def under_test(self, kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic) -> Kafka:
+        return Kafka(kafka_url, kafka_admin, make_topic)
 
 
 class RabbitBroker:

@@ -1,6 +1,5 @@
 """Runs the consumer delivery suite against a real RabbitMQ server and PostgreSQL."""
 
-import time
 from collections.abc import Iterator, Sequence
 from uuid import uuid4
 
@@ -11,7 +10,7 @@ from sqlalchemy import Engine
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadLetterCopy, DeliveryConformance
+from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeliveryConformance
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from tests.conformance.shared_database import shared_database
 
@@ -38,17 +37,6 @@ class Rabbit:
 
     def send_raw(self, source: str, body: bytes) -> None:
         self.channel.basic_publish("", source, body)
-
-    def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
-        letters: list[DeadLetterCopy] = []
-        deadline = time.monotonic() + 10
-        while time.monotonic() < deadline:
-            method, properties, body = self.channel.basic_get(name, auto_ack=True)
-            if method is not None:
-                letters.append(DeadLetterCopy(properties.headers.get("key"), properties.headers, body))
-            elif len(letters) >= at_least:
-                break
-        return letters
 
     def unacknowledged(self, source: str, consumer: str) -> int:
         # When a consumer disconnects, RabbitMQ requeues its unacknowledged messages.

@@ -10,21 +10,17 @@ from sqlalchemy import Engine
 from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.database.topics import NewRecord, Topics
 from pillarbox.brokers.publishing import Confirmed
-from pillarbox.brokers.registry import open_dead_letters
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadLetterCopy, DeliveryConformance
+from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeliveryConformance
 from pillarbox_lab.conformance.consumer_batches import BatchConformance
 from pillarbox_lab.conformance.consumer_control import ControlConformance
-from pillarbox_lab.conformance.consumer_dead_letters import DeadLetterConformance
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
-from pillarbox_lab.conformance.consumer_non_blocking_retry import NonBlockingRetryConformance
 from pillarbox_lab.conformance.consumer_parallel import ParallelConformance
 from pillarbox_lab.conformance.consumer_policies import PolicyConformance
 from pillarbox_lab.conformance.consumer_positions import PositionConformance
-from pillarbox_lab.conformance.consumer_retry import RetryConformance
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from tests.servers import fresh_database, unique
@@ -75,15 +71,6 @@ class DatabaseUnderTest:
     def send_raw(self, source: str, body: bytes) -> None:
         self.topics.append([NewRecord(source, None, {}, body)])
 
-    def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
-        source, _, consumer = name.removesuffix(".dead").partition(".")
-        sql = "SELECT payload FROM outbox_broker_failure WHERE id = ?"
-        with open_dead_letters(self.broker, consumer, source) as queue:
-            return [
-                DeadLetterCopy(dead.key, dead.headers, bytes(self.topics.database.query(sql, dead.handle)[0][0]))
-                for dead in queue.messages()
-            ]
-
     def unacknowledged(self, source: str, consumer: str) -> int:
         return sum(found.waiting for found in self.topics.subscriptions() if found[:2] == (consumer, source))
 
@@ -122,7 +109,7 @@ class TestPublisher(OnDatabaseBroker, PublisherConformance): ...
 
 
 @pytest.mark.matrix("each_case")
-class TestSource(OnDatabaseBroker, PositionConformance, RetryConformance, DeadLetterConformance): ...
+class TestSource(OnDatabaseBroker, PositionConformance): ...
 
 
 @pytest.mark.matrix("each_case")
@@ -134,10 +121,6 @@ class TestDeliveries(OnDatabaseBroker, DeliveryConformance):
         with consumer.start() as running:
             harness.send(harness.message(destination=topic))
             running.wait_until(lambda: consumer.stats.applied == 1)
-
-
-@pytest.mark.long
-class TestNonBlockingRetry(OnDatabaseBroker, NonBlockingRetryConformance): ...
 
 
 @pytest.mark.long

@@ -294,7 +294,7 @@ def test_consumer_queues_on_rabbitmq_are_deleted_without_the_management_api(serv
         consumer = f"{created.destination.name}.bell"
         with closing(make_source(created.url, consumer, [created.source(consumer)], {})) as source:
             source.open()
-            assert len(_list_names(server) - before) >= 5  # exchange, audit, queue, dead letters, retries
+            assert len(_list_names(server) - before) >= 3  # exchange, audit, queue
     assert _list_names(server) == before
 
 

@@ -9,16 +9,13 @@ from sqlalchemy import Engine
 from pillarbox.brokers.publishing import Confirmed, Publisher
 from pillarbox.brokers.registry import make_publisher, open_publisher
 from pillarbox.events.destination import Destination, Topic
-from pillarbox.events.message import KEY, Message
-from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadLetterCopy, DeliveryConformance
+from pillarbox.events.message import Message
+from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeliveryConformance
 from pillarbox_lab.conformance.consumer_batches import BatchConformance
 from pillarbox_lab.conformance.consumer_control import ControlConformance
-from pillarbox_lab.conformance.consumer_dead_letters import DeadLetterConformance
-from pillarbox_lab.conformance.consumer_non_blocking_retry import NonBlockingRetryConformance
 from pillarbox_lab.conformance.consumer_parallel import ParallelConformance
 from pillarbox_lab.conformance.consumer_policies import PolicyConformance
 from pillarbox_lab.conformance.consumer_positions import PositionConformance
-from pillarbox_lab.conformance.consumer_retry import RetryConformance
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from services.redis import OLDEST_REDIS, VALKEY
@@ -67,12 +64,6 @@ class Redis:
     def send_raw(self, source: str, body: bytes) -> None:
         self.streams.client.xadd(source, {"payload": body})
 
-    def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
-        return [
-            DeadLetterCopy(key, headers if key is None else {**headers, KEY: key}, body)
-            for headers, body, key, _, _ in self.streams.messages(name)
-        ]
-
     def unacknowledged(self, source: str, consumer: str) -> int:
         (group,) = (group for group in self.streams.client.xinfo_groups(source) if group["name"] == consumer.encode())
         return int(group["pending"]) + len(self.streams.client.xrange(source, b"(" + group["last-delivered-id"]))
@@ -94,7 +85,7 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 class TestPublisher(RedisBroker, PublisherConformance): ...
 
 
-class TestSource(RedisBroker, PositionConformance, RetryConformance, DeadLetterConformance): ...
+class TestSource(RedisBroker, PositionConformance): ...
 
 
 class TestDelivery(RedisBroker, DeliveryConformance): ...
@@ -103,7 +94,6 @@ class TestDelivery(RedisBroker, DeliveryConformance): ...
 @pytest.mark.long
 class TestConsumerFeatures(
     RedisBroker,
-    NonBlockingRetryConformance,
     ParallelConformance,
     BatchConformance,
     ControlConformance,
@@ -123,6 +113,4 @@ class OtherServers:
 class TestPublisherOnOtherServers(OtherServers, PublisherConformance): ...
 
 
-class TestConsumerOnOtherServers(
-    OtherServers, DeliveryConformance, PositionConformance, RetryConformance, DeadLetterConformance
-): ...
+class TestConsumerOnOtherServers(OtherServers, DeliveryConformance, PositionConformance): ...

@@ -7,9 +7,7 @@ import pytest
 
 from pillarbox.brokers.publishing import Confirmed, Rejected
 from pillarbox.brokers.registry import make_source, open_publisher
-from pillarbox.brokers.sqs.queues import own_queue_name
 from pillarbox.brokers.sqs.subscriptions import read_subscriptions
-from pillarbox.errors import InvalidConsumerError
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import from_wire
 from pillarbox_lab.conformance.publisher import PublisherConformance
@@ -105,17 +103,6 @@ def test_each_subscribed_queue_receives_the_event_with_or_without_raw_delivery(s
             source.open()
             (incoming,) = fetch(source, 1)
         assert from_wire(incoming.headers, incoming.body, source=topic, key=incoming.key) == sent
-
-
-def test_consumer_refuses_a_dead_letter_queue_with_a_short_retention(sns: Sns) -> None:
-    """This test uses moto, because ElasticMQ does not store a queue's retention period."""
-    queue = sns.queues.make()
-    sns.queues.make(own_queue_name(queue, "dead"), MessageRetentionPeriod="345600")
-    with (
-        closing(make_source(sns.url, "stock", [queue], {})) as source,
-        pytest.raises(InvalidConsumerError, match="early"),
-    ):
-        source.open()
 
 
 def test_event_waits_until_its_topic_has_a_subscription(sns: Sns, sqlite_url: str) -> None:

@@ -5,9 +5,7 @@ from collections.abc import Iterator
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from pillarbox_lab.conformance.consumer_dead_letters import DeadLetterConformance
 from pillarbox_lab.conformance.consumer_positions import PositionConformance
-from pillarbox_lab.conformance.consumer_retry import RetryConformance
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_nats import NatsBroker
@@ -15,21 +13,19 @@ from tests.conformance.test_consumer_rabbitmq import Rabbit
 from tests.services_fixtures import MakeTopic
 
 
-class TestMemory(PositionConformance, RetryConformance, DeadLetterConformance):
+class TestMemory(PositionConformance):
     @pytest.fixture
     def under_test(self) -> InMemory:
         return InMemory()
 
 
-class TestKafka(PositionConformance, RetryConformance, DeadLetterConformance):
+class TestKafka(PositionConformance):
     @pytest.fixture
-    def under_test(self, kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic) -> Iterator[Kafka]:
-        under_test = Kafka(kafka_url, kafka_admin, make_topic)
-        yield under_test
-        under_test.clean_up()
+    def under_test(self, kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic) -> Kafka:
+        return Kafka(kafka_url, kafka_admin, make_topic)
 
 
-class TestRabbitMQ(PositionConformance, RetryConformance, DeadLetterConformance):
+class TestRabbitMQ(PositionConformance):
     @pytest.fixture
     def under_test(self, rabbitmq_url: str) -> Iterator[Rabbit]:
         under_test = Rabbit(rabbitmq_url)
@@ -37,4 +33,4 @@ class TestRabbitMQ(PositionConformance, RetryConformance, DeadLetterConformance)
         under_test.connection.close()
 
 
-class TestNats(NatsBroker, PositionConformance, RetryConformance, DeadLetterConformance): ...
+class TestNats(NatsBroker, PositionConformance): ...

@@ -10,18 +10,14 @@ from sqlalchemy import Engine
 
 from pillarbox.brokers.publishing import Confirmed, Publisher
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.brokers.sqs.queues import own_queue_name
 from pillarbox.events.destination import Destination, Topic
-from pillarbox.events.message import KEY, Message
-from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadLetterCopy, DeliveryConformance
+from pillarbox.events.message import Message
+from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeliveryConformance
 from pillarbox_lab.conformance.consumer_batches import BatchConformance
 from pillarbox_lab.conformance.consumer_control import ControlConformance
-from pillarbox_lab.conformance.consumer_dead_letters import DeadLetterConformance
-from pillarbox_lab.conformance.consumer_non_blocking_retry import NonBlockingRetryConformance
 from pillarbox_lab.conformance.consumer_parallel import ParallelConformance
 from pillarbox_lab.conformance.consumer_policies import PolicyConformance
 from pillarbox_lab.conformance.consumer_positions import PositionConformance
-from pillarbox_lab.conformance.consumer_retry import RetryConformance
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.conformance.publisher_outages import Proxied
@@ -65,14 +61,6 @@ class Sqs:
 
     def send_raw(self, source: str, body: bytes) -> None:
         self.queues.send(source, b64encode(body).decode(), bodyEncoding="base64")  # SQS accepts only text.
-
-    def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
-        source, _ = name.removesuffix(".dead").rsplit(".", 1)
-        letters = self.queues.take(own_queue_name(source, "dead"), at_least)
-        return [
-            DeadLetterCopy(key, headers if key is None else {**headers, KEY: key}, body)
-            for headers, body, key, *_ in letters
-        ]
 
     def unacknowledged(self, source: str, consumer: str) -> int:
         return self.queues.count(source)
@@ -125,17 +113,8 @@ class TestFifoDelivery(SqsBroker, DeliveryConformance): ...
 
 
 @pytest.mark.long
-class TestFifoSource(SqsBroker, PositionConformance, RetryConformance, DeadLetterConformance): ...
+class TestFifoSource(SqsBroker, PositionConformance): ...
 
 
 @pytest.mark.long
-class TestFifoConsumer(
-    SqsBroker, ParallelConformance, BatchConformance, ControlConformance, PolicyConformance, NonBlockingRetryConformance
-): ...
-
-
-@pytest.mark.long
-class TestStandardQueue(SqsBroker, DeadLetterConformance, RetryConformance, NonBlockingRetryConformance):
-    """A standard queue does not keep the order, which the other suites require."""
-
-    fifo = False
+class TestFifoConsumer(SqsBroker, ParallelConformance, BatchConformance, ControlConformance, PolicyConformance): ...

@@ -136,4 +136,3 @@ def test_kafka_consumer_killed_at_a_fault_point_applies_each_event_once(
         return successor
 
     assert_recovers_after_kill(harness, script, point, start_successor)
-    kafka.clean_up()

@@ -99,7 +99,6 @@ def test_poison_event_is_isolated_on_kafka_which_has_no_redelivery_flag(
     kafka = Kafka(kafka_url, kafka_admin, make_topic)
     options = {"config": {"group.instance.id": "stock-1"}}
     assert_only_poison_events_are_dead_lettered(ConsumerHarness(kafka, engine), tmp_path, [9], broker_options=options)
-    kafka.clean_up()
 
 
 def test_slow_event_is_not_blamed_for_external_kills(harness: ConsumerHarness, tmp_path: Path) -> None:

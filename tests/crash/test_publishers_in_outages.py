@@ -8,18 +8,13 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from datetime import UTC, datetime
 
 import pika
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from pillarbox.brokers.dead_letters import ReplayRequest, dead_letter_name
 from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Rejected, Unknown
-from pillarbox.brokers.rabbitmq.dead_letters import RabbitDeadLetters
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.brokers.retries import retry_name
-from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination, Exchange, Topic
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from services.faults import killed, stopped
@@ -168,28 +163,6 @@ def test_memory_alarm_is_an_outage_and_the_publisher_recovers(rabbitmq_url: str,
         assert Counter(type(outcome).__name__ for outcome in second) == {"Unavailable": 10}
         assert "low on memory" in second[0].reason
         wait_until(lambda: publisher.publish([message(queue)]) == [Confirmed()], 20)
-
-
-@pytest.mark.fault
-def test_replaying_a_dead_letter_during_a_memory_alarm_fails_instead_of_hanging(rabbitmq_url: str) -> None:
-    with closing(pika.BlockingConnection(pika.URLParameters(rabbitmq_url))) as connection:
-        channel = connection.channel()
-        channel.confirm_delivery()
-        for name in (dead_letter_name("orders", "stock"), retry_name("orders", "stock")):
-            channel.queue_declare(name, durable=True)
-        channel.basic_publish("", dead_letter_name("orders", "stock"), b"{}")
-    with closing(RabbitDeadLetters(rabbitmq_url, "stock", "orders", timeout=2)) as dead_letters:
-        dead_letters.open()
-        (letter,) = dead_letters.messages()
-        rabbitmqctl("set_vm_memory_high_watermark", "absolute", "1MB")
-        try:
-            # RabbitMQ may still accept the message that makes it block the connection.
-            with pytest.raises(BrokerUnavailableError, match=r"(?i)blocked"):
-                wait_until(
-                    lambda: dead_letters.send(letter, ReplayRequest(by="ann", reason="fixed", at=datetime.now(UTC)))
-                )
-        finally:
-            rabbitmqctl("set_vm_memory_high_watermark", "0.4")
 
 
 @pytest.mark.fault

@@ -131,7 +131,7 @@ def within(seconds: float, condition: Callable[[], object]) -> bool:
 
 
 def _delete_topics(admin: AdminClient, name: str) -> None:
-    """Delete the run's topics, including the consumers' retry and dead-letter topics."""
+    """Delete the run's topics."""
     topics = [topic for topic in admin.list_topics(timeout=30).topics if topic.startswith(f"{name}.")]
     for deleted in admin.delete_topics(topics, operation_timeout=30).values():
         deleted.result(60)

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Literal
+from collections.abc import Callable, Sequence
+from typing import Literal, TypeVar
 
 from sqlalchemy import Connection, select
+from sqlalchemy.exc import DBAPIError
 
 from pillarbox.brokers.consuming import HistorySource, Source
+from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.workers import Workers
 from pillarbox.db.dialects import dialect_of
+from pillarbox.db.errors import translate_error
 from pillarbox.db.schema import inbox_subscription
 from pillarbox.errors import InvalidConsumerError
+
+T = TypeVar("T")
 
 StartAt = Literal["earliest", "latest"]
 
@@ -37,8 +42,18 @@ def open_at_latest(source: Source, consumer: str, names: Sequence[str], workers:
         sql = f"INSERT INTO inbox_subscription (consumer, source) VALUES ({dialect.placeholder}, {dialect.placeholder})"
         connection.exec_driver_sql(sql + dialect.on_conflict_ignore("source"), [(consumer, name) for name in new])
 
-    new = workers.with_connection(lambda inbox: inbox.write(find_new))
+    new = _run_transaction(workers, find_new)
     source.start_at_latest(new)
     source.open()
     if new:
-        workers.with_connection(lambda inbox: inbox.write(record_new))
+        _run_transaction(workers, record_new)
+
+
+def _run_transaction(workers: Workers, work: Callable[[Connection], T]) -> T:
+    def run(inbox: InboxConnection) -> T:
+        try:
+            return inbox.write(work)
+        except DBAPIError as error:
+            raise translate_error(error, inbox.engine.url) from error
+
+    return workers.with_connection(run)

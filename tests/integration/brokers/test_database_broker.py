@@ -18,7 +18,7 @@ from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.database.restores import RestoreDetector
 from pillarbox.brokers.database.topics import NewRecord, Topics, append
 from pillarbox.brokers.publishing import Confirmed, Rejected, Withheld
-from pillarbox.brokers.registry import make_publisher, make_source, open_dead_letters, open_publisher
+from pillarbox.brokers.registry import make_publisher, make_source, open_publisher
 from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic
 from pillarbox.masking import mask_text, mask_whole_url
@@ -270,8 +270,6 @@ def test_a_frozen_member_is_replaced_and_can_change_nothing_when_it_continues(br
         broker.sql("UPDATE outbox_broker_member SET lease_ms = -1")
         with broker.member() as successor:
             assert ids(fetch(successor, 2)) == sent
-            with pytest.raises(BrokerUnavailableError, match="taken over"):
-                frozen.dead_letter(stale[0], "failed", 1)
             frozen.acknowledge(stale)
             assert broker.topics.subscriptions()[0].waiting == 2
 
@@ -370,21 +368,15 @@ def test_a_retired_topic_is_pruned_without_a_consumer(broker: Broker) -> None:
     assert broker.prune() == []
 
 
-def test_erasing_covers_messages_and_dead_letters_of_exactly_one_aggregate(broker: Broker) -> None:
+def test_erasing_covers_the_messages_of_exactly_one_aggregate(broker: Broker) -> None:
     aggregate = '7%\\"é'
     broker.send("erased", key=aggregate)
     broker.send("kept", key='7x\\"é')
-    with broker.member() as member:
-        for incoming in fetch(member, 2):
-            member.dead_letter(incoming, "secret", 1)
     assert maintenance.erase(broker.url, "order", aggregate) == {"erased"}
     assert {stored.headers["id"]: stored.body for stored in broker.topics.records("orders")} == {
         "erased": b"",
         "kept": b"secret",
     }
-    with open_dead_letters(broker.url, "stock", "orders") as queue:
-        dead_letters = {dead.event_id: (dead.size, dead.reason) for dead in queue.messages()}
-    assert dead_letters == {"erased": (0, "(erased)"), "kept": (6, "secret")}
 
 
 # URLs and bad input

@@ -15,7 +15,7 @@ from pika.adapters.blocking_connection import BlockingChannel
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.rabbitmq.inspection import inspect
 from pillarbox.brokers.rabbitmq.source import RabbitSource
-from pillarbox.brokers.registry import open_dead_letters, open_publisher
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox_lab.conformance.publisher_harness import message
@@ -110,17 +110,6 @@ def test_a_queue_that_cannot_be_inspected_is_refused(rabbitmq4_url: str, channel
         url = without_api(f"amqp://{name}:{password}@{rabbitmq4_url.rpartition('@')[2]}")
         with pytest.raises(PillarboxError, match=r"may have a delivery limit.*ACCESS_REFUSED"):
             start_consumer(url, "orders")
-
-
-def test_dead_letters_are_not_listed_from_a_queue_with_a_limit(rabbitmq4_url: str, channel: BlockingChannel) -> None:
-    """Each listing counts as a delivery."""
-    for queue in ("orders.stock.dead", "orders.stock.retry"):
-        channel.queue_declare(queue, durable=True, arguments=QUORUM)
-    with (
-        pytest.raises(PillarboxError, match=r"orders.stock.dead.* delivery limit of 20"),
-        open_dead_letters(without_api(rabbitmq4_url), "stock", "orders"),
-    ):
-        pass
 
 
 def test_rabbitmq_3_treats_a_limit_of_minus_one_as_zero(rabbitmq_url: str) -> None:

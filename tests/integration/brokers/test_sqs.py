@@ -2,7 +2,6 @@
 
 import json
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -11,15 +10,12 @@ from typing import Any
 
 import pytest
 
-from pillarbox.brokers.dead_letters import DeadLetterFilter, ReplayResult
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.brokers.registry import make_publisher, make_source, open_publisher
-from pillarbox.brokers.retries import read_retry_headers
 from pillarbox.brokers.sqs import publisher as sqs_publisher
 from pillarbox.brokers.sqs import queues as sqs_queues
-from pillarbox.brokers.sqs import source as sqs_source
 from pillarbox.brokers.sqs.client import Client, RequestError
-from pillarbox.brokers.sqs.queues import HeldMessages, Queue, own_queue_name
+from pillarbox.brokers.sqs.queues import HeldMessages, Queue, owner_queue_name
 from pillarbox.brokers.sqs.subscriptions import read_subscriptions
 from pillarbox.brokers.subscriptions import Subscription
 from pillarbox.errors import (
@@ -27,10 +23,8 @@ from pillarbox.errors import (
     BrokerUnavailableError,
     DeliveryLimitError,
     InvalidConsumerError,
-    SourceMissingError,
 )
 from pillarbox.events.destination import Topic
-from pillarbox_lab.conformance.consumer_dead_letters import list_dead_letters, replay_dead_letters
 from pillarbox_lab.conformance.publisher_harness import count_outcomes, message, messages
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
 from tests.conformance.test_sqs import Sqs
@@ -238,36 +232,8 @@ class TestConsuming:
             assert ids(fetch(first, 1, within=60)) == later
             wait_until(lambda: not first.outage_reason)
 
-    @pytest.mark.long
-    def test_retry_waits_longer_than_the_maximum_delay_of_a_message(
-        self, harness: SourceHarness, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        monkeypatch.setattr(sqs_source, "_MAX_DELAY_SECONDS", 0)
-        harness.send(harness.message())
-        with harness.member() as member:
-            member.retry_later(*fetch(member, 1), 3, "later", 1)
-            (retry,) = fetch(member, 1)
-            assert retry.due <= time.time() + 1
-
-    def test_retry_is_due_before_sqs_deletes_it(self, harness: SourceHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(sqs_source, "_MAX_DELAY_SECONDS", 0)
-        monkeypatch.setattr(sqs_source.SqsSource, "_take_due_retries", lambda _, copies: copies)
-        harness.send(harness.message())
-        with harness.member() as member:
-            member.retry_later(*fetch(member, 1), 30 * 86_400, "later", 1)
-            (copy,) = fetch(member, 1)
-        assert read_retry_headers(copy.headers).due <= time.time() + 7 * 86_400
-
-    def test_dead_letter_is_replayed_within_the_deduplication_interval_and_counts_as_lag(
-        self, sqs: Sqs, harness: SourceHarness
-    ) -> None:
+    def test_waiting_messages_count_as_lag(self, sqs: Sqs, harness: SourceHarness) -> None:
         sent = harness.send(harness.message())
-        with harness.member() as member:
-            (incoming,) = fetch(member, 1)
-            member.dead_letter(incoming, "ValueError: no", 3)
-            member.acknowledge([incoming])
-        assert replay_dead_letters(harness, DeadLetterFilter()) == ReplayResult(1, 1, [])
-
         destinations, consumers = [Topic(harness.source), Topic("missing")], [(harness.consumer, harness.source)]
         report = read_subscriptions(sqs.url, destinations, consumers, timeout=60)
         assert report == ([Subscription("", harness.source, None, 1, None, [harness.source])], [harness.source], "")
@@ -281,61 +247,25 @@ class TestConsuming:
         sqs.queues.send(harness.source, "not base64!", group="g-1", id=b"\xff", **attributes)
         with harness.member() as member:
             (incoming,) = fetch(member, 1)
-            member.dead_letter(incoming, "malformed", 1)
         assert (incoming.key, incoming.body, incoming.headers) == ("g-1", b"not base64!", attributes | {"id": "\\xff"})
-        (dead,) = sqs.queues.take(own_queue_name(harness.source, "dead"), 1)
-        assert (dead.body, dead.headers.items() >= incoming.headers.items()) == (incoming.body, True)
-
-    @pytest.mark.long
-    def test_message_of_the_maximum_size_can_be_dead_lettered_after_the_dead_letter_queue_was_deleted(
-        self, sqs: Sqs, harness: SourceHarness
-    ) -> None:
-        sent = harness.send(harness.message(payload=b"x" * (sqs.too_large - 400)))
-        dead_queue = own_queue_name(harness.source, "dead")
-        with harness.member() as member:
-            (incoming,) = fetch(member, 1)
-            sqs.queues.sqs.delete_queue(QueueUrl=sqs.queues.url_of(dead_queue))
-            with pytest.raises(BrokerUnavailableError, match="does not exist"):
-                member.dead_letter(incoming, "reason " * 500, 1)
-            member.dead_letter(incoming, "reason " * 500, 1)
-        assert [dead.headers["id"] for dead in sqs.queues.take(dead_queue, 1)] == sent
-
-    @pytest.mark.long
-    def test_dead_letters_of_one_key_are_listed_across_pages(
-        self, sqs: Sqs, harness: SourceHarness, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        monkeypatch.setattr(sqs_source, "_PAGE_MESSAGES", 10)
-        harness.send(harness.message())
-        with harness.member() as member:
-            (incoming,) = fetch(member, 1)
-            for _ in range(25):
-                member.dead_letter(incoming, "no", 1)
-        assert len(list_dead_letters(harness)) == 25
 
 
 class TestOneConsumerPerQueue:
-    def test_second_consumer_is_refused_until_the_queue_is_handed_over_with_its_dead_letters(
-        self, sqs: Sqs, harness: SourceHarness
-    ) -> None:
+    def test_second_consumer_is_refused_until_the_queue_is_handed_over(self, sqs: Sqs, harness: SourceHarness) -> None:
         sent = harness.send(harness.message())
         with harness.member("stock") as member:
-            (incoming,) = fetch(member, 1)
-            member.dead_letter(incoming, "no", 1)
-            member.acknowledge([incoming])
+            assert ids(fetch(member, 1)) == sent
         with pytest.raises(InvalidConsumerError, match="belongs to the consumer 'stock'") as raised, harness.member():
             pass
-        with pytest.raises(SourceMissingError, match="belongs to the consumer 'stock'"):
-            list_dead_letters(harness)
 
         *_, url, _, tag = str(raised.value).split("`")[1].split()
         sqs.queues.sqs.tag_queue(QueueUrl=url, Tags=dict([tag.split("=")]))
-        assert replay_dead_letters(harness, DeadLetterFilter()).replayed == 1
         with harness.member() as member:
             assert ids(fetch(member, 1)) == sent
         with pytest.raises(InvalidConsumerError), harness.member("stock"):
             pass
 
-    def test_only_one_of_two_consumers_that_both_find_no_retry_queue_starts(
+    def test_only_one_of_two_consumers_that_both_find_no_owner_queue_starts(
         self, harness: SourceHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         find_queue = sqs_queues.find_queue
@@ -350,7 +280,7 @@ class TestOneConsumerPerQueue:
         with pytest.raises(InvalidConsumerError, match="belongs to the consumer 'billing'"), harness.member("stock"):
             pass
 
-    def test_consumer_waits_until_its_new_retry_queue_and_the_tag_are_visible(
+    def test_consumer_waits_until_its_new_owner_queue_and_the_tag_are_visible(
         self, harness: SourceHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """AWS needs a moment to make a new queue usable. ElasticMQ does not."""
@@ -368,11 +298,11 @@ class TestOneConsumerPerQueue:
         with harness.member():
             assert not delays
 
-    def test_retry_queue_without_the_tag_is_refused(
+    def test_owner_queue_without_the_tag_is_refused(
         self, sqs: Sqs, harness: SourceHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(sqs_queues, "_TAG_DELAYS", (0.0,))
-        sqs.queues.make(own_queue_name(harness.source, "retry"))
+        sqs.queues.make(owner_queue_name(harness.source))
         with pytest.raises(InvalidConsumerError, match="names no consumer"), harness.member():
             pass
 

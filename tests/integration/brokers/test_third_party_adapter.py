@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Outbox, Received, relay_for
 from pillarbox.brokers import open_publisher
-from pillarbox.brokers.registry import get_adapter, open_dead_letters, registered_schemes
+from pillarbox.brokers.registry import get_adapter, load_component, registered_schemes
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import InvalidUrlError, MissingDependencyError
 
@@ -113,8 +113,8 @@ def test_a_missing_client_library_names_the_adapters_requirement() -> None:
 
 
 def test_a_component_that_the_adapter_omits_is_reported() -> None:
-    with pytest.raises(InvalidUrlError, match="does not support dead letters"), open_dead_letters("pigeon:", "a", "b"):
-        pass
+    with pytest.raises(InvalidUrlError, match="does not support listing consumers"):
+        load_component("pigeon:", "subscriptions")
 
 
 def test_an_entry_point_must_refer_to_an_adapter() -> None:

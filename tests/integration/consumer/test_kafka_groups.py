@@ -6,11 +6,8 @@ from collections.abc import Iterator
 from contextlib import closing
 from itertools import count, islice
 from pathlib import Path
-from typing import Any
 
 import pytest
-from confluent_kafka import Consumer as Client
-from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from sqlalchemy.orm import Session
 
@@ -19,10 +16,9 @@ from pillarbox.brokers import IncomingMessage
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, InvalidUrlError
+from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from tests.conformance.test_consumer_kafka import Kafka
-from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic
 from tests.waiting import wait_until
 
@@ -39,7 +35,6 @@ def harness(
     install(engine, ["inbox"])
     under_test = Kafka(kafka_url, kafka_admin, make_topic)
     yield ConsumerHarness(under_test, engine)
-    under_test.clean_up()
     engine.dispose()
 
 
@@ -137,24 +132,6 @@ def test_neither_a_retry_wait_nor_a_slow_handler_loses_the_partitions(harness: C
     assert runs == [1, 2, 3]
 
 
-def test_binary_keys_and_headers_reach_the_dead_letter_topic_unchanged(
-    harness: ConsumerHarness, kafka_url: str
-) -> None:
-    producer = Producer({"bootstrap.servers": bootstrap_of(kafka_url)})
-    headers: Any = [("raw", b"\xff\x00"), ("none", None), ("twice", b"1"), ("twice", b"2")]
-    producer.produce(harness.source, None, b"\xfekey", headers=headers)
-    assert producer.flush(20) == 0
-    consumer = harness.recording_consumer()
-    with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.dead == 1, 30)
-    client = Client({"bootstrap.servers": bootstrap_of(kafka_url), "group.id": "nobody", "log_level": 0})
-    client.assign([TopicPartition(f"{harness.source}.{consumer.name}.dead", 0, 0)])
-    message = client.poll(20)
-    assert message is not None
-    assert (message.key(), message.value(), (message.headers() or [])[:4]) == (b"\xfekey", None, headers)
-    client.close()
-
-
 def test_unavailable_cluster_is_reported_at_startup(sqlite_url: str) -> None:
     engine = consumer_engine(sqlite_url)
     install(engine, ["inbox"])
@@ -173,13 +150,6 @@ def test_unsafe_and_unknown_client_settings_are_rejected() -> None:
             KafkaSource(f"kafka://nowhere?{name}=x", "c", ["orders"])
     source = KafkaSource("kafka://nowhere", "c", ["orders"], config={"no.such.setting": 1})
     with pytest.raises(InvalidUrlError, match=r"no\.such\.setting"):
-        source.open()
-    source.close()
-
-
-def test_overlong_dead_letter_topic_name_is_rejected(harness: ConsumerHarness, kafka_url: str) -> None:
-    source = KafkaSource(kafka_url, "c" * 240, [harness.source])
-    with pytest.raises(InvalidConsumerError, match="Shorten"):
         source.open()
     source.close()
 

@@ -6,19 +6,25 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 from uuid import uuid4
 
 import pytest
 from confluent_kafka import Consumer as Client
 from confluent_kafka import Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
 
+from pillarbox.brokers import Confirmed, open_publisher
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.kafka import topics as topic_ids
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
+from pillarbox_lab.conformance.source_harness import SourceHarness
+from tests.conformance.test_consumer_kafka import Kafka
+from tests.deadlines import FOREVER
 from tests.kafka_broker import KafkaBroker
+from tests.services_fixtures import MakeTopic
 from tests.waiting import wait_until
 
 STABLE_SESSION = {"session.timeout.ms": 45_000, "heartbeat.interval.ms": 300}
@@ -251,8 +257,6 @@ def test_offsets_are_committed_after_a_broker_outage(group: Group) -> None:
         member.acknowledge(received)
         while time.monotonic() - started < 7:  # longer than the session timeout, so the group removes the member
             assert member.poll(0.2, 10) == []
-        with pytest.raises(BrokerUnavailableError):
-            member.dead_letter(received[0], "no way", 1)
         group.broker.proxy.heal()
         group.send(1)
         deadline = time.monotonic() + 40
@@ -292,6 +296,27 @@ def test_recreated_topic_is_read_from_the_beginning_despite_unacknowledged_messa
     assert group.committed() == dict.fromkeys(range(PARTITIONS), new_count)
 
 
+def test_an_offset_that_was_committed_after_its_topic_was_recreated_is_ignored(
+    kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first member commits an offset of the old topic, and stops before it notices the new one."""
+    monkeypatch.setattr(topic_ids, "TOPIC_ID_CHECK_SECONDS", FOREVER)
+    harness = SourceHarness(Kafka(kafka_url, kafka_admin, make_topic))
+    harness.send(*map(harness.message, range(10)))
+    with harness.member() as member:
+        (old,) = fetch([member], lambda received: len(received[0]) == 10)
+        kafka_admin.delete_topics([harness.source])[harness.source].result(30)
+        wait_until(lambda: harness.source not in kafka_admin.list_topics(timeout=10).topics)
+        kafka_admin.create_topics([NewTopic(harness.source, 3)])[harness.source].result(30)
+        with closing(open_publisher(kafka_url)) as publisher:  # The brokers need a moment to learn of the topic.
+            wait_until(lambda: isinstance(publisher.publish([harness.message()])[0], Confirmed))
+        harness.send(*map(harness.message, range(30)))
+        member.acknowledge(old)
+    with harness.member() as successor:
+        (new,) = fetch([successor], lambda received: bool(received[0]))
+    assert new[0].origin.endswith("/0")
+
+
 def test_prefetching_is_limited_by_count_and_by_size(group: Group) -> None:
     for option in ({"prefetch": 0}, {"prefetch_bytes": 0}):
         with pytest.raises(InvalidConsumerError, match="prefetch"):
@@ -301,13 +326,13 @@ def test_prefetching_is_limited_by_count_and_by_size(group: Group) -> None:
     assert group.producer.flush(30) == 0
     with group.member(prefetch_bytes=2 * 1024 * 1024) as member:
         deadline = time.monotonic() + 60
-        while time.monotonic() < deadline and member._buffered.size < 16 * 1024 * 1024:
+        while time.monotonic() < deadline and member._buffered._bytes < 16 * 1024 * 1024:
             member.poll(0.2, 0)
         for _ in range(5):
             member.poll(0.1, 0)
-        assert 15 * 1024 * 1024 <= member._buffered.size <= 18 * 1024 * 1024
+        assert 15 * 1024 * 1024 <= member._buffered._bytes <= 18 * 1024 * 1024
         (received,) = fetch([member], lambda received: len(received[0]) == 40)
-        assert [message.position.tracked.offset for message in received] == list(range(40))
+        assert [message.position.offset for message in received] == list(range(40))
 
 
 def test_a_member_that_stops_during_a_rebalance_commits_its_offsets(group: Group) -> None:

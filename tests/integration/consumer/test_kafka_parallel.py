@@ -31,8 +31,7 @@ def harness(
     kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic, database: Engine
 ) -> Iterator[ConsumerHarness]:
     kafka = Kafka(kafka_url, kafka_admin, make_topic)
-    yield ConsumerHarness(kafka, database)
-    kafka.clean_up()
+    return ConsumerHarness(kafka, database)
 
 
 @pytest.mark.parametrize("batch", [1, 5])

@@ -4,8 +4,7 @@ import threading
 
 from confluent_kafka.admin import AdminClient
 
-from pillarbox.brokers.kafka.source import KafkaSource
-from pillarbox.brokers.retries import DelayedMessages
+from pillarbox.brokers.kafka.source import KafkaSource, MessageBuffer
 from pillarbox_lab.conformance.source_harness import SourceHarness
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.services_fixtures import MakeTopic
@@ -21,7 +20,7 @@ def test_paused_partition_is_read_again_after_it_is_revoked_and_reassigned(
 
     def open_member() -> KafkaSource:
         source = KafkaSource(kafka_url, harness.consumer, [harness.source])
-        source._buffered = DelayedMessages(max_messages=1)
+        source._buffered = MessageBuffer(max_messages=1)
         source.open()
         return source
 
@@ -43,4 +42,3 @@ def test_paused_partition_is_read_again_after_it_is_revoked_and_reassigned(
     leaving.join(10)
     wait_until(lambda: (poll_first(), len(received_keys) == 30)[1])
     first.close()
-    under_test.clean_up()

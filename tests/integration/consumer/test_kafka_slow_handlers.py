@@ -72,7 +72,6 @@ def harness(
     install(engine, ["inbox"])
     under_test = Kafka(kafka_url, kafka_admin, make_topic)
     yield ConsumerHarness(under_test, engine)
-    under_test.clean_up()
     engine.dispose()
 
 

@@ -1,4 +1,4 @@
-"""A 10 MiB message survives delivery, a retry, dead-lettering and a replay."""
+"""A 10 MiB message is delivered unchanged."""
 
 from collections.abc import Iterator
 from hashlib import sha256
@@ -6,8 +6,6 @@ from hashlib import sha256
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from pillarbox.brokers.dead_letters import DeadLetterFilter
-from pillarbox_lab.conformance.consumer_dead_letters import list_dead_letters, replay_dead_letters
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import Rabbit
@@ -31,10 +29,9 @@ def source_harness(request: pytest.FixtureRequest) -> Iterator[SourceHarness]:
 
     kafka = Kafka(request.getfixturevalue("kafka_url"), admin, make_topic)
     yield SourceHarness(kafka)
-    kafka.clean_up()
 
 
-def test_large_message_is_delivered_retried_dead_lettered_and_replayed_unchanged(
+def test_large_message_is_delivered_unchanged(
     source_harness: SourceHarness,
 ) -> None:
     (event_id,) = source_harness.send(source_harness.message(payload=LARGE, content_type="application/octet-stream"))
@@ -42,15 +39,4 @@ def test_large_message_is_delivered_retried_dead_lettered_and_replayed_unchanged
     with source_harness.member() as member:
         received = {message.headers["id"]: message for message in fetch(member, 4)}
         assert set(received) == {event_id, *small}
-        member.retry_later(received[event_id], 0.2, "once more", 1)
-        member.acknowledge(list(received.values()))
-        (retried,) = fetch(member, 1)
-        assert (sha256(retried.body).digest(), retried.attempts) == (sha256(LARGE).digest(), 1)
-        member.dead_letter(retried, "too much", 2)
-        member.acknowledge([retried])
-        (dead,) = list_dead_letters(source_harness)
-        assert dead.size == len(LARGE)
-        assert replay_dead_letters(source_harness, DeadLetterFilter()).replayed == 1
-        (replayed,) = fetch(member, 1)
-        assert sha256(replayed.body).digest() == sha256(LARGE).digest()
-        member.acknowledge([replayed])
+        assert sha256(received[event_id].body).digest() == sha256(LARGE).digest()

@@ -13,18 +13,16 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, FailurePolicy, Received
+from pillarbox import Consumer, Received
 from pillarbox.brokers.consuming import Source
-from pillarbox.brokers.dead_letters import DeadLetterFilter, replay, select_dead_letters
 from pillarbox.brokers.nats import source as nats_source
 from pillarbox.brokers.nats.url import durable_name
-from pillarbox.brokers.registry import make_source, open_dead_letters
+from pillarbox.brokers.registry import make_source
 from pillarbox.consumer.consumer import runtime_of
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
-from pillarbox_lab.conformance.consumer_dead_letters import REQUEST
-from pillarbox_lab.conformance.consumer_harness import QUICK_RETRY, ConsumerHarness, Thing, make_message, write_effect
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, make_message, write_effect
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
 from tests.conformance.test_consumer_nats import Nats
 from tests.nats_server import OwnNats, own_nats
@@ -181,20 +179,6 @@ def test_messages_of_a_killed_process_are_redelivered_after_the_ack_wait(nats: N
         assert receives_nothing(member, 1.2)
 
 
-@pytest.mark.long
-def test_many_pending_retries_do_not_block_other_messages(nats: Nats) -> None:
-    """The server counts pending retries as unacknowledged messages, and limits their number by default."""
-    source_harness = SourceHarness(nats)
-    source_harness.send(*[source_harness.message(n) for n in range(300)])
-    with source_harness.member(prefetch=50) as member:
-        for _ in range(6):
-            for incoming in fetch(member, 50):
-                member.retry_later(incoming, 60.0, "later", 1)
-                member.acknowledge([incoming])
-        (new_id,) = source_harness.send(source_harness.message(9))
-        assert ids(fetch(member, 1)) == [new_id]
-
-
 # Sources
 
 
@@ -207,14 +191,11 @@ def test_one_consumer_reads_wildcards_and_several_subjects_of_a_stream(nats: Nat
         database=engine,
         broker=nats.broker,
         sources=[pattern, plain],
-        failures=FailurePolicy(retry=QUICK_RETRY),
     )
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing]) -> None:
         seen.append(f"{event.source} {event.payload.n}")
-        if event.payload.n == 2:
-            raise ValueError("never")
 
     assert runtime_of(consumer).may_receive(f"{name}.orders.created")
     assert not runtime_of(consumer).may_receive(f"{name}.other")
@@ -223,13 +204,6 @@ def test_one_consumer_reads_wildcards_and_several_subjects_of_a_stream(nats: Nat
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 4, WAIT)
     assert set(seen) == {f"{pattern} 0", f"{pattern} 1", f"{pattern} 2", f"{plain} 3"}
-    with open_dead_letters(nats.broker, consumer.name, pattern) as queue:
-        (dead,) = select_dead_letters(queue, DeadLetterFilter())
-        assert (dead.reason, dead.key) == ("ValueError: never", "7")
-        assert replay(queue, DeadLetterFilter(), REQUEST).replayed == 1
-        assert list(queue.messages()) == []
-    with open_dead_letters(nats.broker, consumer.name, plain) as queue:
-        assert list(queue.messages()) == []
 
 
 def test_member_receives_nothing_from_a_source_that_only_another_member_reads(nats: Nats) -> None:
@@ -240,10 +214,8 @@ def test_member_receives_nothing_from_a_source_that_only_another_member_reads(na
     new.open()
     nats.send([make_message(f"{name}.b", n) for n in range(20)])
     received = fetch(new, 20)
-    new.retry_later(received[0], 0.0, "again", 1)
     new.acknowledge(received)
     assert receives_nothing(old, 0.3)
-    assert fetch(new, 1)[0].source == f"{name}.b"
     old.close()
     new.close()
 
@@ -295,47 +267,6 @@ def test_existing_durable_consumer_may_list_its_one_subject_in_filter_subjects(n
 def test_unreachable_server_is_reported_at_startup() -> None:
     with pytest.raises(BrokerUnavailableError, match="PB-005"):
         _make_member("nats://127.0.0.1:1", "orders").open()
-
-
-def test_dead_letter_near_the_size_limit_keeps_the_original_headers(nats: Nats) -> None:
-    source_harness = SourceHarness(nats)
-    headers = '{"small":"s","large":"%s"}' % ("y" * 2_000)
-    source_harness.send(source_harness.message(payload=b"x" * (1024 * 1024 - 2_400), headers=headers))
-    with source_harness.member() as member:
-        (incoming,) = fetch(member, 1)
-        member.dead_letter(incoming, "ValueError: no", 1)
-        member.acknowledge([incoming])
-    with open_dead_letters(nats.broker, source_harness.consumer, source_harness.source) as queue:
-        (dead,) = queue.messages()
-    assert dead.headers["large"] == "y" * 2_000
-    assert (dead.headers["small"], dead.size) == ("s", 1024 * 1024 - 2_400)
-
-
-def test_dead_letter_with_no_room_for_its_reason_can_still_be_replayed(nats: Nats) -> None:
-    harness = SourceHarness(nats)
-    sent = harness.send(harness.message(payload=b"x" * (1024 * 1024 - 350)))
-    with harness.member() as member:
-        (incoming,) = fetch(member, 1)
-        member.dead_letter(incoming, "ValueError: " + "no " * 300, 1)
-        member.acknowledge([incoming])
-        with open_dead_letters(nats.broker, harness.consumer, harness.source) as queue:
-            assert replay(queue, DeadLetterFilter(), REQUEST).replayed == 1
-        assert ids(fetch(member, 1)) == sent
-
-
-def test_two_consumers_failing_on_one_event_each_get_a_retry_and_a_dead_letter(nats: Nats) -> None:
-    """Both copies go to the same stream, whose deduplication must not drop the second one."""
-    harness = SourceHarness(nats)
-    sent = harness.send(harness.message())
-    for consumer in ("stock", "billing"):
-        with harness.member(consumer) as member:
-            (incoming,) = fetch(member, 1)
-            for _ in range(2):  # repeated, as after a crash before the acknowledgment
-                member.dead_letter(incoming, "ValueError: no", 1)
-            member.retry_later(incoming, 0.0, "again", 1)
-            assert ids(fetch(member, 1, within=5)) == sent
-        with open_dead_letters(nats.broker, consumer, harness.source) as queue:
-            assert len(list(queue.messages())) == 1
 
 
 def _make_member(broker: str, source: str) -> Source:

@@ -7,16 +7,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import pika
 import pytest
 from sqlalchemy import Engine, make_url
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
-from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from tests.conformance.test_consumer_rabbitmq import Rabbit
@@ -118,59 +116,6 @@ def test_recreated_queue_is_consumed_again(proxied: ProxiedBroker) -> None:
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
 
 
-def test_message_is_not_acknowledged_until_its_dead_letter_is_confirmed(proxied: ProxiedBroker) -> None:
-    """The dead letter queue is full (x-max-length 1) and rejects messages until the test purges it."""
-    consumer = proxied.consumer()
-    dead_queue = f"{proxied.harness.source}.{consumer.name}.dead"
-    limits = {"x-max-length": 1, "x-overflow": "reject-publish"}
-    proxied.rabbit.channel.queue_declare(dead_queue, durable=True, arguments=limits)
-    proxied.rabbit.channel.basic_publish("", dead_queue, b"in the way")
-    time.sleep(0.1)
-    proxied.harness.send(proxied.harness.message(payload=b"{"))
-    with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.broker_errors >= 2, 20)
-        assert (consumer.stats.dead, consumer.stats.acknowledged) == (0, 0)
-        proxied.rabbit.channel.queue_purge(dead_queue)
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
-    (letter,) = proxied.rabbit.dead_letters(dead_queue, 1)
-    assert letter.body == b"{"
-
-
-def test_deleted_dead_letter_queue_is_recreated(proxied: ProxiedBroker) -> None:
-    consumer = proxied.consumer()
-    dead_queue = f"{proxied.harness.source}.{consumer.name}.dead"
-    with consumer.start() as running:
-        proxied.harness.send(proxied.harness.message(payload=b"{"))
-        running.wait_until(lambda: consumer.stats.dead == 1, 20)
-        proxied.rabbit.channel.queue_delete(dead_queue)
-        proxied.harness.send(proxied.harness.message(payload=b"["))
-        running.wait_until(lambda: consumer.stats.dead == 2, 20)
-    (letter,) = proxied.rabbit.dead_letters(dead_queue, 1)
-    assert letter.body == b"["
-
-
-def test_dead_letter_keeps_its_properties_and_its_queue_gets_the_configured_arguments(
-    proxied: ProxiedBroker,
-) -> None:
-    quorum = {"dead_queue_arguments": {"x-queue-type": "quorum"}}
-    consumer = proxied.harness.recording_consumer(broker=proxied.url, broker_options=quorum)
-    properties = pika.BasicProperties(
-        content_type="text/x-strange",
-        message_id="m-1",
-        expiration="60000",
-        headers={"n": 5, "raw": b"\xff", "none": None},
-    )
-    proxied.rabbit.channel.basic_publish("", proxied.harness.source, b"foreign", properties)
-    with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.dead == 1, 20)
-    dead_queue = f"{proxied.harness.source}.{consumer.name}.dead"
-    proxied.rabbit.channel.queue_declare(dead_queue, durable=True, arguments={"x-queue-type": "quorum"})
-    _, kept, body = proxied.rabbit.channel.basic_get(dead_queue, auto_ack=True)
-    assert (body, kept.content_type, kept.message_id, kept.expiration) == (b"foreign", "text/x-strange", "m-1", None)
-    assert (kept.delivery_mode, kept.headers["n"]) == (2, 5)
-    assert "PB-016" in kept.headers["deadLetterReason"]
-
-
 # Startup and shutdown
 
 
@@ -204,8 +149,3 @@ def test_frozen_broker_does_not_block_shutdown(proxied: ProxiedBroker) -> None:
         consumer.stop()
     assert not running._thread.is_alive()
     proxied.proxy.thaw()
-
-
-def test_overlong_dead_letter_queue_name_is_rejected_before_connecting() -> None:
-    with pytest.raises(InvalidConsumerError, match="Shorten"):
-        RabbitSource("amqp://nowhere", "c" * 100, ["q" * 200])

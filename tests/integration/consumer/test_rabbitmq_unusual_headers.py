@@ -21,19 +21,16 @@ INVALID_UTF8 = b"\xff\xfe"
         {"x-death": ["nobody's"]},
     ],
 )
-@pytest.mark.parametrize("queue", ["source", "retry"])
-def test_message_with_unusual_headers_can_be_dead_lettered_and_blocks_no_others(
-    rabbitmq_url: str, unusual_headers: dict[Any, Any], queue: str
+def test_message_with_unusual_headers_is_delivered_and_blocks_no_others(
+    rabbitmq_url: str, unusual_headers: dict[Any, Any]
 ) -> None:
     rabbit = Rabbit(rabbitmq_url)
     harness = SourceHarness(rabbit)
     source = RabbitSource(rabbitmq_url, harness.consumer, [harness.source], prefetch=1)
     source.open()
-    name = harness.source if queue == "source" else f"{harness.source}.{harness.consumer}.retry"
     for headers in (unusual_headers, {"n": "2"}):
-        rabbit.channel.basic_publish("", name, b"{}", BasicProperties(headers=headers))
+        rabbit.channel.basic_publish("", harness.source, b"{}", BasicProperties(headers=headers))
     (first,) = fetch(source, 1)
-    source.dead_letter(first, "odd", 1)
     source.acknowledge([first])
     (second,) = fetch(source, 1)
     assert second.headers == {"n": "2"}

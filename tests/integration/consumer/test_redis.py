@@ -9,14 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.brokers import Confirmed, IncomingMessage, Source, Subscription
-from pillarbox.brokers.dead_letters import DeadLetterFilter
+from pillarbox.brokers import IncomingMessage, Source, Subscription
 from pillarbox.brokers.redis.entries import group_state_key
 from pillarbox.brokers.redis.inspection import read_subscriptions
 from pillarbox.brokers.redis.source import RedisSource
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError
 from pillarbox.events.destination import Topic
-from pillarbox_lab.conformance.consumer_dead_letters import create_dead_letters, replay_dead_letters
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids
 from pillarbox_lab.soak import SoakOptions, run_soak
 from pillarbox_lab.soak.report import render_markdown
@@ -224,35 +222,6 @@ def test_trimming_keeps_the_entries_of_a_rewound_group_that_has_pending_entries(
     assert server.streams.ids(harness.source) == sent
 
 
-def test_full_server_stores_dead_letters_and_retries_so_that_its_memory_is_freed(
-    harness: SourceHarness, server: OwnRedis
-) -> None:
-    sent = harness.send(*[harness.message(payload=b"x" * 200_000) for _ in range(30)])
-    server.client.config_set("maxmemory", server.client.info("memory")["used_memory"] - 2_000_000)
-    with closing(harness.under_test.publisher()) as publisher:
-        assert "out of memory" in publisher.publish([harness.message()])[0].reason
-        with harness.member(**STEADY) as member:
-            received = fetch(member, 30)
-            member.dead_letter(received[0], "failed", 1)
-            member.retry_later(received[1], FOREVER, "failed", 1)
-            member.acknowledge(received)
-        trim(harness)
-        wait_until(lambda: publisher.publish([harness.message()]) == [Confirmed()])
-    assert server.streams.ids(f"{harness.source}.{harness.consumer}.dead") == sent[:1]
-    assert server.streams.ids(f"{harness.source}.{harness.consumer}.retry") == sent[1:2]
-
-
-def test_entry_with_more_fields_than_a_script_accepts_can_be_dead_lettered(
-    harness: SourceHarness, server: OwnRedis
-) -> None:
-    for count in (3_940, 5_000):
-        server.client.xadd(harness.source, dict.fromkeys(range(count), "x"))
-    with harness.member(**STEADY) as member:
-        for incoming in fetch(member, 2):
-            member.dead_letter(incoming, "malformed", 1)
-    assert server.client.xlen(f"{harness.source}.{harness.consumer}.dead") == 2
-
-
 # Interference and outages
 
 
@@ -279,15 +248,6 @@ def test_running_consumer_continues_if_its_group_on_a_trimmed_stream_is_deleted(
         server.client.xgroup_destroy(harness.source, harness.consumer)
         assert send(harness, 2) == ids(fetch(member, 2))
     assert "was deleted, and has been created again" in caplog.text
-
-
-def test_finished_retries_do_not_keep_a_consumer_from_starting_without_its_group(
-    harness: SourceHarness, server: OwnRedis
-) -> None:
-    retry_stream = f"{harness.source}.{harness.consumer}.retry"
-    server.client.xadd(retry_stream, {"payload": "1"}, maxlen=0, approximate=False)
-    with harness.member(**STEADY) as member:
-        assert send(harness, 1) == ids(fetch(member, 1))
 
 
 def test_group_that_an_operator_rewinds_is_delivered_again(harness: SourceHarness, server: OwnRedis) -> None:
@@ -362,10 +322,9 @@ def test_members_and_lag_are_reported(harness: SourceHarness, server: OwnRedis) 
         reported = subscription(harness)
         assert (reported.members, reported.waiting, reported.destinations) == (1, 60, [harness.source])
         assert reported.oldest_age >= 500
-        member.retry_later(received[0], FOREVER, "failed", 1)
         member.acknowledge(received)
     reported = subscription(harness)
-    assert (reported.members, reported.waiting) == (0, 59), "58 entries and one retry are waiting"
+    assert (reported.members, reported.waiting) == (0, 58)
     assert reported.oldest_age < 499
     assert read_subscriptions(server.url, [Topic("missing")], [("c", "absent")], timeout=60) == ([], [], "")
 
@@ -376,9 +335,10 @@ def test_acl_rules_in_the_guide_allow_everything_that_pillarbox_does(server: Own
     harness = SourceHarness(Redis(server.url.replace("//", "//shop:password@") + "/1"))
     harness.source = "orders"
     with harness.member(**STEADY) as member:
-        sent = create_dead_letters(harness, member, 60)
-        assert replay_dead_letters(harness, DeadLetterFilter()).replayed == 60
-        assert ids(fetch(member, 60)) == sent
+        sent = harness.send(*map(harness.message, range(60)))
+        received = fetch(member, 60)
+        assert ids(received) == sent
+        member.acknowledge(received)
         assert subscription(harness).members == 1
     assert {denied["object"] for denied in server.client.acl_log()} <= {"client|setinfo"}  # optional in redis-py
     server.client.execute_command("ACL SETUSER shop -xinfo")

@@ -1,4 +1,4 @@
-"""Headers from other producers never block a queue, change in a dead letter, or hide another event."""
+"""Headers from other producers never block a queue or hide another event."""
 
 import asyncio
 import random
@@ -16,11 +16,6 @@ from aiokafka.record.default_records import _DefaultRecordBatchBuilderPy
 from confluent_kafka import Producer
 from sqlalchemy import Engine
 
-from pillarbox.brokers.dead_letters import DeadLetterFilter, DeadLetterMessage
-from pillarbox.brokers.kafka.reader import readable_headers
-from pillarbox.brokers.nats.headers import parse_header_block, unescape_headers_losslessly
-from pillarbox.brokers.registry import open_dead_letters
-from pillarbox_lab.conformance.consumer_dead_letters import list_dead_letters, replay_dead_letters
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
 from tests.conformance.shared_database import shared_database
@@ -69,9 +64,6 @@ class RawRabbit(Rabbit):
             fields = {name: length_prefixed(b"S", value) for name, value in headers.items()}
             self.channel.basic_publish("", source, body, RawProperties(fields))
 
-    def has_header(self, dead: DeadLetterMessage, name: bytes, value: bytes) -> bool:
-        return amqp_table({name: length_prefixed(b"S", value)}) in b"".join(dead.handle[1].encode())
-
 
 class RawKafka(Kafka):
     def send_with_headers(self, source: str, messages: list[tuple[Headers, bytes]]) -> None:
@@ -81,9 +73,6 @@ class RawKafka(Kafka):
                 source, body, partition=0, headers=[(name.decode(), value) for name, value in headers.items()]
             )
         assert producer.flush(WAIT) == 0
-
-    def has_header(self, dead: DeadLetterMessage, name: bytes, value: bytes) -> bool:
-        return (name.decode(), value) in readable_headers(dead.handle)
 
 
 class RawNats(Nats):
@@ -98,10 +87,6 @@ class RawNats(Nats):
             client.sendall(b"PING\r\n")
             assert b"PONG\r\n" in lines
 
-    def has_header(self, dead: DeadLetterMessage, name: bytes, value: bytes) -> bool:
-        stored = unescape_headers_losslessly(dead.handle.headers)
-        return parse_header_block(b"\r\n%b: %b" % (name, value)).items() <= stored.items()
-
 
 @pytest.fixture(params=["rabbitmq", "kafka", "nats"])
 def broker(request: pytest.FixtureRequest) -> Iterator[Any]:
@@ -109,7 +94,6 @@ def broker(request: pytest.FixtureRequest) -> Iterator[Any]:
     if request.param == "kafka":
         kafka = RawKafka(url, request.getfixturevalue("kafka_admin"), request.getfixturevalue("make_topic"))
         yield kafka
-        kafka.clean_up()
     elif request.param == "nats":
         nats = RawNats(url)
         with closing(nats.streams):
@@ -146,7 +130,7 @@ def test_distinct_events_are_each_applied_once(broker: Any, database: Engine) ->
 
 def random_headers(rng: random.Random, broker: Any) -> Headers:
     names = [b"schemaVersion", b"occurredAt", b"contentType", b"traceparent", b"key", b"ce_source", b"aggregateId"]
-    names += [b"retryDue", b"retryAttempts", b"deadLetterReplayed", b"Status", b"a b", "é".encode(), b"%41"]
+    names += [b"Status", b"a b", "é".encode(), b"%41"]
     if not isinstance(broker, Kafka):
         names.append(b"\xff")
     values = [b"", b"0/0", b"0/1", b"503", b"-1", b"9" * 5_000, b"[" * 5_000, b"\0", b"%ff", b"0001-01-01T00:00+14:00"]
@@ -155,11 +139,9 @@ def random_headers(rng: random.Random, broker: Any) -> Headers:
 
 
 @pytest.mark.parametrize(("seed", "count"), [(1, 40), pytest.param(2, 600, marks=pytest.mark.long)])
-def test_random_headers_reach_the_dead_letters_unchanged(broker: Any, database: Engine, seed: int, count: int) -> None:
-    """The second message forges the header that marks the first dead letter as replayed."""
+def test_random_headers_do_not_block_the_consumer(broker: Any, database: Engine, seed: int, count: int) -> None:
     rng = random.Random(seed)
     sent = {f"e-{n}": event(b"e-%d" % n) | random_headers(rng, broker) for n in range(count)}
-    sent["e-1"][b"deadLetterReplayed"] = b"0/0"
     harness = ConsumerHarness(broker, database)
     broker.send_with_headers(
         harness.source, [*((headers, b"not JSON") for headers in sent.values()), (event(b"last"), BODY)]
@@ -167,28 +149,16 @@ def test_random_headers_reach_the_dead_letters_unchanged(broker: Any, database: 
     consumer = harness.recording_consumer()
     with consumer.start() as running:
         running.wait_until(lambda: (consumer.stats.applied, consumer.stats.dead) == (1, count), 4 * WAIT)
-    with open_dead_letters(broker.broker, consumer.name, harness.source) as queue:
-        dead_letters = {message.event_id: message for message in queue.messages()}
-    assert dead_letters.keys() == sent.keys()
-    for event_id, headers in sent.items():
-        assert [
-            name for name, value in headers.items() if not broker.has_header(dead_letters[event_id], name, value)
-        ] == []
 
 
 @pytest.mark.parametrize("broker", ["nats"], indirect=True)
 @pytest.mark.parametrize("first", [b"one", b"\xff"], ids=["plain", "escaped"])
-def test_a_nats_dead_letter_keeps_every_value_of_a_repeated_header(broker: RawNats, first: bytes) -> None:
+def test_the_last_value_of_a_repeated_nats_header_is_used(broker: RawNats, first: bytes) -> None:
     harness = SourceHarness(broker)
     broker.send_with_headers(harness.source, [({b"tag": first + b"\r\ntag: two"}, BODY)])
     with harness.member() as member:
         (message,) = fetch(member, 1)
-        member.dead_letter(message, "failed", 1)
-    (dead,) = list_dead_letters(harness)
     assert message.headers == {"tag": "two"}
-    stored = unescape_headers_losslessly(dead.handle.headers)
-    values = [value.encode(errors="surrogateescape") for name, value in stored.items() if str(name) == "tag"]
-    assert values == [first, b"two"]
 
 
 @pytest.mark.parametrize("broker", ["kafka"], indirect=True)
@@ -211,9 +181,8 @@ def test_a_kafka_header_name_that_is_not_utf8_does_not_crash_the_consumer(
     broker.send_with_headers(harness.source, [(event(b"0"), BODY)] * 50)  # CPython behaves differently after many calls
     asyncio.run(send())
     with harness.member() as member:
-        member.dead_letter(fetch(member, 51)[-1], "unreadable", 1)
-    (dead,) = list_dead_letters(harness)
-    assert readable_headers(dead.handle)[:4] == [("id", b"1"), ("\ufffd", b"x"), ("tenant", b"a"), ("\ufffd", b"y")]
+        *_, last = fetch(member, 51)
+    assert last.headers == {"id": "1", "\ufffd": "y", "tenant": "a"}
 
 
 def random_amqp_value(rng: random.Random, depth: int = 0) -> bytes:
@@ -232,21 +201,14 @@ def random_amqp_value(rng: random.Random, depth: int = 0) -> bytes:
 
 
 @pytest.mark.parametrize("broker", ["rabbitmq", "rabbitmq4"], indirect=True)
-def test_amqp_values_of_every_type_survive_retry_dead_letter_and_replay(broker: RawRabbit) -> None:
+def test_amqp_values_of_every_type_are_delivered(broker: RawRabbit) -> None:
     harness, rng, nested = SourceHarness(broker), random.Random(1), b"V"
     for _ in range(1_200):
         nested = length_prefixed(b"A", nested)
-    # RabbitMQ drops a message on its way into a queue that x-death already names.
-    x_death = {
-        b"queue": length_prefixed(b"S", f"{harness.source}.{harness.consumer}.retry".encode()),
-        b"reason": length_prefixed(b"S", b"expired"),
-    }
-    x_death |= {b"count": b"l" + struct.pack(">q", 1)}
     tables = [
         {b"sent": b"T" + struct.pack(">Q", 1_772_000_000_000)},
         {b"sent": nested},
         {b"large": b"d" + struct.pack(">d", 1e30), b"fraction": b"d" + struct.pack(">d", 3.75)},
-        {b"x-death": length_prefixed(b"A", length_prefixed(b"F", amqp_table(x_death)))},
         {b"h%d" % n: random_amqp_value(rng) for n in range(300)},
     ]
     for number, table in enumerate(tables):
@@ -254,19 +216,5 @@ def test_amqp_values_of_every_type_survive_retry_dead_letter_and_replay(broker: 
         broker.channel.basic_publish("", harness.source, b"%d" % number, RawProperties(table, flags=number % 2))
     with harness.member() as member:
         first = fetch(member, len(tables))
-        for message in first:
-            member.retry_later(message, 0.1, "failed", 1)
-        member.acknowledge(first)
-        retried = fetch(member, len(tables))
-        for message in retried:
-            member.dead_letter(message, "failed again", 2)
-        member.acknowledge(retried)
-        replay_dead_letters(harness, DeadLetterFilter())
-        replayed = fetch(member, len(tables))
     assert first[2].headers == {"large": "1e+30", "fraction": "3.75"}
-    assert sorted(int(message.body) for message in replayed) == [*range(len(tables))]
-    for message in replayed:
-        wire = b"".join(message.position.properties.encode())
-        assert [
-            name for name, value in tables[int(message.body)].items() if amqp_table({name: value}) not in wire
-        ] == []
+    assert sorted(int(message.body) for message in first) == [*range(len(tables))]

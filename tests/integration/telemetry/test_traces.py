@@ -5,7 +5,6 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator
-from concurrent.futures import wait
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -32,9 +31,7 @@ from pillarbox import (
     relay_for,
     sqlite_engine,
 )
-from pillarbox.brokers.dead_letters import dead_letter_name
 from pillarbox.brokers.publishing import Confirmed, Rejected, Withheld
-from pillarbox.brokers.retries import retry_name
 from pillarbox.events.limits import MAX_HEADERS_BYTES
 from pillarbox.tracing.spans import MAX_BATCH_SPANS, MAX_EVENT_SPANS, SendSpans
 from pillarbox_lab.conformance.publisher_harness import message
@@ -81,9 +78,6 @@ def test_one_trace_goes_from_the_request_to_the_handler(
     if broker_name == "kafka":
         source = destination = request.getfixturevalue("make_topic")(1)
         position = {"messaging.destination.partition.id": "0", "messaging.kafka.offset": 0}
-        admin = request.getfixturevalue("kafka_admin")
-        consumer_topics = [dead_letter_name(source, source), retry_name(source, source)]
-        request.addfinalizer(lambda: wait(admin.delete_topics(consumer_topics).values(), 30))
     else:
         source, destination, position = "orders", "orders:order.created", {}
         with pika.BlockingConnection(pika.URLParameters(broker_url)) as connection:

@@ -7,16 +7,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from pillarbox.brokers.nats.dead_letters import fit_and_escape_headers
 from pillarbox.brokers.nats.durables import NatsDelivery, UnackedMessages
 from pillarbox.brokers.nats.errors import classify_ack
 from pillarbox.brokers.nats.headers import encoded_size, escape_headers, parse_header_block, unescape_headers
 from pillarbox.brokers.nats.url import (
-    dead_letter_subject,
     durable_name,
     parse_nats_url,
     publish_subject_error,
-    retry_subject,
     subject_matches,
 )
 from pillarbox.brokers.ordering import QueuedBatch, QueuedMessage, SendQueue
@@ -92,12 +89,9 @@ def test_may_reach_rules_out_subjects_that_cannot_match() -> None:
 
 
 @pytest.mark.parametrize("source", ["orders", "orders.eu", "orders.*.paid", "a%b.>", "ü.☃"])
-def test_consumer_subjects_and_durable_names_are_valid_and_distinct(source: str) -> None:
-    for subject in (dead_letter_subject(source, "stock.v2"), retry_subject(source, "stock.v2")):
-        assert publish_subject_error(subject) is None
+def test_durable_names_are_valid_and_distinct(source: str) -> None:
     assert not {".", "*", ">", "/", " "} & set(durable_name("stock.v2", source))
     assert durable_name("a.b", source) != durable_name("a%2Eb", source)
-    assert len({dead_letter_subject(name, "c") for name in (source, "orders.%2A", "x")}) == 3
 
 
 # URLs -----------------------------------------------------------------------------------------------------------------
@@ -288,14 +282,3 @@ def test_message_is_no_longer_owned_after_its_ack_deadline() -> None:
     assert (unfinished.prune_and_list(), len(unfinished)) == ([first], 1)
     unfinished.release(first)
     assert not unfinished.owns(first)
-
-
-def test_headers_that_do_not_fit_in_a_copy_are_omitted_and_listed() -> None:
-    headers, added = {"small": "s", "large": "x" * 500}, {"retryAttempts": "1", "retryReason": "y" * 300}
-    assert set(fit_and_escape_headers(headers, added, 2_000)) == {*headers, *added}
-    assert set(fit_and_escape_headers(headers, added, 600)) == {*headers, "retryAttempts"}
-    assert fit_and_escape_headers(headers, added, 300) == {
-        "small": "s",
-        "retryAttempts": "1",
-        "deadLetterLeftOut": "large",
-    }

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.brokers.sqs.client import parse_aws_url
 from pillarbox.brokers.sqs.encoding import decode, encode
-from pillarbox.brokers.sqs.queues import own_queue_name
+from pillarbox.brokers.sqs.queues import owner_queue_name
 from pillarbox.errors import BrokerMismatchError, InvalidUrlError
 from pillarbox.events.message import RESERVED_HEADERS
 from pillarbox.masking import mask_whole_url
@@ -50,7 +50,7 @@ def test_relay_refuses_the_queues_of_another_account() -> None:
 
 def test_different_sources_get_different_valid_queue_names() -> None:
     sources = ["a", "a.fifo", "a_fifo", "q" * 73, "q" * 74, "q" * 75 + ".fifo"]
-    names = {own_queue_name(source, "retry") for source in sources}
+    names = {owner_queue_name(source) for source in sources}
     assert len(names) == len(sources)
     assert all(re.fullmatch(r"[A-Za-z0-9_-]{1,80}", name) for name in names)
 

@@ -1,18 +1,14 @@
 """Consumer logic that needs no database or broker: retry decisions, headers and Kafka offsets."""
 
-from datetime import UTC, datetime
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from pika import BasicProperties
 
 import pillarbox.testing
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.dead_letters import dead_letter_headers, dead_letter_name, fit_headers
 from pillarbox.brokers.kafka.offsets import PartitionTracker
 from pillarbox.brokers.kafka.reader import readable_headers
-from pillarbox.brokers.rabbitmq.encoding import MAX_PROPERTIES, copy_properties, text_headers
+from pillarbox.brokers.rabbitmq.encoding import text_headers
 from pillarbox.consumer.failure_handling import (
     MAX_REASON_LENGTH,
     MoveToDeadLetters,
@@ -50,20 +46,6 @@ def test_a_reason_is_one_line_that_fits_a_header(text: str) -> None:
     assert 0 < len(reason) <= MAX_REASON_LENGTH
     assert reason.isprintable() or not {"\n", "\r", "\0"} & set(reason)
     reason.encode()
-
-
-def test_dead_letter_headers_record_the_origin_and_the_reason() -> None:
-    moment = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
-    headers = dead_letter_headers(incoming({})._replace(origin="0/17"), "stock", reason="r", attempts=5, at=moment)
-    assert dict(headers) == {
-        "deadLetterReason": "r",
-        "deadLetterAttempts": "5",
-        "deadLetterConsumer": "stock",
-        "deadLetterSource": "orders",
-        "deadLetterPosition": "0/17",
-        "deadLetterAt": "2026-01-02T03:04:05.000000Z",
-    }
-    assert dead_letter_name("orders", "stock") == "orders.stock.dead"
 
 
 # Incoming messages
@@ -104,35 +86,6 @@ def test_amqp_header_name_that_is_not_utf8_is_tolerated() -> None:
     headers = text_headers({**VALID_HEADERS, b"\xff\xfe": "x"})  # type: ignore[dict-item]
     assert headers["\ufffd\ufffd"] == "x"
     assert isinstance(decode_message(incoming(headers), HandlerRegistry()), Unhandled)
-
-
-def test_dead_letter_omits_the_largest_headers_to_fit_the_frame() -> None:
-    added = [("deadLetterReason", "r" * 2_000)]
-    small = BasicProperties(headers={"a": "1"}, message_id="m")
-    assert copy_properties(small, added).headers == {"a": "1", "deadLetterReason": "r" * 2_000}
-    large = BasicProperties(headers={"a": "1", "big": "x" * 130_960, "b": "2"}, message_id="m", expiration="60000")
-    copied = copy_properties(large, added)
-    assert copied.headers == {"a": "1", "b": "2", "deadLetterReason": "r" * 100, "deadLetterLeftOut": "big"}
-    assert sum(map(len, copied.encode())) <= MAX_PROPERTIES
-    assert large.headers["big"] == "x" * 130_960
-
-
-def test_a_dead_letter_shortens_its_reason_to_keep_the_original_headers() -> None:
-    original = BasicProperties(headers={"big": "x" * 130_800})
-    copied = copy_properties(original, [("deadLetterReason", "r" * 2_000)])
-    assert copied.headers == {**original.headers, "deadLetterReason": "r" * 100}
-
-
-def test_fitting_thousands_of_headers_encodes_them_only_a_few_times() -> None:
-    attempts = []
-
-    def fits(headers: dict[str, str]) -> bool:
-        attempts.append(len(headers))
-        return len(headers) <= 1_000
-
-    fitted = fit_headers({str(n): "" for n in range(5_000)} | VALID_HEADERS, {"deadLetterReason": "r"}, fits)
-    assert (len(fitted), fitted["id"]) == (1_000, "1")
-    assert len(attempts) < 30
 
 
 def test_kafka_header_name_that_is_not_utf8_is_tolerated() -> None:

@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pillarbox.brokers.dead_letters import DeadLetterMessage
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.errors import DeserializationError, InvalidUrlError
 from pillarbox.events.cloudevents import NAMES, to_binary, to_plain
@@ -107,12 +106,6 @@ def test_a_CloudEvent_from_another_producer_is_decoded() -> None:
 def test_PB_016_a_missing_or_invalid_attribute_is_refused(headers: dict[str, str]) -> None:
     with pytest.raises(DeserializationError):
         from_wire(headers, b"", source="orders", key=None)
-
-
-def test_a_dead_letter_that_is_a_CloudEvent_is_listed_by_its_id_and_type() -> None:
-    sent = message(Topic("orders"))
-    dead = DeadLetterMessage("0/1", sent.key, dict(to_binary(to_headers(sent), "/shop")), 1, None)
-    assert (dead.event_id, dead.event_type) == (sent.event_id, sent.event_type)
 
 
 def test_an_outbox_event_is_a_different_event_once_its_source_is_changed() -> None:

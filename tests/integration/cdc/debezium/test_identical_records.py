@@ -159,8 +159,7 @@ def under_test(
 ) -> Iterator[Kafka]:
     kafka = ThroughOutbox(kafka_url, kafka_admin, make_topic)
     kafka.outbox = source_outbox
-    yield kafka
-    kafka.clean_up()
+    return kafka
 
 
 class TestConsumers(DeliveryConformance):

@@ -1,0 +1,153 @@
+"""The runbooks `restore` and `reprocess` work on every broker. The tests run the commands that the runbooks print."""
+
+import re
+import shlex
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
+from sqlalchemy import make_url, text
+from sqlalchemy.orm import Session
+
+from pillarbox import Consumer, ConsumerSettings, Received
+from pillarbox.ops.diagnose import runbook
+from tests.acceptance.processes import Inline
+from tests.acceptance.shop import Shop
+from tests.any_broker import open_broker
+from tests.servers import unique
+
+BROKERS = [
+    "database",
+    "redis",
+    *(pytest.param(name, marks=pytest.mark.long) for name in ("kafka", "rabbitmq", "nats", "sqs")),
+]
+KEYS = 70  # Three events for each key need more than one of `requeue`'s batches.
+
+
+class Deployment:
+    """An outbox and a consumer in one SQLite file. The handler appends each event to the table `applied`."""
+
+    def __init__(self, broker: Any, inline: Inline, sqlite_url: str, folder: Path) -> None:
+        self.broker, self.inline, self.folder = broker, inline, folder
+        self.scheme, self.source, self.name = broker.capabilities.scheme, broker.new_source(), unique("stock")
+        # The runbooks say to wait for NATS's duplicate window. A relay without deduplication has the same effect.
+        self.shop = Shop.create(sqlite_url, broker.broker + ("?deduplicate=no" if self.scheme == "nats" else ""))
+        self.shop.execute("CREATE TABLE applied (seq INTEGER PRIMARY KEY, n INTEGER, event_id TEXT)")
+
+    def add(self, rounds: int) -> list[str]:
+        """Add one event for each key in each round."""
+        return [event_id for _ in range(rounds) for event_id in self.shop.add_events(KEYS, to=self.source)]
+
+    def publish(self) -> None:
+        result = self.inline.run("relay", "--until-empty", env=self.shop.env)
+        assert result.code == 0, result.err
+
+    def consume(self, until_applied: int) -> None:
+        settings = ConsumerSettings(batch=100)
+        consumer = Consumer(
+            self.name, database=self.shop.database, broker=self.shop.broker, sources=[self.source], settings=settings
+        )
+
+        @consumer.on("order.created")
+        def apply(event: Received, session: Session) -> None:
+            row = {"n": event.payload["n"], "id": event.id}
+            session.execute(text("INSERT INTO applied (n, event_id) VALUES (:n, :id)"), row)
+
+        missing = until_applied - len(self.applied_by_key())
+        with consumer.start() as running:
+            running.wait_until(lambda: running.stats.applied >= missing, 40)
+
+    def applied_by_key(self) -> list[object]:
+        return [event_id for (event_id,) in self.shop.rows("SELECT event_id FROM applied ORDER BY n, seq")]
+
+    def copy_database(self, *, restore: bool) -> None:
+        paths = [make_url(self.shop.database).database or "", str(self.folder / "backup.db")]
+        with closing(sqlite3.connect(paths[restore])) as source, closing(sqlite3.connect(paths[not restore])) as target:
+            source.backup(target)
+
+    def requeue_as_in(self, name: str) -> None:
+        reconcile, requeue = re.findall(r"`pillarbox (re\w+ [^`]*\.jsonl[^`]*)`", runbook(name))
+        for command in (reconcile.replace("NAME=DESTINATION", f"{self.name}={self.source}"), requeue):
+            arguments = [str(self.folder / word) if word.endswith(".jsonl") else word for word in shlex.split(command)]
+            result = self.inline.run(*arguments, env=self.shop.env)
+        assert result.code == 0, result.err
+
+    def rewind(self) -> None:
+        if self.scheme == "redis":
+            self.broker.streams.client.execute_command("XGROUP", "SETID", self.source, self.name, 0)
+        elif self.scheme == "nats":
+            self.broker.streams.api(f"CONSUMER.DELETE.{self.source}.{self.name}@{self.source}")
+        else:
+            offsets = ConsumerGroupTopicPartitions(self.name, [TopicPartition(self.source, n, 0) for n in range(3)])
+            self.broker.admin.alter_consumer_group_offsets([offsets])[self.name].result(30)
+
+
+@pytest.fixture
+def deployment(request: pytest.FixtureRequest, inline: Inline, sqlite_url: str, tmp_path: Path) -> Iterator[Deployment]:
+    with open_broker(request, request.param) as broker:
+        yield Deployment(broker, inline, sqlite_url, tmp_path)
+
+
+def by_key(event_ids: list[str]) -> list[str]:
+    return [event_id for key in range(KEYS) for event_id in event_ids[key::KEYS]]
+
+
+@pytest.mark.parametrize("deployment", BROKERS, indirect=True)
+def test_after_a_restore_the_acknowledged_events_are_applied_in_order(deployment: Deployment) -> None:
+    added = deployment.add(1)
+    deployment.publish()
+    deployment.consume(len(added))
+    added += deployment.add(3)  # published, but not applied at the time of the backup
+    deployment.publish()
+    added += deployment.add(1)  # not published at the time of the backup
+    deployment.copy_database(restore=False)
+    deployment.publish()
+    deployment.consume(len(added))
+
+    deployment.copy_database(restore=True)
+    deployment.requeue_as_in("restore")
+    added += deployment.add(1)
+    deployment.publish()
+    deployment.consume(len(added))
+    assert deployment.applied_by_key() == by_key(added)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("deployment", ["redis", "kafka", "nats"], indirect=True)
+def test_after_a_restore_a_rewind_keeps_waiting_messages_behind_the_lost_ones(deployment: Deployment) -> None:
+    added = deployment.add(1)
+    deployment.publish()
+    added += deployment.add(1)
+    deployment.copy_database(restore=False)
+    deployment.consume(KEYS)
+    deployment.publish()  # The second round waits in the broker.
+
+    deployment.copy_database(restore=True)
+    deployment.requeue_as_in("restore")
+    deployment.rewind()
+    deployment.publish()
+    deployment.consume(len(added))
+    assert deployment.applied_by_key() == by_key(added)
+
+
+@pytest.mark.parametrize("deployment", BROKERS, indirect=True)
+def test_a_period_is_processed_again_in_order(deployment: Deployment) -> None:
+    good = deployment.add(1)
+    deployment.publish()
+    deployment.consume(len(good))
+    ((last_good,),) = deployment.shop.rows("SELECT MAX(applied_at) FROM inbox_event")
+    bad = deployment.add(3)
+    deployment.publish()
+    deployment.consume(len(good + bad))
+
+    ((start,),) = deployment.shop.rows(f"SELECT MIN(applied_at) FROM inbox_event WHERE applied_at > '{last_good}'")
+    (delete,) = re.findall(r"`(DELETE [^`]*)`", runbook("reprocess"))
+    deployment.shop.execute(delete.replace("NAME", deployment.name).replace("TIME", str(start)))
+    deployment.requeue_as_in("reprocess")
+    deployment.publish()
+    deployment.consume(len(good + bad + bad))
+    assert deployment.applied_by_key() == by_key(good + bad + bad)
