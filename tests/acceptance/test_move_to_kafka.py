@@ -26,9 +26,9 @@ from pillarbox import FailurePolicy, Pillarbox, Received, RetryPolicy
 
 pillarbox = Pillarbox(os.environ["DATABASE"], broker=os.environ["BROKER"])
 
-def add_consumer(name, retry_mode):
+def add_consumer(name):
     retry = RetryPolicy(base=0.1, cap=0.3, max_attempts=100_000)
-    failures = FailurePolicy(retry=retry, retry_mode=retry_mode, on_error={PermissionError: "dead_letter"})
+    failures = FailurePolicy(retry=retry, on_error={PermissionError: "dead_letter"})
 
     @pillarbox.consumer(name, sources=[os.environ["TOPIC"]], failures=failures).on("order.created")
     def handle(event: Received, session: Session) -> None:
@@ -38,12 +38,12 @@ def add_consumer(name, retry_mode):
             raise PermissionError if fault == "dead" else TimeoutError
         session.execute(text("INSERT INTO effects (consumer, n) VALUES (:name, :n)"), values)
 
-add_consumer("stock", "blocking")
-add_consumer("mail", "non_blocking")
+add_consumer("stock")
+add_consumer("mail")
 """
 # Each consumer has one event that becomes a dead letter, and one that is retried until the test deletes its row.
 FAULTS = "('stock', 1, 'dead'), ('mail', 2, 'dead'), ('stock', 3, 'retry'), ('mail', 4, 'retry')"
-MAY_BE_LATE = {"stock": {1}, "mail": {2, 4}}  # Replays and non-blocking retries do not keep the order.
+CONSUMERS = ("stock", "mail")
 
 
 @contextmanager
@@ -97,38 +97,32 @@ def test_no_event_is_lost_repeated_or_reordered_by_the_move(
         result = cli.run(
             "dead-letters", "replay", "--consumer", consumer, "--all", "--reason", "move", "--yes", env=old
         )
-        assert "1 dead letter will be redelivered" in result.out, result.err
+        assert result.code == 0, result.err
 
     with ExitStack() as application:
         with cli.started("run", env=old) as before:
             before.wait_for("consumer mail: reading", TIMEOUT)
             committed = application.enter_context(traffic(engine, topic))
-            faults = [f"{name} {kind}" for name in MAY_BE_LATE for kind in ("dead", "retry")]
-            before.until(lambda: all(fault in before.out for fault in faults) and 8 in handled("mail"), TIMEOUT)
+            faults = [f"{name} {kind}" for name in CONSUMERS for kind in ("dead", "retry")]
+            before.until(lambda: all(fault in before.out for fault in faults), TIMEOUT)
             assert cli.run("switch-broker", "--broker", kafka_url, "--reason", "move", env=old).code == 0  # step 2
             before.wait_for("[PB-155]", TIMEOUT)
-            replay("stock")  # step 3
-            wait_until(lambda: lag()["mail"] == 1, TIMEOUT, interval=0.2)  # Step 4: the lag includes the retries.
-            assert lag()["stock"] > 1  # Event 8 has the same key as event 3, and waits behind it.
+            for consumer in CONSUMERS:  # step 3
+                replay(consumer)
             shop.execute("DELETE FROM faults WHERE kind = 'retry'")
             wait_until(lambda: lag() == {"stock": 0, "mail": 0}, TIMEOUT, interval=0.2)
-            stop(before)  # step 5
+            stop(before)  # step 4
         assert len(handled("stock")) < len(committed)
 
         with cli.started("run", env=old | {"BROKER": kafka_url}) as after:
             backlog_end = len(committed)
             after.until(lambda: len(handled("stock")) > backlog_end + 10, TIMEOUT)
             application.close()
-            replay("mail")  # a dead letter that has stayed in the database
-            with cli.started("consume", "mail", env=old) as late:
-                late.until(lambda: 2 in handled("mail"), TIMEOUT)
-                stop(late)
-            after.until(lambda: all(set(handled(name)) == set(committed) for name in MAY_BE_LATE), TIMEOUT)
+            after.until(lambda: all(set(handled(name)) == set(committed) for name in CONSUMERS), TIMEOUT)
             stop(after)
 
-    for consumer, late_events in MAY_BE_LATE.items():
+    for consumer in CONSUMERS:
         assert sorted(handled(consumer)) == committed
-        in_order = [n for n in handled(consumer) if n not in late_events]
         for key in range(KEYS):
-            of_key = [n for n in in_order if n % KEYS == key]
+            of_key = [n for n in handled(consumer) if n % KEYS == key]
             assert of_key == sorted(of_key), (consumer, key)
