@@ -74,8 +74,14 @@ def test_a_position_that_the_broker_already_has_is_kept(broker: Any) -> None:
         assert fetch(member, 1)[0].headers["id"] == waiting
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("broker", ["redis"], indirect=True)
-def test_a_consumer_whose_position_was_lost_does_not_skip_events_again(broker: Any, engine: Engine) -> None:
+def test_a_consumer_whose_position_was_lost_does_not_skip_events_again(
+    broker: Any, database_url: str, request: pytest.FixtureRequest
+) -> None:
+    engine = consumer_engine(database_url)
+    request.addfinalizer(engine.dispose)
+    install(engine, ["inbox"])
     harness, name = ConsumerHarness(broker, engine), unique("mail")
     consume(harness, name, 0)
     broker.streams.client.delete(harness.source)

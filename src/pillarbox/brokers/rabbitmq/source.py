@@ -13,9 +13,7 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.loop_thread import ThreadedSource
 from pillarbox.brokers.rabbitmq.connection import Channel, Connection, connect, make_resolver
-from pillarbox.brokers.rabbitmq.encoding import (
-    text_headers,
-)
+from pillarbox.brokers.rabbitmq.encoding import text_headers
 from pillarbox.brokers.rabbitmq.errors import ACCESS_REFUSED, NOT_FOUND, describe_error, translate_connect_error
 from pillarbox.brokers.rabbitmq.inspection import refuse_delivery_limits
 from pillarbox.brokers.rabbitmq.private_pika import consume_nowait, pause_reading_while_full, read_in_larger_chunks
