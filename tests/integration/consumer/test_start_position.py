@@ -15,6 +15,7 @@ from pillarbox.brokers.database import maintenance
 from pillarbox.brokers.registry import make_source
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.errors import InvalidConsumerError
+from pillarbox.inbox import heartbeats
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
 from tests.any_broker import open_broker
@@ -87,6 +88,14 @@ def test_a_consumer_whose_position_was_lost_does_not_skip_events_again(
     broker.streams.client.delete(harness.source)
     harness.send(harness.message(1))
     consume(harness, name, 1)
+    assert harness.notes() == ["1"]
+
+    with engine.begin() as connection:  # After `pillarbox retire`, the name belongs to a new consumer.
+        heartbeats.remove(connection, name)
+    broker.streams.client.xgroup_destroy(harness.source, name)
+    harness.send(harness.message(2))
+    consume(harness, name, 0)
+    assert broker.unacknowledged(harness.source, name) == 0
     assert harness.notes() == ["1"]
 
 
