@@ -184,7 +184,7 @@ def test_a_static_member_that_restarts_moves_no_partition(group: Group, caplog: 
         )
         fetch(
             [first, second],
-            lambda _: len(first._partitions.assignment) + len(second._partitions.assignment) == PARTITIONS + 1,
+            lambda _: len(first._partitions.assignment) + len(second._partitions.assignment) == PARTITIONS,
         )
         first.poll(0.5, 0)
         assignment = set(first._partitions.assignment)
@@ -208,7 +208,7 @@ from pillarbox.brokers.kafka.source import KafkaSource
 source = KafkaSource(sys.argv[1], sys.argv[2], [sys.argv[3]], instance_id="a")
 source._on_revoke = lambda *_: os._exit(9)
 source.open()
-while len(source._partitions.assignment) < 7:
+while len(source._partitions.assignment) < 6:
     source.poll(0.1, 100)
 print("has all", flush=True)
 while True:
