@@ -231,13 +231,16 @@ class InboxConnection:
 
     def close(self) -> None:
         """Disconnect from the server. On SQLite, return the connection to its pool."""
-        connection, self._connection, self._guard, self._must_reconnect = self._connection, None, None, False
-        self._restore_timeouts_sql = None
+        connection, may_be_broken = self._connection, self._must_reconnect
+        self._connection, self._guard, self._must_reconnect, self._restore_timeouts_sql = None, None, False, None
         if connection is None or connection.closed:
             return
         try:
             if self.dialect.has_server and not connection.invalidated:
-                connection.detach()  # the pool must not reuse a session that has these timeouts or is in a bad state
+                if may_be_broken:
+                    connection.invalidate()  # close() would leave the session open if its rollback failed
+                else:
+                    connection.detach()  # the pool must not reuse a session that has these timeouts
             connection.close()
         except SQLAlchemyError as error:
             _log.debug("closing a database connection failed: %s", error)
