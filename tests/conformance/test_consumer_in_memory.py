@@ -12,7 +12,6 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import (
     ConsumerCapabilities,
-    DeadLetterCopy,
     DeliveryConformance,
     TransactionConformance,
 )
@@ -37,9 +36,6 @@ class InMemory:
 
     def send_raw(self, source: str, body: bytes) -> None:
         self.broker.publish(source, body, {})
-
-    def dead_letters(self, name: str, at_least: int) -> list[DeadLetterCopy]:
-        return [DeadLetterCopy(*record) for record in self.broker.records(name)]
 
     def unacknowledged(self, source: str, consumer: str) -> int:
         return self.broker.unacknowledged(source, consumer)

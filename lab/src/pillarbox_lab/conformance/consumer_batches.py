@@ -14,7 +14,6 @@ from sqlalchemy import Engine, insert, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from pillarbox.brokers import dead_letters
 from pillarbox.consumer import Received
 from pillarbox_lab.conformance.consumer_harness import (
     WAIT,

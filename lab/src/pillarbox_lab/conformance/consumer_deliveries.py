@@ -10,7 +10,6 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from pillarbox.brokers import dead_letters
 from pillarbox.consumer import Received
 from pillarbox.errors import SourceMissingError
 from pillarbox_lab.conformance.consumer_harness import (

@@ -12,9 +12,6 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from pillarbox.brokers import dead_letters
-from pillarbox.brokers.dead_letters import DeadLetterFilter, ReplayRequest, replay
-from pillarbox.brokers.registry import open_dead_letters
 from pillarbox.consumer import Consumer, Received
 from pillarbox.errors import DeserializationError, UnknownEventTypeError
 from pillarbox.retry import RetryPolicy
