@@ -14,10 +14,11 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import django
 from django.apps import apps
+from django.core.signing import BadSignature, Signer
 from django.db import transaction
 from django.utils import timezone
 from django.utils.module_loading import module_has_submodule
@@ -56,25 +57,28 @@ else:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-_DESTINATION_PREFIX: Final = "tasks-"  # SQS and SNS do not allow a dot in a name.
-
 
 @event_type("django.task")
 @dataclass(frozen=True, slots=True)
 class TaskCall:
-    """The payload of an enqueued task. ``task`` is the function's module and name, such as ``shop.tasks.reserve``."""
+    """The payload of an enqueued task. ``task`` is the function's module and name, such as ``shop.tasks.reserve``.
+
+    ``signature`` is set if ``task.using()`` chose another queue or backend. It proves that the application did so.
+    """
 
     task: str
     args: list[Any]
     kwargs: dict[str, Any]
+    signature: str = ""
 
 
 class TaskBackend(BaseTaskBackend):
     """A backend for ``django.tasks``. ``task.enqueue()`` stores the call in the current ``atomic`` block.
 
-    A relay publishes the call to ``tasks-<queue name>`` after the commit, and a `TaskConsumer` runs it. Outside
-    ``atomic``, the call commits immediately, as ``save()`` does. The backend supports ``run_after``, queue names and
-    async tasks. It supports neither priorities nor ``get_result()``.
+    A relay publishes the call to ``tasks-<queue name>`` after the commit, and a `TaskConsumer` runs it. If the
+    backend's alias is not ``default``, the name is ``tasks-<alias>-<queue name>``. Outside ``atomic``, the call commits
+    immediately, as ``save()`` does. The backend supports ``run_after``, queue names and async tasks. It supports
+    neither priorities nor ``get_result()``.
 
     Args:
         alias: The backend's key in the ``TASKS`` setting. Django passes it.
@@ -122,13 +126,17 @@ class TaskBackend(BaseTaskBackend):
                 fix="Declare it at the top level of a module, with @task as the outermost decorator.",
             )
         result = _create_result(task, "", args, kwargs, timezone.now())  # This converts the arguments to JSON data.
-        event = Event(TaskCall(task.module_path, result.args, result.kwargs))
+        is_moved = (declared.backend, declared.queue_name) != (self.alias, task.queue_name)
+        signature = _create_signer(self.alias, task.queue_name).sign(task.module_path) if is_moved else ""
+        event = Event(TaskCall(task.module_path, result.args, result.kwargs, signature))
         due, using = task.run_after, self.options.get("DATABASE")
         if due is not None and timezone.is_naive(due):  # Django allows this if USE_TZ is False.
             due = timezone.make_aware(due, timezone.get_default_timezone())
         try:
             with nullcontext() if find_atomic_aliases() else transaction.atomic(conf.resolve_alias(using)):
-                queued = outbox.add(event, _DESTINATION_PREFIX + task.queue_name, using=using, available_at=due)
+                queued = outbox.add(
+                    event, _name_destination(self.alias, task.queue_name), using=using, available_at=due
+                )
         except (NoTransactionError, EngineMismatchError) as error:
             error.how_to_fix = 'Use a backend in TASKS whose "OPTIONS": {"DATABASE": …} is the database of your data.'
             raise
@@ -140,9 +148,11 @@ class TaskBackend(BaseTaskBackend):
 class TaskConsumer(Consumer):
     """A consumer that runs the tasks of one queue. Create it in an app's ``consumers.py``.
 
-    Its name is ``tasks-<queue>``. Each task runs inside ``transaction.atomic()``, together with its inbox record, so
-    its database writes take effect once. The consumer imports each app's ``tasks.py``. It runs only functions that
-    are declared with ``@task``, and never imports a module that a message names.
+    Its name is ``tasks-<queue>``, or ``tasks-<backend>-<queue>`` for a backend other than ``default``. Each task runs
+    inside ``transaction.atomic()``, together with its inbox record, so its database writes take effect once.
+
+    The consumer imports each app's ``tasks.py``, but never a module that a message names. It runs only functions that
+    are declared with ``@task`` for its queue and backend, or that the application moved there with ``task.using()``.
 
     Args:
         queue: The queue's name. Defaults to ``"default"``.
@@ -179,9 +189,10 @@ class TaskConsumer(Consumer):
                 fix=f'Set its "BACKEND" to "pillarbox.django.TaskBackend", and list {queue!r} in its "QUEUES".',
             )
         # The name is fixed, because two consumers with different names would each run every task.
+        name = _name_destination(backend, queue)
         super().__init__(
-            f"tasks-{queue}",
-            sources=[_DESTINATION_PREFIX + queue],
+            name,
+            sources=[name],
             using=task_backend.options.get("DATABASE"),
             broker=broker,
             settings=settings,
@@ -200,6 +211,13 @@ class TaskConsumer(Consumer):
             raise DeserializationError(
                 f"{call.task[:200]!r} is not a task that this process has imported.",
                 fix="Declare the task in an app's tasks.py, or import its module in consumers.py. Then replay it.",
+            )
+        if (declared.backend, declared.queue_name) != (self._backend, self._queue) and not self._is_signed(call):
+            raise DeserializationError(
+                f"The task {call.task!r} is declared for the queue {declared.queue_name!r} of the backend "
+                f"{declared.backend!r}, so the consumer {self.name!r} does not run it.",
+                fix="If you changed the task's queue, enqueue the call again. If it was enqueued with task.using(), "
+                "give this process the same SECRET_KEY and replay it. Otherwise, find out who published the message.",
             )
         task = declared.using(priority=0, queue_name=self._queue, backend=self._backend)
         sender, now = type(task.get_backend()), timezone.now()
@@ -226,6 +244,21 @@ class TaskConsumer(Consumer):
         object.__setattr__(result, "_return_value", return_value)  # Django's own backends set it in the same way.
         send_finished = partial(signals.task_finished.send, sender, task_result=result)
         transaction.on_commit(send_finished, conf.resolve_alias(self.using))
+
+    def _is_signed(self, call: TaskCall) -> bool:
+        try:
+            return _create_signer(self._backend, self._queue).unsign(call.signature) == call.task
+        except BadSignature:
+            return False
+
+
+def _name_destination(backend: str, queue: str) -> str:
+    """SQS and SNS do not allow a dot in a name."""
+    return f"tasks-{queue}" if backend == "default" else f"tasks-{backend}-{queue}"
+
+
+def _create_signer(backend: str, queue: str) -> Signer:
+    return Signer(salt=f"pillarbox.task {backend!r} {queue!r}")
 
 
 def _find_task(path: str) -> Task[..., Any] | None:

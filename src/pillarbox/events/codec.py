@@ -44,7 +44,35 @@ def encode(payload: object, *, event_type: str) -> bytes:
 
     Raises SerializationError (PB-011), naming the event type and the field.
     """
-    return _encode(payload, event_type, _encode_rejecting_secrets)
+    body = _encode(payload, event_type, _encode_rejecting_secrets)
+    if (path := _find_colliding_keys(payload)) is not None:
+        raise SerializationError(
+            f"The payload of {event_type!r} would lose a value: two keys in {format_path(path)} become the same string "
+            "in JSON.",
+            fix='Use keys of one type. For example, do not mix 17 and "17".',
+        )
+    return body
+
+
+def _find_colliding_keys(payload: object) -> tuple[object, ...] | None:
+    """Return the path of a dict whose keys are no longer distinct after they are converted to strings, or None."""
+    pending: list[tuple[tuple[object, ...], Any]] = [((), payload)]
+    while pending:
+        path, value = pending.pop()
+        is_mixed = isinstance(value, dict) and set(map(type, value)) - {str}
+        if is_mixed and len(set(map(_format_key, value))) < len(value):
+            return path
+        for name, child in (value if type(value) is dict else get_children(value) or {}).items():
+            if type(child) not in _SCALARS:
+                pending.append(((*path, name), child))
+    return None
+
+
+def _format_key(key: object) -> object:
+    try:
+        return next(iter(msgspec.to_builtins({key: None}, str_keys=True, enc_hook=_encode_unknown_type)))
+    except TypeError:  # Only a Pydantic model can encode this key, such as True or None.
+        return str(key).lower() if isinstance(key, bool) else str(key)
 
 
 def encode_payload(payload: object, content_type: str, *, event_type: str) -> bytes:
@@ -91,9 +119,10 @@ def encode_with_codec(payload: object, codec: Codec, content_type: str | None, *
             fix="Leave the event's content_type out, and give the codec a content type that is not JSON.",
         )
     fix = "Make the class's fields and values match the codec's schema."
+    is_same = getattr(codec, "_is_same_value", is_same_value)
     try:
         body = bytes(codec.encode(payload))
-        path = find_difference(payload, codec.decode(body, type(payload)))
+        path = find_difference(payload, codec.decode(body, type(payload)), is_same)
     except Exception as error:  # A codec can raise anything.
         raise SerializationError(
             f"{type(codec).__name__} cannot encode and decode the payload of {event_type!r}: {_describe_error(error)}.",
@@ -324,26 +353,32 @@ def walk(value: object, path: tuple[object, ...] = ()) -> Iterator[tuple[tuple[o
         yield from walk(child, (*path, name))
 
 
-def find_difference(sent: Any, received: Any) -> tuple[object, ...] | None:
+def is_same_value(sent: Any, received: Any) -> bool:
+    if isinstance(sent, datetime) and isinstance(received, datetime) and sent.tzinfo and received.tzinfo:
+        # During the hour that repeats when daylight saving time ends, == reports that the same instant in two time
+        # zones differs. Subtraction gives the right answer.
+        return not sent - received
+    return bool(sent == received)
+
+
+def find_difference(
+    sent: Any, received: Any, is_same: Callable[[Any, Any], bool] = is_same_value
+) -> tuple[object, ...] | None:
     """Return the path of the first value that differs, or None if the two are equal. ``()`` means the whole value.
 
     Objects are compared field by field, because their own ``==`` may skip fields or compare identity.
     """
-    if isinstance(sent, datetime) and isinstance(received, datetime) and sent.tzinfo and received.tzinfo:
-        # During the hour that repeats when daylight saving time ends, == reports that the same instant in two time
-        # zones differs. Subtraction gives the right answer.
-        return () if sent - received else None
     expected = get_children(sent)
     if expected is None or not _is_same_kind(sent, received):
-        return None if sent == received else ()
+        return None if is_same(sent, received) else ()
     actual = get_children(received) or {}
     if expected.keys() != actual.keys():
         return (next(iter(expected.keys() ^ actual.keys())),)
     for name, value in expected.items():
         if type(value) in _SCALARS:
-            if value != actual[name]:
+            if value != actual[name] and not is_same(value, actual[name]):
                 return (name,)
-        elif (path := find_difference(value, actual[name])) is not None:
+        elif (path := find_difference(value, actual[name], is_same)) is not None:
             return (name, *path)
     return None
 

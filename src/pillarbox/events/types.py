@@ -90,7 +90,8 @@ def event_type(
         A class decorator that returns the same class.
 
     Raises:
-        InvalidEventError: The name, the version or the codec is invalid (PB-010).
+        InvalidEventError: The name, the version or the codec is invalid, or the class does not match its Avro or
+            Protobuf codec (PB-010).
 
     Example:
         >>> from dataclasses import dataclass
@@ -111,6 +112,8 @@ def event_type(
         )
 
     def decorate(cls: C) -> C:
+        if check_class := getattr(codec, "_check_class", None):
+            check_class(cls)
         setattr(cls, _TYPE_ATTRIBUTE, declared)
         setattr(cls, _ACCEPT_NEWER_ATTRIBUTE, accept_newer)
         setattr(cls, _CODEC_ATTRIBUTE, codec)

@@ -77,22 +77,32 @@ def decode_with_codec(message: Message, codec: Codec, into: Any, registry: Schem
 
 def _decode(message: Message, codec: Codec, into: Any, registry: SchemaRegistry | None) -> Any:
     body, content_type = message.payload, message.content_type
-    # A consumer reads every form of its format, so that producers can start or stop using a registry.
-    if isinstance(codec, protobuf.ProtobufCodec) and content_type not in stored.AVRO_TYPES:
+    if content_type in stored.STORED_TYPES and not isinstance(body, stored.OutboxPayload):
+        raise ValueError("it contains its own schema, which is not accepted from a broker")
+    # A consumer reads the forms with and without a schema ID, so that producers can start or stop using a registry.
+    if isinstance(codec, protobuf.ProtobufCodec) and _may_have_format(content_type, "proto"):
         if content_type == stored.STORED_PROTOBUF:
             return protobuf.parse(stored.split_stored(body)[1], into)
         return protobuf.deserialize(body, into) if stored.has_schema_id(body) else protobuf.parse(body, into)
-    if isinstance(codec, avro.AvroCodec):
-        if content_type == stored.STORED_AVRO or not stored.has_schema_id(body):
-            return codec.decode(body, into)
+    if isinstance(codec, avro.AvroCodec) and _may_have_format(content_type, "avro"):
+        if content_type == stored.STORED_AVRO:
+            compressed_schema, value = stored.split_stored(body)
+            return codec._read(value, avro.load_stored_schema(compressed_schema), into)
+        if not stored.has_schema_id(body):
+            return codec._read_single_object(body, content_type, into)
         if registry is None:
             raise ValueError("it has a schema ID, but the consumer has no schema_registry")
-        if not isinstance(schema := registry.get_schema(body), avro.RegisteredAvroSchema):
+        if not isinstance(schema := registry.get_schema(body), avro.AvroSchema):
             raise ValueError("its schema is not an Avro schema")
-        return schema.deserialize(body, codec, into)
+        return codec._read(body[stored.PREFIX_BYTES :], schema, into)
     if content_type != codec.content_type:
         raise ValueError(f"the class's codec reads {codec.content_type}")
     return codec.decode(body, into)
+
+
+def _may_have_format(content_type: str, name: str) -> bool:
+    """Producers use many names for one format, such as ``avro/binary`` and ``application/vnd.google.protobuf``."""
+    return name in content_type.lower() or content_type.lower().startswith("application/octet-stream")
 
 
 def find_record_name(cls: Any) -> str | None:
@@ -111,4 +121,4 @@ def read_record_name(body: bytes, registry: SchemaRegistry) -> str:
     schema = registry.get_schema(body)
     if isinstance(schema, str):
         raise ValueError(f"its schema has the format {schema}, but only Avro and Protobuf are supported")
-    return schema.record_name if isinstance(schema, avro.AvroSchema) else schema.read_record_name(body)
+    return schema.read_record_name(body)

@@ -8,6 +8,7 @@ from functools import cache, lru_cache
 from importlib import import_module
 from typing import Any, Final, TypeVar, cast
 
+from pillarbox.errors import InvalidEventError
 from pillarbox.schemas import stored
 
 T = TypeVar("T")
@@ -18,6 +19,7 @@ _PROTO_TOKEN: Final = re.compile(
     r"""//[^\n]*|/\*.*?(?:\*/|\Z)|"(?:\\.|[^"\\])*+"?|'(?:\\.|[^'\\])*+'?|[\w.]+|[{};]""", re.S
 )
 _MAX_NESTING: Final = 100
+_VARINT: Final = 0  # The wire type of integers and enums.
 
 
 class ProtobufCodec:
@@ -45,6 +47,15 @@ class ProtobufCodec:
         self.registry = registry
         self.content_type = stored.STORED_PROTOBUF if registry else stored.PROTOBUF
 
+    def _check_class(self, cls: Any) -> None:
+        """`event_type` calls this, so that a mistake is reported at import time and not in a transaction."""
+        if not (hasattr(cls, "DESCRIPTOR") and hasattr(cls, "FromString")):
+            raise InvalidEventError(
+                f"{cls.__qualname__} is not a Protobuf message.", fix="Use a class that protoc generated."
+            )
+        if self.registry:
+            _pack_schema(cls.DESCRIPTOR)
+
     def encode(self, payload: Any) -> bytes:
         """Encode a message. This never contacts the registry.
 
@@ -71,26 +82,43 @@ class ProtobufCodec:
 
 
 def parse(value: bytes, into: type[T]) -> T:
-    message: T = cast("Any", into).FromString(value)
-    return message
+    """Decode a message. Raise ValueError where the library would silently give a field its default value."""
+    message = cast("Any", into).FromString(value)
+    if not message.IsInitialized():
+        raise ValueError(f"it lacks the required fields {', '.join(message.FindInitializationErrors())}")
+    _check_field_types(message)
+    return cast("T", message)
 
 
-def deserialize(body: bytes, into: Any) -> Any:
+def _check_field_types(message: Any) -> None:
+    """The library treats a field that was written with an incompatible type as an unknown field."""
+    from google.protobuf.unknown_fields import UnknownFieldSet
+
+    for unknown in UnknownFieldSet(message):
+        field = message.DESCRIPTOR.fields_by_number.get(unknown.field_number)
+        # In proto2, a new value of an enum is an unknown field too. That is how such enums are meant to evolve.
+        if field and not (field.enum_type and unknown.wire_type == _VARINT) and not _is_map_of_enums(field):
+            raise ValueError(f"its field {field.full_name} was written with another type")
+    for field, value in message.ListFields():
+        if field.message_type:
+            items = [value] if hasattr(value, "ListFields") else value.values() if hasattr(value, "values") else value
+            for item in items:
+                if hasattr(item, "ListFields"):
+                    _check_field_types(item)
+
+
+def _is_map_of_enums(field: Any) -> bool:
+    entry = field.message_type
+    return bool(entry and entry.GetOptions().map_entry and entry.fields_by_name["value"].enum_type)
+
+
+def deserialize(body: bytes, into: type[T]) -> T:
     """Decode a record in Confluent's wire format. Protobuf does not need the writer's schema, and so no registry."""
-    _read_indexes(body)  # The deserializer does not limit the size of these integers.
-    return _create_deserializer(into)(body, None)
+    return parse(body[_read_indexes(body)[1] :], into)
 
 
-@cache  # The keys are the handlers' classes.
-def _create_deserializer(into: Any) -> Any:
-    with stored.requires_extra("schema-registry"):
-        from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer
-
-    return ProtobufDeserializer(into, {"use.deprecated.format": False})
-
-
-def _read_indexes(body: bytes) -> list[int]:
-    """Return the position of a record's message type: its index in the file, and then in each enclosing type."""
+def _read_indexes(body: bytes) -> tuple[list[int], int]:
+    """Return the index of a record's type in its file and then in each enclosing type, and the start of the value."""
     count, position = stored.read_varint(body, stored.PREFIX_BYTES)
     if not 0 <= count <= _MAX_NESTING:
         raise ValueError("it has an invalid number of message indexes")
@@ -98,7 +126,7 @@ def _read_indexes(body: bytes) -> list[int]:
     for _ in range(count):
         index, position = stored.read_varint(body, position)
         indexes.append(index)
-    return indexes or [0]
+    return indexes or [0], position
 
 
 @cache  # The keys are the application's message types.
@@ -191,7 +219,7 @@ class RegisteredProtobufSchema:
 
     def read_record_name(self, body: bytes) -> str:
         names, message_types = [self._file.package], self._file.message_type
-        for index in _read_indexes(body):
+        for index in _read_indexes(body)[0]:
             if not 0 <= index < len(message_types):
                 raise ValueError("it selects a message type that its schema does not have")
             names.append(message_types[index].name)

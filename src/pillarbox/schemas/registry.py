@@ -16,7 +16,7 @@ from pillarbox.errors import (
 )
 from pillarbox.masking import mask_whole_url
 from pillarbox.schemas import stored
-from pillarbox.schemas.avro import RegisteredAvroSchema
+from pillarbox.schemas.avro import AvroSchema
 from pillarbox.schemas.lookups import Lookups
 from pillarbox.schemas.protobuf import RegisteredProtobufSchema
 
@@ -42,8 +42,8 @@ class SchemaRegistry:
 
     def __init__(self, url: str) -> None:
         with stored.requires_extra("schema-registry"):
-            # Import the serializers now, so that a missing package is reported at startup.
-            from confluent_kafka.schema_registry import SchemaRegistryClient, avro, protobuf  # noqa: F401
+            # Import the serializer now, so that a missing package is reported at startup.
+            from confluent_kafka.schema_registry import SchemaRegistryClient, protobuf  # noqa: F401
 
         try:
             client_settings, self._serializer_settings = _parse_url(url)
@@ -74,7 +74,7 @@ class SchemaRegistry:
             lambda: self._request(lambda client: schema.make_prefix(sample, client, settings), subject=subject),
         )
 
-    def get_schema(self, body: bytes) -> RegisteredAvroSchema | RegisteredProtobufSchema | str:
+    def get_schema(self, body: bytes) -> AvroSchema | RegisteredProtobufSchema | str:
         """Return the schema of a record in Confluent's wire format, or the name of its format if that is unsupported.
 
         Raises:
@@ -85,7 +85,7 @@ class SchemaRegistry:
         schema_id = stored.read_schema_id(body)
         return self._lookups.get(schema_id, lambda: self._fetch_schema(schema_id))
 
-    def _fetch_schema(self, schema_id: int) -> RegisteredAvroSchema | RegisteredProtobufSchema | str:
+    def _fetch_schema(self, schema_id: int) -> AvroSchema | RegisteredProtobufSchema | str:
         references: dict[tuple[str, int], Any] = {}
 
         def fetch_references(client: Any, schema: Any) -> None:
@@ -110,7 +110,7 @@ class SchemaRegistry:
             if schema.schema_type == "PROTOBUF":
                 return RegisteredProtobufSchema(schema)
             if schema.schema_type in (None, "AVRO"):
-                return RegisteredAvroSchema(schema, references)
+                return AvroSchema(schema.schema_str, [version.schema.schema_str for version in references.values()])
             return f"{schema.schema_type!s:.50}"
         except Exception as error:  # The parsers raise many kinds of errors.
             raise DeserializationError(

@@ -5,7 +5,8 @@
   position of the message type in its file precedes the value.
 
 Each stored event contains its schema, so a relay needs none of the application's code, and publishes an old event with
-the schema that it was written with.
+the schema that it was written with. A consumer never accepts this form from a broker, because the sender would then
+choose the schema.
 """
 
 from __future__ import annotations
@@ -24,11 +25,14 @@ PROTOBUF: Final = "application/x-protobuf"
 PUBLISHED_TYPES: Final = {STORED_AVRO: f"{AVRO}; framing=confluent", STORED_PROTOBUF: f"{PROTOBUF}; framing=confluent"}
 """Maps the content type of a stored event to the content type that the relay publishes."""
 
-AVRO_TYPES: Final = frozenset({AVRO, STORED_AVRO, PUBLISHED_TYPES[STORED_AVRO]})
 STORED_TYPES: Final = frozenset(PUBLISHED_TYPES)
 BINARY_TYPES: Final = STORED_TYPES | {AVRO, PROTOBUF}
 MAX_SCHEMA_BYTES: Final = 250_000
 PREFIX_BYTES: Final = 5
+
+
+class OutboxPayload(bytes):
+    """A payload that a test read from the outbox table. Unlike a message from a broker, it may contain its schema."""
 
 
 class StoredSchema(Protocol):
@@ -38,10 +42,10 @@ class StoredSchema(Protocol):
         """Decode a value into dicts and lists."""
 
     def parse(self, value: bytes) -> Any:
-        """Decode a value into the object that confluent-kafka's serializer takes."""
+        """Decode a value for `make_prefix`. Raise an error if it is invalid."""
 
     def make_prefix(self, sample: Any, client: Any, settings: dict[str, Any]) -> bytes:
-        """Pass a result of `parse` through that serializer, and return the prefix that the serializer added."""
+        """Get the schema's ID as confluent-kafka's serializer does, and return the bytes that precede the value."""
 
 
 def pack_schema(schema: bytes) -> bytes:

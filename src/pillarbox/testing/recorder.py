@@ -31,7 +31,7 @@ from pillarbox.outbox.after_commit import COMMIT_IS_FINAL, outer_connections
 from pillarbox.outbox.cancel import HAS_CANCELED_KEY
 from pillarbox.outbox.tracking import find_transaction_state
 from pillarbox.schemas.payloads import load_stored
-from pillarbox.schemas.stored import STORED_TYPES
+from pillarbox.schemas.stored import STORED_TYPES, OutboxPayload
 
 P = TypeVar("P")
 
@@ -223,7 +223,8 @@ def parse_stored_event(*row: Any) -> StoredEvent:
     """Build a stored event from a row that has the fields of a `Message`, and then ``more_destinations`` (JSON)."""
     *fields, more_destinations = row
     message = Message._make(fields)
-    message = message._replace(payload=bytes(message.payload), occurred_at=_to_utc(message.occurred_at))
+    payload = (OutboxPayload if message.content_type in STORED_TYPES else bytes)(message.payload)
+    message = message._replace(payload=payload, occurred_at=_to_utc(message.occurred_at))
     others = [
         message._replace(destination=name, routing_key=key) for name, key in json.loads(more_destinations or "[]")
     ]

@@ -13,7 +13,7 @@ from tests.waiting import wait_until
 
 @pytest.mark.skipif(django.VERSION < (6, 0), reason="test_django.py runs the cases with the backport")
 def test_the_cases_pass(sqlite_url: str, tmp_path: Path) -> None:
-    assert "Ran 9 tests" in Project(tmp_path, sqlite_url).manage("test", "cases.case_task_backend")
+    assert "Ran 11 tests" in Project(tmp_path, sqlite_url).manage("test", "cases.case_task_backend")
 
 
 @pytest.mark.parametrize(

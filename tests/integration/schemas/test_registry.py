@@ -368,6 +368,26 @@ def test_an_avro_schema_may_refer_to_other_subjects(shop: Shop) -> None:
     assert [event.payload for event in received] == [OrderCreatedV2(7, "EUR")]
 
 
+def test_a_record_of_a_top_level_union_reaches_the_handler_for_its_branch(shop: Shop) -> None:
+    broker = MemoryBroker()
+    with small_registry() as server, SchemaRegistryClient({"url": server.url}) as client:
+        references = []
+        for name in ("OrderCanceled", "OrderCreated"):  # They have the same fields.
+            client.register_schema(name, Schema(json.dumps(record(name, cents="long")), "AVRO"))
+            references.append(SchemaReference(f"shop.{name}", name, 1))
+        union = Schema(json.dumps([reference.name for reference in references]), "AVRO", references)
+        prefix = b"\0" + client.register_schema("orders-value", union).to_bytes(4, "big")
+        headers = {"occurredAt": "2026-01-01T00:00:00Z", "contentType": "application/octet-stream"}
+        broker.publish("orders", prefix + b"\0\x0c", {**headers, "id": "canceled"})
+        broker.publish("orders", prefix + b"\0\x0c", {**headers, "id": "mislabeled", "eventType": "order.created"})
+        broker.publish("orders", prefix + b"\2\x0e", {**headers, "id": "created"})
+        consumer, received = create_consumer(shop, broker, server.url)
+        with consumer.start():
+            wait_until(lambda: consumer.stats.acknowledged == 3)
+    assert [event.payload for event in received] == [OrderCreatedV2(7, "EUR")]
+    assert (consumer.stats.unhandled, consumer.stats.dead) == (1, 1)
+
+
 PROTO_TEXT = """
     syntax = "proto3";
     package shop.v1;  // message Comment {

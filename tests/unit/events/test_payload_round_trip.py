@@ -225,3 +225,13 @@ def test_a_class_with_a_content_type_that_consumers_do_not_decode_is_refused() -
     assert deliver(Card(1), content_type="application/vnd.shop+json") == Card(1)
     with pytest.raises(InvalidEventError, match="application/avro"):
         deliver(Card(1), content_type="application/avro")
+
+
+@pytest.mark.parametrize(
+    "keys", [(17, "17"), (UUID(int=1), str(UUID(int=1))), (Currency.EUR, "EUR"), (Decimal("1.5"), "1.5")]
+)
+@pytest.mark.parametrize("wrap", [dict, lambda value: [value], lambda value: make_model(dict)(amount=value)])
+def test_keys_that_become_the_same_string_are_rejected_in_a_dict_payload(keys: tuple[Any, ...], wrap: Any) -> None:
+    with pytest.raises(SerializationError, match="two keys in field 'quantities"):
+        deliver({"quantities": wrap(dict.fromkeys(keys, 2))})
+    assert deliver({"quantities": {keys[0]: 2, "other": 5}}) == {"quantities": {keys[-1]: 2, "other": 5}}

@@ -1,5 +1,6 @@
 """Codecs encode and decode payloads without a registry, and reject hostile input."""
 
+import json
 import sys
 import zlib
 from dataclasses import dataclass
@@ -24,7 +25,7 @@ from pillarbox.errors import (
 )
 from pillarbox.events.event import to_message
 from pillarbox.events.message import Message
-from pillarbox.schemas.stored import STORED_AVRO
+from pillarbox.schemas.stored import STORED_AVRO, STORED_PROTOBUF, OutboxPayload, pack_schema
 from pillarbox.testing import OutboxRecorder
 from tests.schemas import SCHEMA_V1, SCHEMA_V2, OrderCreated, OrderCreatedV2, OrderPaid, OrderShipped, record
 
@@ -33,7 +34,9 @@ HUGE = b"\xfe" + b"\xff" * 7 + b"\x7f"  # 2**62 - 1
 
 
 def encode(payload: object, **options: Any) -> Message:
-    return to_message(Event(payload, **options), Topic("orders"), event_id=uuid4(), occurred_at=NOW)
+    """Return the message that `add` stores, as `OutboxRecorder` reads it."""
+    message = to_message(Event(payload, **options), Topic("orders"), event_id=uuid4(), occurred_at=NOW)
+    return message._replace(payload=OutboxPayload(message.payload))
 
 
 def declare(schema: dict[str, Any], version: int = 1, /, **options: Any) -> Any:
@@ -94,8 +97,8 @@ def test_versions_are_checked_and_an_upcaster_is_never_silently_skipped() -> Non
 def test_add_rejects_a_payload_that_does_not_fit_or_would_change() -> None:
     with pytest.raises(SerializationError, match="AvroCodec cannot encode"):
         encode(OrderCreated("many"))
-    with pytest.raises(SerializationError, match="field 'at'"):
-        encode(declare(record(at={"type": "long", "logicalType": "timestamp-millis"}))(NOW))
+    with pytest.raises(SerializationError, match="field 'id'"):
+        encode(declare(record(id={"type": "array", "items": "long"}))((1, 2)))
     with pytest.raises(InvalidEventError, match="text/plain"):
         encode(OrderCreated(1), content_type="text/plain")
 
@@ -156,9 +159,26 @@ def test_hostile_avro_values_are_rejected_before_they_are_read(kind: Any, value:
         decode_payload(message, cls)
 
 
+@pytest.mark.parametrize("content_type", [STORED_AVRO, "application/avro", "application/octet-stream"])
+def test_a_schema_in_a_message_from_a_broker_is_never_used(content_type: str) -> None:
+    body = pack_schema(json.dumps(record(note="string", cents="long")).encode()) + b"\0\2"
+    message = encode(OrderCreated(1))._replace(content_type=content_type, payload=body)
+    with pytest.raises(DeserializationError, match=r"its own schema|no schema_registry"):
+        decode_payload(message, OrderCreated)
+    with pytest.raises(ValueError, match="neither a schema ID nor a fingerprint"):
+        OrderCreated.__pillarbox_codec__.decode(body, OrderCreated)
+
+
+def test_a_stored_protobuf_payload_from_a_broker_is_rejected() -> None:
+    message = encode(OrderPaid(email="a"))
+    assert message.content_type == STORED_PROTOBUF
+    with pytest.raises(DeserializationError, match="its own schema"):
+        decode_payload(message._replace(payload=bytes(message.payload)), OrderPaid)
+
+
 def test_a_compressed_schema_cannot_expand_without_limit() -> None:
     compressed = zlib.compress(b" " * 5_000_000)
-    message = encode(OrderCreated(1))._replace(payload=len(compressed).to_bytes(4, "big") + compressed)
+    message = encode(OrderCreated(1))._replace(payload=OutboxPayload(len(compressed).to_bytes(4, "big") + compressed))
     assert message.content_type == STORED_AVRO
     with pytest.raises(DeserializationError, match="too large"):
         decode_payload(message, OrderCreated)

@@ -169,7 +169,8 @@ def _show(config: Config, event_id: str, full: bool) -> Result:
     size = len(event.message.payload)
     payload = event.message.payload[: None if full else _PAYLOAD_PREVIEW_BYTES]
     truncated = len(payload) < size
-    is_binary = as_json is None and event.message.content_type in BINARY_TYPES  # It may be valid UTF-8 by chance.
+    # A binary payload may be valid UTF-8 by chance.
+    is_binary = as_json is None and event.message.content_type.partition(";")[0] in BINARY_TYPES
     text = None if is_binary else _decode_payload(payload, truncated=truncated)
     message = event.message._asdict() | {"payload": text, "payload_bytes": size, "payload_truncated": truncated}
     if text is None:

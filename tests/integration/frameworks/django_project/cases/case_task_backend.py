@@ -141,6 +141,31 @@ class TaskBackendCases(TestCase):
         assert "this" not in sys.modules
         assert reserved() == []
 
+    def test_a_message_cannot_run_a_task_of_another_queue_or_backend(self):
+        reserve_async.using(queue_name="emails").enqueue(1)
+        stolen = self.events.one().payload.get("signature", "")
+        for name, signature, queue, backend in [
+            ("send_email", "", "default", "default"),
+            ("reserve", "", "default", "explicit"),
+            ("reserve", stolen, "emails", "default"),
+            ("reserve_async", stolen, "default", "explicit"),
+        ]:
+            consumer = TaskConsumer(queue, backend=backend)
+            call = {"task": f"{__name__}.{name}", "args": [1], "kwargs": {}, "signature": signature}
+            with captured_events() as events, atomic():
+                outbox.add(Event(call, type="django.task"), consumer.name)
+            with pytest.raises(PillarboxError, match="is declared for the queue"):
+                events.deliver_to(consumer)
+        assert (reserved(), contexts) == ([], [])
+
+    def test_using_moves_a_task_to_another_queue_or_backend(self):
+        reserve.using(queue_name="emails").enqueue(1)
+        reserve.using(backend="explicit").enqueue(2)
+        assert self.events.deliver_to(self.consumer).received == 0
+        self.events.deliver_to(TaskConsumer("emails"))
+        self.events.deliver_to(TaskConsumer(backend="explicit"))
+        assert reserved() == [1, 2]
+
     def test_unsupported_calls_and_settings_are_refused(self):
         with pytest.raises(Exception, match="priority"):
             reserve.using(priority=1)
