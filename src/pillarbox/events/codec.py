@@ -59,12 +59,14 @@ def _find_colliding_keys(payload: object) -> tuple[object, ...] | None:
     pending: list[tuple[tuple[object, ...], Any]] = [((), payload)]
     while pending:
         path, value = pending.pop()
-        is_mixed = isinstance(value, dict) and set(map(type, value)) - {str}
-        if is_mixed and len(set(map(_format_key, value))) < len(value):
-            return path
-        for name, child in (value if type(value) is dict else get_children(value) or {}).items():
+        children = value if type(value) is dict else get_children(value) or {}
+        is_converted = False
+        for name, child in children.items():
+            is_converted = is_converted or type(name) is not str
             if type(child) not in _SCALARS:
                 pending.append(((*path, name), child))
+        if is_converted and isinstance(value, dict) and len(set(map(_format_key, value))) < len(value):
+            return path
     return None
 
 

@@ -41,6 +41,8 @@ class _Decoder:
             raise ValueError("it declares more items than it contains")
         if depth > MAX_DEPTH:
             raise ValueError("it is nested too deeply")
+        if writer is reader and writer.kind != "union":  # The usual case needs no resolution.
+            return self._read_branch(writer, reader, depth)
         position = self._read_index(len(writer.children)) if writer.kind == "union" else 0
         if reader is None:
             return self._read_branch(writer.branches[position], None, depth)

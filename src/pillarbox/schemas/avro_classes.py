@@ -43,6 +43,7 @@ _CLASSES_BY_KIND: Final[dict[str, tuple[Any, ...]]] = {  # The best match comes 
     "record": _MAPPINGS,
 }
 _KNOWN_CLASSES: Final = frozenset(cls for classes in _CLASSES_BY_KIND.values() for cls in classes)
+_DATUM_CLASSES: Final = (Any, NoneType, bool, int, float, str, bytes, list, dict)
 _STRING: Final = AvroType("string")
 
 
@@ -77,6 +78,9 @@ class _Member(NamedTuple):
         return self.cls is not Any and self.cls not in _KNOWN_CLASSES and self.choices is None and not self.has_fields
 
     def make_converter(self) -> Callable[[Any], Any]:
+        """Return a function that converts a datum to ``cls``, and checks the constraints."""
+        if self.is_custom or (self.cls in _DATUM_CLASSES and not self.constraints):
+            return lambda datum: datum
         annotation = Annotated[self.cls, *self.constraints] if self.constraints else self.cls
         return partial(msgspec.convert, type=annotation)
 
@@ -139,7 +143,7 @@ class _Binder:
         )
 
     def _bind_record(self, avro: AvroType, member: _Member, path: str) -> Binding:
-        cls = member.cls if member.has_fields else dict
+        cls: Any = member.cls if member.has_fields else dict
         item_annotation = member.arguments[-1] if member.arguments else Any
         if (key := (avro, cls if member.has_fields else item_annotation)) in self._records:
             return self._records[key]
@@ -154,8 +158,9 @@ class _Binder:
 
         def load(datum: dict[str, Any]) -> Any:
             values = [(attribute, load_field(datum[name])) for name, attribute, load_field in loaders]
-            arguments = {attribute.argument: value for attribute, value in values if attribute.init}
-            arguments.pop(None, None)
+            arguments = {
+                attribute.argument: value for attribute, value in values if attribute.argument and attribute.init
+            }
             instance = cls.model_validate(arguments) if is_model else cls(**arguments)
             for attribute, value in values:
                 if attribute.argument and not attribute.init:
@@ -271,7 +276,7 @@ def _bind_scalar(avro: AvroType, member: _Member, path: str) -> Binding:
 
     if member.cls is Literal:  # msgspec does not support every Literal, such as one of Enum members.
         return Binding(encode, partial(_load_literal, {_get_value(c): c for c in member.arguments}, path))
-    return Binding(encode, (lambda datum: datum) if member.is_custom else member.make_converter())
+    return Binding(encode, member.make_converter())
 
 
 def _load_literal(choices: dict[Any, Any], path: str, datum: Any) -> Any:

@@ -94,7 +94,7 @@ def _check_field_types(message: Any) -> None:
     """The library treats a field that was written with an incompatible type as an unknown field."""
     from google.protobuf.unknown_fields import UnknownFieldSet
 
-    for unknown in UnknownFieldSet(message):
+    for unknown in cast("Any", UnknownFieldSet(message)):
         field = message.DESCRIPTOR.fields_by_number.get(unknown.field_number)
         # In proto2, a new value of an enum is an unknown field too. That is how such enums are meant to evolve.
         if field and not (field.enum_type and unknown.wire_type == _VARINT) and not _is_map_of_enums(field):

@@ -85,6 +85,8 @@ def read_schema_id(body: bytes) -> int:
 
 def read_varint(body: bytes, position: int) -> tuple[int, int]:
     """Read a zigzag-encoded integer of up to 64 bits. Return it and the position that follows it."""
+    if position < len(body) and (byte := body[position]) < 0x80:  # Most integers have one byte.
+        return (byte >> 1) ^ -(byte & 1), position + 1
     number = 0
     for index, byte in enumerate(body[position : position + 10]):
         number |= (byte & 0x7F) << 7 * index

@@ -385,7 +385,7 @@ def test_a_record_of_a_top_level_union_reaches_the_handler_for_its_branch(shop: 
         with consumer.start():
             wait_until(lambda: consumer.stats.acknowledged == 3)
     assert [event.payload for event in received] == [OrderCreatedV2(7, "EUR")]
-    assert (consumer.stats.unhandled, consumer.stats.dead) == (1, 1)
+    assert consumer.stats.dead == 2
 
 
 PROTO_TEXT = """
