@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from pillarbox.application import Pillarbox
-    from pillarbox.consumer import Consumer, ConsumerSettings, FailedEvent, FailurePolicy, Received
+    from pillarbox.consumer import Consumer, ConsumerSettings, FailedEvent, FailurePolicy, HandlerCall, Received
     from pillarbox.db.engines import sqlite_engine, use_explicit_begin
     from pillarbox.db.migrations.install import install
     from pillarbox.db.migrations.metadata import include_object, tables
@@ -35,7 +35,7 @@ __version__ = "0.1.0"
 
 _NAMES_BY_MODULE = {
     "pillarbox.application": ["Pillarbox"],
-    "pillarbox.consumer": ["Consumer", "ConsumerSettings", "FailedEvent", "FailurePolicy", "Received"],
+    "pillarbox.consumer": ["Consumer", "ConsumerSettings", "FailedEvent", "FailurePolicy", "HandlerCall", "Received"],
     "pillarbox.db.engines": ["sqlite_engine", "use_explicit_begin"],
     "pillarbox.db.migrations.install": ["install"],
     "pillarbox.db.migrations.metadata": ["include_object", "tables"],
@@ -67,6 +67,7 @@ __all__ = [
     "Exchange",
     "FailedEvent",
     "FailurePolicy",
+    "HandlerCall",
     "Inbox",
     "Outbox",
     "Pillarbox",

@@ -1,4 +1,4 @@
-"""Runs the parking conformance suite against every database."""
+"""Runs the conformance suites for parking and for handlers without a transaction against every database."""
 
 from collections.abc import Iterator
 
@@ -6,12 +6,13 @@ import pytest
 from sqlalchemy import Engine
 
 from pillarbox_lab.conformance.consumer_parking import ParkingConformance
+from pillarbox_lab.conformance.consumer_without_transaction import WithoutTransactionConformance
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.servers import DATABASES
 
 
-class TestParking(ParkingConformance):
+class TestParking(ParkingConformance, WithoutTransactionConformance):
     @pytest.fixture
     def under_test(self) -> InMemory:
         return InMemory()

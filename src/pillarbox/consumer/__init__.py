@@ -4,6 +4,7 @@ from pillarbox.brokers.registry import Broker
 from pillarbox.consumer.consumer import Consumer
 from pillarbox.consumer.decoding import FailedEvent, Received
 from pillarbox.consumer.lifecycle import RunningConsumer
+from pillarbox.consumer.middleware import HandlerCall
 from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
 
@@ -14,6 +15,7 @@ __all__ = [
     "ConsumerStats",
     "FailedEvent",
     "FailurePolicy",
+    "HandlerCall",
     "Received",
     "RunningConsumer",
 ]

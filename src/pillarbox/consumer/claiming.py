@@ -17,7 +17,7 @@ from pillarbox.consumer.handlers import HandlerRegistry
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.poison_detection import CRASHES_BEFORE_ISOLATION, required_uptime
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
-from pillarbox.consumer.work_queue import WorkQueue
+from pillarbox.consumer.work_queue import POLL_SECONDS, WorkQueue
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.raw_sql import execute
 from pillarbox.inbox.claims import PAGE_SIZE, Claimant
@@ -25,9 +25,6 @@ from pillarbox.inbox.parking import Hold, Usage, read_usage
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
-
-POLL_SECONDS: Final = 1.0
-"""How often a process looks for holds that another process or an operator has made due."""
 
 REVIEW_SECONDS: Final = 5.0
 """How often a process counts the parked events, and looks for event types that only it can handle."""
@@ -82,7 +79,9 @@ class HoldClaimer:
                 inbox.write(lambda connection: execute(connection, "UPDATE inbox_hold SET crashes = 0 WHERE 1 = 0"))
             excluded = own_claims.keys() | self._skipped_until.keys()
             hashes, next_due = inbox.read(partial(self._find_due, limit=limit, excluded=excluded))
-            claim = partial(self._claimant.claim, hashes=hashes, delay_of=self._choose_delay, page_size=PAGE_SIZE)
+            # Without a transaction, each event must be recorded before the next one starts, which ends the claim.
+            page_size = PAGE_SIZE if self._handlers.all_atomic else 1
+            claim = partial(self._claimant.claim, hashes=hashes, delay_of=self._choose_delay, page_size=page_size)
             holds = inbox.write(claim) if hashes else []
         except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything
             if classify_error(error) is ErrorKind.LOCK_CONFLICT and hashes and inbox.dialect.has_row_locks:
@@ -149,7 +148,8 @@ class HoldClaimer:
         (events, size), policy, name = self._usage, self._policy, self._claimant.consumer
         fraction = max(events / policy.max_parked, size / policy.max_parked_bytes)
         was_full, had_warned = bool(self.problem), self._has_warned
-        self._has_warned, self._queue.parking_is_full, self.problem = fraction >= 0.5, fraction >= 1, ""
+        self._has_warned, self.problem = fraction >= 0.5, ""
+        self._queue.parked_events, self._queue.parked_fraction = events, fraction
         if fraction < 0.5:
             return
         usage = (

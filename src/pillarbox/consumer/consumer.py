@@ -16,6 +16,7 @@ from pillarbox.brokers.registry import Broker, require_component
 from pillarbox.consumer.decoding import Received
 from pillarbox.consumer.handlers import HandlerKind, make_dead_letter_callback, make_handler
 from pillarbox.consumer.lifecycle import RunningConsumer, shutdown_on_signals
+from pillarbox.consumer.middleware import Middleware
 from pillarbox.consumer.runtime import ConsumerRuntime
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
 from pillarbox.consumer.starting import StartAt
@@ -26,6 +27,7 @@ from pillarbox.relay.health import Health
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Callable[..., object])
+M = TypeVar("M", bound=Middleware)
 Decoded = TypeVar("Decoded")  # the event parameter's type if the handler takes a decoded payload
 Raw = TypeVar("Raw")  # the event parameter's type if the handler takes the payload as bytes
 S = TypeVar("S", bound=Session | Connection | AsyncSession | AsyncConnection)
@@ -54,9 +56,10 @@ class HandlerDecorator(Protocol[Decoded, Raw]):
 class Consumer:
     """Read events from a broker and apply each one to a database exactly once.
 
-    The consumer runs an event's handlers in the transaction that also records the event in the inbox table. If the
-    broker delivers the event again, the inbox record identifies it as a duplicate. Creating a consumer neither opens
-    a connection nor imports a broker client.
+    A handler that takes a session runs in the transaction that also records the event in the inbox table. If the
+    broker delivers the event again, the inbox record identifies it as a duplicate. Other handlers run at least once.
+    Events with the same key are handled in order, and different keys at the same time, so handlers must be thread-safe.
+    Creating a consumer neither opens a connection nor imports a broker client.
 
     Args:
         name: The consumer's identity: 1 to 100 characters from ``A-Z a-z 0-9 . _ -``. It identifies the consumer's
@@ -68,7 +71,7 @@ class Consumer:
         sources: The topics or queues to read.
         start_at: Where a new consumer starts in a topic: at the "earliest" stored event (the default), or after the
             "latest" one. RabbitMQ and SQS keep no history, and do not support "latest".
-        settings: Concurrency, buffer sizes and timeouts. Defaults to one worker and one event per transaction.
+        settings: Concurrency, buffer sizes and timeouts. Defaults to ``ConsumerSettings()``.
         failures: Retries and dead-lettering. By default, an event is retried for about 7 hours.
         broker_options: Keyword arguments for the broker's client, such as ``{"instance_id": "stock-1"}`` on Kafka.
             Defaults to none.
@@ -127,18 +130,25 @@ class Consumer:
         self.stats = self._runtime.stats
 
     @overload
-    def on(self, event_type: str) -> Callable[[H], H]: ...
+    def on(self, event_type: str, *, atomic: bool | None = None) -> Callable[[H], H]: ...
     @overload
-    def on(self, event_type: type[T]) -> HandlerDecorator[Received[T], Received[bytes]]: ...
-    def on(self, event_type: type | str) -> Callable[[Any], Any]:
+    def on(
+        self, event_type: type[T], *, atomic: bool | None = None
+    ) -> HandlerDecorator[Received[T], Received[bytes]]: ...
+    def on(self, event_type: type | str, *, atomic: bool | None = None) -> Callable[[Any], Any]:
         """Register the decorated function as a handler for one event type.
 
         The function takes one ``Received[T]`` and optionally one ``Session`` or ``Connection``, in any order and
         under any names. With an async database it is ``async def`` and takes an ``AsyncSession`` or
         ``AsyncConnection``. Several handlers of one type run in the order of registration, in one transaction.
 
+        If no handler of the type takes a session or connection, they run without a transaction and may take hours.
+        They then run at least once: after a crash they run again, even if they had finished their work.
+
         Args:
             event_type: An ``@event_type`` class, or the name of the type.
+            atomic: Whether the handler runs in the transaction that writes the inbox record. Defaults to true if it
+                takes a session or connection, and for every handler of a Django consumer.
 
         Returns:
             A decorator that returns the function unchanged.
@@ -151,20 +161,25 @@ class Consumer:
             def reserve(event: Received[OrderCreated], session: Session) -> None:
                 session.add(Reservation(sku=event.payload.sku))
         """
-        return self._register(event_type, sys._getframe(1).f_locals, batched=False)
+        return self._register(event_type, sys._getframe(1).f_locals, batched=False, atomic=atomic)
 
     @overload
-    def on_batch(self, event_type: str) -> Callable[[H], H]: ...
+    def on_batch(self, event_type: str, *, atomic: bool | None = None) -> Callable[[H], H]: ...
     @overload
-    def on_batch(self, event_type: type[T]) -> HandlerDecorator[list[Received[T]], list[Received[bytes]]]: ...
-    def on_batch(self, event_type: type | str) -> Callable[[Any], Any]:
+    def on_batch(
+        self, event_type: type[T], *, atomic: bool | None = None
+    ) -> HandlerDecorator[list[Received[T]], list[Received[bytes]]]: ...
+    def on_batch(self, event_type: type | str, *, atomic: bool | None = None) -> Callable[[Any], Any]:
         """Register the decorated function as a handler for a list of events of one type.
 
         The function takes ``list[Received[T]]`` with up to ``settings.batch`` events, which share one transaction.
         Events with the same key are in order. If the call fails, the function is called again with one event at a time.
+        A function without a session or connection runs without a transaction, and gets at most one event of each key.
 
         Args:
             event_type: An ``@event_type`` class, or the name of the type.
+            atomic: Whether the handler runs in the transaction that writes the inbox record. Defaults to true if it
+                takes a session or connection, and for every handler of a Django consumer.
 
         Returns:
             A decorator that returns the function unchanged.
@@ -177,7 +192,27 @@ class Consumer:
             def reserve(events: list[Received[OrderCreated]], session: Session) -> None:
                 session.add_all(Reservation(sku=event.payload.sku) for event in events)
         """
-        return self._register(event_type, sys._getframe(1).f_locals, batched=True)
+        return self._register(event_type, sys._getframe(1).f_locals, batched=True, atomic=atomic)
+
+    def add_middleware(self, middleware: M) -> M:
+        """Enter a context manager around each call of a handler, for example for an application or log context.
+
+        The context manager runs in the handler's thread or task, and inside its transaction if it has one. The first
+        middleware that was added is the outermost. It sees the handler's exception, but cannot suppress it. An
+        exception in a middleware fails the event.
+
+        Args:
+            middleware: Takes a `HandlerCall` and returns a context manager. With an async database, it may also return
+                an async context manager.
+
+        Returns:
+            ``middleware``, so that this method also works as a decorator.
+
+        Example:
+            consumer.add_middleware(lambda call: flask_app.app_context())
+        """
+        self._runtime.handlers.middleware.append(middleware)
+        return middleware
 
     def on_dead_letter(self, function: H) -> H:
         """Register the decorated function to be called in the transaction that creates each dead letter.
@@ -213,7 +248,9 @@ class Consumer:
         handlers.dead_letter_callback = make_dead_letter_callback(function, local_names, asynchronous=self.asynchronous)
         return function
 
-    def _register(self, event_type: type | str, local_names: Mapping[str, Any], *, batched: bool) -> Callable[[H], H]:
+    def _register(
+        self, event_type: type | str, local_names: Mapping[str, Any], *, batched: bool, atomic: bool | None
+    ) -> Callable[[H], H]:
         """Return the decorator. The handler's annotations may refer to ``local_names``, the application's locals."""
         if not isinstance(event_type, type | str):  # `@consumer.on` without parentheses would silently do nothing
             raise InvalidHandlerError(
@@ -221,9 +258,11 @@ class Consumer:
                 fix=f"Write @consumer.{'on_batch' if batched else 'on'}(EventType).",
             )
         kind = HandlerKind(self.asynchronous, batched)
+        if atomic is None and self._runtime.atomic_by_default:
+            atomic = True
 
         def register(function: H) -> H:
-            self._runtime.handlers.add(make_handler(event_type, function, local_names, kind))
+            self._runtime.handlers.add(make_handler(event_type, function, local_names, kind, atomic=atomic))
             return function
 
         return register
@@ -234,7 +273,7 @@ class Consumer:
         If the calling thread is the main thread, SIGTERM and SIGINT also stop the consumer.
 
         On shutdown, the events in progress are finished and acknowledged. A handler that is still running after
-        ``shutdown_timeout`` is interrupted and rolled back, and the broker delivers its event again.
+        ``shutdown_timeout`` is interrupted and rolled back. Its event runs again later, and no attempt is counted.
 
         The consumer waits while the database or the broker is unavailable, even at startup. It also waits if its
         login, tables, topics or queues have not been created yet, and logs what is missing. After an unexpected error,

@@ -9,6 +9,7 @@ import inspect
 import json
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final, Literal, NamedTuple, cast, get_args, get_origin, get_type_hints
 
@@ -19,6 +20,8 @@ from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer.decoding import FailedEvent, Received, make_received
+from pillarbox.consumer.middleware import HandlerCall, Middleware, run_async_in_middleware, run_in_middleware
+from pillarbox.consumer.scheduler import Mode
 from pillarbox.consumer.settings import FailurePolicy, MessageAction
 from pillarbox.errors import (
     DeserializationError,
@@ -27,6 +30,7 @@ from pillarbox.errors import (
     InvalidHandlerError,
     UnknownEventTypeError,
 )
+from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.codec import find_decoding_problem, is_json
 from pillarbox.events.limits import MAX_NAME_LENGTH, check_name
 from pillarbox.events.message import ID, TYPE, VERSION, Message, from_wire
@@ -45,6 +49,7 @@ Role = Literal["event", "events", "session", "connection"]
 
 HandlerArgument = Received[Any] | FailedEvent
 
+_ATOMIC: Final = Mode()
 _MAX_UNKNOWN_TYPES_LOGGED: Final = 1_000
 _UNKNOWN_TYPE_LOG: Final[Mapping[MessageAction, tuple[int, str]]] = {
     "skip": (logging.INFO, "these events are skipped"),
@@ -99,6 +104,7 @@ class Handler(NamedTuple):
     """A registered function.
 
     If ``payload_type`` is ``Any``, payloads are plain JSON data. If ``batched``, the function takes a list of events.
+    If ``atomic``, it runs in the transaction that writes the inbox record.
     """
 
     function: Callable[..., object]
@@ -106,6 +112,8 @@ class Handler(NamedTuple):
     payload_type: Any
     signature: HandlerSignature
     batched: bool = False
+    atomic: bool = True
+    middleware: Sequence[Middleware] = ()
 
     @property
     def name(self) -> str:
@@ -128,11 +136,18 @@ class Handler(NamedTuple):
             values["connection"] = get_connection()
         args = [values[role] for name, role in roles if name in positional_only]
         kwargs = {name: values[role] for name, role in roles if name not in positional_only}
+        call = partial(self.function, *args, **kwargs)
         try:
-            result = self.function(*args, **kwargs)
+            result = self._call_in_middleware(call, events, session) if self.middleware else call()
         except SystemExit as error:
             raise self._exit_error(error) from error
         return self._await(result) if inspect.iscoroutine(result) else result
+
+    def _call_in_middleware(self, call: Callable[[], Any], events: Sequence[Any], session: Any) -> object:
+        handler_call = HandlerCall(self.name, events, session)
+        if _is_async(self.function):
+            return run_async_in_middleware(self.middleware, handler_call, call)
+        return run_in_middleware(self.middleware, handler_call, call)
 
     async def _await(self, coroutine: Awaitable[object]) -> object:
         try:
@@ -153,6 +168,9 @@ class HandlerRegistry:
     """
 
     def __init__(self) -> None:
+        self.middleware: list[Middleware] = []
+        self.all_atomic = True
+        self._modes: dict[str, Mode] = {}
         self.dead_letter_callback: Handler | None = None
         self.has_task: Callable[[str], bool] = lambda _: False
         self._by_type: dict[str, tuple[Handler, ...]] = {}
@@ -163,7 +181,7 @@ class HandlerRegistry:
         self.schemas: SchemaRegistry | None = None
 
     def add(self, handler: Handler) -> None:
-        """Add a handler. All handlers of an event run in one transaction, which records the event in the inbox once.
+        """Add a handler. If any handler of an event needs a transaction, all of them run in that transaction.
 
         Raises:
             InvalidHandlerError: The handler's session class is incompatible with that of other handlers (PB-040).
@@ -181,7 +199,20 @@ class HandlerRegistry:
             if record_name := find_record_name(handler.payload_type):
                 self._types_by_record_name.setdefault(record_name, set()).add(declared)
         self._update_session_class(handler)
-        self._by_type[handler.event_type] = (*self.for_type(handler.event_type), handler)
+        handlers = (*self.for_type(handler.event_type), handler._replace(middleware=self.middleware))
+        self._by_type[handler.event_type] = handlers
+        atomic = any(each.atomic for each in handlers)
+        self._modes[handler.event_type] = Mode(atomic, shares_batch=atomic or any(each.batched for each in handlers))
+        self.all_atomic = all(mode.atomic for mode in self._modes.values())
+
+    def mode_of(self, incoming: IncomingMessage) -> Mode:
+        """Return how a message's handlers run, judging only by its headers."""
+        if self.all_atomic:
+            return _ATOMIC
+        event_type = incoming.headers.get(TYPE) or to_plain(incoming.headers).get(TYPE)
+        if event_type is None:  # Its schema may still name a type, so choose a mode that suits every handler.
+            return Mode(any(mode.atomic for mode in self._modes.values()), shares_batch=False)
+        return self._modes.get(event_type, _ATOMIC)
 
     def _update_session_class(self, handler: Handler) -> None:
         """Keep the most specific Session subclass that any handler requires, because handlers share their session."""
@@ -255,6 +286,14 @@ def _function_name(function: object) -> str:
     return str(getattr(function, "__qualname__", None) or repr(function))
 
 
+def _routine_of(function: Callable[..., object]) -> object:
+    return function if inspect.isroutine(function) else getattr(function, "__call__", function)  # noqa: B004
+
+
+def _is_async(function: Callable[..., object]) -> bool:
+    return inspect.iscoroutinefunction(_routine_of(function))
+
+
 def _full_name(cls: type) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
 
@@ -286,6 +325,7 @@ class DecodedEvent(msgspec.Struct):
     source: str
     calls: Sequence[tuple[Handler, Received[Any]]]
     key: str | None = None
+    atomic: bool = True
     hold_hashes: tuple[int, ...] = ()
 
     @property
@@ -332,7 +372,8 @@ def decode_message(incoming: IncomingMessage, registry: HandlerRegistry, attempt
         if not _has_json_body(message) and not any(find_codec(handler.payload_type) for handler in handlers):
             raise MalformedMessageError(error.message, fix=error.how_to_fix) from error
         raise
-    return DecodedEvent(message.event_id, message.event_type, incoming.source, calls, incoming.key)
+    atomic = registry.mode_of(incoming).atomic
+    return DecodedEvent(message.event_id, message.event_type, incoming.source, calls, incoming.key, atomic)
 
 
 def _has_json_body(message: Message) -> bool:
@@ -353,8 +394,12 @@ def make_handler(
     function: Callable[..., object],
     local_names: Mapping[str, Any],
     kind: HandlerKind = HandlerKind(),
+    *,
+    atomic: bool | None = None,
 ) -> Handler:
     """Check a function and create its ``Handler``. ``local_names`` are the variables of the scope that defines it.
+
+    If ``atomic`` is None, the handler runs in a transaction if it takes a session or a connection.
 
     Raises:
         InvalidHandlerError: A parameter cannot be supplied, or the payload class is not for ``event_type`` (PB-040).
@@ -369,7 +414,13 @@ def make_handler(
     payload_type = signature.payload_type
     if payload_type is None:
         payload_type = Any if isinstance(event_type, str) else event_type
-    handler = Handler(function, type_name, payload_type, signature, kind.batched)
+    takes_session = len(signature.roles) > 1
+    handler = Handler(function, type_name, payload_type, signature, kind.batched, takes_session or bool(atomic))
+    if takes_session and atomic is False:
+        raise InvalidHandlerError(
+            f"The handler {handler.name!r} has atomic=False, but takes a session or connection.",
+            fix="Remove that parameter, or remove atomic=False.",
+        )
     if (declared := find_declared_type(handler.payload_type)) is not None and declared.name != type_name:
         raise InvalidHandlerError(
             f"The handler {handler.name!r} is registered for {type_name!r} but takes a payload of {declared.name!r}.",
@@ -432,8 +483,7 @@ class _SignatureReader:
         return HandlerSignature(tuple(roles), payload_type, frozenset(positional_only), session_class)
 
     def _check_function_kind(self) -> None:
-        function = self._function
-        routine = function if inspect.isroutine(function) else getattr(function, "__call__", function)  # noqa: B004
+        routine = _routine_of(self._function)
         if inspect.isgeneratorfunction(routine) or inspect.isasyncgenfunction(routine):
             raise InvalidHandlerError(
                 f"The handler {self._name!r} is a generator, so its body would never run.", fix="Remove the `yield`."

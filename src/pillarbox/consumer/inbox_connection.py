@@ -195,13 +195,19 @@ class InboxConnection:
         session: Session = (session_class or Session)(bind=connection, close_resets_only=False)
         return session
 
-    def call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session) -> None:
-        """Run a handler in the session's transaction. Raise HandlerTimeoutError (PB-049) if it takes too long."""
+    def call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session | None) -> None:
+        """Run a handler in the session's transaction, or without one. It may raise HandlerTimeoutError (PB-049)."""
         if self._watchdog is None:
             self._call(handler, events, session)
         else:
             interrupter = ThreadInterrupter(self._cancel_statement)
             self._run_with_watchdog(handler, events, lambda: self._call(handler, events, session), interrupter)
+
+    @contextmanager
+    def without_transaction(self) -> Iterator[None]:
+        """Surround handlers that run without a transaction. They may take hours, so do not keep a connection."""
+        self.close()
+        yield
 
     def _run_with_watchdog(
         self, handler: Handler, events: Sequence[HandlerArgument], run: Callable[[], None], interrupter: Interrupter
@@ -213,8 +219,8 @@ class InboxConnection:
             self.require_reconnect()  # the interrupt may have left the driver in an inconsistent state
             raise
 
-    def _call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session) -> None:
-        result = handler.call(events, session, session.connection)
+    def _call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session | None) -> None:
+        result = handler.call(events, session, lambda: session and session.connection())
         if hasattr(result, "__await__"):
             raise TypeError(f"The handler {handler.name!r} returned an awaitable, which will never be awaited.")
 
@@ -311,11 +317,10 @@ class AsyncInboxConnection(InboxConnection):
         self._async_wrappers = (async_connection, session)
         return session.sync_session
 
-    def call(self, handler: Handler, events: Sequence[HandlerArgument], _session: Session) -> None:
+    def call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session | None) -> None:
         """Run an async handler to completion, in a separate task so that it can be cancelled."""
-        assert self._async_wrappers is not None, "call begin() first"
-        connection, session = self._async_wrappers
-        coroutine: Any = handler.call(events, session, lambda: connection)
+        connection, async_session = self._async_wrappers if session and self._async_wrappers else (None, None)
+        coroutine: Any = handler.call(events, async_session, lambda: connection)
         interrupter = TaskInterrupter(asyncio.ensure_future(coroutine))
         if self._watchdog is None:
             interrupter.wait()

@@ -11,11 +11,13 @@ from enum import Enum
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
 from pillarbox.consumer.decoding import Received
+from pillarbox.consumer.failure_handling import Succeeded
 from pillarbox.consumer.handlers import DecodedEvent, Handler
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.db.errors import ErrorKind, classify_error
@@ -71,7 +73,7 @@ class DatabaseFailure(NamedTuple):
     lock_holder: str = ""
 
 
-Result = Applied | Duplicate | Held | Failed | DatabaseFailure
+Result = Applied | Succeeded | Duplicate | Held | Failed | DatabaseFailure
 
 BatchResult = dict[int, Result] | Failed | DatabaseFailure
 """One failure for the whole batch, or the results by index. An event whose index is missing was not attempted."""
@@ -89,6 +91,8 @@ def apply_events(inbox: InboxConnection, consumer: str, events: Sequence[Decoded
     If an event occurs twice in the batch, the second occurrence is a duplicate. A handler's exception is returned as
     ``Failed``. Interrupts such as KeyboardInterrupt roll back and propagate.
     """
+    if not events[0].atomic:
+        return _run_without_transaction(inbox, events)
     hashes = [key_hash for event in events for key_hash in event.hold_hashes]
     holds: set[int] | None = None if hashes else set()
     try:
@@ -102,6 +106,18 @@ def apply_events(inbox: InboxConnection, consumer: str, events: Sequence[Decoded
         return _apply_in_session(inbox, session, consumer, events, holds)
     finally:
         inbox.end(session)
+
+
+def _run_without_transaction(inbox: InboxConnection, events: Sequence[DecodedEvent]) -> BatchResult:
+    """Run the handlers of events that the caller has claimed. The caller also writes their inbox records."""
+    try:
+        with inbox.without_transaction():
+            for group in _plan_groups(events, range(len(events))):
+                _run_handlers(inbox, None, [events[index] for index in group])
+    except Exception as error:  # noqa: BLE001 - any exception from the user's code fails the events
+        return Failed(error)
+    faultpoints.reach("consumer.after-handler")
+    return dict.fromkeys(range(len(events)), Succeeded())
 
 
 def _session_class(events: Sequence[DecodedEvent]) -> type[Any] | None:
@@ -235,7 +251,7 @@ def group_by_type(
     return groups
 
 
-def _run_handlers(inbox: InboxConnection, session: Session, events: Sequence[DecodedEvent]) -> None:
+def _run_handlers(inbox: InboxConnection, session: Session | None, events: Sequence[DecodedEvent]) -> None:
     """Run all handlers for events of one type: event by event, or handler by handler if any handler is batched."""
     if not any(handler.batched for handler, _ in events[0].calls):
         for event in events:
@@ -249,11 +265,12 @@ def _run_handlers(inbox: InboxConnection, session: Session, events: Sequence[Dec
 
 
 def _run_handler(
-    inbox: InboxConnection, session: Session, handler: Handler, arguments: Sequence[Received[Any]]
+    inbox: InboxConnection, session: Session | None, handler: Handler, arguments: Sequence[Received[Any]]
 ) -> None:
     inbox.call(handler, arguments, session)
-    inbox.guard.check(handler.name)
-    session.flush()  # a constraint violation then fails this handler, and the next handler sees the new rows
+    if session is not None:
+        inbox.guard.check(handler.name)
+        session.flush()  # a constraint violation then fails this handler, and the next one sees the new rows
 
 
 # Errors
@@ -309,14 +326,20 @@ def _recover_from_early_commit(
     Later groups were not attempted. However, the commit included the inbox records of all groups. Delete the records of
     the current and later groups, so that their events do not count as applied.
     """
+
+    def delete_unfinished_records(connection: Connection) -> bool:
+        if not all(record_exists(connection, consumer, event_ids[index]) for group in groups for index in group):
+            return False
+        for group in groups[completed_count:]:
+            for index in group:
+                delete_record(connection, consumer, event_ids[index])
+        return True
+
+    inbox.require_reconnect()
+    inbox.end(session)
     try:
-        session.close()
-        with inbox.engine.begin() as connection:
-            if not all(record_exists(connection, consumer, event_ids[index]) for group in groups for index in group):
-                return Failed(error)  # the transaction was rolled back, for example after a deadlock
-            for group in groups[completed_count:]:
-                for index in group:
-                    delete_record(connection, consumer, event_ids[index])
+        if not inbox.write(delete_unfinished_records):
+            return Failed(error)  # the transaction was rolled back, for example after a deadlock
     except SQLAlchemyError as database_error:
         return _handle_database_error(inbox, database_error)
     applied = {index: Applied() for group in groups[:completed_count] for index in group}

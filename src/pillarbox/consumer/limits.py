@@ -4,6 +4,18 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass
+from typing import Final
+from weakref import WeakValueDictionary
+
+from sqlalchemy import Engine
+
+from pillarbox.db.dialects import dialect_of
+
+DEFAULT_WORKERS: Final = 5
+"""The default limit for handlers that need a thread or a connection. It is a third of SQLAlchemy's default pool."""
+
+DEFAULT_ASYNC_WORKERS: Final = 100
+"""The default limit for async handlers without a transaction. It equals httpx's and aiohttp's connection limits."""
 
 
 class SharedLimit:
@@ -42,6 +54,27 @@ class Limits:
     single_writer: bool = False
     shared_transactions: SharedLimit | None = None
     shared_others: SharedLimit | None = None
+
+
+_shared_limits: Final[WeakValueDictionary[tuple[str, int], SharedLimit]] = WeakValueDictionary()
+_shared_limits_lock: Final = threading.Lock()
+
+
+def choose_limits(workers: int | None, engine: Engine, *, all_atomic: bool) -> Limits:
+    """Return a consumer's limits. ``all_atomic`` is true if all of its handlers run in a transaction.
+
+    The default limits are shared by the consumers of one database in this process. An explicit ``workers`` is not.
+    """
+    single_writer = not dialect_of(engine).has_row_locks
+    if workers is not None:
+        return Limits(workers, 1 if single_writer else workers, single_writer)
+    transactions = 1 if single_writer else DEFAULT_WORKERS
+    total = DEFAULT_ASYNC_WORKERS if engine.dialect.is_async and not all_atomic else transactions
+    with _shared_limits_lock:
+        shared = [
+            _shared_limits.setdefault((str(engine.url), size), SharedLimit(size)) for size in (transactions, total)
+        ]
+    return Limits(total, transactions, single_writer, *shared)
 
 
 class Slots:

@@ -131,6 +131,7 @@ class ConsumerLoop:
             runtime.pause_flag,
             batch=settings.batch,
             ack_batch=self._ack_batch_size,
+            mode_of=handlers.mode_of,
         )
         self._database_outage = outage = DatabaseOutage(name, monotonic, policy.rng)
         processor = Processor(name, handlers, policy, queue, runtime.instruments, outage, monotonic)

@@ -82,7 +82,7 @@ class ParkingWorker:
     def work(self, inbox: InboxConnection) -> None:
         """Do the work that `WorkQueue.begin_parking` has announced. Database errors only postpone it."""
         try:
-            if limit := self._queue.begin_claiming():
+            if (limit := self._queue.begin_claiming()) is not None:
                 self._claimer.claim_due_holds(inbox, limit)
             self._store_all(self._queue.take_writes(), inbox)
         finally:
@@ -156,7 +156,7 @@ class ParkingWorker:
             self._outage.record_success()
             self._count(plan, result, failed_ids)
             claimed = {write: event for write, event in plan.claims.items() if event.event_id in result.first}
-            claims = {write: Claim(event.key_hash, started_at) for write, event in claimed.items()}
+            claims = {write: Claim(event.key_hash, started_at) for write, event in claimed.items() if write.wants_claim}
             self._queue.complete_writes(writes, claims)
 
     def _plan(self, writes: Sequence[Write]) -> _Plan:
@@ -166,14 +166,17 @@ class ParkingWorker:
             if write.claim is not None:
                 event_id, finished = first.event_id, write.claim.finished
                 release = Release(write.claim.key_hash, finished, (event_id, failure) if failure else None)
-                if not failure:
+                if not isinstance(write.step, Park):
                     unrecorded = [event_id] if isinstance(write.step, Succeeded) else []
                     release = release._replace(finished=[*finished, event_id], unrecorded=unrecorded)
                 plan.releases.append((first, release))
                 continue
             events = [(job, _to_new_event(job, failure if job is first else job.failure)) for job in write.jobs]
+            if write.running:
+                events.insert(0, (write.running, _to_new_event(write.running, None)))
             plan.new_events.extend(events)
-            if write.wants_claim and (event := events[0][1]).key_hash not in claimed_hashes:
+            event = events[0][1]
+            if write.running or (write.wants_claim and event.key_hash not in claimed_hashes):
                 claimed_hashes.add(event.key_hash)
                 plan.claims[write] = event
         return plan

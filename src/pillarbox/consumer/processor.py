@@ -17,6 +17,7 @@ from pillarbox.consumer.failure_handling import (
     NotAttempted,
     Park,
     Postpone,
+    Succeeded,
     WaitForDatabase,
     choose_error_action,
     decide_after_failure,
@@ -44,6 +45,7 @@ from pillarbox.consumer.monitoring import Instruments
 from pillarbox.consumer.scheduler import Job
 from pillarbox.consumer.settings import FailurePolicy
 from pillarbox.consumer.work_queue import JobOutcome, WorkQueue
+from pillarbox.db.errors import is_deadlock
 from pillarbox.db.schema import sanitize_text
 from pillarbox.errors import (
     DatabaseUnavailableError,
@@ -62,6 +64,10 @@ _log = get_logger("pillarbox.consumer")
 DecodedJob = tuple[Job, DecodedEvent]
 ProcessJobs = Callable[[Sequence[Job], InboxConnection], list[JobOutcome]]
 
+MAX_DEADLOCKS: Final = 5
+"""How often an event is retried at once after a deadlock or serialization failure, before that counts as an attempt."""
+
+_DEADLOCK_RETRY: Final = retry.RetryPolicy(base=0.02, cap=0.5)
 _MAX_UNKNOWN_TYPES: Final = 1_000
 _FINISHED: Final = Finished()
 
@@ -200,7 +206,7 @@ class Processor:
             results = self._instruments.apply_events(inbox, (event,))
             step = self._next_step(job, results[0] if isinstance(results, dict) else results)
             outcomes.append((job, step))
-            if not isinstance(step, Finished):
+            if not isinstance(step, Finished | Succeeded):
                 database_is_down = isinstance(step, WaitForDatabase)
                 blocked_queues.add(id(job.queue))
         return outcomes
@@ -215,11 +221,13 @@ class Processor:
         return [(job, _FINISHED) for job in jobs]
 
     def _next_step(self, job: Job, result: Result) -> NextStep:
-        if not isinstance(result, DatabaseFailure):
+        if job.atomic and not isinstance(result, DatabaseFailure):
             self._outage.record_success()
         match result:
             case Applied():
                 return self._after_applying([job])[0][1]
+            case Succeeded():
+                return result
             case Duplicate():
                 self._queue.increment("duplicates")
                 return _FINISHED
@@ -233,12 +241,17 @@ class Processor:
     def _after_handler_failure(self, job: Job, error: Exception, *, final: bool) -> NextStep:
         if isinstance(error, UnknownTaskError):
             return self._wait_for_handler(job, error.name, error)
+        if job.atomic and not final and job.waits < MAX_DEADLOCKS and is_deadlock(error):
+            job.waits, job.isolated = job.waits + 1, True
+            _log.info("consumer %s: %s conflicted with another transaction, retrying now", self._name, job.incoming)
+            return Postpone(_DEADLOCK_RETRY.delay(job.waits, self._policy.rng()))
         action = "dead_letter" if final else choose_error_action(error, self._policy.on_error)
         if action == "drop":
             self._queue.increment("dropped")
             _log.warning("consumer %s: %s was dropped: %s", self._name, job.incoming, format_reason(error))
             return _FINISHED
-        may_be_outage = isinstance(error, DatabaseUnavailableError) and not final  # `Effects` raises this error.
+        # `Effects` raises DatabaseUnavailableError. Without a transaction, the handler has its own connections.
+        may_be_outage = action == "retry" and (isinstance(error, DatabaseUnavailableError) or not job.atomic)
         return self._park_failed(job, error, retry=action == "retry", may_be_outage=may_be_outage)
 
     def _after_database_failure(self, job: Job, failure: DatabaseFailure) -> NextStep:

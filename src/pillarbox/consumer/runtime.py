@@ -18,12 +18,13 @@ from sqlalchemy.pool import SingletonThreadPool
 from pillarbox.brokers.consuming import IncomingMessage, PrefetchingSource, Source
 from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.registry import Broker, make_source, may_reach, scheme_of
+from pillarbox.consumer.failure_handling import Succeeded
 from pillarbox.consumer.handlers import HandlerRegistry, Unhandled, decode_message
 from pillarbox.consumer.heartbeat import send_heartbeats
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
 from pillarbox.consumer.lifecycle import Flag
-from pillarbox.consumer.limits import Limits
+from pillarbox.consumer.limits import choose_limits
 from pillarbox.consumer.loop import MIN_RECONNECT_SECONDS, POLL_SECONDS, ConsumerLoop
 from pillarbox.consumer.monitoring import ConsumerStats, Instruments, LoopState, evaluate_health
 from pillarbox.consumer.poison_detection import is_crash_loop
@@ -32,7 +33,6 @@ from pillarbox.consumer.starting import StartAt, open_at_latest
 from pillarbox.consumer.workers import AsyncWorkers, ThreadWorkers, Workers
 from pillarbox.db.consumer_engine import consumer_async_engine, consumer_engine, is_async_url
 from pillarbox.db.credentials import Database
-from pillarbox.db.dialects import dialect_of
 from pillarbox.db.engines import is_in_memory
 from pillarbox.db.errors import translate_error
 from pillarbox.db.inspection import detect_capabilities
@@ -40,6 +40,7 @@ from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.errors import InvalidConsumerError, PillarboxError
 from pillarbox.events.message import Message, to_headers
 from pillarbox.inbox.claims import Claimant
+from pillarbox.inbox.deduplication_sql import find_records, insert_records
 from pillarbox.logs import get_logger
 from pillarbox.relay.health import Health
 
@@ -53,6 +54,8 @@ class ConsumerRuntime:
     """
 
     connection_class: ClassVar = InboxConnection
+    atomic_by_default: ClassVar = False
+    """Whether a handler that takes neither a session nor a connection runs in a transaction."""
 
     def __init__(
         self,
@@ -139,9 +142,7 @@ class ConsumerRuntime:
         with closing(self._create_workers()) as workers:
             workers.with_connection(InboxConnection.check)
             claimant, crash_loop = workers.with_connection(self._inspect_database)
-            limits = Limits(self.settings.workers, self.settings.workers)
-            if not dialect_of(workers.engine).has_row_locks:
-                limits = Limits(self.settings.workers, 1, single_writer=True)
+            limits = choose_limits(self.settings.workers, workers.engine, all_atomic=self.handlers.all_atomic)
             open_source = partial(self._open_source, workers, broker_prefetch(self.settings, limits.workers))
             loop = ConsumerLoop(self, open_source, workers, limits, claimant, crash_loop=crash_loop)
 
@@ -262,7 +263,14 @@ class ConsumerRuntime:
         if isinstance(event, Unhandled):
             stats.unhandled += 1
             return
+        ids = [event.event_id]
+        if not event.atomic and inbox.read(partial(find_records, consumer=self.name, event_ids=ids)):
+            stats.duplicates += 1
+            return
         match apply_event(inbox, self.name, event):
+            case Succeeded():
+                inbox.write(partial(insert_records, consumer=self.name, event_ids=ids))
+                stats.applied += 1
             case Applied():
                 stats.applied += 1
             case Duplicate():

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
 from heapq import heappop, heappush
 from operator import attrgetter
+from typing import NamedTuple
 
 import msgspec
 
@@ -44,6 +45,13 @@ class Step(IntEnum):
     """Run the handlers of a claimed event without a transaction."""
 
 
+class Mode(NamedTuple):
+    """Whether an event's handlers run in a transaction, and whether a worker may take the event with others."""
+
+    atomic: bool = True
+    shares_batch: bool = True
+
+
 # These are structs, because they are created for each message and a struct is several times faster to create.
 
 
@@ -54,6 +62,7 @@ class Claim(msgspec.Struct, eq=False):
         renewed_at: The monotonic time at which the lease began or was last renewed.
         is_retry: False if the event came straight from the broker, and was claimed when it was parked.
         crashes: The number of processes that crashed while they had claimed the first event.
+        is_pending: True until the claim is stored. Only the claim on an event that is already running can be pending.
         finished: The IDs of the events that are finished, but still have their parked row.
     """
 
@@ -61,6 +70,7 @@ class Claim(msgspec.Struct, eq=False):
     renewed_at: float
     is_retry: bool = False
     crashes: int = 0
+    is_pending: bool = False
     finished: list[str] = []
 
 
@@ -161,21 +171,21 @@ class Scheduler:
         free = self._max_messages - len(self._jobs) + self._retry_count
         return 0 if self._bytes >= self._max_bytes else max(0, free)
 
-    def add(self, incoming: IncomingMessage, *, atomic: bool = True, claim_first: bool = False) -> Job:
+    def add(self, incoming: IncomingMessage, mode: Mode = Mode(), *, claim_first: bool = False) -> Job:
         """Queue a message behind the other messages of its source and key."""
         queue, size = self._queue_for(incoming), len(incoming.body) + OVERHEAD_BYTES
-        step = Step.CLAIM if claim_first or not atomic else Step.APPLY_NEW
-        job = Job(incoming, self._next_sequence, queue, size, step, atomic)
+        step = Step.CLAIM if claim_first or not mode.atomic else Step.APPLY_NEW
+        job = Job(incoming, self._next_sequence, queue, size, step, mode.atomic, isolated=not mode.shares_batch)
         self._bytes += size
         self._append(job)
         return job
 
-    def add_retries(self, claim: Claim, events: Iterable[tuple[ParkedEvent, IncomingMessage, bool]]) -> None:
-        """Queue the parked events of a claim, each with its message and whether it needs a transaction."""
+    def add_retries(self, claim: Claim, events: Iterable[tuple[ParkedEvent, IncomingMessage, Mode]]) -> None:
+        """Queue the parked events of a claim, each with its message and mode."""
         queue = KeyQueue(None)
-        for parked, incoming, atomic in events:
-            isolated = parked.attempts > 0 or claim.crashes > 0
-            job = Job(incoming, self._next_sequence, queue, 0, atomic=atomic, parked=parked, isolated=isolated)
+        for parked, incoming, mode in events:
+            isolated = parked.attempts > 0 or claim.crashes > 0 or not mode.shares_batch
+            job = Job(incoming, self._next_sequence, queue, 0, atomic=mode.atomic, parked=parked, isolated=isolated)
             job.set_claim(claim)
             self._retry_count += 1
             self._append(job)
@@ -207,10 +217,19 @@ class Scheduler:
         taken.sort(key=attrgetter("sequence"))
         return taken
 
+    def take_unordered(self, step: Step, max_size: int) -> list[Job]:
+        """Start all ready jobs of a step that have no ordering key, unless they are larger than ``max_size``."""
+        ready, taken = self._ready[step], list[Job]()
+        for _ in range(len(ready)):
+            queue = ready.popleft()
+            if queue.ordering_key is None and queue.jobs[0].size <= max_size:
+                taken += self._start(queue, [queue.jobs[0]])
+            else:
+                ready.append(queue)
+        return taken
+
     def take_waiting(self, queue: KeyQueue, max_size: int) -> list[Job]:
-        """Start the jobs that wait in a queue, up to the first one that is larger than ``max_size``."""
-        if queue.scheduled:
-            self._ready[queue.jobs[0].step].remove(queue)
+        """Start the jobs that wait behind a job in progress, up to the first one that is larger than ``max_size``."""
         jobs: list[Job] = []
         for job in queue.jobs:
             if not job.in_progress:

@@ -30,9 +30,11 @@ class ConsumerSettings:
     """The concurrency, buffer sizes and timeouts of a consumer.
 
     Args:
-        workers: The number of handlers that run at the same time, each with its own database connection.
-            Events with the same key are still handled in order. Defaults to 1.
-        batch: The maximum number of events in one transaction. Defaults to 1.
+        workers: The most handlers that run at the same time. Events with the same key are still handled in order.
+            With 1, handlers run one after the other. By default, the consumers of one database in a process share
+            5 workers, and 100 for async handlers without a transaction; each consumer can always use one. On SQLite,
+            the default for threads is 1, and only one handler at a time runs in a transaction.
+        batch: The maximum number of events in one transaction, or in one call of a batch handler. Defaults to 1.
         prefetch: The maximum number of messages that are fetched but not yet finished. Defaults to 100.
             A value below ``2 * workers * batch`` is increased to that number. RabbitMQ and NATS deliver this many
             unacknowledged messages, or ``4 * workers * batch`` if that is more.
@@ -60,7 +62,7 @@ class ConsumerSettings:
         ... )
     """
 
-    workers: int = 1
+    workers: int | None = None
     batch: int = 1
     prefetch: int = 100
     prefetch_bytes: int = 64 * 1024 * 1024
@@ -77,7 +79,7 @@ class ConsumerSettings:
                     f"{name} must be > 0 seconds, got {seconds}.", fix="Pass a positive number, or omit the setting."
                 )
         for name in ("workers", "batch", "prefetch", "prefetch_bytes"):
-            if (value := getattr(self, name)) < 1:
+            if (value := getattr(self, name)) is not None and value < 1:
                 raise InvalidConsumerError(
                     f"{name} must be at least 1, got {value}.", fix="Pass a positive integer, or omit the setting."
                 )

@@ -33,9 +33,9 @@ from pillarbox.consumer.failure_handling import (
 from pillarbox.consumer.lifecycle import Flag
 from pillarbox.consumer.limits import Limits, Slots
 from pillarbox.consumer.monitoring import ConsumerStats
-from pillarbox.consumer.scheduler import Claim, Job, KeyQueue, Scheduler, Step
+from pillarbox.consumer.scheduler import Claim, Job, KeyQueue, Mode, Scheduler, Step
 from pillarbox.inbox.claims import ClaimedHold
-from pillarbox.inbox.parking import STATEMENT_BYTES
+from pillarbox.inbox.parking import STATEMENT_BYTES, hash_key
 
 JobOutcome = tuple[Job, NextStep]
 Wake = Callable[[], object]
@@ -47,8 +47,17 @@ REFILL_FRACTION: Final = 0.25
 HELD_WRITE_DELAY_SECONDS: Final = 0.02
 """How long an event behind a hold waits for others that can be parked in the same transaction."""
 
+POLL_SECONDS: Final = 1.0
+"""How often a process looks for holds that another process or an operator has made due."""
+
 STALL_SECONDS: Final = 1.0
 """Workers count as stalled if all of them are busy and none has finished for this long."""
+
+MAX_FRACTION_FOR_SLOW_HANDLERS: Final = 0.25
+"""Events that only wait for a slow handler are parked until this fraction of the limits on parked events is used."""
+
+MAX_EVENTS_FOR_OTHER_PROCESSES: Final = 1_000
+"""A process with stalled workers parks unordered events for other processes until this many events are parked."""
 
 
 class Write(msgspec.Struct, eq=False):
@@ -59,6 +68,7 @@ class Write(msgspec.Struct, eq=False):
         step: The outcome of the first job.
         claim: The claim to release. None if the jobs come from the broker and have to be parked.
         wants_claim: Claim the first job when it is parked, so that it can run next.
+        running: A running job of the same key. It is parked and claimed before ``jobs``, but is not finished.
         due: The monotonic time by which to store it, or after an error, the time of the next try.
         errors: The number of failed tries.
         problem: The latest error, for health checks.
@@ -68,6 +78,7 @@ class Write(msgspec.Struct, eq=False):
     step: NextStep
     claim: Claim | None = None
     wants_claim: bool = False
+    running: Job | None = None
     due: float = 0.0
     errors: int = 0
     problem: str = ""
@@ -81,11 +92,12 @@ class WorkQueue:
         pause: While this is set, workers do not get jobs and ``free_slots`` is 0.
         batch: The maximum number of messages in one transaction.
         ack_batch: Wake the polling thread when this many messages are ready to be acknowledged.
-        is_atomic: Returns whether a message's handlers run in a transaction.
+        mode_of: Returns how a message's handlers run.
 
     Attributes:
         start_worker: Called if there is work but no idle worker. The new worker must call `take`.
-        parking_is_full: While this is true, ``free_slots`` is 0.
+        parked_events: The number of the consumer's parked events.
+        parked_fraction: How much of the limits on parked events is used. From 1 on, ``free_slots`` is 0.
     """
 
     def __init__(
@@ -99,11 +111,12 @@ class WorkQueue:
         *,
         batch: int,
         ack_batch: int,
-        is_atomic: Callable[[IncomingMessage], bool] = lambda _: True,
+        mode_of: Callable[[IncomingMessage], Mode] = lambda _: Mode(),
     ) -> None:
         self.start_worker: Wake = lambda: None
         self.wake_parking_worker: Wake = lambda: None
-        self.parking_is_full = False
+        self.parked_events = 0
+        self.parked_fraction = 0.0
         self._scheduler = scheduler
         self._limits = limits
         self._slots = Slots(limits)
@@ -113,7 +126,7 @@ class WorkQueue:
         self._clock = clock
         self._batch = batch
         self._ack_batch = ack_batch
-        self._is_atomic = is_atomic
+        self._mode_of = mode_of
         self._min_slots_to_refill = scheduler.free_slots * REFILL_FRACTION
         self._lock = threading.Lock()
         self._wake_polling_thread = threading.Condition(self._lock)
@@ -124,7 +137,7 @@ class WorkQueue:
         self._writes: list[Write] = []
         self._claims: dict[int, Claim] = {}
         self._releasing = 0  # the number of claims that only wait for their release
-        self._claim_at = 0.0
+        self._claim_at = self._last_claim_at = self._stall_checked_at = 0.0
         self._is_parking = self._parking_worker_sleeps = False
         self._parking_worker_wakes_at = 0.0
         self._finished: list[IncomingMessage] = []
@@ -144,7 +157,7 @@ class WorkQueue:
                 if self._closed:
                     self._idle_workers.pop()()
                 return []
-            jobs = self._scheduler.take(now, 1 if step is Step.RUN_CLAIMED else self._batch, step)
+            jobs = self._scheduler.take(now, self._batch, step)
             if _is_retry(jobs[0]):
                 self._slots.start_retry()
             for job in jobs:
@@ -243,8 +256,11 @@ class WorkQueue:
         """Return the writes to store now. Each must be passed to `complete_writes` or `postpone_writes`."""
         with self._lock:
             now = self._clock.monotonic()
-            due = [write for write in self._writes if not write.errors or write.due <= now or self._closed]
-            self._writes = [write for write in self._writes if write.errors and write.due > now and not self._closed]
+            due, waiting = list[Write](), list[Write]()
+            for write in self._writes:
+                must_wait = write.errors and write.due > now and not self._closed
+                (waiting if must_wait or (write.claim and write.claim.is_pending) else due).append(write)
+            self._writes = waiting
             for write in due:
                 queue, step = write.jobs[0].queue, write.step
                 holds_key = isinstance(step, Park) and (step.failure is None or step.failure.holds_key)
@@ -263,6 +279,10 @@ class WorkQueue:
             was_full = self._free_slots(now) == 0
             for write in writes:
                 first = write.jobs[0]
+                if write.running and write.running.claim:
+                    self._acknowledge(write.running)
+                    write.running.set_claim(write.running.claim)
+                    write.running.claim.is_pending = False
                 if write.claim is not None:
                     del self._claims[write.claim.key_hash]
                     self._releasing -= 1
@@ -297,14 +317,14 @@ class WorkQueue:
             self._claim_at = min(self._claim_at, now + seconds)
             self._notify_parking_worker(now)
 
-    def begin_claiming(self) -> int:
-        """Return how many holds to claim now. If that is not 0, the caller must then call `claim_after`."""
+    def begin_claiming(self) -> int | None:
+        """Return how many holds to claim, or None if it is too early to look. Otherwise call `claim_after` later."""
         with self._lock:
             now = self._clock.monotonic()
-            limit = self._free_retries(now) if self._claim_at <= now else 0
-            if limit:
-                self._claim_at = inf
-            return limit
+            if self._claiming_due(now) > now:
+                return None
+            self._claim_at, self._last_claim_at = inf, now
+            return self._free_retries(now)
 
     def add_retries(self, holds: Iterable[ClaimedHold], claimed_at: float) -> None:
         """Queue the events of holds that the parking worker began to claim at the time ``claimed_at``."""
@@ -316,7 +336,7 @@ class WorkQueue:
                 for parked in hold.events:
                     message = (parked.source, parked.headers, parked.body, parked.key)
                     incoming = IncomingMessage(*message, None, redelivered=True, origin=parked.origin)
-                    events.append((parked, incoming, self._is_atomic(incoming)))
+                    events.append((parked, incoming, self._mode_of(incoming)))
                 self._scheduler.add_retries(claim, events)
             self._notify_worker(now)
 
@@ -348,8 +368,11 @@ class WorkQueue:
                 self._progress_at = now
             self._stats.received += len(messages)
             for incoming in messages:
-                self._scheduler.add(incoming, atomic=self._is_atomic(incoming), claim_first=claim_first)
+                self._scheduler.add(incoming, self._mode_of(incoming), claim_first=claim_first)
             self._notify_worker(now)
+            if now - self._stall_checked_at >= STALL_SECONDS / 10 and self._may_start(now):
+                self._stall_checked_at = now
+                self._park_behind_slow_handlers(now)
             self._notify_parking_worker(now)
 
     def remove_revoked(self, is_assigned: Callable[[IncomingMessage], bool]) -> None:
@@ -449,6 +472,33 @@ class WorkQueue:
         if job.needs_ack:
             self._finished.append(job.incoming)
 
+    def _park_behind_slow_handlers(self, now: float) -> None:
+        """Park the events that only wait for slow handlers, if that lets other keys or other processes continue."""
+        if self.parked_fraction >= MAX_FRACTION_FOR_SLOW_HANDLERS or self._is_writer_busy():
+            return
+        if now - self._progress_at > STALL_SECONDS and self.parked_events < MAX_EVENTS_FOR_OTHER_PROCESSES:
+            for step, atomic in ((Step.APPLY_NEW, True), (Step.CLAIM, False)):
+                if not self._slots.is_free(atomic=atomic):
+                    unordered = self._scheduler.take_unordered(step, STATEMENT_BYTES)
+                    self._writes += (Write([job], Park()) for job in unordered)
+        is_full = self._scheduler.free_slots <= self._min_slots_to_refill
+        if not is_full or len(self._slots) >= self._limits.workers or self._new_events_wait(now):
+            return
+        for job in self._running:
+            queue = job.queue
+            is_slow = now - job.started_at > STALL_SECONDS and job.size <= STATEMENT_BYTES
+            if is_slow and queue.ordering_key and queue.in_progress == 1:
+                key_hash = hash_key(*queue.ordering_key)
+                if (job.claim or key_hash not in self._claims) and (
+                    jobs := self._scheduler.take_waiting(queue, STATEMENT_BYTES)
+                ):
+                    # The running event must be parked first, or it would be redelivered behind the others.
+                    self._writes.append(Write(jobs, Park(), running=None if job.claim else job))
+                    job.claim = self._claims[key_hash] = job.claim or Claim(key_hash, now, is_pending=True)
+
+    def _is_writer_busy(self) -> bool:
+        return self._limits.single_writer and self._slots.transactions > 0
+
     def _may_start(self, now: float) -> bool:
         return not (self.closed or self._pause.is_set() or now < self._database_retry_at)
 
@@ -484,14 +534,18 @@ class WorkQueue:
 
     def _parking_due(self, now: float) -> float:
         """Return the time at which the parking worker has work."""
-        if self._limits.single_writer and self._slots.transactions:
+        if self._is_writer_busy():
             return inf
-        due = min(write.due for write in self._writes) if self._writes else inf
         if self._scheduler.is_ready(now, Step.CLAIM) and self._free_claims(now) > self._count_wanted_claims():
-            due = now
-        elif self._claim_at < due and (self._claim_at > now or self._free_retries(now)):
-            due = self._claim_at
-        return max(due, self._database_retry_at)
+            return max(now, self._database_retry_at)
+        writes = (write.due for write in self._writes if not (write.claim and write.claim.is_pending))
+        return max(min((self._claiming_due(now), *writes)), self._database_retry_at)
+
+    def _claiming_due(self, now: float) -> float:
+        """Return when to look for due holds. A process that cannot claim any still looks, to notice an outage."""
+        if self._claim_at > now or self._free_retries(now):
+            return self._claim_at
+        return self._last_claim_at + POLL_SECONDS
 
     def _count_wanted_claims(self) -> int:
         return sum(write.wants_claim for write in self._writes)
@@ -517,7 +571,7 @@ class WorkQueue:
             self._wake_polling_thread.notify()
 
     def _free_slots(self, now: float) -> int:
-        free = 0 if self._pause.is_set() or self.parking_is_full else self._scheduler.free_slots
+        free = 0 if self._pause.is_set() or self.parked_fraction >= 1 else self._scheduler.free_slots
         return 0 if free < self._min_slots_to_refill and self._new_events_wait(now) else free
 
 

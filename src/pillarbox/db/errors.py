@@ -62,6 +62,7 @@ _MYSQL_CODES: Final = {
     **dict.fromkeys((2002, 2003, 2005, 2006, 2013, 2014, 2026, 2045, 2055), ErrorKind.UNAVAILABLE),
     **dict.fromkeys((9001, 9002, 9006), ErrorKind.UNAVAILABLE),  # ProxySQL could not reach a backend server.
 }
+_DEADLOCK_CODES: Final = ("40001", "40P01", 1020, 1213, 3101)
 _MYSQL_CLIENT_ERRORS: Final = range(2000, 3000)
 _MYSQL_DISK_FULL: Final = (3, 1021, 1114, 3019, 3675)
 _MYSQL_FILE_ERRORS: Final = (14, 1026, 1030, 1180)
@@ -126,6 +127,19 @@ def classify_error(error: BaseException) -> ErrorKind:
 def sqlstate_of(driver_error: BaseException | None) -> str | None:
     """Return the SQLSTATE of a driver's error, if it has one. psycopg2 calls it ``pgcode``."""
     return getattr(driver_error, "sqlstate", None) or getattr(driver_error, "pgcode", None)
+
+
+def is_deadlock(error: BaseException) -> bool:
+    """Return True if the error, or one that led to it, is a deadlock or a serialization failure."""
+    cause: BaseException | None = error
+    for _ in range(5):
+        if cause is None:
+            break
+        code = cause.args[0] if cause.args and isinstance(cause.args[0], int) else sqlstate_of(cause)
+        if code in _DEADLOCK_CODES and not isinstance(cause, LookupError | ValueError):
+            return True
+        cause = cause.__cause__ or cause.__context__
+    return False
 
 
 def rejects_all_writes(error: BaseException) -> bool:

@@ -6,7 +6,8 @@ import inspect
 import re
 import time
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from django.apps import apps
-from django.db import Error, connections, reset_queries
+from django.db import Error, close_old_connections, connections, reset_queries
 from django.utils.module_loading import module_has_submodule
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
@@ -99,18 +100,43 @@ class _DjangoConnection(InboxConnection):
             db.settings_dict = settings
 
     def _open(self) -> Connection:
-        """Reconnect this thread with timeouts. Other threads keep the project's settings.
+        self._use_own_settings()
+        return super()._open()
 
-        The connection bypasses Django's pool, whose idle connections would hang after a failover.
+    def _use_own_settings(self) -> None:
+        """Make this thread reconnect with timeouts. Other threads keep the project's settings.
+
+        The connection bypasses Django's pool. That leaves the pool to web requests, and its idle connections would hang
+        after a failover.
         """
         db = self._db
-        if self.dialect.has_server and not db.in_atomic_block:
+        if self.dialect.has_server and not db.in_atomic_block and not self._replaced_settings:
             db.close()
             options = timeout_arguments(self.engine.dialect.driver) | db.settings_dict["OPTIONS"]
             options.pop("pool", None)
             self._replaced_settings = db, db.settings_dict
             db.settings_dict = db.settings_dict | {"OPTIONS": options}
-        return super()._open()
+
+    @contextmanager
+    def without_transaction(self) -> Iterator[None]:
+        """Clean up this thread's connections before and after the handlers, as Django does around a request."""
+        if self._db.in_atomic_block:  # The connection belongs to a TestCase.
+            yield
+            return
+        if self._connection is not None:
+            self.close()
+        self._use_own_settings()
+        reset_queries()
+        close_old_connections()
+        try:
+            yield
+        finally:
+            for db in connections.all(initialized_only=True):
+                if db.in_atomic_block:  # After an interrupt, Django would treat all later blocks as nested in this one.
+                    del connections[db.alias]
+                    db.close()
+                    self.close()
+            close_old_connections()
 
     def _connect(self) -> Connection:
         """Return the worker's connection, after cleaning up old connections as Django does between requests.
@@ -142,7 +168,10 @@ class _DjangoConnection(InboxConnection):
             connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
         super()._prepare_write(connection)
 
-    def _call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session) -> None:
+    def _call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session | None) -> None:
+        if session is None:
+            super()._call(handler, events, session)
+            return
         db = self._db
         self._statement_error = None
         depth, callback_count = len(db.atomic_blocks), len(db.run_on_commit)
@@ -187,6 +216,7 @@ def _run_on_commit_callback(function: Callable[[], object], handler_description:
 
 class _DjangoRuntime(ConsumerRuntime):
     connection_class = _DjangoConnection
+    atomic_by_default = True
 
     def is_async(self) -> bool:
         """Return False, because Django's transactions are synchronous."""
@@ -218,7 +248,8 @@ class _DjangoRuntime(ConsumerRuntime):
 class Consumer(consume.Consumer):
     """A `pillarbox.Consumer` whose handlers use the Django ORM. Create it in an app's ``consumers.py``.
 
-    Each handler runs inside ``transaction.atomic(using)``, together with the event's inbox record.
+    Each handler runs inside ``transaction.atomic(using)``, together with the event's inbox record. A handler that
+    is registered with ``on(..., atomic=False)`` runs in autocommit mode instead, and at least once.
 
     Args:
         name: The consumer's name, which identifies its inbox records.
@@ -274,8 +305,10 @@ class Consumer(consume.Consumer):
             schema_registry=schema_registry or conf.current().values["SCHEMA_REGISTRY"],
         )
 
-    def _register(self, event_type: type | str, local_names: Mapping[str, Any], *, batched: bool) -> Callable[[H], H]:
-        register: Callable[[H], H] = super()._register(event_type, local_names, batched=batched)
+    def _register(
+        self, event_type: type | str, local_names: Mapping[str, Any], *, batched: bool, atomic: bool | None
+    ) -> Callable[[H], H]:
+        register: Callable[[H], H] = super()._register(event_type, local_names, batched=batched, atomic=atomic)
 
         def validate_and_register(function: H) -> H:
             if inspect.iscoroutinefunction(function):

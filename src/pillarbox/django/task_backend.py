@@ -30,6 +30,7 @@ from pillarbox.django.consumer import Consumer, import_module_attributes
 from pillarbox.django.transactions import find_atomic_aliases
 from pillarbox.errors import (
     ConfigError,
+    DeserializationError,
     EngineMismatchError,
     InvalidConsumerError,
     InvalidEventError,
@@ -148,8 +149,8 @@ class TaskBackend(BaseTaskBackend):
 class TaskConsumer(Consumer):
     """A consumer that runs the tasks of one queue. Create it in an app's ``consumers.py``.
 
-    Its name is ``tasks-<queue>``, or ``tasks-<backend>-<queue>`` for a backend other than ``default``. Each task runs
-    inside ``transaction.atomic()``, together with its inbox record, so its database writes take effect once.
+    Its name is ``tasks-<queue>``, or ``tasks-<backend>-<queue>`` for a backend other than ``default``. A task runs in
+    autocommit mode, as with other backends, and at least once: after a crash it runs again.
 
     The consumer imports each app's ``tasks.py``, but never a module that a message names. It runs only functions that
     are declared with ``@task`` for its queue and backend, or that the application moved there with ``task.using()``.
@@ -157,6 +158,8 @@ class TaskConsumer(Consumer):
     Args:
         queue: The queue's name. Defaults to ``"default"``.
         backend: The key of a `TaskBackend` in the ``TASKS`` setting. Defaults to ``"default"``.
+        atomic: Run each task inside ``transaction.atomic()``, together with its inbox record, so that its database
+            writes take effect once. Defaults to False.
         broker: The broker to read from. Defaults to ``PILLARBOX["BROKER"]``.
         settings: Concurrency, batching and timeouts. Defaults to ``ConsumerSettings()``.
         failures: How to retry and when to give up. Defaults to ``FailurePolicy()``.
@@ -177,6 +180,7 @@ class TaskConsumer(Consumer):
         queue: str = "default",
         *,
         backend: str = "default",
+        atomic: bool = False,
         broker: str | Broker | None = None,
         settings: ConsumerSettings | None = None,
         failures: FailurePolicy | None = None,
@@ -199,8 +203,8 @@ class TaskConsumer(Consumer):
             failures=failures,
             broker_options=broker_options,
         )
-        self._queue, self._backend = queue, backend
-        self.on(TaskCall)(self._run_task)
+        self._queue, self._backend, self._atomic = queue, backend, atomic
+        self.on(TaskCall, atomic=atomic)(self._run_task)
         self._runtime.handlers.has_task = lambda name: _find_task(name) is not None
         for app in apps.get_app_configs():
             if module_has_submodule(app.module, "tasks"):
@@ -227,7 +231,8 @@ class TaskConsumer(Consumer):
             status=TaskResultStatus.RUNNING,
             started_at=now,
             last_attempted_at=now,
-            worker_ids=[f"{socket.gethostname()[:50]}:{os.getpid()}"],
+            # Django counts the attempts by this list. The workers of the earlier attempts are not stored.
+            worker_ids=[*[""] * (event.attempt - 1), f"{socket.gethostname()[:50]}:{os.getpid()}"],
         )
         signals.task_started.send(sender, task_result=result)
         context = [TaskContext(task_result=result)] if task.takes_context else []
@@ -243,8 +248,11 @@ class TaskConsumer(Consumer):
             raise
         result = replace(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
         object.__setattr__(result, "_return_value", return_value)  # Django's own backends set it in the same way.
-        send_finished = partial(signals.task_finished.send, sender, task_result=result)
-        transaction.on_commit(send_finished, conf.resolve_alias(self.using))
+        send_finished = partial(signals.task_finished.send_robust, sender, task_result=result)
+        if self._atomic:
+            transaction.on_commit(send_finished, conf.resolve_alias(self.using))
+        else:
+            send_finished()
 
     def _is_signed(self, call: TaskCall) -> bool:
         try:

@@ -207,6 +207,13 @@ class ConsumerHarness:
         with self._reader.connect() as connection:
             return int(connection.scalar(select(func.count()).where(inbox_hold.c.consumer == consumer.name)) or 0)
 
+    def hold_due_at(self, consumer: Consumer) -> datetime | None:
+        """Return when the consumer's first hold is due. For a claimed hold, this is the end of the lease."""
+        with self._reader.connect() as connection:
+            return connection.scalar(
+                select(func.min(inbox_hold.c.due_at)).where(inbox_hold.c.consumer == consumer.name)
+            )
+
     def act(self, consumer: Consumer, action: Action, *event_ids: str) -> list[str]:
         """Replay, retry or discard parked events as an operator would. Return the IDs that were affected."""
         with closing(InboxConnection(self.database)) as inbox:
