@@ -165,3 +165,48 @@ tests:
       - expr: *rang
         eval_time: 30m
         exp_samples: [{labels: '{alertname="OutboxDestinationUnconsumed"}', value: 1}]
+  - name: a consumer fails every event
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-failing"}', values: _x20 2x100}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxConsumerFailing"}', value: 1}]
+  - name: a consumer holds a key behind a dead letter
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-held-keys"}', values: _x20 2x100}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxConsumerKeysHeld"}', value: 1}]
+  - name: a consumer has reached its limit of parked events
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-parked-limit"}', values: _x20 2x100}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxConsumerFull"}', value: 1}]
+  - name: a consumer has reached half of that limit
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-parked-limit"}', values: _x20 1x100}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxConsumerParking"}', value: 1}]
+  - name: a consumer's brief retries fire no alert
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",cause="consumer-retries"}', values: _x20 0.5x100}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: []

@@ -76,6 +76,34 @@ groups:
         annotations:
           summary: A consumer of outbox {{ $labels.outbox }} is down while events wait for it
           runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxConsumerFailing
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-failing"})
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: A consumer of outbox {{ $labels.outbox }} fails every event
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxConsumerKeysHeld
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-held-keys"})
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: A consumer of outbox {{ $labels.outbox }} holds events behind a dead letter
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxConsumerFull
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-parked-limit"}) == 2
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: A consumer of outbox {{ $labels.outbox }} has stopped fetching, because too many events are parked
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxConsumerParking
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-parked-limit|consumer-retries"}) == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: A consumer of outbox {{ $labels.outbox }} has many parked events, or has been retrying for a while
+          runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxConsumerShared
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-shared"})
         for: 1m

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from datetime import UTC, datetime
-from functools import partial
 
 from pillarbox.brokers.registry import load_topic_reader_factory
 from pillarbox.concurrency import map_concurrently
@@ -15,7 +13,7 @@ from pillarbox.db.engines import Timeouts
 from pillarbox.db.errors import mask_database_url, require_sqlite_file
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseUnavailableError
-from pillarbox.ops.systems import BrokerAccess, BrokerDeadLetter, Gap, InboxAccess, OutboxAccess, Systems
+from pillarbox.ops.systems import BrokerAccess, Gap, InboxAccess, OutboxAccess, Systems
 from pillarbox.relay_factory import (
     check_database_responds,
     config_for,
@@ -94,15 +92,4 @@ def _broker_access(config: Config, timeout: int) -> BrokerAccess | None:
     url = resolve_consumer_broker(config)
     reader_factory = load_topic_reader_factory(url)
     open_reader = None if reader_factory is None else lambda: closing(reader_factory(url, timeout=timeout))
-    return BrokerAccess(open_reader, partial(_find_dead_letter, url, timeout))
-
-
-def _find_dead_letter(url: str, timeout: int, consumer: str, source: str, event_id: str) -> BrokerDeadLetter | None:
-    return None
-
-
-def _parse_time(text: str) -> datetime | None:
-    try:
-        return datetime.fromisoformat(text).astimezone(UTC)
-    except ValueError:  # The header with the time is missing if adding it would have made the message too large.
-        return None
+    return BrokerAccess(open_reader)

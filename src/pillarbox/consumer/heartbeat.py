@@ -81,6 +81,9 @@ class _Sampler:
         self._state = LoopState(None, [])
         self._running_since: dict[object, float] = {}
         self._finished = deque([(now, runtime.stats.acknowledged)], maxlen=2)
+        self._totals = self._read_totals()
+        self._applied_at: float | None = None
+        self._minutes: dict[int, tuple[int, int]] = {}  # Handled and failed, by the Unix time of the minute's start.
 
     def sample(self, now: float) -> None:
         state = self._state = self._runtime.loop_state()
@@ -89,6 +92,23 @@ class _Sampler:
             self._empty_at = now
         if state.seconds_since_poll is not None and not any(state.errors):
             self._healthy_at = now
+        self._count_outcomes(now)
+
+    def _read_totals(self) -> tuple[int, int]:
+        stats = self._runtime.stats
+        return stats.applied, stats.retried + stats.dead
+
+    def _count_outcomes(self, now: float) -> None:
+        previous, self._totals = self._totals, self._read_totals()
+        handled, failed = self._totals[0] - previous[0], self._totals[1] - previous[1]
+        if handled:
+            self._applied_at = now
+        minute = int(time.time()) // 60 * 60
+        if handled or failed:
+            earlier = self._minutes.get(minute, (0, 0))
+            self._minutes[minute] = earlier[0] + handled, earlier[1] + failed
+        first = minute - 60 * heartbeats.HISTORY_MINUTES
+        self._minutes = {start: counts for start, counts in self._minutes.items() if first <= start <= minute}
 
     def report(self, now: float, *, stopped: bool = False) -> heartbeats.Report:
         runtime, state = self._runtime, self._state
@@ -109,6 +129,8 @@ class _Sampler:
             paused=runtime.pause_flag.is_set(),
             problem=sanitize_error(problem),
             problem_seconds=now - self._healthy_at,
+            since_applied=None if self._applied_at is None else now - self._applied_at,
+            history=[heartbeats.Minute(int(time.time()) - start, *counts) for start, counts in self._minutes.items()],
             rate=(count - earlier_count) / max(now - earlier, 1.0),
             retried=runtime.stats.retried,
             duplicates=runtime.stats.duplicates,

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from pillarbox.db.backlog import MinuteStats
-from pillarbox.ops.consumer_health import ConsumerFacts
+from pillarbox.ops.consumer_health import ConsumerFacts, ParkedFacts
 from pillarbox.ops.consumers import InboxFacts
 from pillarbox.ops.facts import Facts, Finding
 from pillarbox.ops.status import Status
@@ -49,7 +49,9 @@ class History:
         problem_x: The x coordinate of `problem_since`, or None if that time is outside the graph.
         oldest: The age of the oldest waiting event, in seconds.
         rate: The number of events published per second.
-        dead: The number of dead letters.
+        dead: The number of the relays' dead letters.
+        handled: The number of events that consumers applied per second.
+        failed: The number of the handlers' failed attempts per second.
     """
 
     minutes: int
@@ -59,6 +61,8 @@ class History:
     waiting: Graph
     rate: Graph
     dead: Graph
+    handled: Graph
+    failed: Graph
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +91,7 @@ class ConsumerRow:
     # When the consumer processed its newest event, and that event's age in seconds at the time.
     latest_applied: tuple[datetime, float] | None
     dead_letters: int | None
+    parked: int | None  # Events that wait for a retry, or behind another event.
     in_doubt: int  # Calls to external services whose outcome is unknown.
 
 
@@ -95,8 +100,9 @@ def build_history(status: Status) -> History:
     facts, stats_by_minute = status.facts, defaultdict(list)
     for row in facts.stats:
         stats_by_minute[row.at].append(row)
+    handled, failed = _count_handler_outcomes(facts)
     problem_since = next((finding.since for finding in status.findings if finding.since), None)
-    minute_count = min(60, max(5, int(max(map(facts.age, [*stats_by_minute, problem_since])) // 60) + 1))
+    minute_count = min(60, max(5, int(max(map(facts.age, [*stats_by_minute, *handled, problem_since])) // 60) + 1))
     minutes = [facts.now.replace(second=0, microsecond=0) - ago * _MINUTE for ago in range(minute_count, -1, -1)]
     seconds_ago = [max(0.0, facts.age(minute + _MINUTE)) for minute in minutes]
     span_seconds = facts.age(minutes[1])
@@ -107,6 +113,10 @@ def build_history(status: Status) -> History:
         pairs = zip(seconds_ago, values, strict=True)
         points = " ".join(f"{100 - 100 * ago / span_seconds:.1f},{100 - 100 * value / top:.1f}" for ago, value in pairs)
         return Graph(current, max(*by_minute, current), points)
+
+    def build_rate_graph(counts: Counter[datetime]) -> Graph:
+        current = (counts[minutes[-2]] + counts[minutes[-1]]) / (60 + facts.now.second)
+        return build_graph([counts[minute] / 60 for minute in minutes], current)
 
     oldest_age, dead_count = status.oldest_age or 0.0, facts.count("DEAD")
     # No statistics are written while no relay runs. To fill such gaps, take the event that is the oldest now, and
@@ -132,7 +142,21 @@ def build_history(status: Status) -> History:
         dead=build_graph(
             [max(count, dead_count - sum(new_dead[index + 1 :])) for index, count in enumerate(new_dead)], dead_count
         ),
+        handled=build_rate_graph(handled),
+        failed=build_rate_graph(failed),
     )
+
+
+def _count_handler_outcomes(facts: Facts) -> tuple[Counter[datetime], Counter[datetime]]:
+    """Return the applied events and the failed attempts of all consumers, by minute."""
+    handled, failed = Counter[datetime](), Counter[datetime]()
+    for beat in {beat.instance: beat for consumer in facts.consumers for beat in consumer.heartbeats}.values():
+        for row in beat.report.history:
+            # Round to the nearest minute, because the process's clock may differ from the database's.
+            middle = facts.now - timedelta(seconds=max(0.0, beat.age + row.age - 30))
+            handled[middle.replace(second=0, microsecond=0)] += row.handled
+            failed[middle.replace(second=0, microsecond=0)] += row.failed
+    return handled, failed
 
 
 def find_blocker(findings: Sequence[Finding], destination: str) -> Finding | None:
@@ -173,17 +197,24 @@ def build_destination_rows(status: Status) -> list[DestinationRow]:
 def build_consumer_rows(inboxes: Sequence[InboxFacts], facts: Facts | None) -> list[ConsumerRow]:
     """Return one row for each consumer and source. `facts` is None if the outbox cannot be read."""
     latest_applied = {name: latest for inbox in inboxes for name, latest in inbox.latest_applied.items()}
-    dead_counts = Counter(group.consumer for inbox in inboxes for group in inbox.dead_letters for _ in group.event_ids)
     in_doubt = Counter(effect.consumer for inbox in inboxes for effect in inbox.in_doubt)
     rows = [
-        # `pop` counts a consumer's effects only once, although it may have several rows.
-        ConsumerRow(state.name, state, latest_applied.get(state.name), dead, in_doubt.pop(state.name, 0))
-        for state, dead in ([(state, facts.count_dead_letters(state)) for state in facts.consumers] if facts else ())
+        ConsumerRow(
+            state.name,
+            state,
+            latest_applied.get(state.name),
+            state.count_parked("DEAD"),
+            state.count_parked("RETRY", "HELD"),
+            in_doubt.pop(state.name, 0),  # Count a consumer's effects only once, although it may have several rows.
+        )
+        for state in (facts.consumers if facts else ())
     ]
-    others = {*latest_applied, *dead_counts, *in_doubt} - {row.name for row in rows}
-    return rows + [
-        ConsumerRow(name, None, latest_applied.get(name), dead_counts[name], in_doubt[name]) for name in sorted(others)
-    ]
+    parked = {summary.consumer: summary for summary in facts.parked} if facts else {}
+    for name in sorted({*latest_applied, *parked, *in_doubt} - {row.name for row in rows}):
+        summary = parked.get(name, ParkedFacts(name, "", ()))
+        dead, waiting = (summary.count("DEAD"), summary.count("RETRY", "HELD")) if facts else (None, None)
+        rows.append(ConsumerRow(name, None, latest_applied.get(name), dead, waiting, in_doubt[name]))
+    return rows
 
 
 def _publish_rate(facts: Facts, stats: Sequence[MinuteStats]) -> float:

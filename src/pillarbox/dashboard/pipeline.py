@@ -17,7 +17,10 @@ _CAUSES_BY_STAGE: Final = {
         *("destination-unconsumed", "schema-registry"),
     },
     "consumers": {"consumer-down", "consumer-shared", "consumer-behind", "consumer-missed-events"},
-    "handlers": {"handler-stuck", "consumer-dead-letters", "effects-in-doubt"},
+    "handlers": {
+        *("handler-stuck", "effects-in-doubt", "consumer-failing", "consumer-retries"),
+        *("consumer-dead-letters", "consumer-held-keys", "consumer-parked-limit"),
+    },
 }
 _STAGE_BY_CAUSE: Final = {cause: stage for stage, causes in _CAUSES_BY_STAGE.items() for cause in causes}
 _CAUSES_THAT_LEAVE_EVENTS_IN_BROKER: Final = {
@@ -48,7 +51,7 @@ def build_pipeline(status: Status) -> list[Stage]:
     facts, findings = status.facts, status.findings
     severities = {_STAGE_BY_CAUSE.get(finding.cause, "outbox"): finding.severity for finding in reversed(findings)}
     by_name = {consumer.name: consumer for consumer in facts.consumers}
-    lags = [consumer.waiting for consumer in facts.consumers if consumer.waiting is not None]
+    lags = [consumer.in_broker for consumer in facts.consumers if consumer.in_broker is not None]
     lags += [finding.events or 0 for finding in findings if finding.cause == "destination-unconsumed"]
     instances = [consumer.instances for consumer in by_name.values() if consumer.instances is not None]
     rates = [consumer.rate for consumer in by_name.values() if consumer.rate is not None]
@@ -71,7 +74,12 @@ def build_pipeline(status: Status) -> list[Stage]:
             ),
         ),
         Stage(gettext("Consumers"), _running(sum(instances)) if instances else None, severities.get("consumers", "")),
-        Stage(gettext("Handlers"), _per_second(sum(rates)) if rates else None, severities.get("handlers", "")),
+        Stage(
+            gettext("Handlers"),
+            _per_second(sum(rates)) if rates else None,
+            severities.get("handlers", ""),
+            is_waiting="handlers" in severities and facts.count_parked("RETRY", "HELD") > 0,
+        ),
     ]
 
 

@@ -17,12 +17,14 @@ from pydantic_core import from_json
 from pillarbox.dashboard.options import DashboardOptions, User
 from pillarbox.masking import MASK, mask_text
 from pillarbox.ops.audit import AuditEntry
+from pillarbox.ops.consumer_health import ParkedFacts
 from pillarbox.ops.consumers import ConsumerDeadLetterGroup
+from pillarbox.ops.diagnose.parked import CAUSES_QUOTING_HANDLERS
 from pillarbox.ops.effects import EffectDetails
-from pillarbox.ops.facts import ConsumerDeadLetters, Finding
+from pillarbox.ops.facts import Finding
+from pillarbox.ops.sql import parked_health
 from pillarbox.ops.sql.events import EventContent
 from pillarbox.ops.sql.inbox import EffectRow
-from pillarbox.ops.systems import BrokerDeadLetter
 from pillarbox.ops.trace import Trace
 
 SENSITIVE_NAMES: Final = (
@@ -116,15 +118,13 @@ def _redact(value: Any) -> Any:
             return value._replace(payload=b"", headers=None)
         case ConsumerDeadLetterGroup():
             return replace(value, error=_hide_message(value.error))
-        case EffectRow():
+        case EffectRow() | parked_health.ParkedRow() | parked_health.ActionRow():
             return value._replace(error=value.error and _hide_message(value.error))
         case EffectDetails():
             return value._replace(error=value.error and _hide_message(value.error), answer=None, refusal=None)
-        case BrokerDeadLetter():
-            return replace(value, reason=_hide_message(value.reason))
-        case ConsumerDeadLetters():
-            return value._replace(reason=_hide_message(value.reason))
-        case Finding(cause="consumer-dead-letters"):
+        case ParkedFacts():
+            return replace(value, errors={state: _hide_message(error) for state, error in value.errors.items()})
+        case Finding() if value.cause in CAUSES_QUOTING_HANDLERS:
             return replace(value, evidence=[_hide_message(line) for line in value.evidence])
         case AuditEntry(action="redeliver", outcome="failed_again"):
             return replace(value, detail=_hide_message(value.detail))

@@ -60,6 +60,7 @@ CHECKS: Final = (
     consumers.duplicate_detection,
     transactions.inbox_transaction,
     consumers.external_effects,
+    consumers.parked_events,
     brokers.direct_sends,
     brokers.quorum_queues,
     operations.backlog,

@@ -9,14 +9,10 @@ state         meaning
 ``done``      The call has a result (``answer``) or was permanently refused (``refusal``).
 ``unknown``   The call failed or was interrupted, and may or may not have taken effect.
 ``not_done``  The call certainly had no effect and may be repeated.
-``dead``      Not a call: the row records a consumer's dead letter.
 ============  ========================================================================================================
 
 Each attempt has a random token, the ``claim``. Only the attempt that holds the claim may update a row. There is one
 exception: any caller that knows the outcome may set the row to ``done``, and the first outcome is kept.
-
-Consumers also count attempts, process starts and crashes in this table. Each count is in the ``attempts`` column.
-These rows have the state ``done``, so that they are deleted when they are old, like finished calls.
 """
 
 from __future__ import annotations
@@ -31,7 +27,7 @@ from sqlalchemy.exc import IntegrityError
 
 from pillarbox.db import clock
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.schema import inbox_effect, inbox_resolution
+from pillarbox.db.schema import inbox_effect, inbox_parked, inbox_resolution
 from pillarbox.masking import mask_text
 
 EffectState = Literal["started", "done", "unknown", "not_done"]
@@ -39,7 +35,6 @@ EffectState = Literal["started", "done", "unknown", "not_done"]
 IN_DOUBT: Final = ("unknown", "started")  # the states in which the call may or may not have taken effect
 MAX_ERROR_LENGTH: Final = 4_000
 
-_PRUNABLE_STATES: Final = ("dead", "done")
 _columns: Final = inbox_effect.c
 
 
@@ -326,14 +321,15 @@ def _summarize(row: Row[Any]) -> Effect:
 
 
 def delete_expired_effects(connection: Connection, keep: float, limit: int) -> int:
-    """Delete up to ``limit`` finished effects that started more than ``keep`` seconds ago. Return how many."""
+    """Delete up to ``limit`` finished effects that started more than ``keep`` seconds ago. Return how many.
+
+    The effects of a parked event are kept. Otherwise a late replay would repeat its calls.
+    """
     query = select(_columns.effect_id).where(*_expiry_conditions(connection, keep))
     ids = connection.scalars(query.order_by(_columns.state, _columns.started_at).limit(limit)).all()
     if ids:
         connection.execute(delete(inbox_resolution).where(inbox_resolution.c.effect_id.in_(ids)))
-        connection.execute(
-            delete(inbox_effect).where(_columns.effect_id.in_(ids), _columns.state.in_(_PRUNABLE_STATES))
-        )
+        connection.execute(delete(inbox_effect).where(_columns.effect_id.in_(ids), _columns.state == "done"))
     return len(ids)
 
 
@@ -342,5 +338,7 @@ def count_expired_effects(connection: Connection, keep: float) -> int:
     return connection.scalars(select(func.count()).where(*_expiry_conditions(connection, keep))).one()
 
 
-def _expiry_conditions(connection: Connection, keep: float) -> tuple[Any, Any]:
-    return _columns.state.in_(_PRUNABLE_STATES), text(f"started_at < {_seconds_ago_sql(connection, keep)}")
+def _expiry_conditions(connection: Connection, keep: float) -> tuple[Any, ...]:
+    # Match the event ID alone, because `Effects` can have another name than the consumer that uses it.
+    is_parked = select(inbox_parked.c.event_id).where(inbox_parked.c.event_id == _columns.event_id).exists()
+    return _columns.state == "done", text(f"started_at < {_seconds_ago_sql(connection, keep)}"), ~is_parked

@@ -15,9 +15,18 @@ from pillarbox.db.schema import inbox_consumer
 from pillarbox.errors import SchemaMismatchError
 
 INTERVAL_SECONDS: Final = 5.0
-_KEEP_REPLACED: Final = timedelta(minutes=10)
+HISTORY_MINUTES: Final = 60
+_KEEP_REPLACED: Final = timedelta(minutes=HISTORY_MINUTES)  # The dashboard's graphs include replaced processes.
 _MAX_ROWS: Final = 2_000
 _columns: Final = inbox_consumer.c
+
+
+class Minute(msgspec.Struct, frozen=True, array_like=True):
+    """The applied events and the failed attempts in the minute that began `age` seconds before the report."""
+
+    age: int
+    handled: int
+    failed: int
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -32,6 +41,8 @@ class Report(msgspec.Struct, frozen=True):
         rate: The messages finished per second, over the last two intervals.
         retried: The failed attempts since the start. `duplicates` also counts from the start.
         buffered: The messages that are fetched but not finished. The oldest has waited for at least `lag`.
+        since_applied: The time since the process last applied an event, or None if it has applied none.
+        history: The minutes of the last hour in which a handler has finished.
         max_parked: The process stops fetching at this many parked events, or at `max_parked_bytes`.
         handling: Describes the message that has been in a handler for the longest time, `handling_seconds`.
     """
@@ -56,6 +67,8 @@ class Report(msgspec.Struct, frozen=True):
     handler_timeout: float | None = None
     max_parked: int = 0
     max_parked_bytes: int = 0
+    since_applied: float | None = None
+    history: Sequence[Minute] = ()
 
 
 class Heartbeat(msgspec.Struct, frozen=True):

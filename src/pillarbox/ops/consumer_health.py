@@ -7,10 +7,10 @@ Each running consumer process (an *instance*) writes a heartbeat to the consumer
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import Final
+from typing import Final, Literal, NamedTuple
 
 from pillarbox.brokers.subscriptions import Subscription
 from pillarbox.inbox.heartbeats import INTERVAL_SECONDS, Heartbeat
@@ -25,6 +25,56 @@ _STOPPED_MEMBER_SECONDS: Final = 20.0
 session expires after 10 s, and that answer may have been cached."""
 
 
+class ParkedGroup(NamedTuple):
+    """A consumer's parked events from one source that have the same state, and whose holds have the same state.
+
+    Attributes:
+        state: RETRY, DEAD or HELD.
+        hold: "dead" if the key's first event is a dead letter, and "backoff" if it waits for its next attempt.
+            Otherwise the events are "due" and wait only for a worker, or are "running".
+        size: The total size in bytes.
+        age: The seconds since the oldest of the events was parked.
+        overdue: The longest time in seconds for which one of the holds has been due.
+    """
+
+    source: str
+    state: str
+    hold: Literal["dead", "backoff", "due", "running"]
+    events: int
+    keys: int
+    size: int
+    age: float
+    overdue: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class ParkedFacts:
+    """The events that one consumer has acknowledged to the broker, but has not finished.
+
+    Attributes:
+        database: The URL of the consumer's database, without the password.
+        errors: The error of the newest event in the states RETRY and DEAD, by state.
+        unknown_types: Some of the event types and tasks that are parked because they have no handler.
+        parked_in_a_row: The events that were parked since the last success, or 0 if none of them has failed.
+        since_success: The seconds since the consumer last applied an event, if that is known.
+    """
+
+    consumer: str
+    database: str
+    groups: Sequence[ParkedGroup]
+    errors: Mapping[str, str] = field(default_factory=dict)
+    unknown_types: Sequence[str] = ()
+    parked_in_a_row: int = 0
+    since_success: float | None = None
+
+    def select(self, *states: str) -> list[ParkedGroup]:
+        """Return the groups in these states, or all groups."""
+        return [group for group in self.groups if group.state in states or not states]
+
+    def count(self, *states: str) -> int:
+        return sum(group.events for group in self.select(*states))
+
+
 @dataclass(frozen=True, slots=True)
 class ConsumerFacts:
     """One consumer on one topic or queue.
@@ -34,6 +84,7 @@ class ConsumerFacts:
         heartbeats: The latest heartbeat of each of the consumer's current and recent instances, newest first.
         subscription: The broker's view, or None if it is not visible.
         readers: The heartbeats of all instances that the broker would count as members of the subscription.
+        parked: The parked events from this source.
     """
 
     name: str
@@ -41,6 +92,7 @@ class ConsumerFacts:
     heartbeats: Sequence[Heartbeat] = ()
     subscription: Subscription | None = None
     readers: Sequence[Heartbeat] = ()
+    parked: Sequence[ParkedGroup] = ()
 
     @property
     def running(self) -> list[Heartbeat]:
@@ -64,14 +116,44 @@ class ConsumerFacts:
         )
         return max(0, (self.members or 0) - accounted_for) if self.running else 0
 
+    def count_parked(self, *states: str) -> int | None:
+        """Return the number of parked events in these states, or None if the consumer's database is not known."""
+        count = sum(group.events for group in self.parked if group.state in states)
+        return count if self.heartbeats or self.parked else None
+
+    @property
+    def in_broker(self) -> int | None:
+        """The messages that the consumer has not acknowledged, or None if the broker is not visible."""
+        return self.subscription.waiting if self.subscription else None
+
     @property
     def waiting(self) -> int | None:
-        """The lag in events, or None if the broker is not visible."""
-        return self.subscription.waiting if self.subscription else None
+        """The lag in events, including the parked events except dead letters. None if nothing is known."""
+        return self._add_to_broker_count(self.count_parked("RETRY", "HELD") or 0)
+
+    @property
+    def ready(self) -> int | None:
+        """The part of the lag that more workers would reduce, because it waits neither for a retry nor for a replay."""
+        groups = (group for group in self.parked if group.state != "DEAD" and group.hold in ("due", "running"))
+        return self._add_to_broker_count(sum(group.events for group in groups))
+
+    def _add_to_broker_count(self, parked: int) -> int | None:
+        return (parked or None) if self.in_broker is None else self.in_broker + parked
 
     @property
     def lag(self) -> float | None:
         """How many seconds the oldest waiting event has waited at least, or None if that is unknown."""
+        ages = [group.age for group in self.parked if group.state != "DEAD"]
+        return max([self._broker_lag or 0.0, *ages]) if ages else self._broker_lag
+
+    @property
+    def ready_lag(self) -> float | None:
+        """The same for the `ready` events. The wait of a parked event counts from when it became due."""
+        ages = [group.overdue for group in self.parked if group.hold == "due"]
+        return max([self._broker_lag or 0.0, *ages]) if ages else self._broker_lag
+
+    @property
+    def _broker_lag(self) -> float | None:
         broker_age = self.subscription.oldest_age if self.subscription else None
         # Without the management API, RabbitMQ does not count the messages that an instance has already fetched.
         ages = [beat.report.lag for beat in self.running if len(beat.report.sources) == 1 or broker_age is None]
@@ -108,7 +190,7 @@ class ConsumerFacts:
 
     @property
     def should_have_all_events(self) -> bool:
-        """True if the consumer has no lag, so that its inbox should have each event except the latest ones."""
+        """True if the consumer has no lag on the broker, so that it should have received all but the latest events."""
         running, subscription = self.running, self.subscription
         if not running or subscription is None or self.may_skip or self.members not in (None, len(running)):
             return False
@@ -119,7 +201,7 @@ class ConsumerFacts:
         is_flowing = (
             subscription.oldest_age is not None and subscription.waiting <= (self.rate or 0.0) * _NO_LAG_SECONDS
         )
-        return (is_flowing or not subscription.waiting) and (self.lag or 0.0) < _NO_LAG_SECONDS
+        return (is_flowing or not subscription.waiting) and (self._broker_lag or 0.0) < _NO_LAG_SECONDS
 
     @property
     def recent_crashes(self) -> list[Heartbeat]:

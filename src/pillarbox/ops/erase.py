@@ -9,7 +9,7 @@ A delivery is one event for one destination. An effect is a consumer's stored ca
 from __future__ import annotations
 
 import json
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -19,11 +19,15 @@ from sqlalchemy import ColumnElement, Connection, Table, case, delete, insert, s
 
 from pillarbox.db import clock, incidents, modes
 from pillarbox.db.backlog import PARKED_STATES
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.event_rows import ERASED_CONTENT_TYPE, WAITING_STATES, read_partition_count
 from pillarbox.db.inspection import has_table
-from pillarbox.db.raw_sql import chunked
+from pillarbox.db.raw_sql import chunked, execute
 from pillarbox.db.schema import (
     inbox_effect,
+    inbox_erasure,
+    inbox_parked,
+    inbox_replay,
     inbox_resolution,
     outbox_archive,
     outbox_archive_delivery,
@@ -38,11 +42,11 @@ from pillarbox.db.schema import (
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import UnsentEventsError
 from pillarbox.events.partitions import hash_of
+from pillarbox.inbox import parking
 from pillarbox.ops.sql import events, holds, repair
 from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries
 from pillarbox.ops.sql.events import EventFilter, EventRow, in_list
 from pillarbox.ops.sql.facts import read_mode
-from pillarbox.ops.sql.inbox import DEAD_LETTER_STATE
 from pillarbox.ops.sql.unsent import revoke_leases, update_parked
 from pillarbox.relay.store import OrderingKey
 from pillarbox.wording import counted
@@ -77,7 +81,7 @@ class AggregateEvents(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Erasure:
-    """Erases one aggregate. Call `find` on every outbox, then `erase_outbox` and `erase_inbox`.
+    """Erases one aggregate. Call `find` on every outbox and `find_parked` on every inbox, then the other methods.
 
     Attributes:
         cancel_unsent: Cancel the aggregate's scheduled events and discard its other unsent ones, instead of refusing.
@@ -131,6 +135,33 @@ class Erasure:
         names = found.event_ids | {event.key for event in found.events if event.key}
         if names:
             transactions.write(partial(_erase_audit_texts, names=names))
+
+    def find_parked(self, transactions: Transactions, event_ids: Collection[str] = ()) -> list[tuple[str, str]]:
+        """Return the consumer and ID of each parked event that belongs to the aggregate or has one of these IDs.
+
+        A parked event can outlive its row in the outbox, or come from another producer.
+        """
+        rows = _scan(transactions, inbox_parked, "consumer", "aggregate_type", "aggregate_id", key="event_id")
+        return [(row.consumer, row.event_id) for row in rows if row.event_id in event_ids or self._is_exact_match(row)]
+
+    def erase_parked(self, transactions: Transactions, event_ids: Collection[str]) -> int:
+        """Delete these events from the consumers' parked events, and return the number of deleted rows."""
+        if not transactions.read(lambda connection: has_table(connection, inbox_erasure.name)):
+            return 0
+        # A running handler may fail and park its event at any time. A consumer reads `inbox_erasure` again after it has
+        # parked an event. These rows are committed before the search, so either the consumer or the search finds it.
+        for batch in chunked(sorted(event_ids), _BATCH_SIZE):
+            transactions.write(partial(_record_erasure, event_ids=batch))
+        ids_by_consumer, count = defaultdict(list), 0
+        for consumer, event_id in self.find_parked(transactions, event_ids):
+            ids_by_consumer[consumer].append(event_id)
+        erase = partial(parking.act, action="erase", by=parking.Operator(self.by, self.reason))
+        for consumer, parked_ids in ids_by_consumer.items():
+            for batch in chunked(parked_ids, _BATCH_SIZE):
+                count += len(transactions.write(partial(erase, consumer=consumer, event_ids=batch)))
+        for batch in chunked(sorted({*event_ids}.union(*ids_by_consumer.values())), _BATCH_SIZE):
+            transactions.write(partial(_erase_action_texts, event_ids=batch))
+        return count
 
     def erase_inbox(self, transactions: Transactions, event_ids: Collection[str], *, dry_run: bool) -> int:
         """Erase the stored results and errors of these events' effects, and return the number of effects."""
@@ -226,15 +257,18 @@ def _read_queued(connection: Connection, row_ids: Collection[int]) -> Sequence[A
 
 
 def _scan(
-    transactions: Transactions, table: Table, *columns: str, where: ColumnElement[bool] | None = None
+    transactions: Transactions, table: Table, *columns: str, where: ColumnElement[bool] | None = None, key: str = ""
 ) -> Iterator[Any]:
-    """Yield the primary key and these columns of each matching row, in short transactions. The table is optional."""
-    (key,) = table.primary_key
+    """Yield the key and these columns of each matching row, in short transactions. The table is optional.
+
+    `key` names an indexed text column, and defaults to the primary key.
+    """
+    (column,) = [table.c[key]] if key else table.primary_key
 
     def read_page(connection: Connection, after: str) -> tuple[Sequence[Any], str | None]:
-        query = select(key, *table.c[columns]).where(key > after).order_by(key)
+        query = select(column, *table.c[columns]).where(column > after).order_by(column)
         last = connection.scalar(query.offset(_SCAN_SIZE - 1).limit(1))
-        query = query if last is None else query.where(key <= last)
+        query = query if last is None else query.where(column <= last)
         return connection.execute(query if where is None else query.where(where)).all(), last
 
     after = "" if transactions.read(lambda connection: has_table(connection, table.name)) else None
@@ -268,6 +302,19 @@ def _erase_audit_texts(connection: Connection, names: Collection[str]) -> None:
             connection.execute(statement.values(body=json.dumps(entry | changes)))
 
 
+def _record_erasure(connection: Connection, event_ids: Sequence[str]) -> None:
+    dialect = dialect_of(connection)
+    rows = ", ".join([f"(?, {dialect.now})"] * len(event_ids))
+    on_conflict = dialect.on_conflict_update("event_id", ["erased_at"])
+    execute(connection, f"INSERT INTO inbox_erasure (event_id, erased_at) VALUES {rows}{on_conflict}", *event_ids)
+
+
+def _erase_action_texts(connection: Connection, event_ids: Sequence[str]) -> None:
+    """Erase the errors and reasons that were recorded when operators retried, replayed or discarded parked events."""
+    statement = update(inbox_replay).where(inbox_replay.c.event_id.in_(event_ids), inbox_replay.c.action != "erase")
+    connection.execute(statement.values(error=ERASED, reason=ERASED))
+
+
 def _erase_effects(connection: Connection, effect_ids: Sequence[str], action: incidents.Action) -> None:
     """Erase the texts but keep each effect's state, so that a redelivered event does not repeat the call."""
     effect, resolution = inbox_effect.c, inbox_resolution.c
@@ -275,8 +322,7 @@ def _erase_effects(connection: Connection, effect_ids: Sequence[str], action: in
     def replace(column: ColumnElement[Any], replacement: str = ERASED) -> ColumnElement[Any]:
         return case((column.is_not(None), replacement))
 
-    # The answer of a dead letter is the name of its topic or queue. Other answers are JSON.
-    answer = case((effect.state == DEAD_LETTER_STATE, effect.answer), else_=replace(effect.answer, "null"))
+    answer = replace(effect.answer, "null")  # An answer is JSON.
     statement = update(inbox_effect).where(effect.effect_id.in_(effect_ids))
     connection.execute(statement.values(answer=answer, refusal=replace(effect.refusal), error=replace(effect.error)))
     statement = update(inbox_resolution).where(resolution.effect_id.in_(effect_ids))

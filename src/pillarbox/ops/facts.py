@@ -15,7 +15,7 @@ from pillarbox.cdc.sources import LogFacts
 from pillarbox.db.backlog import DestinationBacklog, MinuteStats
 from pillarbox.db.incidents import Incident
 from pillarbox.db.orphans import Orphans
-from pillarbox.ops.consumer_health import ConsumerFacts
+from pillarbox.ops.consumer_health import ConsumerFacts, ParkedFacts
 
 LATE_SECONDS: Final = 5.0
 """An event that has waited this long is late. The status then includes a finding that explains the delay."""
@@ -142,16 +142,6 @@ class BlockingSession(NamedTuple):
     kill_statement: str
 
 
-class ConsumerDeadLetters(NamedTuple):
-    """A consumer's unresolved dead letters from one topic or queue. `reason` is the most recent error."""
-
-    consumer: str
-    source: str
-    events: int
-    since: datetime
-    reason: str
-
-
 class MissedEvents(NamedTuple):
     """Sampled events that a consumer should have received. `since` is the time of the last one that it did receive."""
 
@@ -167,6 +157,7 @@ class EffectsInDoubt(NamedTuple):
     consumer: str
     effects: int
     since: datetime
+    is_exact: bool = True  # False if there may be more.
 
 
 class RetentionFacts(NamedTuple):
@@ -223,6 +214,7 @@ class Facts:
         incidents: The problems that relays have recorded, and the operators' responses to them.
         destinations: The destinations of recent events, each with a time at which it was already in use.
         consumers: Each consumer on each of its topics or queues, except the retired ones.
+        parked: The parked events of each consumer that has any.
         unconsumed: The destinations to which the broker certainly has no subscription.
         retired: The consumers and destinations that are left out because an operator has retired them.
         broker_problem: Why the broker's view of the consumers is missing or incomplete. Empty if it is complete.
@@ -248,7 +240,7 @@ class Facts:
     incidents: Sequence[Incident] = ()
     stats: Sequence[MinuteStats] = ()
     write_rate: float = 0.0
-    consumer_dead_letters: Sequence[ConsumerDeadLetters] = ()
+    parked: Sequence[ParkedFacts] = ()
     effects_in_doubt: Sequence[EffectsInDoubt] = ()
     schemas_without_relay: Sequence[str] = ()
     destinations: Mapping[str, datetime] = field(default_factory=dict)
@@ -273,10 +265,9 @@ class Facts:
     def count(self, *states: str) -> int:
         return sum(self.backlog.states.get(state, 0) for state in states) if self.backlog else 0
 
-    def count_dead_letters(self, consumer: ConsumerFacts) -> int | None:
-        """Return a consumer's dead letters from one source, or None if its database is not known."""
-        groups = (group for group in self.consumer_dead_letters if group[:2] == (consumer.name, consumer.source))
-        return sum(group.events for group in groups) or (0 if consumer.heartbeats else None)
+    def count_parked(self, *states: str) -> int:
+        """Return the number of events in these states that all consumers have parked."""
+        return sum(parked.count(*states) for parked in self.parked)
 
     def active_relays(self) -> list[RelayFacts]:
         """Return the relays whose registration has not expired."""

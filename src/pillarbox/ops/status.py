@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -24,15 +24,17 @@ from pillarbox.db.errors import mask_database_url
 from pillarbox.db.incidents import Incident
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.orphans import find_known_orphans
+from pillarbox.db.raw_sql import chunked
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseUnavailableError
-from pillarbox.inbox import heartbeats
+from pillarbox.inbox import heartbeats, parking
 from pillarbox.ops.consumer_health import is_running
 from pillarbox.ops.diagnose import CAUSES, MANUALLY_CLOSED_CAUSES, diagnose
 from pillarbox.ops.facts import Backlog, Facts, Finding
 from pillarbox.ops.missed_events import Read, add_missed_events
 from pillarbox.ops.sql import facts as queries
-from pillarbox.ops.sql.inbox import is_read_only, summarize_problems
+from pillarbox.ops.sql import parked_health
+from pillarbox.ops.sql.inbox import is_read_only, summarize_effects
 from pillarbox.ops.sql.locks import MIN_LOCK_SECONDS, find_blocking_sessions
 from pillarbox.ops.sql.retention import has_forced_prune, read_retention, read_unpruned_inbox_age
 from pillarbox.ops.subscriptions import add_consumers
@@ -62,6 +64,7 @@ STATE_DESCRIPTIONS: Final = {
     "CANCELED": "canceled while scheduled, will never be published",
 }
 
+_DISCARD_BATCH_SIZE: Final = 200
 _FINAL_STATES: Final = ("SENT", "DEAD", "DISCARDED", "CANCELED")
 _REPORTED_INCIDENTS: Final = (
     incidents.DATABASE_REWOUND,
@@ -176,8 +179,6 @@ class Monitor:
         return replace(self._add_consumer_facts(facts, reader), read_errors=dict(reader.errors))
 
     def _add_consumer_facts(self, facts: Facts, outbox_reader: _PartialReader) -> Facts:
-        closed_at = facts.closed_at("consumer-dead-letters")
-        summarize = partial(summarize_problems, max_age=None if closed_at is None else facts.age(closed_at))
         readers = {"inbox": outbox_reader}
         for engine in self._inboxes:
             if engine.url != self._engine.url:
@@ -186,11 +187,13 @@ class Monitor:
                 if name not in reader.errors:
                     readers[name] = reader
         for name, reader in readers.items():
-            dead_letters, in_doubt = reader.read(name, summarize, None) or ([], [])
+            parked = reader.read(name, partial(parked_health.summarize, database=reader.database), None) or []
+            # A consumer is found twice if two URLs lead to the same database.
+            known = {summary.consumer for summary in facts.parked}
             facts = replace(
                 facts,
-                consumer_dead_letters=[*facts.consumer_dead_letters, *dead_letters],
-                effects_in_doubt=[*facts.effects_in_doubt, *in_doubt],
+                parked=[*facts.parked, *(summary for summary in parked if summary.consumer not in known)],
+                effects_in_doubt=[*facts.effects_in_doubt, *(reader.read(name, summarize_effects, None) or ())],
             )
             if seconds := reader.read(name, read_unpruned_inbox_age, None):
                 facts = replace(facts, unpruned_inboxes={**facts.unpruned_inboxes, name: seconds})
@@ -271,6 +274,15 @@ def acknowledge(connection: Connection, cause: str, *, by: str, reason: str, res
 def retire(connection: Connection, name: str, *, by: str, reason: str) -> None:
     """Record that the consumer, queue or destination `name` is no longer expected to be read."""
     incidents.write(connection, incidents.RETIRED, by=by, subject=name, body=reason)
+
+
+def discard_parked(inbox: Transactions, consumer: str, sources: Collection[str], by: parking.Operator) -> None:
+    """Discard all events that a consumer has parked from these sources, and record each in the audit log."""
+    after = ""
+    while page := inbox.read(partial(parked_health.read_page, consumer=consumer, after=after)):
+        after = page[-1].event_id
+        for event_ids in chunked([row.event_id for row in page if row.source in sources], _DISCARD_BATCH_SIZE):
+            inbox.write(partial(parking.act, consumer=consumer, event_ids=event_ids, action="discard", by=by))
 
 
 def _read_incidents(connection: Connection) -> list[Incident]:

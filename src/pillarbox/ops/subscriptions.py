@@ -57,7 +57,7 @@ def add_consumers(
     seconds = time.monotonic() - started
     if report.subscriptions:
         heartbeats = read_heartbeats()  # again, because a member may have started while the broker was queried
-    consumers = combine(heartbeats, report.subscriptions, schemes)
+    consumers = [_add_parked(consumer, facts) for consumer in combine(heartbeats, report.subscriptions, schemes)]
     retired_at = {row.subject: row.reported_at for row in reversed(facts.incidents) if row.kind == incidents.RETIRED}
     retired = [consumer for consumer in consumers if _is_retired(consumer, retired_at.get(consumer.name), facts)]
     consumers = [consumer for consumer in consumers if consumer not in retired]
@@ -73,6 +73,11 @@ def add_consumers(
         broker_problem=report.problem,
         broker_seconds=seconds,
     )
+
+
+def _add_parked(consumer: ConsumerFacts, facts: Facts) -> ConsumerFacts:
+    groups = (group for parked in facts.parked if parked.consumer == consumer.name for group in parked.groups)
+    return replace(consumer, parked=[group for group in groups if group.source == consumer.source])
 
 
 def _is_retired(consumer: ConsumerFacts, retired_at: datetime | None, facts: Facts) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
-from datetime import datetime
 from typing import Final
 
 from pillarbox.brokers.consuming import TopicReader
@@ -17,25 +16,14 @@ BROKER: Final = gettext("broker")
 
 
 @dataclass(frozen=True, slots=True)
-class BrokerDeadLetter:
-    """An event in a consumer's dead-letter topic or queue."""
-
-    position: str
-    at: datetime | None
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
 class BrokerAccess:
     """Read access to a broker.
 
     Attributes:
         open_reader: Opens a topic reader. None if the broker's adapter has none, as for RabbitMQ and Redis.
-        find_dead_letter: Takes a consumer, a topic or queue, and an event ID. Searches that consumer's dead letters.
     """
 
     open_reader: Callable[[], AbstractContextManager[TopicReader]] | None
-    find_dead_letter: Callable[[str, str, str], BrokerDeadLetter | None]
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,11 +15,12 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final
 
-from sqlalchemy import Connection, Engine, text
+from sqlalchemy import Connection, Engine, delete, select, text
 
 from pillarbox.brokers.consuming import TopicReader
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.incidents import Action
+from pillarbox.db.schema import inbox_erasure, inbox_parked, inbox_replay
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError, SourceMissingError
 from pillarbox.inbox.effects_sql import count_expired_effects, delete_expired_effects
@@ -110,6 +111,9 @@ def check_keep(keep: float, outbox_keep: float, reader: TopicReader | None = Non
 
 class InboxPruner:
     """Deletes old inbox records and then old completed effects, one batch per call of `step`.
+
+    It also deletes the old audit entries about parked events, and the old IDs of erased events. The effects and audit
+    entries of an event that is still parked are kept.
 
     A step is one short transaction and never sleeps. The process can stop at any time without losing data. An instance
     is not thread-safe, and goes through the inbox only once. Concurrent pruners are safe, but repeat each other's work.
@@ -233,9 +237,22 @@ class InboxPruner:
             removed = self._database.write(
                 lambda conn: self._audit(conn, delete_expired_effects(conn, keep, self._throttle.batch))
             )
-        self._finished = self._dry_run or removed == 0
         self.effects_removed += removed
+        if not (removed or self._dry_run):
+            removed = self._database.write(self._delete_history)
+        self._finished = self._dry_run or removed == 0
         return removed
+
+    def _delete_history(self, connection: Connection) -> int:
+        """Delete one batch of ``inbox_replay`` or ``inbox_erasure``."""
+        replay, erasure, cutoff = inbox_replay.c, inbox_erasure.c, text(self._cutoff(connection))
+        is_parked = select(inbox_parked.c.event_id).where(inbox_parked.c.event_id == replay.event_id).exists()
+        expiries = (replay.seq, (replay.acted_at < cutoff) & ~is_parked), (erasure.event_id, erasure.erased_at < cutoff)
+        for key, is_expired in expiries:
+            if keys := connection.scalars(select(key).where(is_expired).limit(self._throttle.batch)).all():
+                connection.execute(delete(key.table).where(key.in_(keys)))
+                return self._audit(connection, len(keys))
+        return 0
 
 
 def next_consumer(connection: Connection, after: str) -> str | None:

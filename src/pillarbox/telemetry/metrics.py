@@ -81,8 +81,11 @@ OUTBOX_GAUGES: Final[Mapping[str, str]] = {
 
 SUBSCRIPTION_GAUGES: Final[Mapping[str, str]] = {
     "instances": "Running processes of a consumer, according to their heartbeats or else to the broker",
-    "lag_events": "Messages that the consumer has not acknowledged, according to the broker",
-    "lag_seconds": "How long the oldest of those messages has waited at least",
+    "lag_events": "Messages that the consumer has not acknowledged, plus its parked events except dead letters",
+    "lag_seconds": "How long the oldest of those events has waited at least",
+    "ready_events": "The part of the lag that waits only for a worker, and not for a retry or a replay",
+    "parked_events": "Events that wait in the consumer's database for a retry, or behind another event of their key",
+    "dead_letters": "Dead letters in the consumer's database",
     "handling_seconds": "Duration of the longest handler call in progress, or 0 if there is none",
 }
 """Exported as `pillarbox_subscription_<name>` for each consumer and source. An unknown value is omitted."""
@@ -98,6 +101,7 @@ CONSUMER_COUNTERS: Final[Mapping[str, str]] = {
     "revoked": "Unfinished messages that the broker revoked and will redeliver",
     "acknowledged": "Messages acknowledged to the broker",
     "retried": "Failed attempts that will be retried",
+    "held": "Events parked behind an earlier event with the same key",
     "database_unavailable": "Times that the consumer waited for an unavailable database",
     "broker_errors": "Failed broker calls",
     "batches_split": "Batches that failed and were processed again one event at a time",
@@ -297,6 +301,9 @@ def _subscription_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Me
             "instances": consumer.instances,
             "lag_events": consumer.waiting,
             "lag_seconds": consumer.lag,
+            "ready_events": consumer.ready,
+            "parked_events": consumer.count_parked("RETRY", "HELD"),
+            "dead_letters": consumer.count_parked("DEAD"),
             "handling_seconds": consumer.handling_seconds,
         }
         for outbox, reading in readings.items()

@@ -27,11 +27,11 @@ _CANCEL_MESSAGES: Final = {
 }
 _NOT_ERASED: Final = (
     "Pillarbox does not erase:",
-    "  - the messages in the broker, including retry and dead-letter topics or queues (destinations: {destinations}),"
-    " unless it is the database broker",
+    "  - the messages in the broker (destinations: {destinations}), unless it is the database broker",
     "  - the events' IDs, types, keys, aggregate ID and times, which stay until the events are pruned",
     "  - the aggregate's type and ID in the audit log",
-    "  - external effects in inboxes that were not searched (add --inbox URL), or of events that were already pruned",
+    "  - anything in inboxes that were not searched (add --inbox URL)",
+    "  - the external effects of events that were already pruned",
     "  - copies from your own archive function, and your applications' tables and logs",
     "  - the database's transaction log (WAL or binary log), its disk pages until they are reused, and backups",
 )
@@ -126,7 +126,7 @@ def erase(
 
     This also erases their error messages and the stored results of their external effects. It covers all configured
     outboxes, their archive tables, their inboxes and the database broker. It cannot be undone, and it does not change
-    any other broker.
+    any other broker. Consumers' parked events, including dead letters, are deleted without being handled.
     """
     from pillarbox.brokers.database import maintenance
     from pillarbox.db.errors import require_sqlite_file
@@ -163,12 +163,15 @@ def erase(
         for url in inboxes or ():
             require_sqlite_file(url)
             inbox_by_url[url].read(lambda connection: check_schema(connection, "inbox"))
+        parked = {row for inbox in inbox_by_url.values() for row in erasure.find_parked(inbox, event_ids)}
+        event_ids |= {event_id for _, event_id in parked}
         if event_ids and not (dry_run or yes):
             confirm(context, f"Erase {counted(len(event_ids), 'event')} permanently?", "pass --yes to confirm")
         for name in () if dry_run else aggregates:
             with open_tables(configs[name]) as transactions:
                 erasure.erase_outbox(transactions, aggregates[name])
             erase_in_broker(configs[name], dry_run=False)
+        deleted = len(parked) if dry_run else sum(erasure.erase_parked(db, event_ids) for db in inbox_by_url.values())
         effects = sum(erasure.erase_inbox(inbox, event_ids, dry_run=dry_run) for inbox in inbox_by_url.values())
     unsent = sum((aggregate.unsent for aggregate in aggregates.values()), Counter[str]())
     canceled = unsent.pop("SCHEDULED", 0)
@@ -176,6 +179,7 @@ def erase(
         "dry_run": dry_run,
         "events": len(event_ids),
         "effects": effects,
+        "parked": deleted,
         "canceled": canceled,
         "discarded": unsent.total(),
         "destinations": sorted({name for aggregate in aggregates.values() for name in aggregate.destinations}),
@@ -188,6 +192,8 @@ def _render_erasure(data: dict[str, Any]) -> list[str]:
     lines = [f"{counted(data['events'], 'event')} and {counted(data['effects'], 'external effect')} {verb}erased."]
     if not data["events"]:
         lines.append("No event has this aggregate. Check its exact spelling. Events without `aggregate=` never match.")
+    if data["parked"]:
+        lines.append(f"{counted(data['parked'], 'parked event')} of consumers {verb}deleted without being handled.")
     if data["canceled"]:
         lines.append(f"{counted(data['canceled'], 'scheduled event')} {verb}canceled.")
     if data["discarded"]:

@@ -50,6 +50,10 @@ _DISCREPANCIES: Final = {
         "a consumer dead-lettered the event",
         "pillarbox trace {event} prints the command that replays it",
     ),
+    "parked": (
+        "a consumer will retry the event, or holds it behind an earlier event",
+        "pillarbox status shows the error",
+    ),
     "behind": (
         "a consumer has not reached the event yet",
         "start the consumer; if it is idle: pillarbox requeue --unapplied --file {file}",

@@ -27,7 +27,7 @@ from pillarbox.wording import age, counted
 
 if TYPE_CHECKING:
     from pillarbox.config import Config
-    from pillarbox.ops.consumer_health import ConsumerFacts
+    from pillarbox.ops.consumer_health import ConsumerFacts, ParkedGroup
     from pillarbox.ops.facts import Facts, Finding
     from pillarbox.ops.outboxes import OutboxHealth
     from pillarbox.ops.status import Status
@@ -145,34 +145,45 @@ def retire(
     `status` no longer reports the consumer as down, until it runs again. You can also name a destination that is not
     meant to have a consumer. The inbox records are kept.
 
-    The database broker deletes the consumer's offsets, retries and dead letters, and stops keeping messages for it. For
-    a consumer that is still running, this affects only the topics that it no longer reads. The command asks
-    for confirmation if the consumer has unhandled messages. Other brokers are unchanged.
+    The consumer's parked events are discarded, including its dead letters. The database broker also deletes its offsets
+    and stops keeping messages for it. For a consumer that is still running, this affects only the topics that it no
+    longer reads. The command asks for confirmation if the consumer has unhandled messages. Other brokers are unchanged.
     """
     from pillarbox.brokers.database import maintenance
     from pillarbox.brokers.database.connection import location_key
     from pillarbox.db.incidents import Action
     from pillarbox.inbox import heartbeats
+    from pillarbox.inbox.parking import Operator
+    from pillarbox.ops.status import discard_parked
     from pillarbox.ops.status import retire as record_retirement
     from pillarbox.ops_factory import open_systems
     from pillarbox.relay_factory import list_database_brokers, open_monitor
 
     outboxes, names, running = context.settings_by_outbox(), set[str](), set[str]()
+    parked: dict[str, Sequence[ParkedGroup]] = {}  # By database, because outboxes can share an inbox.
     for settings in outboxes.values():
         with open_monitor(settings, inbox or ()) as monitor:
             facts = monitor.status().facts
+        parked |= {summary.database: summary.groups for summary in facts.parked if summary.consumer == name}
         names |= {*(consumer.name for consumer in facts.consumers), *facts.destinations, *facts.retired}
         running |= {consumer.source for consumer in facts.consumers if consumer.name == name and consumer.instances}
     # Outboxes can share one broker, so count each broker once.
     urls = {location_key(url): url for config in outboxes.values() for url in list_database_brokers(config)}.values()
     counts = [item for url in urls for item in maintenance.describe_consumer(url, name).items()]
     running |= {topic for topic, count in counts if count is None}  # Its heartbeats may be in another database.
+    abandoned = [group for groups in parked.values() for group in groups if group.source not in running]
     unhandled = sum(count or 0 for topic, count in counts if topic not in running)
+    unhandled += sum(group.events for group in abandoned)
     if unhandled and not yes:
         loss = f"{counted(unhandled, 'message')} that {name!r} has not handled, including retries and dead letters"
         confirm(context, f"Discard {loss}?", f"this discards {loss}; pass --yes to confirm")
+    if sources := {group.source for group in abandoned}:
+        with open_systems(outboxes, inbox or ()) as systems:
+            for database in (database for database in systems.inboxes if database.name in parked):
+                discard_parked(database.transactions, name, sources, Operator(by, reason))
     if running:
-        if not (topics := sorted({topic for url in urls for topic in maintenance.retire(url, name, keep=running)})):
+        topics = sorted(sources.union(*(maintenance.retire(url, name, keep=running) for url in urls)))
+        if not topics:
             raise ConfigError(
                 f"The consumer {name!r} is still running.", fix="Stop it first. After a crash, wait 20 s."
             )
@@ -183,7 +194,7 @@ def retire(
                 outbox.transactions.write(partial(action.record, count=unhandled))
         return Result({"name": name, "by": by, "topics": topics}, lambda: f"{name} is retired on {', '.join(topics)}.")
     topics = [topic for url in urls for topic in maintenance.retire(url, name)]
-    if not topics and name not in names:
+    if not topics and not sources and name not in names:
         fix = f"Choose from {', '.join(sorted(names))}." if names else "Pass the same options as to `pillarbox status`."
         raise ConfigError(f"There is no consumer, queue or destination {name!r}.", fix=fix)
     with open_systems(outboxes, inbox or ()) as systems:
@@ -227,13 +238,13 @@ def _to_json(outbox_status: Status) -> dict[str, object]:
         "oldest_age_seconds": outbox_status.oldest_age,
         "destinations": [destination._asdict() for destination in facts.backlog.destinations] if facts.backlog else [],
         "relays": [relay._asdict() for relay in facts.active_relays()],
-        "consumers": [_consumer_to_json(consumer, facts) for consumer in facts.consumers],
+        "consumers": [_consumer_to_json(consumer) for consumer in facts.consumers],
         "checked": [*list_checked(facts)],
         "not_checked": [*list_not_checked(facts)],
     }
 
 
-def _consumer_to_json(consumer: ConsumerFacts, facts: Facts) -> dict[str, Any]:
+def _consumer_to_json(consumer: ConsumerFacts) -> dict[str, Any]:
     return {
         "consumer": consumer.name,
         "source": consumer.source,
@@ -243,7 +254,8 @@ def _consumer_to_json(consumer: ConsumerFacts, facts: Facts) -> dict[str, Any]:
         "lag_seconds": consumer.lag,
         "rate": consumer.rate,
         "retries": consumer.retried,
-        "dead_letters": facts.count_dead_letters(consumer),
+        "parked": consumer.count_parked("RETRY", "HELD"),
+        "dead_letters": consumer.count_parked("DEAD"),
         "handling": consumer.busiest and consumer.busiest.report.handling,
         "handling_seconds": consumer.handling_seconds,
     }
@@ -270,14 +282,15 @@ def _render_status(outbox_status: Status) -> Iterator[str]:
     if outbox_status.counts:
         yield f" oldest unconfirmed: {age(outbox_status.oldest_age)}"
     for consumer in facts.consumers:
-        yield from _render_consumer(consumer, facts)
+        yield from _render_consumer(consumer)
 
 
-def _render_consumer(consumer: ConsumerFacts, facts: Facts) -> Iterator[str]:
-    dead_letters = facts.count_dead_letters(consumer)
+def _render_consumer(consumer: ConsumerFacts) -> Iterator[str]:
+    parked, dead_letters = consumer.count_parked("RETRY", "HELD"), consumer.count_parked("DEAD")
     parts = [
         consumer.instances is not None and counted(consumer.instances, "instance"),
         consumer.waiting is not None and f"{counted(consumer.waiting, 'event')} waiting",
+        parked and f"{parked:,} of them parked",
         consumer.lag and f"lag {age(consumer.lag)}",
         consumer.rate is not None and f"{consumer.rate:,.1f} events/s",
         consumer.retried is not None and counted(consumer.retried, "retry", "retries"),

@@ -11,6 +11,7 @@ from pillarbox.doctor.report import Evidence
 from pillarbox.doctor.sql import tables
 from pillarbox.i18n import gettext
 from pillarbox.ops.effects import in_doubt
+from pillarbox.ops.sql import parked_health
 from pillarbox.wording import age, counted
 
 _INBOX_KEY: Final = ("consumer", "event_id")
@@ -67,6 +68,21 @@ def inbox_unique_key(context: CheckContext) -> Iterator[Evidence]:
 def duplicate_detection(_context: CheckContext) -> Iterator[Evidence]:
     """Always pass, because the inbox record is inserted before a handler runs. Custom deduplication is not checked."""
     yield built_in("the inbox record is inserted before the handler runs; any other conflict fails the event")
+
+
+@check(
+    title=gettext("Consumers have no failed events"),
+    why=gettext("A consumer stores a failed event in its database, so the broker shows no lag for it."),
+)
+def parked_events(context: CheckContext) -> Iterator[Evidence]:
+    """Count each consumer's dead letters, and its events that wait for a retry."""
+    summaries = context.inbox.query_tables(parked_health.summarize, "")
+    for parked in (failing := [summary for summary in summaries if summary.count("RETRY", "DEAD")]):
+        dead, waiting = counted(parked.count("DEAD"), "dead letter"), parked.count("RETRY", "HELD")
+        text = f"the consumer {parked.consumer} has {dead} and {counted(waiting, 'other parked event')}"
+        yield warned(text, "pillarbox status")
+    if not failing:
+        yield passed("no event is a dead letter or waits for a retry")
 
 
 @check(

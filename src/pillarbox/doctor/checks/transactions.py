@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from pillarbox.db.naming import NAMES
+from pillarbox.db.schema import inbox_metadata
 from pillarbox.doctor.checks import built_in, check, failed, passed, unknown, warned
 from pillarbox.doctor.context import CannotCheckError, CheckContext, Database
 from pillarbox.doctor.report import Evidence
@@ -22,7 +23,7 @@ _NOT_ON_SQLITE: Final = "SQLite does not record which transaction wrote a row"
 
 # Writes to these tables do not count as business data. A write to outbox_event does count, because adding an event may
 # be a handler's only write.
-_INTERNAL_TABLES: Final = (*(NAMES - {"outbox_event"}), "inbox_effect", "inbox_consumer")
+_INTERNAL_TABLES: Final = tuple({*NAMES, *inbox_metadata.tables} - {"outbox_event", "inbox_event"})
 
 
 @check(

@@ -168,6 +168,11 @@ REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
         "inbox_event": _APPEND,
         "inbox_effect": _WRITE,
         "inbox_consumer": _WRITE,
+        "inbox_hold": _WRITE,
+        "inbox_parked": _WRITE,
+        "inbox_replay": _APPEND,
+        "inbox_erasure": READ,
+        "inbox_subscription": _APPEND,
         # The following are needed only with the database broker.
         "outbox_broker_partition": _APPEND | {"UPDATE"},
         "outbox_broker_message": READ,

@@ -12,7 +12,7 @@ from importlib.resources import files
 from typing import Final, get_args
 
 from pillarbox.errors import ConfigError
-from pillarbox.ops.diagnose import cdc, consumers, database, events, relays, retention
+from pillarbox.ops.diagnose import cdc, consumers, database, events, parked, relays, retention
 from pillarbox.ops.facts import Facts, Finding, Severity
 
 RULES: Final = (
@@ -35,10 +35,11 @@ RULES: Final = (
     events.check_dead_letters,
     events.check_held_keys,
     events.check_retries,
+    parked.check_parked_events,
     consumers.check_consumer_health,
     consumers.check_missed_events,
     consumers.check_unconsumed,
-    events.check_consumers,
+    events.check_effects,
     retention.check_table_growth,
 )
 """The rules in display order: root causes come before their consequences."""
@@ -49,14 +50,11 @@ CAUSES: Final = (
     *("log-lost", "log-unreadable", "log-retention", "log-incomplete", "log-recovered", "log-failover", "cdc-skipped"),
     *("destination-missing", "too-few-replicas", "destination-rejects", "schema-registry", "orphans"),
     *("consumer-down", "consumer-shared", "handler-stuck", "consumer-behind", "destination-unconsumed"),
-    "consumer-missed-events",
+    *("consumer-missed-events", "consumer-failing", "consumer-held-keys", "consumer-parked-limit", "consumer-retries"),
     *("dead-letters", "held-keys", "retries", "consumer-dead-letters", "effects-in-doubt", "table-growth"),
 )
 
-MANUALLY_CLOSED_CAUSES: Final = (
-    *("database-rewound", "log-incomplete", "broker-changed"),
-    *("consumer-dead-letters", "consumer-missed-events"),
-)
+MANUALLY_CLOSED_CAUSES: Final = ("database-rewound", "log-incomplete", "broker-changed", "consumer-missed-events")
 """Causes that an operator closes manually, because the database cannot always show that they are resolved."""
 
 _CAUSES_THAT_STOP_RELAYS: Final = {

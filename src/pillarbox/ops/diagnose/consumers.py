@@ -233,8 +233,8 @@ def _check_stuck(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
 
 
 def _check_behind(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
-    lag, rate, reports = consumer.lag or 0.0, consumer.rate, [beat.report for beat in consumer.running]
-    waiting = max(consumer.waiting or 0, sum(report.buffered for report in reports))
+    lag, rate, reports = consumer.ready_lag or 0.0, consumer.rate, [beat.report for beat in consumer.running]
+    waiting = max(consumer.ready or 0, sum(report.buffered for report in reports))
     is_catching_up = waiting <= (rate or 0.0) * GRACE_SECONDS and lag <= CRITICAL_SECONDS
     if lag <= max([GRACE_SECONDS, *(report.handler_timeout or 0 for report in reports)]) or is_catching_up:
         return None
@@ -249,7 +249,7 @@ def _check_behind(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
         "consumer-behind",
         "critical" if lag > CRITICAL_SECONDS else "warning",
         gettext("Consumer {name!r} is behind on {source!r}", name=consumer.name, source=consumer.source),
-        gettext("If the lag keeps growing, check the consumer's log for retries, and add workers or processes."),
+        gettext("If the lag keeps growing, add workers or processes."),
         evidence,
         lag,
         consumer,

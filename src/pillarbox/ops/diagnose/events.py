@@ -243,33 +243,9 @@ def check_orphans(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def check_consumers(facts: Facts) -> Iterator[Finding]:
-    """Report the consumers' dead letters, and their effects in doubt (external calls with an unknown outcome)."""
-    for group in facts.consumer_dead_letters[:MAX_FINDINGS_PER_CAUSE]:
-        selection = join(["--consumer", group.consumer, "--source", group.source])
-        yield Finding(
-            "consumer-dead-letters",
-            "warning",
-            ngettext(
-                "Consumer {consumer!r} has {n:,} dead letter from {source!r}",
-                "Consumer {consumer!r} has {n:,} dead letters from {source!r}",
-                group.events,
-                consumer=group.consumer,
-                source=group.source,
-            ),
-            gettext("Resolve the external effect if it is still in doubt, then replay the events.")
-            if "PB-044" in group.reason  # the error code for an effect in doubt
-            else gettext("Inspect the dead letters, fix the handler, then replay them."),
-            commands=[
-                f"pillarbox dead-letters list {selection}",
-                f"pillarbox dead-letters replay {selection} --all --reason TEXT",
-            ],
-            evidence=[group.reason],
-            since=group.since,
-            events=group.events,
-            subject=group.consumer,
-        )
-    for consumer, count, since in facts.effects_in_doubt[:MAX_FINDINGS_PER_CAUSE]:
+def check_effects(facts: Facts) -> Iterator[Finding]:
+    """Report the consumers' effects in doubt (external calls with an unknown outcome)."""
+    for consumer, count, since, is_exact in facts.effects_in_doubt[:MAX_FINDINGS_PER_CAUSE]:
         yield Finding(
             "effects-in-doubt",
             "warning",
@@ -278,13 +254,15 @@ def check_consumers(facts: Facts) -> Iterator[Finding]:
                 "Consumer {consumer!r} has {n:,} effects in doubt",
                 count,
                 consumer=consumer,
-            ),
+            )
+            if is_exact
+            else gettext("Consumer {name!r} has at least {count:,} effects in doubt", name=consumer, count=count),
             gettext(
                 "Check with the external service whether each call took effect,"
                 " and record the result with `pillarbox effects resolve`."
             ),
             commands=[join(["pillarbox", "effects", "list", "--consumer", consumer])],
             since=since,
-            events=count,
+            events=count if is_exact else None,
             subject=consumer,
         )

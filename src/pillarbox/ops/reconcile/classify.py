@@ -19,7 +19,6 @@ from uuid import UUID
 
 from pillarbox.ops.reconcile.discrepancies import Discrepancy, DiscrepancyKind
 from pillarbox.ops.reconcile.scratch import Observation
-from pillarbox.ops.sql.inbox import DEAD_LETTER_STATE
 
 
 class BenignReason(StrEnum):
@@ -112,7 +111,8 @@ def classify_unknown_event(observations: Sequence[Observation], expected: Expect
     if _parse_uuid(event_id) is None and not _filter_by_system(observations, "business"):
         # Outboxes use only UUIDs, so this ID is either a custom inbox key or the ID of another producer's message.
         return
-    if all(seen.system in ("inbox", "effect") and seen.name in expected.unrelated_consumers for seen in observations):
+    in_consumers = all(seen.system in ("inbox", "parked", "effect") for seen in observations)
+    if in_consumers and all(seen.name in expected.unrelated_consumers for seen in observations):
         yield BenignReason.OTHER_OUTBOX
     elif added_no_later_than is not None and added_no_later_than < expected.pruned_before:
         yield BenignReason.MAYBE_PRUNED
@@ -161,13 +161,18 @@ def _check_consumers(
 ) -> Results:
     applied_by = {record.name for record in _filter_by_system(observations, "inbox")}
     accounted_for = set(applied_by)
-    # An "effect" observation is a consumer's dead letter, or its call to another service with an unknown outcome.
+    for parked in _filter_by_system(observations, "parked"):
+        if parked.name not in accounted_for:
+            accounted_for.add(parked.name)
+            if parked.state == "HELD" and (parked.at or 0.0) > expected.in_flight_after:
+                yield BenignReason.IN_FLIGHT
+            else:
+                kind = DiscrepancyKind.CONSUMER_DEAD_LETTER if parked.state == "DEAD" else DiscrepancyKind.PARKED
+                yield Discrepancy(kind, parked.event_id, parked.name, parked.detail)
+    # An "effect" observation is a consumer's call to another service with an unknown outcome.
     for effect in _filter_by_system(observations, "effect"):
-        is_dead_letter = effect.state == DEAD_LETTER_STATE
-        if not (is_dead_letter and effect.name in applied_by):
-            accounted_for.add(effect.name)
-            kind = DiscrepancyKind.CONSUMER_DEAD_LETTER if is_dead_letter else DiscrepancyKind.IN_DOUBT
-            yield Discrepancy(kind, effect.event_id, effect.name, effect.detail)
+        accounted_for.add(effect.name)
+        yield Discrepancy(DiscrepancyKind.IN_DOUBT, effect.event_id, effect.name, effect.detail)
     for name, consumer in expected.consumers.items():
         for receipt in receipts if name not in accounted_for else ():
             if receipt.name in consumer.topics or (receipt.name, receipt.route) in consumer.routes:
@@ -217,6 +222,8 @@ def _describe(observation: Observation) -> str:
             return "a business row"
         case "inbox":
             return f"applied by {observation.name}"
+        case "parked":
+            return f"parked by {observation.name}"
         case _:
             return f"an effect of {observation.name}"
 

@@ -28,7 +28,7 @@ from pillarbox.events.webhooks import is_webhook
 from pillarbox.ops.find import TimeOrAge
 from pillarbox.ops.reconcile.classify import ConsumerState, Expectations, TopicState
 from pillarbox.ops.reconcile.scratch import Observation, ScratchStore
-from pillarbox.ops.sql import events, inbox
+from pillarbox.ops.sql import events, inbox, parked_health
 from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries, read_oldest_published
 from pillarbox.ops.sql.events import EventFilter, EventRow
 from pillarbox.ops.sql.user_query import stream_event_ids
@@ -278,14 +278,27 @@ class Collector:
             return None
         consumes_outbox = {}
         for name in filter(self._systems.includes_consumer, consumers):
+            # Read the parked events first, because an event gets its inbox record before it is removed from them.
+            self._read_parked(database, name)
             self._read_inbox_records(database, name)
             applied_sample = partial(inbox.has_applied_any, consumer=name, event_ids=sample_ids)
             consumes_outbox[name] = (
                 name in self._systems.consumers or not sample_ids or database.transactions.read(applied_sample)
             )
-        for state in (inbox.DEAD_LETTER_STATE, *inbox.IN_DOUBT_STATES):
+        for state in inbox.IN_DOUBT_STATES:
             self._read_effects(database, state)
         return consumes_outbox
+
+    def _read_parked(self, database: InboxAccess, consumer: str) -> None:
+        since = self._compute_start_time(database.transactions)
+        read_page = partial(parked_health.read_page, consumer=consumer)
+
+        def read_batches(after: str | None) -> _Batches:
+            while page := database.transactions.read(partial(read_page, after=after or "")):
+                after = page[-1].event_id
+                yield [_observe_parked(row) for row in page if row.parked_at >= since], after
+
+        self._read_resumable(f"parked events of {consumer} in {database.name}", read_batches)
 
     def _read_inbox_records(self, database: InboxAccess, consumer: str) -> None:
         scan = partial(inbox.scan_records, consumer=consumer, since=self._compute_start_time(database.transactions))
@@ -300,7 +313,7 @@ class Collector:
         self._read_resumable(f"records of {consumer} in {database.name}", read_batches)
 
     def _read_effects(self, database: InboxAccess, state: str) -> None:
-        """Store the effects (handlers' calls to external systems) and dead letters that are in this state.
+        """Store the effects (handlers' calls to external systems) that are in this state.
 
         Effects that were "started" less than `Scope.grace` seconds ago are omitted, because they may still be running.
         """
@@ -387,10 +400,11 @@ def _observe_delivery(delivery: DeliveryState, topic: str) -> Observation:
     )
 
 
+def _observe_parked(row: parked_health.ParkedRow) -> Observation:
+    detail = f"{row.state} from {row.source}: {row.error}".removesuffix(": ")
+    return Observation(row.event_id, "parked", row.consumer, row.parked_at.timestamp(), state=row.state, detail=detail)
+
+
 def _observe_effect(effect: inbox.EffectRow) -> Observation:
-    if effect.state == inbox.DEAD_LETTER_STATE:
-        detail = f"from {effect.answer}: {effect.error}"  # A dead letter's `answer` is its topic or queue.
-    else:
-        detail = f"{effect.step}, effect {effect.effect_id}"
-    started_at = effect.started_at.timestamp()
+    detail, started_at = f"{effect.step}, effect {effect.effect_id}", effect.started_at.timestamp()
     return Observation(effect.event_id, "effect", effect.consumer, started_at, state=effect.state, detail=detail)

@@ -32,8 +32,8 @@ class Observation(NamedTuple):
     """One occurrence of an event ID in one system.
 
     Attributes:
-        system: "outbox", "broker", "inbox", "effect" (a handler's call to an external system), "business" (a query on
-            the producer's own tables) or "applied" (a query on a consumer's own tables).
+        system: "outbox", "broker", "inbox", "parked", "effect" (a handler's call to an external system), "business" (a
+            query on the producer's own tables) or "applied" (a query on a consumer's own tables).
         name: The topic or the consumer.
         at: A Unix timestamp.
         route: The event type and routing key. Consumers select their events by these.

@@ -21,15 +21,13 @@ from pillarbox.db import clock
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, dialect_of, with_index
 from pillarbox.db.inspection import check_schema, has_table
-from pillarbox.db.schema import inbox_effect, inbox_event
+from pillarbox.db.schema import inbox_effect, inbox_event, inbox_hold, inbox_parked
 from pillarbox.inbox import heartbeats
-from pillarbox.ops.facts import ConsumerDeadLetters, EffectsInDoubt
+from pillarbox.ops.facts import EffectsInDoubt
 from pillarbox.retention.inbox_pruner import next_consumer
 
 SCAN_SIZE: Final = 10_000
 IN_DOUBT_STATES: Final = ("started", "unknown")
-DEAD_LETTER_STATE: Final = "dead"
-"""A consumer records a dead letter as an effect row in this state. Its `answer` column names the topic or queue."""
 MAX_CALL_DURATION: Final = timedelta(minutes=5)
 """If an effect has been in the state "started" for longer than this, its call is assumed to have been interrupted."""
 
@@ -56,7 +54,7 @@ _SELECT_EFFECTS: Final = select(*_effect[EffectRow._fields])
 
 
 def list_consumers(connection: Connection, *, optional: bool) -> list[str] | None:
-    """Return the consumers that have records or heartbeats, or None if the database has no inbox and `optional` is set.
+    """Return the consumers that have records, holds or heartbeats, or None if there is no inbox and `optional` is set.
 
     Raises:
         TablesMissingError: The database has no inbox and `optional` is not set (PB-006).
@@ -68,6 +66,7 @@ def list_consumers(connection: Connection, *, optional: bool) -> list[str] | Non
     while name is not None:
         names.append(name)
         name = next_consumer(connection, name)
+    names += connection.scalars(select(inbox_hold.c.consumer).distinct())
     return sorted({*names, *(beat.consumer for beat in heartbeats.read(connection))})
 
 
@@ -85,13 +84,13 @@ def has_applied_any(connection: Connection, consumer: str, event_ids: Sequence[s
 
 
 def find_received(connection: Connection, consumer: str, event_ids: Sequence[str]) -> set[str]:
-    """Return those of the events that the consumer has applied or dead-lettered."""
-    applied = select(_record.event_id).where(_record.consumer == consumer, _record.event_id.in_(event_ids))
-    received = set(connection.scalars(applied))
-    if others := sorted({*event_ids} - received):
-        dead = select(_effect.event_id).where(_effect.state == DEAD_LETTER_STATE, _effect.consumer == consumer)
-        received.update(connection.scalars(dead.where(_effect.event_id.in_(others))))
-    return received
+    """Return those of the events that the consumer has applied or parked."""
+    # One statement cannot miss an event that is being applied and removed from the parked events.
+    applied, parked = (
+        select(table.c.event_id).where(table.c.consumer == consumer, table.c.event_id.in_(event_ids))
+        for table in (inbox_event, inbox_parked)
+    )
+    return set(connection.scalars(applied.union_all(parked)))
 
 
 def is_read_only(connection: Connection) -> bool:
@@ -147,7 +146,7 @@ def find_effects(
     `SCAN_SIZE` effects before each of `likely_times`, the times at which the event was probably processed.
     """
     effect_ids, complete = set[str](), True
-    for state in (*IN_DOUBT_STATES, "not_done", "done", DEAD_LETTER_STATE):
+    for state in (*IN_DOUBT_STATES, "not_done", "done"):
         query = with_index(select(_effect.effect_id, _effect.event_id), inbox_effect, "inbox_effect_state")
         query = query.where(_effect.state == state).limit(SCAN_SIZE)
         scans = [query.where(_effect.started_at >= since).order_by(_effect.started_at).subquery()]
@@ -176,44 +175,17 @@ def _fetch_effects(connection: Connection, query: Any) -> list[EffectRow]:
     return [EffectRow._make((*columns, aware(started_at))) for *columns, started_at in connection.execute(query)]
 
 
-def read_dead_letter_rows(connection: Connection, now: datetime, max_age: float | None) -> list[Any]:
-    """Return the consumers' recent dead letters, oldest first. Events that were applied later are omitted.
-
-    Args:
-        max_age: Ignore dead letters older than this many seconds. None means no limit.
-    """
-    conditions = [] if max_age is None else [_effect.started_at > now - timedelta(seconds=max_age)]
-    dead = _select_newest(DEAD_LETTER_STATE, *conditions).subquery()
-    joined = dead.outerjoin(inbox_event, (_record.consumer == dead.c.consumer) & (_record.event_id == dead.c.event_id))
-    query = select(dead).select_from(joined).where(_record.event_id.is_(None)).order_by(dead.c.started_at)
-    return [*connection.execute(query)]
-
-
-def summarize_problems(
-    connection: Connection, max_age: float | None
-) -> tuple[list[ConsumerDeadLetters], list[EffectsInDoubt]]:
-    """Return each consumer's dead letters of the last `max_age` seconds, and its effects in doubt."""
+def summarize_effects(connection: Connection) -> list[EffectsInDoubt]:
+    """Count each consumer's effects in doubt, among the newest `_SAMPLE_SIZE` of each state."""
     if not has_table(connection, inbox_effect.name):  # the database has no inbox
-        return [], []
-    now = clock.read(connection)
-    dead_letters: dict[tuple[str, str], list[Any]] = defaultdict(list)
-    for row in read_dead_letter_rows(connection, now, max_age):
-        dead_letters[row.consumer, row.answer].append(row)
+        return []
+    newest = select(_effect.consumer, _effect.started_at).order_by(_effect.started_at.desc()).limit(_SAMPLE_SIZE)
+    is_interrupted = (_effect.state == "started") & (_effect.started_at < clock.read(connection) - MAX_CALL_DURATION)
     start_times: dict[str, list[datetime]] = defaultdict(list)
-    for query in (_select_newest("unknown"), _select_newest("started", _effect.started_at < now - MAX_CALL_DURATION)):
-        for row in connection.execute(query):
+    is_exact = True
+    for condition in (_effect.state == "unknown", is_interrupted):
+        rows = connection.execute(newest.where(condition)).all()
+        is_exact &= len(rows) < _SAMPLE_SIZE
+        for row in rows:
             start_times[row.consumer].append(aware(row.started_at))
-    return (
-        [
-            ConsumerDeadLetters(consumer, source, len(rows), aware(rows[0].started_at), rows[-1].error)
-            for (consumer, source), rows in dead_letters.items()
-        ],
-        [EffectsInDoubt(consumer, len(times), min(times)) for consumer, times in start_times.items()],
-    )
-
-
-def _select_newest(state: str, *conditions: Any) -> Any:
-    """Build a query for the newest `_SAMPLE_SIZE` matching effects in a state."""
-    error = func.substr(_effect.error, 1, 500).label("error")
-    query = select(_effect.consumer, _effect.event_id, _effect.answer, _effect.started_at, error)
-    return query.where(_effect.state == state, *conditions).order_by(_effect.started_at.desc()).limit(_SAMPLE_SIZE)
+    return [EffectsInDoubt(consumer, len(times), min(times), is_exact) for consumer, times in start_times.items()]

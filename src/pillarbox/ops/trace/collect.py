@@ -19,12 +19,11 @@ from sqlalchemy import Connection
 from pillarbox.brokers.consuming import TopicReader
 from pillarbox.db import clock, modes
 from pillarbox.db.inspection import check_schema
-from pillarbox.errors import SourceMissingError
 from pillarbox.events.webhooks import is_webhook
 from pillarbox.i18n import gettext
 from pillarbox.inbox import heartbeats
 from pillarbox.ops.consumer_health import group_by_source
-from pillarbox.ops.sql import events, inbox
+from pillarbox.ops.sql import events, inbox, parked_health
 from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries
 from pillarbox.ops.sql.events import EventFilter, EventRow
 from pillarbox.ops.sql.facts import read_mode
@@ -32,7 +31,6 @@ from pillarbox.ops.systems import (
     BROKER,
     NO_INBOX,
     BrokerAccess,
-    BrokerDeadLetter,
     Gap,
     Systems,
     build_unreadable_broker_gap,
@@ -77,24 +75,20 @@ class ConsumerRecord:
     Attributes:
         expected: True if the consumer should apply (process) the event: the caller named it, or its heartbeat lists
             one of the event's destinations and a handler for its type.
-        dead_letters: The event's entries in the consumer's dead-letter queues, each with its source topic or queue.
+        parked: The event's row among the consumer's parked events, if it has one.
+        actions: What operators did with the parked event, oldest first.
     """
 
     name: str
     expected: bool
     applied_at: datetime | None = None
     effects: tuple[inbox.EffectRow, ...] = ()
-    dead_letters: tuple[tuple[str, BrokerDeadLetter], ...] = ()
+    parked: parked_health.ParkedRow | None = None
+    actions: tuple[parked_health.ActionRow, ...] = ()
 
     @property
-    def dead_letter_errors(self) -> dict[str, str]:
-        """The event's dead-letter error for each source topic or queue. Empty once the event has been applied."""
-        if self.applied_at:
-            return {}
-        # The inbox stores a dead letter as a row of the effects table, with the topic or queue in `answer`.
-        rows = (effect for effect in self.effects if effect.state == inbox.DEAD_LETTER_STATE)
-        from_inbox = {row.answer or "": row.error or "" for row in rows}
-        return from_inbox | {source: letter.reason for source, letter in self.dead_letters}
+    def is_discarded(self) -> bool:
+        return any(row.action in ("discard", "erase") for row in self.actions)
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,10 +118,8 @@ def collect_facts(systems: Systems, event_id: str) -> TraceFacts:
             break
     if facts.outbox is None:
         gaps.append(Gap(BROKER, gettext("the event's offset is not recorded; use `reconcile` to search whole topics")))
-    at_broker, topics = _check_broker(broker, facts.outbox.deliveries if facts.outbox else (), gaps)
+    at_broker = _check_broker(broker, facts.outbox.deliveries if facts.outbox else (), gaps)
     consumers = _read_inboxes(systems, facts, gaps)
-    if broker and not any(gap.failed and gap.system == BROKER for gap in gaps):
-        consumers = [_add_dead_letters(consumer, systems, broker, topics, event_id, gaps) for consumer in consumers]
     return replace(facts, at_broker=tuple(at_broker), consumers=tuple(consumers), gaps=tuple(gaps))
 
 
@@ -160,15 +152,14 @@ def _with_neighbors(connection: Connection, event: EventRow) -> list[EventRow]:
 
 def _check_broker(
     broker: BrokerAccess | None, deliveries: tuple[DeliveryState, ...], gaps: list[Gap]
-) -> tuple[list[tuple[DeliveryState, Presence]], list[str]]:
-    """Return whether the broker still has each published delivery, and the names of their topics."""
+) -> list[tuple[DeliveryState, Presence]]:
+    """Return whether the broker still has each published delivery."""
     published = [
         delivery for delivery in deliveries if delivery.state == "SENT" and not is_webhook(delivery.destination.name)
     ]
-    presences, topics = list[tuple[DeliveryState, Presence]](), list[str]()
+    presences = list[tuple[DeliveryState, Presence]]()
     if published and broker and broker.open_reader:
         with record_failure(BROKER, gaps), broker.open_reader() as reader:
-            topics += [reader.topic_of(delivery.destination) for delivery in published]
             for delivery in published:
                 if delivery.offset is None:
                     reason = gettext("the event's offset is not recorded; use `reconcile` to search whole topics")
@@ -177,7 +168,7 @@ def _check_broker(
                     presences.append((delivery, _check_position(reader, delivery, delivery.offset)))
     elif published:
         gaps.append(build_unreadable_broker_gap(broker))
-    return presences, topics
+    return presences
 
 
 def _check_position(reader: TopicReader, delivery: DeliveryState, offset: int) -> Presence:
@@ -217,7 +208,7 @@ def _read_inboxes(systems: Systems, facts: TraceFacts, gaps: list[Gap]) -> list[
 def _merge_by_consumer(records: list[ConsumerRecord]) -> list[ConsumerRecord]:
     """Merge the records of a consumer that keeps its effects and its inbox records in different databases."""
     merged: list[ConsumerRecord] = []
-    for record in sorted(records, key=lambda record: (record.name, record.applied_at is None)):
+    for record in sorted(records, key=lambda record: (record.name, not record.applied_at, not record.parked)):
         if merged and merged[-1].name == record.name and not record.applied_at:
             merged[-1] = replace(merged[-1], effects=merged[-1].effects + record.effects)
         else:
@@ -232,6 +223,8 @@ def _read_inbox(
     consumers = inbox.list_consumers(connection, optional=optional)
     if consumers is None:
         return None, True
+    # Read the parked event first, because it gets its inbox record before it is removed.
+    parked, actions = parked_health.find_event(connection, facts.event_id)
     applied_at, now = inbox.read_applied_times(connection, facts.event_id, consumers), clock.read(connection)
     # Use the event's age instead of its timestamp, because this database's clock may differ from the outbox's.
     since = now - (facts.outbox.age + _CLOCK_MARGIN if facts.outbox else timedelta(days=3_650))
@@ -243,6 +236,8 @@ def _read_inbox(
             expected=name in systems.consumers or name in subscribed,
             applied_at=applied_at.get(name),
             effects=tuple(effect for effect in effects if effect.consumer == name),
+            parked=next((row for row in parked if row.consumer == name and name not in applied_at), None),
+            actions=tuple(row for row in actions if row.consumer == name),
         )
         for name in sorted({*consumers, *(effect.consumer for effect in effects)})
         if systems.includes_consumer(name)
@@ -257,24 +252,3 @@ def _find_subscribed(connection: Connection, event: EventRow) -> set[str]:
         for (name, source), beats in group_by_source(heartbeats.read(connection)).items()
         if source in destinations and event.event_type in beats[0].report.event_types
     }
-
-
-def _add_dead_letters(
-    consumer: ConsumerRecord, systems: Systems, broker: BrokerAccess, topics: list[str], event_id: str, gaps: list[Gap]
-) -> ConsumerRecord:
-    if consumer.applied_at:
-        return consumer
-    named_sources = systems.consumers.get(consumer.name)
-    system, dead_letters = gettext("dead letters of {consumer}", consumer=consumer.name), []
-    # Reading from a queue increases the broker's delivery count of its messages. So read only the queues that the
-    # operator has named. `open_reader` is None if the broker has queues instead of topics.
-    if not named_sources and not broker.open_reader:
-        gaps.append(Gap(system, gettext("not read; specify its queue (--consumer {name}=QUEUE)", name=consumer.name)))
-    for source in named_sources or topics:
-        with record_failure(system, gaps):
-            try:
-                if letter := broker.find_dead_letter(consumer.name, source, event_id):
-                    dead_letters.append((source, letter))
-            except SourceMissingError as error:
-                gaps.append(Gap(system, error.message))
-    return replace(consumer, dead_letters=tuple(dead_letters))

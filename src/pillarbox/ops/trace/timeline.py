@@ -15,7 +15,8 @@ from typing import Final, Literal
 
 from pillarbox.i18n import gettext
 from pillarbox.ops.sql.deliveries import DeliveryState
-from pillarbox.ops.sql.inbox import DEAD_LETTER_STATE, IN_DOUBT_STATES
+from pillarbox.ops.sql.inbox import IN_DOUBT_STATES
+from pillarbox.ops.sql.parked_health import ParkedRow
 from pillarbox.ops.sql.repair import CANCELED_PREFIX, DISCARDED_PREFIX, REDIRECTED_PREFIX, REQUEUED_PREFIX
 from pillarbox.ops.trace.collect import ConsumerRecord, OutboxRecord, Presence, TraceFacts
 
@@ -75,7 +76,7 @@ def build_verdict(facts: TraceFacts) -> Verdict:
     if facts.outbox and {delivery.state for delivery in facts.outbox.deliveries} == {"CANCELED"}:
         return Verdict("canceled", gettext("Canceled while it was scheduled. It will never be published."), ok=True)
     if facts.outbox and facts.outbox.event.is_erased:
-        is_applied = any(consumer.applied_at for consumer in facts.consumers)
+        is_applied = any(consumer.applied_at and not consumer.is_discarded for consumer in facts.consumers)
         return Verdict("erased", gettext("Its payload was erased, so it cannot be published again."), ok=is_applied)
     if problem := next(_find_problems(facts), None):
         return problem
@@ -136,10 +137,33 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
                     "{consumer} started {step!r}, and the outcome is unknown.", consumer=consumer.name, step=effect.step
                 )
                 yield Verdict("in_doubt", summary, f"pillarbox effects show {effect.effect_id}")
-        for source, error in consumer.dead_letter_errors.items():
-            selection = shlex.join([facts.event_id, "--consumer", consumer.name, "--source", source])
-            summary = gettext("{consumer} dead-lettered it: {error}", consumer=consumer.name, error=error)
-            yield Verdict("consumer_dead_letter", summary, f"pillarbox dead-letters replay {selection}")
+        if consumer.parked:
+            yield _parked_verdict(consumer.parked)
+    for consumer in facts.consumers:
+        if consumer.is_discarded:
+            summary = gettext("Discarded by an operator. {consumer} will not apply it.", consumer=consumer.name)
+            yield Verdict("consumer_discarded", summary)
+
+
+def _parked_verdict(parked: ParkedRow) -> Verdict:
+    selection = shlex.join(["--consumer", parked.consumer])
+    if parked.state == "DEAD":
+        summary = gettext("{consumer} dead-lettered it: {error}", consumer=parked.consumer, error=parked.error)
+        return Verdict("consumer_dead_letter", summary, f"pillarbox dead-letters replay {parked.event_id} {selection}")
+    summary = gettext("Parked by {consumer}: {state}.", consumer=parked.consumer, state=_describe_parked(parked))
+    return Verdict("parked", summary, f"pillarbox holds list {selection}")
+
+
+def _describe_parked(parked: ParkedRow) -> str:
+    if parked.state == "DEAD":
+        return gettext("dead-lettered")
+    if parked.is_claimed:
+        return gettext("the events of its key are running")
+    if parked.due_at is None:
+        return gettext("held behind a dead letter")
+    if parked.state == "HELD":
+        return gettext("held until the earlier events of its key are finished")
+    return gettext("attempt {number} is due at {time:%F %T} UTC", number=parked.attempts + 1, time=parked.due_at)
 
 
 def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
@@ -243,31 +267,22 @@ def _broker_step(delivery: DeliveryState, presence: Presence) -> Step:
 
 def _consumer_steps(consumer: ConsumerRecord) -> Iterator[Step]:
     for effect in consumer.effects:
-        # The table of effects also stores dead letters, crash counts (":deaths") and attempt counts (":attempts").
-        if effect.state == DEAD_LETTER_STATE:
-            description = gettext("dead-lettered")
-        elif effect.step.startswith(":deaths"):
-            description = gettext("started but not finished by {count} of its processes", count=effect.attempts)
-        elif effect.step.startswith(":attempts"):
-            description = gettext("attempt {number} failed", number=effect.attempts)
-        else:
-            description = gettext(
-                "effect {step}: {state} (attempt {number})",
-                step=effect.step,
-                state=effect.state,
-                number=effect.attempts,
-            )
+        description = gettext(
+            "effect {step}: {state} (attempt {number})", step=effect.step, state=effect.state, number=effect.attempts
+        )
         outcome: StepOutcome = "bad" if effect.error else "good" if effect.state == "done" else "open"
         yield Step(effect.started_at, consumer.name, description, effect.error or "", outcome)
-    for source, letter in consumer.dead_letters:
-        description = gettext(
-            "in its dead letters from {source}, at {position}", source=source, position=letter.position
-        )
-        yield Step(letter.at, consumer.name, description, letter.reason, "bad")
-    if consumer.applied_at:
-        yield Step(consumer.applied_at, consumer.name, gettext("applied"))
-    else:
+    for row in consumer.actions:
+        description = gettext("{action} by {user}", action=row.action, user=row.acted_by)
+        detail = f"{row.reason} (was: {row.error})" if row.error else row.reason
+        yield Step(row.acted_at, consumer.name, description, detail, "operator")
+    if parked := consumer.parked:
+        yield Step(parked.parked_at, consumer.name, gettext("parked"), outcome="open")
+        yield Step(None, consumer.name, _describe_parked(parked), parked.error, "bad" if parked.error else "open")
+    elif not consumer.applied_at:
         yield Step(None, consumer.name, gettext("no inbox record"), outcome="open")
+    elif not consumer.is_discarded:  # Discarding also writes an inbox record.
+        yield Step(consumer.applied_at, consumer.name, gettext("applied"))
 
 
 def _format_position(delivery: DeliveryState) -> str:
