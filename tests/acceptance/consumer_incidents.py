@@ -223,10 +223,10 @@ def failing_handler(deployment: ConsumerDeployment) -> Incident:
     deployment.add(6, "poison")
 
     def fix() -> None:
-        until(lambda: deployment.count("inbox_effect WHERE state = 'dead'") == 6, "all dead letters")
+        until(lambda: deployment.count("inbox_parked WHERE state = 'RETRY'") == 6, "all failures")
         deployment.fix_handler()
 
-    return Incident("consumer-dead-letters", "no such article", fix)
+    return Incident("consumer-failing", "no such article", fix)
 
 
 def event_that_kills_the_consumer(deployment: ConsumerDeployment) -> Incident:
@@ -239,7 +239,7 @@ def event_that_kills_the_consumer(deployment: ConsumerDeployment) -> Incident:
         deployment.supervise()
 
     def fix() -> None:
-        dead = "inbox_effect WHERE state = 'dead'"
+        dead = "inbox_parked WHERE state = 'DEAD'"
         until(lambda: deployment.supervise() or deployment.count(dead), "the dead letter", 300)
         deployment.fix_handler()
 
@@ -286,7 +286,7 @@ def event_type_without_a_handler(deployment: ConsumerDeployment) -> Incident:
         deployment.fix_handler()
         deployment.restart_consumer()
 
-    return Incident("consumer-dead-letters", "no handler for 'order.paid'", fix)
+    return Incident("consumer-failing", "no handler for 'order.paid'", fix)
 
 
 def read_only_inbox(deployment: ConsumerDeployment) -> Incident:

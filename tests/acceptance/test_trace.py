@@ -31,12 +31,13 @@ def test_event_is_traced_to_its_consumer_and_each_suggested_command_advances_it(
     expect_verdict("not_applied")
     pipeline.poison = event_id
     with pipeline.consuming():
-        wait_until(lambda: "in its dead letters" in pipeline.run(*trace).out, 60)
-        wait_until(lambda: pipeline.shop.rows("SELECT 1 FROM inbox_effect WHERE state = 'dead'") != [], 60)
-        assert pipeline.run("reconcile", "--json").json["found"] == {"consumer_dead_letter": 1}
+        wait_until(lambda: "dead-lettered" in pipeline.run(*trace).out, 60)
+        report = pipeline.run("reconcile", "--grace", "0", "--out", "found.jsonl", "--json").json
+        assert report["found"] == {"consumer_dead_letter": 1}
+        assert pipeline.run("requeue", "--unapplied", "--file", "found.jsonl", "--json").json["matched"] == 0
         pipeline.poison = ""
         command = expect_verdict("consumer_dead_letter")
-        wait_until(lambda: pipeline.run(*command).code == 0, 60)  # RabbitMQ may still be requeuing the message
+        assert pipeline.run(*command).code == 0
         pipeline.wait_for_inbox_records(1)
     result = pipeline.run(*trace)
     assert (result.code, result.out.splitlines()[0]) == (0, "Published, and applied by stock.")

@@ -109,7 +109,7 @@ def _add_failures(connection: Connection, parked: ParkedFacts, now: datetime) ->
     query = _select_by_state(_parked.state, func.count()).where(_parked.consumer == parked.consumer, has_waited)
     if succeeded_at := _read_last_success(connection, parked.consumer, now):
         query = query.where(_parked.parked_at > succeeded_at)
-    counts = {state: count for state, count in connection.execute(query.group_by(_parked.state))}
+    counts = {row[0]: row[1] for row in connection.execute(query.group_by(_parked.state))}
     return replace(
         parked,
         errors=errors,
