@@ -26,7 +26,7 @@ from bench.servers import (
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops import dead_letters
-from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
+from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 
 
 def add_parser(commands: Any) -> None:
@@ -99,7 +99,7 @@ def _replay(url: str) -> None:
     engine = relay_engine(url)
     try:
         tables = Transactions(engine)
-        letters = tables.read(lambda connection: dead_letters.take_snapshot(connection, RelayDeadLetterFilter()))
+        letters = tables.read(lambda connection: dead_letters.take_snapshot(connection, DeadLetterFilter()))
         if sum(dead_letters.replay(tables, letters, by="bench", reason="measuring")) != 1:
             raise RuntimeError("expected exactly one dead letter")
     finally:

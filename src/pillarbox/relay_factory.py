@@ -62,11 +62,13 @@ def open_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None
 
 
 @contextmanager
-def open_checked_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None = None) -> Iterator[Engine]:
+def open_checked_engine(
+    config: Config, part: str = "outbox", *, pool_size: int = 4, timeouts: Timeouts | None = None
+) -> Iterator[Engine]:
     """Like `open_engine`, but raise TablesMissingError or SchemaMismatchError unless the tables are current."""
     require_sqlite_file(url_of(resolve_database(config)))
     with open_engine(config, pool_size=pool_size, timeouts=timeouts) as engine:
-        Transactions(engine).read(check_schema)
+        Transactions(engine).read(partial(check_schema, part=part))
         yield engine
 
 
@@ -81,9 +83,9 @@ def check_database_responds(config: Config) -> None:
 
 
 @contextmanager
-def open_tables(config: Config) -> Iterator[Transactions]:
-    """Provide short transactions on the configured outbox, for inspection and repair commands."""
-    with open_checked_engine(config) as engine:
+def open_tables(config: Config, part: str = "outbox") -> Iterator[Transactions]:
+    """Provide short transactions on the configured "outbox" or "inbox", for inspection and repair commands."""
+    with open_checked_engine(config, part) as engine:
         yield Transactions(engine)
 
 

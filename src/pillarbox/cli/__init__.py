@@ -25,14 +25,15 @@ def main(
     Args:
         arguments: The command line, without the program name. Defaults to `sys.argv[1:]`.
         application: Settings and consumers provided by the host application, such as a Django project.
-        name: The program name to show in help texts.
+        name: The program name to show in help texts and in suggested commands.
     """
     from pillarbox.cli.exit_codes import ExitCode, report_error
-    from pillarbox.cli.output import discard_stdout, is_disk_full_on_stdout, prepare_streams
+    from pillarbox.cli.output import PROGRAM, discard_stdout, is_disk_full_on_stdout, prepare_streams
     from pillarbox.errors import PillarboxError
 
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     prepare_streams()
+    PROGRAM.set(name or "pillarbox")
     if sys.argv[1:2] == ["status"]:
         # Health probes run `status` often. Garbage collection during imports would take a quarter of its run time.
         gc.set_threshold(300_000)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Annotated, Any, Final
@@ -9,6 +10,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from pillarbox.cli.command import Application, CommandGroup
+from pillarbox.cli.output import PROGRAM
 from pillarbox.errors import MissingDependencyError, ObjectImportError
 
 SECTIONS: Final = {
@@ -146,6 +148,7 @@ def _global_options(
 ) -> None:
     if app:
         context.obj = _load_application(app)
+        PROGRAM.set(f"pillarbox --app {shlex.quote(app)}")
 
 
 def _load_application(path: str) -> Application:

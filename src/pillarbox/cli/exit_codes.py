@@ -7,7 +7,7 @@ from enum import IntEnum
 from typing import Final
 
 from pillarbox import errors
-from pillarbox.cli.output import print_json
+from pillarbox.cli.output import adapt_commands, print_json
 from pillarbox.logs import get_logger
 from pillarbox.masking import printable
 
@@ -77,5 +77,5 @@ def report_error(error: errors.PillarboxError, *, as_json: bool) -> ExitCode:
     else:
         print(f"error [{error.code}] {printable(error.message)}", file=sys.stderr)
         if error.how_to_fix:
-            print(f"  fix: {printable(error.how_to_fix)}", file=sys.stderr)
+            print(f"  fix: {printable(adapt_commands(error.how_to_fix))}", file=sys.stderr)
     return exit_code(error)

@@ -139,6 +139,18 @@ RETENTION_OPTIONS: Final = {
 
 EventType = Annotated[str | None, option("--type NAME", "Only events of this type.")]
 Destination = Annotated[str | None, option("--destination NAME", "Only events for this topic or exchange.")]
+DestinationOrSource = Annotated[
+    str | None,
+    typer.Option(
+        "--destination",
+        "--source",
+        metavar="NAME",
+        help="Only events for this topic or exchange. With --consumer: only events from this topic or queue.",
+    ),
+]
+ConsumerName = Annotated[
+    str | None, option("--consumer NAME", "Work on the events that this consumer has parked, not on the relay's.")
+]
 ErrorText = Annotated[str | None, option("--error TEXT", "Only events whose error contains this text.")]
 Key = Annotated[str | None, option("--key KEY", "Only events with this ordering key.")]
 Since = Annotated[

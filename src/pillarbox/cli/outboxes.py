@@ -6,18 +6,20 @@ and its result or error is passed on unchanged.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from pillarbox.cli.command import CommandContext, Result, confirm
 from pillarbox.cli.exit_codes import ExitCode, error_to_json, exit_code
-from pillarbox.cli.output import print_lines
+from pillarbox.cli.output import adapt_commands, print_lines
 from pillarbox.concurrency import map_concurrently
-from pillarbox.errors import PillarboxError
+from pillarbox.errors import DeadLetterNotFoundError, PillarboxError, TablesMissingError
 
 if TYPE_CHECKING:
     from pillarbox.config import Config
+    from pillarbox.db.transactions import Transactions
 
 P = TypeVar("P")
 T = TypeVar("T")
@@ -27,6 +29,55 @@ _CODES_WORST_FIRST: Final = (
     *(ExitCode.CONFIG, ExitCode.REFUSED, ExitCode.TABLES, ExitCode.UNAVAILABLE),
     *(ExitCode.USAGE, ExitCode.FAILED, ExitCode.WARNED, ExitCode.OK),
 )
+
+
+def select_databases(context: CommandContext, consumer: str | None) -> dict[str, Config]:
+    """Return the selected outboxes by name. With `consumer`, return the databases that have its inbox instead.
+
+    Raises:
+        DeadLetterNotFoundError: The consumer has never run on any of the selected databases (PB-050).
+    """
+    if consumer is None:
+        return context.settings_by_outbox()
+    from pillarbox.config.models import DEFAULT_OUTBOX
+    from pillarbox.ops.sql import consumer_dead_letters, inbox
+    from pillarbox.relay_factory import config_for
+
+    outboxes = context.settings_by_outbox()
+    is_selected = context.database is not None or context.outbox is not None
+    if not is_selected and context.application and (defined := context.application.consumers().get(consumer)):
+        return {DEFAULT_OUTBOX: config_for(defined._runtime.database_for_probe())}
+    # Outboxes with different table prefixes share the inbox of their database.
+    databases = dict({config.database: (name, config) for name, config in outboxes.items()}.values())
+
+    def list_consumers(config: Config) -> set[str]:
+        with open_database(config, consumer) as transactions:
+            parked = transactions.read(consumer_dead_letters.list_consumers)
+            return {*parked, *(transactions.read(partial(inbox.list_consumers, optional=False)) or ())}
+
+    found = map_outboxes(databases, list_consumers)
+    # A database that cannot be read may have the consumer. It stays selected, so that the command reports its error.
+    selected = {
+        name: databases[name]
+        for name, names in found.items()
+        if (consumer in names if isinstance(names, set) else not isinstance(names, TablesMissingError))
+    }
+    if not selected:
+        known = ", ".join(sorted(set[str]().union(*without_errors(found).values()))) or "none"
+        raise DeadLetterNotFoundError(
+            f"The database has no consumer {consumer!r}. Its consumers are: {known}.",
+            fix="Check the name. If the consumer has its own database, select that one with --database.",
+        )
+    return selected
+
+
+@contextmanager
+def open_database(config: Config, consumer: str | None) -> Iterator[Transactions]:
+    """Connect to a database from `select_databases`. A consumer's database does not need to have an outbox."""
+    from pillarbox.relay_factory import open_tables
+
+    with open_tables(config, "outbox" if consumer is None else "inbox") as transactions:
+        yield transactions
 
 
 def run_on_outboxes(context: CommandContext, work: Callable[[Config], Result]) -> Result:
@@ -102,7 +153,7 @@ def _to_result(outcome: Result | PillarboxError) -> Result:
         return outcome
     lines = [
         f"error [{outcome.code}] {outcome.message}",
-        *([f"  fix: {outcome.how_to_fix}"] if outcome.how_to_fix else []),
+        *([f"  fix: {adapt_commands(outcome.how_to_fix)}"] if outcome.how_to_fix else []),
     ]
     return Result(error_to_json(outcome), lambda: lines, exit_code(outcome))
 

@@ -10,19 +10,31 @@ import errno
 import io
 import json
 import os
+import re
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import datetime
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, Final, TextIO
 
 from pillarbox.masking import MAX_TEXT, printable, printable_json
 
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
+
+PROGRAM: Final = ContextVar("program", default="pillarbox")
+"""The words that start a command with the current application's settings, such as `python manage.py pillarbox`."""
+
+_COMMAND_START: Final = re.compile(r"(?:^|(?<=`)|(?<=\| ))pillarbox(?= [a-z])")
+
+
+def adapt_commands(text: str) -> str:
+    """Start the commands in a hint with `PROGRAM`, so that they work when pasted."""
+    return _COMMAND_START.sub(lambda _: PROGRAM.get(), text)
 
 
 class Styled(str):

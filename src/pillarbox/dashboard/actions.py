@@ -24,7 +24,7 @@ from pillarbox.ops import consumers, dead_letters, effects, holds, previews, req
 from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES
 from pillarbox.ops.find import parse_event_id, resolve_time
 from pillarbox.ops.sql import repair
-from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
+from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import get_by_event_ids
 from pillarbox.ops.status import acknowledge
@@ -119,7 +119,7 @@ def _close(sources: Sources, submission: Submission) -> Outcome:
 
 
 def _preview_dead_letters(sources: Sources, query: Fields) -> Preview:
-    criteria = RelayDeadLetterFilter(query.get("type"), query.get("to"), without_event=not query["to"])
+    criteria = DeadLetterFilter(query.get("type"), query.get("to"), without_event=not query["to"])
     selection = [parse_event_id(query["id"])] if query["id"] else criteria
     preview = sources.transactions.read(
         lambda conn: previews.preview_dead_letters(conn, selection, query["to"], query["why"])

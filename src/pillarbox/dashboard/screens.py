@@ -19,7 +19,7 @@ from pillarbox.ops import audit, coverage, dead_letters, holds, previews
 from pillarbox.ops.diagnose import runbooks
 from pillarbox.ops.diagnose.database import diagnose_database_error
 from pillarbox.ops.find import parse_event_id
-from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
+from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 from pillarbox.ops.sql.events import EventFilter
 
 T = TypeVar("T")
@@ -69,7 +69,7 @@ def event(sources: Sources, query: Fields) -> Context:
 
 
 def dead(sources: Sources, query: Fields) -> Context:
-    read_groups = partial(dead_letters.group_by_reason, criteria=RelayDeadLetterFilter(), timeout=0.1)
+    read_groups = partial(dead_letters.group_by_reason, criteria=DeadLetterFilter(), timeout=0.1)
     relay_groups, inboxes = sources.outbox("dead", read_groups), _wait_for_results(sources.inboxes())
     consumer_groups = [
         (name, group) for name, inbox in inboxes.items() if inbox.value for group in inbox.value.dead_letters

@@ -484,7 +484,7 @@ inbox_replay = Table(
     Column("seq", _ROW_ID, Identity(), primary_key=True, autoincrement=True),  # The entry's sequence number.
     Column("consumer", _text(100), nullable=False),
     Column("event_id", _text(100, indexed=True), nullable=False),
-    Column("action", _ascii(9), nullable=False),  # "replay", "retry", "discard" or "erase"
+    Column("action", _ascii(9), nullable=False),  # "replay", "retry", "release", "discard" or "erase"
     Column("acted_at", _TIMESTAMP, nullable=False),  # When the operator acted.
     Column("acted_by", _text(255), nullable=False),  # The operator's name.
     Column("reason", _LONG_TEXT, nullable=False),  # The operator's reason.

@@ -31,7 +31,7 @@ from pillarbox.events.partitions import UNORDERED, hash_of
 from pillarbox.inbox.deduplication_sql import ROWS_PER_STATEMENT, insert_records
 
 ParkedState = Literal["RETRY", "DEAD", "HELD"]
-Action = Literal["replay", "retry", "discard", "erase"]
+Action = Literal["replay", "retry", "release", "discard", "erase"]
 
 STATES: Final[tuple[ParkedState, ...]] = ("DEAD", "HELD", "RETRY")
 
@@ -402,13 +402,14 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
 
     * ``"replay"`` gives a dead letter a new set of attempts. It keeps its position among the events of its key.
     * ``"retry"`` makes an event that waits for a retry due now. It keeps its count of attempts.
+    * ``"release"`` moves a dead letter to a hold of its own, so that the later events of its key continue.
     * ``"discard"`` and ``"erase"`` delete an event in any state. They write its inbox record, so that a redelivery is a
       duplicate. ``"erase"`` does not copy the error to the audit log.
 
     Returns:
         The IDs of the events that the action applied to. The others are not parked, or are in another state.
     """
-    states = {"replay": ("DEAD",), "retry": ("RETRY",)}.get(action, STATES)
+    states = {"replay": ("DEAD",), "retry": ("RETRY",), "release": ("DEAD",)}.get(action, STATES)
     holds, rows = _lock_events(connection, consumer, event_ids)
     rows = [row for row in rows if row.state in states]
     ids = [row.event_id for row in rows]
@@ -422,6 +423,11 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
         execute(connection, sql, consumer, row.event_id, action, by.name, sanitize_text(by.reason), row.attempts, error)
         if action == "replay":
             sql = f"UPDATE inbox_parked SET state = 'RETRY', attempts = 0 WHERE {_ONE_EVENT}"
+            execute(connection, sql, row.event_id, consumer)
+        elif action == "release":
+            own_hash = hash_event_id(row.event_id)
+            _insert_holds(connection, consumer, {own_hash: (row.source, Schedule(None))})
+            sql = f"UPDATE inbox_parked SET key_hash = {own_hash:d} WHERE {_ONE_EVENT}"
             execute(connection, sql, row.event_id, consumer)
     if ids and action in ("discard", "erase"):
         insert_records(connection, consumer, ids)
@@ -441,7 +447,7 @@ def _lock_events(
     if not event_ids:
         return {}, []
     sql = (
-        "SELECT key_hash, event_id, state, attempts, error FROM inbox_parked"
+        "SELECT key_hash, event_id, source, state, attempts, error FROM inbox_parked"
         f" WHERE event_id IN ({placeholders(event_ids)}) AND consumer = ? LIMIT {len(event_ids)}"
     )
     holds: dict[int, Hold] = {}

@@ -2,11 +2,14 @@
 
 After an event has failed, a hold blocks the later events with the same ordering key. The failed event is the hold's
 head. A hold can also block all events of a failing destination.
+
+The functions work on the relay's holds. With the argument `consumer`, they work on that consumer's holds instead.
+`destination` is then a topic or queue that the consumer reads, and the database must be that of its inbox.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -14,12 +17,18 @@ from sqlalchemy import Connection
 
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.transactions import Transactions
-from pillarbox.ops.sql import holds
+from pillarbox.inbox import parking
+from pillarbox.ops.sql import consumer_dead_letters, holds
 from pillarbox.ops.sql.holds import HeldKey
-from pillarbox.ops.sql.repair import skip_heads
+from pillarbox.ops.sql.repair import check_operator_name, skip_heads
 from pillarbox.relay.store import OrderingKey
 
-_HOLDS_PER_TRANSACTION: Final = 500
+_HOLDS_PER_TRANSACTION: Final = 400
+
+# What to do with the first event of a consumer's hold, by the hold's mode.
+_RETRY: Final[Mapping[str, parking.Action]] = {"backoff": "retry"}
+_RELEASE: Final[Mapping[str, parking.Action]] = {"backoff": "retry", "dead": "release"}
+_SKIP: Final[Mapping[str, parking.Action]] = {"backoff": "discard", "dead": "discard"}
 
 
 class HeldPage(NamedTuple):
@@ -36,16 +45,34 @@ class ExpectedHold(NamedTuple):
     mode: str  # "backoff" (waits for a retry), "dead" (dead letter), "outage" or "drain" (already released)
 
 
-def list_holds(connection: Connection, *, destination: str | None, limit: int, key: str | None = None) -> HeldPage:
+def list_holds(
+    connection: Connection, *, destination: str | None, limit: int, key: str | None = None, consumer: str | None = None
+) -> HeldPage:
     """Return the `limit` oldest holds, optionally only those of a destination or those that block a key."""
+    if consumer is not None:
+        hashes = consumer_dead_letters.find_holds(connection, consumer, destination, key)
+        return HeldPage(consumer_dead_letters.read_holds(connection, consumer, hashes[:limit]), len(hashes))
     oldest = holds.read_holds(connection, destination, limit, key)
     return HeldPage(oldest, holds.count_holds(connection, destination, key))
 
 
 def release_key(
-    transactions: Transactions, key: str, destination: str | None, *, expected: ExpectedHold | None = None
+    transactions: Transactions,
+    key: str,
+    destination: str | None,
+    *,
+    expected: ExpectedHold | None = None,
+    consumer: str | None = None,
+    by: str = "",
+    reason: str = "",
 ) -> int:
-    """Release the holds on a key and return their number. A dead letter that blocked the key remains a dead letter."""
+    """Release the holds on a key and return their number.
+
+    An event that waits for a retry is retried now. A dead letter that blocked the key remains a dead letter.
+    `by` and `reason` are required for a consumer, whose audit log records them.
+    """
+    if consumer is not None:
+        return _act_on_heads(transactions, consumer, destination, key, _RELEASE, parking.Operator(by, reason), expected)
     return transactions.write(
         lambda connection: _release(connection, _find_holds(connection, key, destination, expected))
     )
@@ -57,6 +84,11 @@ def release_destination(transactions: Transactions, destination: str) -> int:
     return sum(transactions.write(partial(_release, keys=batch)) for batch in chunked(keys, _HOLDS_PER_TRANSACTION))
 
 
+def retry_all(transactions: Transactions, consumer: str, source: str | None, *, by: str, reason: str) -> int:
+    """Make all of a consumer's retries due now, and return their number. Dead letters continue to hold their keys."""
+    return _act_on_heads(transactions, consumer, source, None, _RETRY, parking.Operator(by, reason))
+
+
 def skip(
     transactions: Transactions,
     key: str,
@@ -65,8 +97,11 @@ def skip(
     by: str,
     reason: str,
     expected: ExpectedHold | None = None,
+    consumer: str | None = None,
 ) -> int:
     """Discard the event that blocks a key, and release the events behind it. Return the number of holds released."""
+    if consumer is not None:
+        return _act_on_heads(transactions, consumer, destination, key, _SKIP, parking.Operator(by, reason), expected)
     return transactions.write(
         lambda conn: skip_heads(conn, _find_holds(conn, key, destination, expected), by=by, reason=reason)
     )
@@ -87,3 +122,39 @@ def _find_holds(
 def _release(connection: Connection, keys: Sequence[OrderingKey]) -> int:
     # `lock` also returns the holds on the keys' whole destinations. Release only the holds that are listed in `keys`.
     return holds.release(connection, holds.lock(connection, keys).keys() & keys)
+
+
+def _act_on_heads(
+    transactions: Transactions,
+    consumer: str,
+    source: str | None,
+    key: str | None,
+    actions: Mapping[str, parking.Action],
+    by: parking.Operator,
+    expected: ExpectedHold | None = None,
+) -> int:
+    """Apply `actions` to the first events of a consumer's holds, and return the number of events changed."""
+    check_operator_name(by.name)
+
+    def act(connection: Connection, batch: Sequence[HeldKey], hashes: Sequence[int]) -> int:
+        parking.lock_holds(connection, consumer, hashes)
+        # Comparing with the earlier read makes this idempotent. A repeated skip must not discard the next event.
+        seen = {ExpectedHold(hold.head_event_id, hold.mode) for hold in batch}
+        current = {ExpectedHold(hold.head_event_id, hold.mode) for hold in read_holds(connection, hashes=hashes)}
+        heads = [head for head in seen & current if expected in (None, head)]
+        return sum(
+            len(
+                parking.act(
+                    connection, consumer, [str(head.head_event_id) for head in heads if head.mode == mode], action, by
+                )
+            )
+            for mode, action in actions.items()
+        )
+
+    read_holds = partial(consumer_dead_letters.read_holds, consumer=consumer)
+    found = transactions.read(partial(consumer_dead_letters.find_holds, consumer=consumer, source=source, key=key))
+    changed = 0
+    for hashes in chunked(found, _HOLDS_PER_TRANSACTION):
+        batch = transactions.read(partial(read_holds, hashes=hashes))
+        changed += transactions.write(partial(act, batch=batch, hashes=hashes))
+    return changed

@@ -18,7 +18,7 @@ from pillarbox.db.orphans import find_known_orphans
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.dead_letters import DeadLetterSnapshot, build_snapshot, reason_id
 from pillarbox.ops.sql import events, holds
-from pillarbox.ops.sql.dead_letters import DeadLetterRow, RelayDeadLetterFilter, iter_dead_rows
+from pillarbox.ops.sql.dead_letters import DeadLetterFilter, DeadLetterRow, iter_dead_rows
 from pillarbox.ops.sql.deliveries import DeliveryState, find_orphans_in_window, read_deliveries, read_row_ids_due_next
 from pillarbox.ops.sql.holds import HeldKey
 from pillarbox.ops.sql.repair import ordering_key_of
@@ -48,7 +48,7 @@ class DeadLetterPreview:
 
 
 def preview_dead_letters(
-    connection: Connection, selection: RelayDeadLetterFilter | Sequence[str], destination: str, reason: str
+    connection: Connection, selection: DeadLetterFilter | Sequence[str], destination: str, reason: str
 ) -> DeadLetterPreview:
     """Preview a destination's oldest dead letters.
 

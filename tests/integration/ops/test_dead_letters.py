@@ -9,7 +9,7 @@ from pillarbox.errors import ConfigError, DeadLetterNotFoundError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.ops.dead_letters import get_dead_letter, list_dead_letters, take_snapshot
-from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
+from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.ops.sql.repair import discard, replay
 from pillarbox.relay.store import Delivery, Settlement
@@ -108,7 +108,7 @@ def test_dead_letter_without_an_event_is_listed_but_never_replayed(outbox: SqlOu
     with outbox.engine.begin() as connection:
         assert [letter.event_id for letter in list_dead_letters(connection)] == [f"row:{row_id}", kept.event_id]
         assert [letter.event_id for letter in list_dead_letters(connection, 5, f"row:{row_id}")] == [kept.event_id]
-        assert replay_matching(connection, RelayDeadLetterFilter(), by="me", reason="") == 1
+        assert replay_matching(connection, DeadLetterFilter(), by="me", reason="") == 1
 
 
 def test_discarding_the_dead_letter_of_a_deleted_event_unblocks_its_key_and_is_pruned(outbox: SqlOutbox) -> None:
@@ -184,12 +184,12 @@ def test_a_replayed_event_is_sent_again_under_its_id_with_attempts_from_zero(out
 
 def test_replay_by_type_affects_only_that_type(outbox: SqlOutbox) -> None:
     add_dead_letters(outbox, [event(key=str(n), event_type=f"type-{n % 3}") for n in range(60)])
-    one_type = RelayDeadLetterFilter(event_type="type-1")
+    one_type = DeadLetterFilter(event_type="type-1")
     with outbox.engine.begin() as connection:
         assert len(take_snapshot(connection, one_type)) == 20
         assert replay_matching(connection, one_type, by="ann", reason="") == 20
         assert replay_matching(connection, one_type, by="ann", reason="") == 0
-        assert len(take_snapshot(connection, RelayDeadLetterFilter())) == 40
+        assert len(take_snapshot(connection, DeadLetterFilter())) == 40
         audit = connection.exec_driver_sql("SELECT replayed_by, attempts FROM outbox_replay").all()
     assert [tuple(row) for row in audit] == [("ann", 1)] * 20
     assert {delivery.message.event_type for delivery in due_deliveries(outbox)} == {"type-1"}
@@ -201,10 +201,10 @@ def test_replay_by_destination_also_matches_additional_destinations(outbox: SqlO
     )
     add_dead_letters(outbox, [event(destination='au"dit_1')], [Destination("orders2")])
     with outbox.engine.begin() as connection:
-        assert len(take_snapshot(connection, RelayDeadLetterFilter(destination='au"dit_1'))) == 4
-        assert len(take_snapshot(connection, RelayDeadLetterFilter(destination="orders"))) == 3
-        assert len(take_snapshot(connection, RelayDeadLetterFilter(destination="order_"))) == 0
-        assert replay_matching(connection, RelayDeadLetterFilter(destination='au"dit_1'), by="ann", reason="") == 4
+        assert len(take_snapshot(connection, DeadLetterFilter(destination='au"dit_1'))) == 4
+        assert len(take_snapshot(connection, DeadLetterFilter(destination="orders"))) == 3
+        assert len(take_snapshot(connection, DeadLetterFilter(destination="order_"))) == 0
+        assert replay_matching(connection, DeadLetterFilter(destination='au"dit_1'), by="ann", reason="") == 4
     assert {delivery.message.destination for delivery in due_deliveries(outbox)} == {'au"dit_1'}
 
 
@@ -224,7 +224,7 @@ def test_replay_ignores_events_in_flight(outbox: SqlOutbox) -> None:
     assert len(outbox.relay().read()) == 1
     with outbox.engine.begin() as connection:
         assert replay(connection, [message.event_id], by="ann", reason="") == 0
-        assert replay_matching(connection, RelayDeadLetterFilter(), by="ann", reason="") == 0
+        assert replay_matching(connection, DeadLetterFilter(), by="ann", reason="") == 0
 
 
 def test_concurrent_replays_move_each_dead_letter_once(outbox: SqlOutbox) -> None:
@@ -239,7 +239,7 @@ def test_concurrent_replays_move_each_dead_letter_once(outbox: SqlOutbox) -> Non
 
     def work() -> None:
         with outbox.engine.begin() as connection:
-            moved.append(replay_matching(connection, RelayDeadLetterFilter(), by="me", reason=""))
+            moved.append(replay_matching(connection, DeadLetterFilter(), by="me", reason=""))
 
     if outbox.dialect != "sqlite":  # on SQLite, the second transaction cannot even begin
         sqlalchemy_event.listen(outbox.engine, "before_cursor_execute", wait_for_other_replay)

@@ -16,7 +16,7 @@ from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.ops import holds as ops
 from pillarbox.ops.sql import holds
-from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
+from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.ops.sql.repair import discard, replay, skip_heads
 from pillarbox.relay.store import EVERY_KEY, OrderingKey
@@ -130,7 +130,7 @@ def test_replay_of_a_key_that_is_not_held_becomes_due_immediately(outbox: SqlOut
     held = hold_key(outbox, "a", behind=0)
     outbox.run("DELETE FROM outbox_hold")
     with outbox.engine.begin() as connection:
-        assert replay_matching(connection, RelayDeadLetterFilter(), by="ann", reason="") == 1
+        assert replay_matching(connection, DeadLetterFilter(), by="ann", reason="") == 1
     assert parked(outbox)[held.head] == ("RETRY", 0, 0)
     assert move_due(outbox) == 1
 
@@ -148,7 +148,7 @@ def test_large_replay_sets_each_hold_to_drain(outbox: SqlOutbox) -> None:
             )
         )
     with outbox.engine.begin() as connection:
-        assert replay_matching(connection, RelayDeadLetterFilter(), by="ann", reason="") == 700
+        assert replay_matching(connection, DeadLetterFilter(), by="ann", reason="") == 700
     assert set(modes(outbox).values()) == {"drain"}
     assert len(modes(outbox)) == 700
 

@@ -16,7 +16,7 @@ from pillarbox.ops.find import find
 from pillarbox.ops.reconcile import Scope, reconcile
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql import inbox as inbox_sql
-from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter, iter_dead_rows
+from pillarbox.ops.sql.dead_letters import DeadLetterFilter, iter_dead_rows
 from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import EventFilter
 from pillarbox.ops.sql.repair import replay_rows
@@ -123,13 +123,13 @@ def test_held_event_shows_its_head_and_is_unblocked_when_the_head_is_requeued(
 def test_replay_ignores_events_that_failed_after_its_snapshot(outbox: SqlOutbox, transactions: Transactions) -> None:
     ids = outbox.add([event(key=str(n)) for n in range(4)])
     dead_letter_all(outbox, "unknown: timed out")
-    letters = transactions.read(lambda c: dead_letters.take_snapshot(c, RelayDeadLetterFilter()))
+    letters = transactions.read(lambda c: dead_letters.take_snapshot(c, DeadLetterFilter()))
     assert sum(dead_letters.replay(transactions, letters[:1], by="bert", reason="quicker")) == 1
     (new,) = outbox.add([event()])
     dead_letter_all(outbox)
     assert dead_letters.wait_for_first(transactions, letters, 60).error == "permanent: no"
     assert sum(dead_letters.replay(transactions, letters, **AUDIT)) == 3
-    remaining = transactions.read(lambda c: dead_letters.take_snapshot(c, RelayDeadLetterFilter()))
+    remaining = transactions.read(lambda c: dead_letters.take_snapshot(c, DeadLetterFilter()))
     assert ([*remaining.row_ids], remaining.possibly_delivered) == ([ids[0], new], 1)
     assert transactions.read(lambda c: dead_letters.look_up_names(c, ["订单"])).not_dead == {"订单": "no such event"}
 

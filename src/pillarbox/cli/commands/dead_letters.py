@@ -1,7 +1,7 @@
 """`pillarbox dead-letters`: list, show, replay and discard dead letters.
 
 There are two kinds of dead letters. Events that a relay could not publish stay in the outbox's tables. Messages that a
-consumer could not process are in the consumer's dead-letter topic or queue. `--consumer` selects the second kind.
+consumer could not process are in the tables of its inbox. `--consumer` selects the second kind.
 An orphan is an event that is neither queued nor published. `replay` and `discard` also accept the IDs of orphans.
 """
 
@@ -9,22 +9,23 @@ from __future__ import annotations
 
 import base64
 import codecs
+import shlex
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
 from dataclasses import asdict
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 
-from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, confirm, group, reject_options
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, group, reject_options
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import (
     LOG_OPTIONS,
     By,
-    Destination,
+    ConsumerName,
+    DestinationOrSource,
     DryRun,
     ErrorText,
     EventType,
@@ -37,8 +38,16 @@ from pillarbox.cli.options import (
     parse_time,
     positive_seconds,
 )
-from pillarbox.cli.outboxes import apply_plans, combine, confirm_once, map_outboxes, without_errors
-from pillarbox.cli.output import progress, table
+from pillarbox.cli.outboxes import (
+    apply_plans,
+    combine,
+    confirm_once,
+    map_outboxes,
+    open_database,
+    select_databases,
+    without_errors,
+)
+from pillarbox.cli.output import adapt_commands, progress, table
 from pillarbox.concurrency import MAX_THREADS
 from pillarbox.errors import DeadLetterNotFoundError, PillarboxError
 from pillarbox.wording import counted
@@ -46,7 +55,6 @@ from pillarbox.wording import counted
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from pillarbox.brokers.dead_letters import DeadLetterFilter, DeadLetterQueue
     from pillarbox.config import Config
     from pillarbox.db.transactions import Transactions
     from pillarbox.ops.dead_letters import (
@@ -56,45 +64,31 @@ if TYPE_CHECKING:
         DeadLetterSnapshot,
         NameLookup,
     )
-    from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
+    from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 
 app = group(
     "List, replay or discard events that failed.\n\n"
     "By default, these commands work on the events that a relay could not publish. With --consumer, "
-    "`list` and `replay` work on the messages that a consumer could not process."
+    "they work on the events that a consumer could not process."
 )
 
 _PAYLOAD_PREVIEW_BYTES: Final = 2_048
 _COUNT_TIMEOUT: Final = 10.0  # seconds
 _NO_MATCH: Final = "No dead letter matches."
-_NONE_IN_OUTBOX: Final = (
-    "The relay has no dead letters{matching}. Consumers keep their own dead letters in the broker.\n"
-    "To list those, run `pillarbox dead-letters list --consumer NAME --source TOPIC_OR_QUEUE`."
-)
 
 EventIds = Annotated[
     list[str] | None, typer.Argument(metavar="EVENT_ID", help="Event IDs. Omit them to select events with options.")
 ]
-Consumer = Annotated[
-    str | None, option("--consumer NAME", "Use this consumer's dead-letter topic or queue instead of the outbox.")
-]
-Source = Annotated[
-    str | None,
-    option(
-        "--source NAME",
-        "With --consumer: the topic or queue that it reads. With --app or manage.py, defaults to its only source.",
-    ),
-]
+SelectAll = Annotated[bool, option("--all", "Select all dead letters.")]
 
 
 @app.command("list")
-@command(*OUTBOX_OPTIONS, "broker")
+@command(*OUTBOX_OPTIONS)
 def list_dead_letters(
     context: CommandContext,
-    consumer: Consumer = None,
-    source: Source = None,
+    consumer: ConsumerName = None,
     event_type: EventType = None,
-    destination: Destination = None,
+    destination: DestinationOrSource = None,
     error: ErrorText = None,
     key: Key = None,
     group_by: Annotated[
@@ -104,44 +98,39 @@ def list_dead_letters(
     after: Annotated[str | None, option("--after ID", "Show the page that follows this event.")] = None,
 ) -> Result:
     """List dead letters, oldest first."""
-    if consumer is not None:
-        outbox_only = {"--destination": destination, "--key": key, "--group-by": group_by, "--after": after}
-        reject_options(outbox_only, "cannot be used with --consumer")
-        from pillarbox.brokers.dead_letters import DeadLetterFilter
-
-        return _list_for_consumer(
-            context, consumer, source, DeadLetterFilter(event_type=event_type, reason=error, limit=limit)
-        )
-    reject_options({"--source": source}, "requires --consumer")
     if group_by not in (None, "reason") or (group_by and after):
         raise typer.BadParameter("must be `reason`, and cannot be used with --after", param_hint="--group-by")
-    from pillarbox.ops.dead_letters import group_by_reason, list_dead_letters
-    from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
-    from pillarbox.relay_factory import open_tables
+    from pillarbox.ops.dead_letters import group_by_reason, list_consumers_with_dead_letters, list_dead_letters
+    from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 
-    filters = RelayDeadLetterFilter(event_type, destination, error, key)
-    none_found = _NONE_IN_OUTBOX.format(
-        matching=" that match" if event_type or destination or error or key or after else ""
-    )
-    outboxes = context.settings_by_outbox()
+    filters = DeadLetterFilter(event_type, destination, error, key)
+    matching = " that match" if event_type or destination or error or key or after else ""
+    outboxes = select_databases(context, consumer)
     if len(outboxes) > 1:
         reject_options({"--after": after}, "requires --outbox when several outboxes are configured")
 
-    def list_in_outbox(config: Config) -> Result:
-        with open_tables(config) as transactions:
+    def list_in_database(config: Config) -> Result:
+        with open_database(config, consumer) as transactions:
             if group_by:
-                groups = transactions.read(partial(group_by_reason, criteria=filters, timeout=_COUNT_TIMEOUT))
-                render = partial(_render_reasons, groups, limit) if groups.reasons else lambda: none_found
-                return Result(asdict(groups), render, empty=not groups.reasons)
-            letters = transactions.read(partial(list_dead_letters, limit=limit, after=after, criteria=filters))
-        next_page = letters[-1].event_id if len(letters) >= limit else None
-        data = {"dead_letters": [letter._asdict() for letter in letters], "next": next_page}
-        footer = [f" more: --after {next_page}"] if next_page else []
-        return Result(
-            data, lambda: [_dead_letter_table(letters), *footer] if letters else none_found, empty=not letters
-        )
+                groups = transactions.read(
+                    partial(group_by_reason, criteria=filters, timeout=_COUNT_TIMEOUT, consumer=consumer)
+                )
+                data, is_empty, render = asdict(groups), not groups.reasons, partial(_render_reasons, groups, limit)
+            else:
+                letters = transactions.read(
+                    partial(list_dead_letters, limit=limit, after=after, criteria=filters, consumer=consumer)
+                )
+                next_page = letters[-1].event_id if len(letters) >= limit else None
+                data = {"dead_letters": [letter._asdict() for letter in letters], "next": next_page}
+                is_empty, render = not letters, partial(_render_page, letters, next_page)
+            if not is_empty:
+                return Result(data, render)
+            if consumer is not None:
+                return Result(data, lambda: f"The consumer {consumer} has no dead letters{matching}.", empty=True)
+            others = transactions.read(list_consumers_with_dead_letters)
+        return Result(data, partial(_render_none_in_outbox, matching, others), empty=True)
 
-    return combine(map_outboxes(outboxes, list_in_outbox))
+    return combine(map_outboxes(outboxes, list_in_database))
 
 
 @app.command("show")
@@ -149,21 +138,25 @@ def list_dead_letters(
 def show_dead_letter(
     context: CommandContext,
     event_id: Annotated[str, typer.Argument(metavar="EVENT_ID", help="The event's ID, as shown by `list`.")],
+    consumer: ConsumerName = None,
     full: Annotated[bool, option("--full", "Show the whole payload instead of the first 2 KiB.")] = False,
 ) -> Result:
-    """Show a dead letter's error, payload and replay history."""
-    outcomes = map_outboxes(context.settings_by_outbox(), partial(_show, event_id=event_id, full=full))
+    """Show a dead letter's error, payload and replay history.
+
+    With --consumer, this also shows the traceback, and works for events that wait for a retry or for their turn.
+    """
+    show = partial(_show, event_id=event_id, consumer=consumer, full=full)
+    outcomes = map_outboxes(select_databases(context, consumer), show)
     return combine(outcomes, not_found=DeadLetterNotFoundError)
 
 
-def _show(config: Config, event_id: str, full: bool) -> Result:
+def _show(config: Config, event_id: str, consumer: str | None, full: bool) -> Result:
     from pillarbox.ops.dead_letters import get_dead_letter
-    from pillarbox.relay_factory import open_tables
     from pillarbox.schemas.payloads import format_as_json
     from pillarbox.schemas.stored import BINARY_TYPES
 
-    with open_tables(config) as transactions:
-        event = transactions.read(lambda connection: get_dead_letter(connection, event_id))
+    with open_database(config, consumer) as transactions:
+        event = transactions.read(lambda connection: get_dead_letter(connection, event_id, consumer=consumer))
     if (as_json := format_as_json(event.message.content_type, event.message.payload)) is not None:
         event = event._replace(message=event.message._replace(payload=as_json))
     size = len(event.message.payload)
@@ -178,28 +171,27 @@ def _show(config: Config, event_id: str, full: bool) -> Result:
         "message": message,
         "dead_letters": [letter._asdict() for letter in event.letters],
         "replays": [replay._asdict() for replay in event.replays],
+        "traceback": event.traceback,
     }
     return Result(data, lambda: _render_details(event, text, truncated))
 
 
 @app.command("replay")
-@command(*OUTBOX_OPTIONS, "broker", *LOG_OPTIONS)
+@command(*OUTBOX_OPTIONS, *LOG_OPTIONS)
 def replay_dead_letters(
     context: CommandContext,
     event_ids: EventIds = None,
-    consumer: Consumer = None,
-    source: Source = None,
+    consumer: ConsumerName = None,
     event_type: EventType = None,
-    destination: Destination = None,
+    destination: DestinationOrSource = None,
     error: ErrorText = None,
     key: Key = None,
-    select_all: Annotated[bool, option("--all", "Select all dead letters.")] = False,
+    select_all: SelectAll = False,
     file: ReconcileFile = None,
     failed_before: Annotated[
         str | None, option("--failed-before TIME", "Only events that had become dead letters by this time.")
     ] = None,
-    limit: Annotated[int | None, option("--limit N", "With --consumer: replay only the oldest N.", min=1)] = None,
-    canary: Annotated[bool, option("--canary", "Replay one event, and the rest only if it is published.")] = False,
+    canary: Annotated[bool, option("--canary", "Replay one event, and the rest only if it succeeds.")] = False,
     canary_timeout: Annotated[
         float, option("--canary-timeout SECONDS", "How long to wait for the canary.", callback=positive_seconds)
     ] = 30.0,
@@ -221,25 +213,16 @@ def replay_dead_letters(
         )
     must_confirm = not (yes or event_ids)
     if consumer is not None:
-        outbox_only = {"--destination": destination, "--key": key, "--file": file, "--failed-before": failed_before}
-        reject_options({**outbox_only, "--canary": canary, "--rate": rate}, "cannot be used with --consumer")
-        from pillarbox.brokers.dead_letters import DeadLetterFilter
-
-        filters = DeadLetterFilter(frozenset(event_ids or ()), event_type, error, limit)
-        return _replay_for_consumer(
-            context, consumer, source, filters, by=by, reason=reason, dry_run=dry_run, must_confirm=must_confirm
-        )
-    reject_options({"--source": source, "--limit": limit}, "requires --consumer")
+        reject_options({"--file": file}, "cannot be used with --consumer")
     from pillarbox.ops import requeue
     from pillarbox.ops.reconcile.discrepancies import DiscrepancyKind, read_file
-    from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
-    from pillarbox.relay_factory import open_tables
+    from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 
-    criteria: list[str] | RelayDeadLetterFilter = RelayDeadLetterFilter(event_type, destination, error, key)
+    criteria: list[str] | DeadLetterFilter = DeadLetterFilter(event_type, destination, error, key)
     if file is not None:
         criteria = _normalize_ids([entry.event_id for entry in read_file(file) if entry.kind is DiscrepancyKind.DEAD])
     cutoff = None if failed_before is None else parse_time(failed_before, "--failed-before")
-    selections = _select(context, _normalize_ids(event_ids), criteria, cutoff, for_replay=True)
+    selections = _select(context, consumer, event_ids, criteria, cutoff, for_replay=True)
     snapshots = [selection.letters for selection in without_errors(selections).values() if selection.letters]
     if not context.json:
         _print_replay_hints(snapshots)
@@ -251,7 +234,7 @@ def replay_dead_letters(
     def replay_selection(selection: _Selection) -> Result:
         config, letters, lookup = selection
         matched, replayed, canary_error = len(letters), 0, None
-        with open_tables(config) as transactions:
+        with open_database(config, consumer) as transactions:
             orphan_batches = [*requeue.find_orphans_by_id(transactions, lookup.orphans)]
             matched += sum(map(len, orphan_batches))
             if matched and not dry_run:
@@ -269,7 +252,9 @@ def replay_dead_letters(
             "not_dead": [*lookup.not_dead],
             "without_event": lookup.without_event,
         }
-        message = canary_error or (_describe_dry_run(matched) if dry_run else _describe_replay(replayed, matched))
+        message = canary_error or (
+            _describe_dry_run(matched) if dry_run else _describe_replay(replayed, matched, consumer)
+        )
         result = _action_result(data, message, matched, lookup.not_dead, lookup.without_event)
         return result._replace(code=ExitCode.FAILED) if canary_error else result
 
@@ -282,7 +267,12 @@ def discard_dead_letters(
     context: CommandContext,
     reason: Reason,
     event_ids: EventIds = None,
+    consumer: ConsumerName = None,
+    event_type: EventType = None,
+    destination: DestinationOrSource = None,
+    error: ErrorText = None,
     key: Key = None,
+    select_all: SelectAll = False,
     without_event: Annotated[bool, option("--without-event", "Select dead letters whose event was deleted.")] = False,
     dry_run: DryRun = False,
     yes: Yes = False,
@@ -290,17 +280,23 @@ def discard_dead_letters(
 ) -> Result:
     """Mark dead letters as never to be replayed.
 
-    Discarded events stay in the database for auditing. Later events with the same key are no longer held.
+    Later events with the same key are no longer held. The relay's discarded events stay in the database for auditing.
+    A consumer's are deleted, and only their audit log remains.
     """
-    if bool(event_ids) + (key is not None) + without_event != 1:
-        raise typer.BadParameter("select dead letters in exactly one way: event IDs, --key or --without-event")
+    has_filter = (event_type, destination, error, key) != (None, None, None, None)
+    if bool(event_ids) + has_filter + select_all + without_event != 1:
+        raise typer.BadParameter(
+            "select dead letters in exactly one way: event IDs, --without-event, --all,"
+            " or the filters --type, --destination, --error and --key"
+        )
+    if consumer is not None:
+        reject_options({"--without-event": without_event}, "cannot be used with --consumer")
     from pillarbox.ops import dead_letters
-    from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
-    from pillarbox.relay_factory import open_tables
+    from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 
-    ids = _normalize_ids(event_ids)
-    selections = _select(context, ids, RelayDeadLetterFilter(key=key, without_event=without_event))
-    if not (yes or ids or dry_run):
+    criteria = DeadLetterFilter(event_type, destination, error, key, without_event)
+    selections = _select(context, consumer, event_ids, criteria)
+    if not (yes or event_ids or dry_run):
         _confirm_action(context, "discard", selections)
 
     def discard_selection(selection: _Selection) -> Result:
@@ -309,7 +305,7 @@ def discard_dead_letters(
             matched = len(letters) + len(lookup.orphans)
             data = {"matched": matched, "discarded": 0, "not_dead": [*lookup.not_dead]}
             return _action_result(data, _describe_dry_run(matched), matched, lookup.not_dead)
-        with open_tables(config) as transactions:
+        with open_database(config, consumer) as transactions:
             discarded = dead_letters.discard(transactions, letters, by=by, reason=reason)
             discarded += dead_letters.discard_by_name(transactions, lookup.orphans, by=by, reason=reason)
         message = f"Discarded {counted(discarded, 'dead letter')}." if discarded else _NO_MATCH
@@ -320,11 +316,8 @@ def discard_dead_letters(
     return apply_plans(selections, discard_selection)
 
 
-# Dead letters in the outbox
-
-
 class _Selection(NamedTuple):
-    """The dead letters that a replay or a discard will change in one outbox."""
+    """The dead letters that a replay or a discard will change in one database."""
 
     config: Config
     letters: DeadLetterSnapshot
@@ -333,27 +326,31 @@ class _Selection(NamedTuple):
 
 def _select(
     context: CommandContext,
-    ids: list[str],
-    criteria: list[str] | RelayDeadLetterFilter,
+    consumer: str | None,
+    event_ids: Sequence[str] | None,
+    criteria: list[str] | DeadLetterFilter,
     failed_before: datetime | timedelta | None = None,
     *,
     for_replay: bool = False,
 ) -> dict[str, _Selection | PillarboxError]:
-    """Find the dead letters with these IDs in each outbox. Without IDs, find those that match `criteria`."""
+    """Find the dead letters with these IDs in each database. Without IDs, find those that match `criteria`."""
     from pillarbox.ops.dead_letters import NO_SUCH_EVENT, look_up_names, take_snapshot
     from pillarbox.ops.find import resolve_time
-    from pillarbox.relay_factory import open_tables
 
-    outboxes = context.settings_by_outbox()
-    if len(outboxes) > 1 and any(name.startswith("row:") for name in ids):
+    # A consumer also receives the events of other producers, whose IDs are case-sensitive.
+    ids = _normalize_ids(event_ids) if consumer is None else [*dict.fromkeys(event_ids or ())]
+    outboxes = select_databases(context, consumer)
+    if consumer is None and len(outboxes) > 1 and any(name.startswith("row:") for name in ids):
         raise typer.BadParameter("a row number requires --outbox, because each outbox has its own numbers")
 
     def select(config: Config) -> _Selection:
-        with open_tables(config) as transactions:
-            lookup = transactions.read(partial(look_up_names, names=ids))
+        with open_database(config, consumer) as transactions:
+            lookup = transactions.read(partial(look_up_names, names=ids, consumer=consumer))
             usable_ids = [name for name in ids if not (for_replay and name in lookup.without_event)]
             cutoff = None if failed_before is None else resolve_time(transactions, failed_before)
-            snapshot = partial(take_snapshot, selection=usable_ids if ids else criteria, failed_by=cutoff)
+            snapshot = partial(
+                take_snapshot, selection=usable_ids if ids else criteria, failed_by=cutoff, consumer=consumer
+            )
             return _Selection(config, transactions.read(snapshot), lookup)
 
     selections = map_outboxes(outboxes, select)
@@ -374,9 +371,9 @@ def _replay(
     reason: str,
     rate: float,
 ) -> tuple[int, str | None]:
-    """Replay dead letters. Return how many were replayed, and an error message if the canary was not published.
+    """Replay dead letters. Return how many were replayed, and an error message if the canary did not succeed.
 
-    With `canary_timeout`, the first event (the canary) is replayed alone, and the others only if it is published.
+    With `canary_timeout`, the first event (the canary) is replayed alone, and the others only if it succeeds.
     """
     from pillarbox.ops.dead_letters import replay, wait_for_first
 
@@ -384,11 +381,11 @@ def _replay(
     with progress("replaying") as update_progress:
         if canary_timeout is not None and letters:
             replayed, remaining = sum(replay(transactions, letters[:1], by=by, reason=reason, rate=0)), letters[1:]
-            if unpublished := wait_for_first(transactions, letters, canary_timeout):
-                pending = f"is still {unpublished.state} after {canary_timeout:g} s"
-                outcome = "failed again" if unpublished.state == "DEAD" else pending
-                outcome += f" (last error: {unpublished.error})" if unpublished.error else ""
-                event_id = unpublished.event.event_id
+            if unfinished := wait_for_first(transactions, letters, canary_timeout):
+                pending = f"is still {unfinished.state} after {canary_timeout:g} s"
+                outcome = "failed again" if unfinished.has_failed else pending
+                outcome += f" (last error: {unfinished.error})" if unfinished.error else ""
+                event_id = unfinished.event_id
                 message = f"The first event, {event_id}, {outcome}; {len(remaining):,} more not replayed."
                 return replayed, message
         for count in replay(transactions, remaining, by=by, reason=reason, rate=rate):
@@ -429,11 +426,12 @@ def _describe_dry_run(matched: int) -> str:
     return f"{_describe_matches(matched)}; nothing was changed."
 
 
-def _describe_replay(replayed: int, matched: int) -> str:
+def _describe_replay(replayed: int, matched: int, consumer: str | None) -> str:
     if not matched:
         return _NO_MATCH
     others = " The others were replayed or discarded in the meantime." if replayed < matched else ""
-    return f"{replayed:,} of {counted(matched, 'dead letter')} will be sent again.{others}"
+    verb = "sent" if consumer is None else "processed"
+    return f"{replayed:,} of {counted(matched, 'dead letter')} will be {verb} again.{others}"
 
 
 def _action_result(
@@ -453,10 +451,23 @@ def _action_result(
     return Result(data, lambda: message, code, notes, empty=not (count or notes))
 
 
+def _render_none_in_outbox(matching: str, consumers: Sequence[str]) -> list[str]:
+    """Point to the consumers that have dead letters in the same database."""
+    if not consumers:
+        return [f"The relay has no dead letters{matching}.", "To list those of a consumer, add --consumer NAME."]
+    commands = (adapt_commands(f"pillarbox dead-letters list --consumer {shlex.quote(name)}") for name in consumers)
+    return [f"The relay has no dead letters{matching}. To list those of the consumers, run:", *commands]
+
+
+def _render_page(letters: Sequence[DeadLetter], next_page: str | None) -> list[Table | str]:
+    return [_dead_letter_table(letters), *([f" more: --after {shlex.quote(next_page)}"] if next_page else [])]
+
+
 def _render_reasons(groups: DeadLetterGroups, limit: int) -> list[Table | str]:
-    columns = ("count", "type", "destination", "first", "last", "example", "error")
+    place, no_type = ("source", None) if groups.reasons[0].consumer else ("destination", "(deleted)")
+    columns = ("count", "type", place, "first", "last", "example", "error")
     rows = [
-        (row.count, row.event_type or "(deleted)", row.destination, row.first_at, row.last_at, row.event_id, row.error)
+        (row.count, row.event_type or no_type, row.destination, row.first_at, row.last_at, row.event_id, row.error)
         for row in groups.reasons
     ]
     parts: list[Table | str] = [table(columns, rows[:limit])]
@@ -477,6 +488,11 @@ def _render_details(event: DeadLetterDetails, payload: str | None, truncated: bo
     parts: list[Table | str] = [table((), fields), "", _dead_letter_table(event.letters)]
     if discarded := [str(letter.destination_no) for letter in event.letters if letter.state == "DISCARDED"]:
         parts.append(f"discarded, and never replayed: destination {', '.join(discarded)}")
+    if event.letters[0].state in ("RETRY", "HELD"):
+        waits_for = "a retry" if event.letters[0].state == "RETRY" else "the earlier events of its key"
+        parts.append(f"not a dead letter: it waits for {waits_for}")
+    if event.traceback:
+        parts += ["", *event.traceback.splitlines()]
     if event.replays:
         columns = ("at", "by", "reason", "destination", "attempts", "error")
         rows = [
@@ -492,7 +508,15 @@ def _render_details(event: DeadLetterDetails, payload: str | None, truncated: bo
 
 
 def _dead_letter_table(letters: Sequence[DeadLetter]) -> Table:
-    columns = ("event id", "type", "destination", "attempts", "replays", "failed at", "error")
+    columns = (
+        "event id",
+        "type",
+        "source" if letters[0].consumer else "destination",
+        "attempts",
+        "replays",
+        "failed at",
+        "error",
+    )
     rows = [
         (row.event_id, row.event_type, row.destination, row.attempts, row.replays, row.error_at, row.error)
         for row in letters
@@ -506,80 +530,3 @@ def _decode_payload(payload: bytes, *, truncated: bool) -> str | None:
         return codecs.getincrementaldecoder("utf-8")().decode(payload, final=not truncated)
     except UnicodeDecodeError:
         return None
-
-
-# Dead letters of a consumer
-
-
-def _resolve_source(context: CommandContext, consumer: str, source: str | None) -> str:
-    """Return `source`, or else the consumer's only source, if the application defines the consumer."""
-    if source is not None:
-        return source
-    consumers = context.application.consumers() if context.application else {}
-    sources = consumers[consumer].sources if consumer in consumers else ()
-    if len(sources) == 1:
-        return sources[0]
-    choices = f": {', '.join(sources)}" if sources else ""
-    raise typer.BadParameter(f"requires --source, the topic or queue that it reads{choices}", param_hint="--consumer")
-
-
-def _open_queue(context: CommandContext, consumer: str, source: str) -> AbstractContextManager[DeadLetterQueue]:
-    from pillarbox.brokers.registry import open_dead_letters
-    from pillarbox.relay_factory import resolve_consumer_broker
-
-    return open_dead_letters(resolve_consumer_broker(context.settings(require_outbox=False)), consumer, source)
-
-
-def _list_for_consumer(context: CommandContext, consumer: str, source: str | None, filters: DeadLetterFilter) -> Result:
-    from pillarbox.brokers.dead_letters import select_dead_letters
-    from pillarbox.events.ids import escape_invalid_bytes
-
-    with _open_queue(context, consumer, _resolve_source(context, consumer, source)) as queue:
-        letters = [
-            {
-                "event_id": letter.event_id or None,
-                "location": letter.location,
-                "event_type": letter.event_type or None,
-                "key": letter.key,
-                "bytes": letter.size,
-                "attempts": letter.attempts,
-                "dead_lettered_at": letter.dead_lettered_at,
-                "reason": letter.reason,
-                "position": letter.position,
-                "headers": {name: escape_invalid_bytes(value) for name, value in letter.headers.items()},
-            }
-            for letter in select_dead_letters(queue, filters)
-        ]
-    columns = ("event id", "location", "type", "key", "bytes", "attempts", "failed at", "reason")
-    rows = [list(letter.values())[: len(columns)] for letter in letters]
-    return Result({"dead_letters": letters}, lambda: table(columns, rows) if rows else "No dead letters.")
-
-
-def _replay_for_consumer(
-    context: CommandContext,
-    consumer: str,
-    source: str | None,
-    filters: DeadLetterFilter,
-    *,
-    by: str,
-    reason: str,
-    dry_run: bool,
-    must_confirm: bool,
-) -> Result:
-    from pillarbox.brokers.dead_letters import ReplayRequest, replay
-
-    source = _resolve_source(context, consumer, source)
-    with _open_queue(context, consumer, source) as queue:
-        if must_confirm and not dry_run:
-            question = f"Replay the dead letters of {consumer} on {source}?"
-            confirm(context, question, "pass --yes to replay them, or --dry-run to count")
-        report = replay(queue, filters, ReplayRequest(by, reason, datetime.now(UTC)), dry_run=dry_run)
-    if dry_run:
-        message = _describe_dry_run(report.matched)
-    elif report.matched:
-        message = f"{counted(report.replayed, 'dead letter')} will be redelivered to the consumer."
-    else:
-        message = _NO_MATCH
-    code = ExitCode.OK if report.matched and not report.missing else ExitCode.FAILED
-    note = f"not a dead letter: {', '.join(report.missing)}" if report.missing else ""
-    return Result({**report._asdict(), "dry_run": dry_run}, lambda: message, code, note)

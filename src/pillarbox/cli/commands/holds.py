@@ -2,10 +2,12 @@
 
 A hold blocks the later events of an ordering key or a destination while an earlier event cannot be published.
 That earlier event is the hold's head. A hold in the mode "drain" has been released, but some of its events still wait.
+`--consumer` selects the holds of a consumer, which block a key while an earlier event cannot be processed.
 """
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
@@ -13,13 +15,14 @@ import typer
 
 from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, group
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.cli.options import By, Destination, Key, Limit, Reason, option
-from pillarbox.cli.outboxes import run_on_outboxes
+from pillarbox.cli.options import By, ConsumerName, DestinationOrSource, Key, Limit, Reason, option
+from pillarbox.cli.outboxes import combine, map_outboxes, open_database, select_databases
 from pillarbox.cli.output import table
 from pillarbox.wording import counted
 
 if TYPE_CHECKING:
     from pillarbox.config import Config
+    from pillarbox.db.transactions import Transactions
     from pillarbox.ops.holds import HeldPage
 
 app = group("List or release events that wait behind a failed event.")
@@ -29,18 +32,25 @@ _KEY_HELP = "The ordering key. For an event without a key, use its event ID."
 
 @app.command("list")
 @command(*OUTBOX_OPTIONS)
-def list_holds(context: CommandContext, destination: Destination = None, key: Key = None, limit: Limit = 50) -> Result:
+def list_holds(
+    context: CommandContext,
+    consumer: ConsumerName = None,
+    destination: DestinationOrSource = None,
+    key: Key = None,
+    limit: Limit = 50,
+) -> Result:
     """List held keys and destinations, oldest first."""
     from pillarbox.ops.holds import list_holds
-    from pillarbox.relay_factory import open_tables
 
-    def list_in_outbox(config: Config) -> Result:
-        with open_tables(config) as transactions:
-            page = transactions.read(partial(list_holds, destination=destination, limit=limit, key=key))
+    def list_in_database(config: Config) -> Result:
+        with open_database(config, consumer) as transactions:
+            page = transactions.read(
+                partial(list_holds, destination=destination, limit=limit, key=key, consumer=consumer)
+            )
         data = {"holds": [hold._asdict() for hold in page.keys], "total": page.total}
         return Result(data, lambda: _render_holds(page), empty=not page.keys)
 
-    return run_on_outboxes(context, list_in_outbox)
+    return combine(map_outboxes(select_databases(context, consumer), list_in_database))
 
 
 @app.command("release")
@@ -48,21 +58,31 @@ def list_holds(context: CommandContext, destination: Destination = None, key: Ke
 def release_holds(
     context: CommandContext,
     key: Annotated[str | None, typer.Argument(metavar="KEY", help=_KEY_HELP)] = None,
-    destination: Destination = None,
-    all_keys: Annotated[bool, option("--all", "Release every key of the --destination.")] = False,
+    consumer: ConsumerName = None,
+    destination: DestinationOrSource = None,
+    all_keys: Annotated[
+        bool, option("--all", "Release every key of the --destination, or retry every event of the --consumer.")
+    ] = False,
+    by: By = "",
+    reason: Reason = "not given",
 ) -> Result:
-    """Publish the waiting events now.
+    """Retry a key's failed event now, or continue without its dead letter.
 
-    If a dead letter caused the hold, that event remains a dead letter. The key's later events are published without it.
+    If a dead letter caused the hold, that event remains a dead letter, and the key's later events overtake it.
+    With --consumer, --all only retries: dead letters continue to hold their keys.
     """
-    if (key is not None) == all_keys or (all_keys and destination is None):
-        raise typer.BadParameter("specify either a key, or --all together with --destination")
-    from pillarbox.ops.holds import release_destination, release_key
+    if (key is not None) == all_keys or (all_keys and destination is None and consumer is None):
+        raise typer.BadParameter("specify either a key, or --all together with --destination or --consumer")
+    from pillarbox.ops.holds import release_destination, release_key, retry_all
 
-    with context.open_outbox() as transactions:
-        if key is None:
-            return _action_result(release_destination(transactions, destination or ""), "released")
-        return _action_result(release_key(transactions, key, destination), "released")
+    with _open_one_database(context, consumer) as transactions:
+        if key is not None:
+            count = release_key(transactions, key, destination, consumer=consumer, by=by, reason=reason)
+        elif consumer is not None:
+            count = retry_all(transactions, consumer, destination, by=by, reason=reason)
+        else:
+            count = release_destination(transactions, destination or "")
+    return _action_result(count, "released")
 
 
 @app.command("skip")
@@ -71,14 +91,24 @@ def skip_hold(
     context: CommandContext,
     key: Annotated[str, typer.Argument(metavar="KEY", help=_KEY_HELP)],
     reason: Reason,
-    destination: Destination = None,
+    consumer: ConsumerName = None,
+    destination: DestinationOrSource = None,
     by: By = "",
 ) -> Result:
-    """Discard the event that blocks a key, and publish the rest."""
+    """Discard the event that blocks a key, and continue with the rest."""
     from pillarbox.ops.holds import skip
 
-    with context.open_outbox() as transactions:
-        return _action_result(skip(transactions, key, destination, by=by, reason=reason), "skipped")
+    with _open_one_database(context, consumer) as transactions:
+        return _action_result(skip(transactions, key, destination, by=by, reason=reason, consumer=consumer), "skipped")
+
+
+def _open_one_database(context: CommandContext, consumer: str | None) -> AbstractContextManager[Transactions]:
+    if consumer is None:
+        return context.open_outbox()
+    databases = select_databases(context, consumer)
+    if len(databases) > 1:
+        raise typer.BadParameter(f"requires --outbox, one of {', '.join(databases)}", param_hint="--consumer")
+    return open_database(databases.popitem()[1], consumer)
 
 
 def _action_result(count: int, verb: str) -> Result:
@@ -89,7 +119,23 @@ def _action_result(count: int, verb: str) -> Result:
 def _render_holds(page: HeldPage) -> object:
     if not page.keys:
         return "Nothing is held."
-    columns = ("partition", "key", "destination", "mode", "behind event", "waiting", "since", "due", "reason")
+    is_consumer = page.keys[0].consumer is not None
+    released = (
+        "released: the consumer will process the waiting events"
+        if is_consumer
+        else "released: the partition's relay will publish the waiting events"
+    )
+    columns = (
+        "partition",
+        "key",
+        "source" if is_consumer else "destination",
+        "mode",
+        "behind event",
+        "waiting",
+        "since",
+        "due",
+        "reason",
+    )
     rows = [
         (
             hold.partition_no,
@@ -100,9 +146,13 @@ def _render_holds(page: HeldPage) -> object:
             hold.waiting,
             hold.since,
             hold.due_at,
-            "released: the partition's relay will publish the waiting events" if hold.mode == "drain" else hold.reason,
+            released if hold.mode == "drain" else hold.reason,
         )
         for hold in page.keys
     ]
     not_shown = page.total - len(page.keys)
-    return [table(columns, rows), *([f" and {not_shown:,} more"] if not_shown > 0 else [])]
+    first = 1 if is_consumer else 0  # A consumer's holds have no partition.
+    return [
+        table(columns[first:], [row[first:] for row in rows]),
+        *([f" and {not_shown:,} more"] if not_shown > 0 else []),
+    ]

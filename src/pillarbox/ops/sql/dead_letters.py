@@ -50,12 +50,13 @@ _SELECT_ROWS: Final = select(
 
 
 @dataclass(frozen=True, slots=True)
-class RelayDeadLetterFilter:
+class DeadLetterFilter:
     """Selects dead letters. An empty filter matches every dead letter whose event still exists.
 
     Attributes:
+        destination: For a consumer's dead letters, the topic or queue that it reads.
         error: A substring of the error.
-        without_event: Match only dead letters whose event was deleted.
+        without_event: Match only the relay's dead letters whose event was deleted.
     """
 
     event_type: str | None = None
@@ -102,7 +103,7 @@ def parse_row_name(name: str) -> int | None:
 
 def iter_dead_rows(
     connection: Connection,
-    selection: RelayDeadLetterFilter | Sequence[str],
+    selection: DeadLetterFilter | Sequence[str],
     *,
     after: int = 0,
     include_deleted: bool = False,
@@ -114,7 +115,7 @@ def iter_dead_rows(
         after: Yield only rows with a greater row ID.
         include_deleted: With a filter, also yield dead letters whose event was deleted.
     """
-    if isinstance(selection, RelayDeadLetterFilter):
+    if isinstance(selection, DeadLetterFilter):
         yield from _iter_filtered(connection, selection, after, include_deleted)
         return
     for names in chunked(selection, PAGE_SIZE):
@@ -157,7 +158,7 @@ def _read_rows(connection: Connection, *conditions: ColumnElement[bool]) -> list
 
 
 def _iter_filtered(
-    connection: Connection, criteria: RelayDeadLetterFilter, after: int, include_deleted: bool
+    connection: Connection, criteria: DeadLetterFilter, after: int, include_deleted: bool
 ) -> Iterator[DeadLetterRow]:
     conditions: list[ColumnElement[bool]] = [] if include_deleted else [_event.event_id.is_not(None)]
     if criteria.without_event:

@@ -40,9 +40,10 @@ class HeldKey(NamedTuple):
     """A hold as shown to operators.
 
     `key` is None if a whole destination is held. `waiting` counts the blocked deliveries, without the head.
+    A consumer's hold has no `partition_no`, and its `destination` is the topic or queue that the consumer reads.
     """
 
-    partition_no: int
+    partition_no: int | None
     key: str | None
     destination: str
     mode: str
@@ -51,6 +52,7 @@ class HeldKey(NamedTuple):
     since: datetime
     due_at: datetime | None
     reason: str
+    consumer: str | None = None
 
 
 def read_holds(connection: Connection, destination: str | None, limit: int, key: str | None = None) -> list[HeldKey]:

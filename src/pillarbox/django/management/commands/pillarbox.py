@@ -36,7 +36,7 @@ class Command(BaseCommand):
                 redirect_stdout(options.get("stdout") or sys.stdout),
                 redirect_stderr(options.get("stderr") or sys.stderr),
             ):
-                main(list(_translate_arguments(arguments)), application, "manage.py pillarbox")
+                main(list(_translate_arguments(arguments)), application, "python manage.py pillarbox")
         except SystemExit as system_exit:
             if system_exit.code == ExitCode.TABLES and "--json" not in arguments:
                 self.stderr.write("  in Django: manage.py migrate")
