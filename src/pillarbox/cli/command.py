@@ -32,6 +32,7 @@ _SHARED_OPTIONS: Final[Mapping[str, object]] = {
     "database": options.Database,
     "broker": options.Broker,
     "outbox": options.OutboxName,
+    "inbox": options.ConsumerInbox,
     "table_prefix": options.TablePrefix,
     **options.LOG_OPTIONS,
     **options.RELAY_OPTIONS,
@@ -115,7 +116,7 @@ class CommandContext:
 
         if self.outbox is not None and (self.database, self.values["table_prefix"]) != (None, None):
             raise typer.BadParameter("cannot be used with --database or --table-prefix", param_hint="--outbox")
-        non_setting_options = ("outbox", "config", "json")
+        non_setting_options = ("outbox", "inbox", "config", "json")
         # An option named `relay__batch` overrides the setting `relay.batch`.
         flags = {
             name.replace("__", "."): value for name, value in self.values.items() if name not in non_setting_options

@@ -69,6 +69,7 @@ Broker = Annotated[
 TablePrefix = Annotated[str | None, option("--table-prefix TEXT", "Prefix of the outbox's table names, e.g. shop_.")]
 OutboxName = Annotated[str | None, option("--outbox NAME", "Use only the outbox under [outboxes.NAME].")]
 Inboxes = Annotated[list[str] | None, option("--inbox URL", "Another database with a consumer inbox. Repeatable.")]
+ConsumerInbox = Annotated[str | None, option("--inbox URL", "With --consumer: its database, if it has its own.")]
 ConfigFile = Annotated[
     Path | None, option("--config FILE", "Configuration file (default: PILLARBOX_CONFIG, or pillarbox.toml).")
 ]

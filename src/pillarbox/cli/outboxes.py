@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from pillarbox.cli.command import CommandContext, Result, confirm
+from pillarbox.cli.command import CommandContext, Result, confirm, reject_options
 from pillarbox.cli.exit_codes import ExitCode, error_to_json, exit_code
 from pillarbox.cli.output import adapt_commands, print_lines
 from pillarbox.concurrency import map_concurrently
@@ -37,14 +37,18 @@ def select_databases(context: CommandContext, consumer: str | None) -> dict[str,
     Raises:
         DeadLetterNotFoundError: The consumer has never run on any of the selected databases (PB-050).
     """
+    inbox_url = context.values["inbox"]
     if consumer is None:
+        reject_options({"--inbox": inbox_url}, "requires --consumer")
         return context.settings_by_outbox()
     from pillarbox.config.models import DEFAULT_OUTBOX
     from pillarbox.ops.sql import consumer_dead_letters, inbox
     from pillarbox.relay_factory import config_for
 
     outboxes = context.settings_by_outbox()
-    is_selected = context.database is not None or context.outbox is not None
+    if inbox_url is not None:
+        outboxes = {DEFAULT_OUTBOX: config_for(inbox_url)}
+    is_selected = (inbox_url, context.database, context.outbox) != (None, None, None)
     if not is_selected and context.application and (defined := context.application.consumers().get(consumer)):
         return {DEFAULT_OUTBOX: config_for(defined._runtime.database_for_probe())}
     # Outboxes with different table prefixes share the inbox of their database.
@@ -66,7 +70,7 @@ def select_databases(context: CommandContext, consumer: str | None) -> dict[str,
         known = ", ".join(sorted(set[str]().union(*without_errors(found).values()))) or "none"
         raise DeadLetterNotFoundError(
             f"The database has no consumer {consumer!r}. Its consumers are: {known}.",
-            fix="Check the name. If the consumer has its own database, select that one with --database.",
+            fix="Check the name. If the consumer has its own database, add --inbox URL.",
         )
     return selected
 

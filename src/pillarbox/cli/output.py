@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 PROGRAM: Final = ContextVar("program", default="pillarbox")
 """The words that start a command with the current application's settings, such as `python manage.py pillarbox`."""
 
-_COMMAND_START: Final = re.compile(r"(?:^|(?<=`)|(?<=\| ))pillarbox(?= [a-z])")
+_COMMAND_START: Final = re.compile(r"(?:^|(?<=`)|(?<=: ))pillarbox(?= [a-z])")
 
 
 def adapt_commands(text: str) -> str:

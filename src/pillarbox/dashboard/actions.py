@@ -5,13 +5,14 @@ the form is submitted, on exactly the data that the preview showed.
 
 The links to the forms have these query fields: `id` is an event ID, `to` is a destination, and `why` identifies a group
 of dead letters with the same error. The button "Try one first" sets the form field `first`, to replay only one event.
+For a consumer's dead letters and holds, `consumer` is its name, `inbox` its database, and `to` the source it reads.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -19,17 +20,17 @@ from sqlalchemy import Connection
 
 from pillarbox.dashboard.http import NOT_FOUND, Fields, HttpError
 from pillarbox.dashboard.sources import Sources
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import PillarboxError
-from pillarbox.ops import consumers, dead_letters, effects, holds, previews, requeue
+from pillarbox.ops import dead_letters, effects, holds, previews, requeue
 from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES
-from pillarbox.ops.find import parse_event_id, resolve_time
+from pillarbox.ops.find import parse_event_id
 from pillarbox.ops.sql import repair
 from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 from pillarbox.ops.sql.deliveries import read_deliveries
 from pillarbox.ops.sql.events import get_by_event_ids
 from pillarbox.ops.status import acknowledge
 from pillarbox.ops.systems import InboxAccess
-from pillarbox.relay_factory import broker_url, resolve_consumer_broker
 
 CANARY_TIMEOUT: Final = 6.0
 """After replaying a single event (a canary), wait this many seconds to see whether it succeeds."""
@@ -115,43 +116,61 @@ def _close(sources: Sources, submission: Submission) -> Outcome:
     return _acknowledge(sources, submission, resolved=True)
 
 
-# The relays' dead letters, and orphans (events that are neither queued nor published)
+# Dead letters, and orphans (events that are neither queued nor published)
+
+
+def _get_database(sources: Sources, inbox: str, consumer: str | None) -> Transactions:
+    return _get_inbox(sources, inbox).transactions if consumer else sources.transactions
 
 
 def _preview_dead_letters(sources: Sources, query: Fields) -> Preview:
-    criteria = DeadLetterFilter(query.get("type"), query.get("to"), without_event=not query["to"])
-    selection = [parse_event_id(query["id"])] if query["id"] else criteria
-    preview = sources.transactions.read(
-        lambda conn: previews.preview_dead_letters(conn, selection, query["to"], query["why"])
+    consumer = query["consumer"] or None
+    selection: DeadLetterFilter | list[str] = DeadLetterFilter(
+        query.get("type"), query.get("to"), without_event=not query["to"]
     )
-    data = [[*preview.letters.row_ids], [*preview.letters.destination_nos], preview.letters.last_failed_at]
-    subject = " → ".join(filter(None, (query["id"] or query["type"], query["to"])))
-    return Preview(subject, len(preview.letters), data, {"dead": preview, "status": sources.status().result()})
+    if query["id"]:  # A consumer also receives the events of other producers, whose IDs need not be UUIDs.
+        selection = [query["id"] if consumer else parse_event_id(query["id"])]
+    preview = _get_database(sources, query["inbox"], consumer).read(
+        lambda conn: previews.preview_dead_letters(conn, selection, query["to"], query["why"], consumer)
+    )
+    letters = preview.letters
+    if isinstance(letters, dead_letters.ConsumerSnapshot):
+        ids: Any = letters.event_ids
+    else:
+        ids = [[*letters.row_ids], [*letters.destination_nos]]
+    subject = " → ".join(filter(None, (query["id"] or query["type"], query["to"], consumer)))
+    data = [query["inbox"], consumer, ids, letters.last_failed_at]
+    return Preview(subject, len(letters), data, {"dead": preview, "status": sources.status().result()})
 
 
-def _submitted_dead_letters(submission: Submission) -> dead_letters.DeadLetterSnapshot:
-    row_ids, destination_nos, last_failed_at = submission.data
-    return dead_letters.DeadLetterSnapshot(
-        row_ids, destination_nos, datetime.fromisoformat(last_failed_at), possibly_delivered=0
-    )
+def _submitted_dead_letters(
+    sources: Sources, submission: Submission
+) -> tuple[Transactions, dead_letters.DeadLetterSnapshot]:
+    inbox, consumer, ids, failed_at = submission.data
+    transactions, last_failed_at = _get_database(sources, inbox, consumer), datetime.fromisoformat(failed_at)
+    if consumer:
+        return transactions, dead_letters.ConsumerSnapshot(consumer, ids, last_failed_at)
+    return transactions, dead_letters.RelaySnapshot(ids[0], ids[1], last_failed_at, possibly_delivered=0)
 
 
 def _replay(sources: Sources, submission: Submission) -> Outcome:
-    letters = _submitted_dead_letters(submission)[: 1 if submission.form["first"] else None]
-    replayed = sum(dead_letters.replay(sources.transactions, letters, by=submission.by, reason=submission.reason))
+    transactions, letters = _submitted_dead_letters(sources, submission)
+    letters = letters[: 1 if submission.form["first"] else None]
+    replayed = sum(dead_letters.replay(transactions, letters, by=submission.by, reason=submission.reason))
     if not replayed or len(letters) > 1:
         return Outcome(replayed)
-    unpublished = dead_letters.wait_for_first(sources.transactions, letters, CANARY_TIMEOUT)
-    if unpublished is None:
-        return Outcome(1, "confirmed")
-    if unpublished.state == "DEAD":
-        return Outcome(1, "failed_again", unpublished.error or "")
+    unfinished = dead_letters.wait_for_first(transactions, letters, CANARY_TIMEOUT)
+    is_consumer = isinstance(letters, dead_letters.ConsumerSnapshot)
+    if unfinished is None:
+        return Outcome(1, "applied" if is_consumer else "confirmed")
+    if unfinished.has_failed:
+        return Outcome(1, "handler_failed" if is_consumer else "failed_again", unfinished.error or "")
     return Outcome(1, "unconfirmed")
 
 
 def _discard(sources: Sources, submission: Submission) -> Outcome:
-    letters = _submitted_dead_letters(submission)
-    return Outcome(dead_letters.discard(sources.transactions, letters, by=submission.by, reason=submission.reason))
+    transactions, letters = _submitted_dead_letters(sources, submission)
+    return Outcome(dead_letters.discard(transactions, letters, by=submission.by, reason=submission.reason))
 
 
 def _preview_orphans(sources: Sources, query: Fields) -> Preview:
@@ -189,26 +208,22 @@ def _cancel(sources: Sources, submission: Submission) -> Outcome:
 
 
 def _preview_hold(sources: Sources, query: Fields) -> Preview:
-    hold, deliveries = sources.transactions.read(
-        partial(previews.preview_hold, key=query["key"], destination=query["to"])
+    consumer = query["consumer"] or None
+    hold, deliveries = _get_database(sources, query["inbox"], consumer).read(
+        partial(previews.preview_hold, key=query["key"], destination=query["to"], consumer=consumer)
     )
     if hold is None or hold.mode == "drain":  # "drain" means that the hold has already been released
         return _NOTHING_TO_DO
-    data = [hold.key, hold.destination, hold.head_event_id, hold.mode]
-    return Preview(f"{hold.key} → {hold.destination}", 1, data, {"hold": hold, "deliveries": deliveries})
+    data = [query["inbox"], consumer, hold.key, hold.destination, hold.head_event_id, hold.mode]
+    subject = " → ".join(filter(None, (hold.key, hold.destination, consumer)))
+    return Preview(subject, 1, data, {"hold": hold, "deliveries": deliveries})
 
 
-def _release(sources: Sources, submission: Submission) -> Outcome:
-    key, destination, head_event_id, mode = submission.data
-    return Outcome(
-        holds.release_key(sources.transactions, key, destination, expected=holds.ExpectedHold(head_event_id, mode))
-    )
-
-
-def _skip(sources: Sources, submission: Submission) -> Outcome:
-    key, destination, head_event_id, mode = submission.data
-    by, reason, expected = submission.by, submission.reason, holds.ExpectedHold(head_event_id, mode)
-    return Outcome(holds.skip(sources.transactions, key, destination, by=by, reason=reason, expected=expected))
+def _change_hold(change: Callable[..., int], sources: Sources, submission: Submission) -> Outcome:
+    inbox, consumer, key, destination, head_event_id, mode = submission.data
+    transactions, expected = _get_database(sources, inbox, consumer), holds.ExpectedHold(head_event_id, mode)
+    by, reason = submission.by, submission.reason
+    return Outcome(change(transactions, key, destination, expected=expected, consumer=consumer, by=by, reason=reason))
 
 
 # Consumers
@@ -219,37 +234,6 @@ def _get_inbox(sources: Sources, name: str) -> InboxAccess:
         if inbox.name == name:
             return inbox
     raise HttpError(404, NOT_FOUND)
-
-
-def _preview_consumer_dead_letters(sources: Sources, query: Fields) -> Preview:
-    for group in sources.read_inbox(_get_inbox(sources, query["inbox"])).dead_letters:
-        if (group.consumer, group.source, group.reason_id) == (query["consumer"], query["source"], query["why"]):
-            broker_url(sources.config)  # if no broker is configured, fail before the operator fills in the form
-            data = [query["inbox"], group.consumer, group.source, group.event_ids]
-            context = {"group": group, "status": sources.status().result()}
-            return Preview(f"{group.source} → {group.consumer}", len(group.event_ids), data, context)
-    return _NOTHING_TO_DO
-
-
-def _redeliver(sources: Sources, submission: Submission) -> Outcome:
-    inbox_name, consumer, source, event_ids = submission.data
-    transactions = _get_inbox(sources, inbox_name).transactions
-    replayed: list[consumer_dead_letters.DeadLetterMessage] = []
-    started_at = resolve_time(transactions, timedelta(0))  # the current time by the database's clock
-    # The empty ID matches every message without an ID, so replay at most as many messages as the preview showed.
-    limit = len(event_ids) if "" in event_ids else None
-    criteria = consumer_dead_letters.DeadLetterFilter(
-        frozenset(event_ids), limit=1 if submission.form["first"] else limit
-    )
-    with open_dead_letters(resolve_consumer_broker(sources.config), consumer, source) as queue:
-        request = consumer_dead_letters.ReplayRequest(submission.by, submission.reason, datetime.now(UTC))
-        consumer_dead_letters.replay(queue, criteria, request, on_message=replayed.append)
-    if len(replayed) != 1:
-        return Outcome(len(replayed))
-    applied, error = consumers.wait_for_consumer(
-        transactions, consumer, replayed[0].event_id, started_at, CANARY_TIMEOUT
-    )
-    return Outcome(1, "applied" if applied else "failed_again" if error else "unconfirmed", error or "")
 
 
 def _preview_effect(sources: Sources, query: Fields) -> Preview:
@@ -278,15 +262,17 @@ def _resolve(sources: Sources, submission: Submission) -> Outcome:
     return _get_inbox(sources, inbox_name).transactions.write(resolve_unless_retried)
 
 
+_DEAD_LETTER_FIELDS: Final = ("type", "to", "why", "id", "consumer")
+_HOLD_FIELDS: Final = ("key", "to", "consumer")
+
 ACTIONS: Final = {
     "ack": Action("now", ("cause",), _preview_findings, _acknowledge),
     "close": Action("now", ("cause",), _preview_close, _close),
     "requeue": Action("now", ("id",), _preview_orphans, _requeue),
-    "replay": Action("dead", ("type", "to", "why", "id"), _preview_dead_letters, _replay),
-    "discard": Action("dead", ("type", "to", "why", "id"), _preview_dead_letters, _discard, irreversible=True),
-    "redeliver": Action("dead", ("consumer", "source", "why"), _preview_consumer_dead_letters, _redeliver),
-    "release": Action("waiting", ("key", "to"), _preview_hold, _release),
-    "skip": Action("waiting", ("key", "to"), _preview_hold, _skip, irreversible=True),
+    "replay": Action("dead", _DEAD_LETTER_FIELDS, _preview_dead_letters, _replay),
+    "discard": Action("dead", _DEAD_LETTER_FIELDS, _preview_dead_letters, _discard, irreversible=True),
+    "release": Action("waiting", _HOLD_FIELDS, _preview_hold, partial(_change_hold, holds.release_key)),
+    "skip": Action("waiting", _HOLD_FIELDS, _preview_hold, partial(_change_hold, holds.skip), irreversible=True),
     "cancel": Action("waiting", ("id",), _preview_scheduled, _cancel),
     "resolve": Action("consumers", ("effect",), _preview_effect, _resolve),
 }

@@ -1,6 +1,6 @@
 """Make untrusted event data safe to display: escape control characters, mask secrets, and hide payloads.
 
-An exception raised by a handler can quote the payload, so its message is hidden whenever the payload is hidden.
+An exception raised by a handler can quote the payload, so its message and traceback are hidden whenever the payload is.
 """
 
 from __future__ import annotations
@@ -17,10 +17,12 @@ from pydantic_core import from_json
 from pillarbox.dashboard.options import DashboardOptions, User
 from pillarbox.masking import MASK, mask_text
 from pillarbox.ops.audit import AuditEntry
-from pillarbox.ops.consumers import ConsumerDeadLetterGroup
+from pillarbox.ops.dead_letters import DeadLetter, DeadLetterGroup
 from pillarbox.ops.effects import EffectDetails
 from pillarbox.ops.facts import ConsumerDeadLetters, Finding
+from pillarbox.ops.previews import ConsumerReasons, DeadLetterPreview
 from pillarbox.ops.sql.events import EventContent
+from pillarbox.ops.sql.holds import HeldKey
 from pillarbox.ops.sql.inbox import EffectRow
 from pillarbox.ops.systems import BrokerDeadLetter
 from pillarbox.ops.trace import Trace
@@ -114,8 +116,16 @@ def _redact(value: Any) -> Any:
     match value:
         case EventContent():
             return value._replace(payload=b"", headers=None)
-        case ConsumerDeadLetterGroup():
-            return replace(value, error=_hide_message(value.error))
+        case DeadLetterGroup(consumer=str()):
+            return replace(value, error=_hide_message(value.error), error_prefix="")
+        case DeadLetter(consumer=str()):
+            return value._replace(error=_hide_message(value.error))
+        case HeldKey(consumer=str()):
+            return value._replace(reason=value.reason and _hide_message(value.reason))
+        case DeadLetterPreview():
+            return replace(_redact_children(value), traceback="")
+        case ConsumerReasons():
+            return replace(_redact_children(value), tracebacks={})
         case EffectRow():
             return value._replace(error=value.error and _hide_message(value.error))
         case EffectDetails():
@@ -126,7 +136,7 @@ def _redact(value: Any) -> Any:
             return value._replace(reason=_hide_message(value.reason))
         case Finding(cause="consumer-dead-letters"):
             return replace(value, evidence=[_hide_message(line) for line in value.evidence])
-        case AuditEntry(action="redeliver", outcome="failed_again"):
+        case AuditEntry(outcome="handler_failed"):
             return replace(value, detail=_hide_message(value.detail))
         case Trace():  # A trace's summary and timeline quote the errors, so rebuild them from the redacted data.
             return Trace.from_facts(_redact(value.facts))

@@ -17,11 +17,12 @@ from pillarbox.dashboard.http import Response, link
 from pillarbox.dashboard.overview import find_blocker
 from pillarbox.dashboard.redaction import make_printable, mask_json
 from pillarbox.dashboard.translation import Translator
+from pillarbox.errors import InvalidEventIdError
 from pillarbox.ops import previews
-from pillarbox.ops.dead_letters import reason_id
 from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES, runbook, runbooks
 from pillarbox.ops.diagnose.relays import format_ranges, is_unresponsive
 from pillarbox.ops.facts import LATE_SECONDS
+from pillarbox.ops.find import parse_event_id
 
 _CONTENT_TYPES: Final = {
     "css": "text/css; charset=utf-8",
@@ -69,10 +70,10 @@ def _environment(language: str) -> Environment:
         time=_format_time,
         number=_format_number,
         mask_json=mask_json,
-        reason_id=reason_id,
         trace_id=_extract_trace_id,
         format_ranges=format_ranges,
     )
+    environment.tests["event_id"] = _is_event_id
     environment.globals.update(
         language=language,
         link=lambda screen, query={}, /, **overrides: escape(link(screen, **{**query, **overrides})),
@@ -83,6 +84,7 @@ def _environment(language: str) -> Environment:
         LATE_SECONDS=LATE_SECONDS,
         MANUALLY_CLOSED_CAUSES=MANUALLY_CLOSED_CAUSES,
         MAX_DELIVERIES=previews.MAX_DELIVERIES,
+        MAX_GROUPS_SHOWN=previews.MAX_GROUPS_SHOWN,
         MAX_HELD_COUNTED=previews.MAX_HELD_COUNTED,
     )
     return environment
@@ -90,6 +92,15 @@ def _environment(language: str) -> Environment:
 
 def _finalize(value: object) -> object:
     return make_printable(value) if isinstance(value, str) and not isinstance(value, Markup) else value
+
+
+def _is_event_id(text: str) -> bool:
+    """Return whether the event screen accepts this ID. A consumer may also park the messages of other producers."""
+    try:
+        parse_event_id(text)
+    except InvalidEventIdError:
+        return False
+    return True
 
 
 def _extract_trace_id(headers: str | None) -> str | None:

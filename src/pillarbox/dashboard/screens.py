@@ -70,11 +70,10 @@ def event(sources: Sources, query: Fields) -> Context:
 
 def dead(sources: Sources, query: Fields) -> Context:
     read_groups = partial(dead_letters.group_by_reason, criteria=DeadLetterFilter(), timeout=0.1)
-    relay_groups, inboxes = sources.outbox("dead", read_groups), _wait_for_results(sources.inboxes())
-    consumer_groups = [
-        (name, group) for name, inbox in inboxes.items() if inbox.value for group in inbox.value.dead_letters
-    ]
-    return {"relay_groups": relay_groups.result(), "inboxes": inboxes, "consumer_groups": consumer_groups}
+    relay_groups = sources.outbox("dead", read_groups)
+    inboxes = _wait_for_results(sources.each_inbox("dead", partial(previews.group_for_consumers, timeout=0.1)))
+    by_consumer = [(name, reasons) for name, inbox in inboxes.items() for reasons in inbox.value or ()]
+    return {"relay_groups": relay_groups.result(), "inboxes": inboxes, "by_consumer": by_consumer}
 
 
 def waiting(sources: Sources, query: Fields) -> Context:
@@ -87,7 +86,8 @@ def waiting(sources: Sources, query: Fields) -> Context:
         "scheduled": sources.outbox("scheduled", partial(previews.list_due_next, state="SCHEDULED")),
         "status": sources.status(),
     }
-    return _wait_for_results(queries)
+    inboxes = _wait_for_results(sources.each_inbox("held", partial(previews.list_consumer_holds, limit=25)))
+    return {**_wait_for_results(queries), "inboxes": inboxes}
 
 
 def consumers(sources: Sources, query: Fields) -> Context:

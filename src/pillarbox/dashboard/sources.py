@@ -76,13 +76,17 @@ class Sources:
         max_age = None if resolved_at is None else time.monotonic() - resolved_at
         return inbox.transactions.read(partial(consumers.read_inbox_facts, max_age=max_age, optional=inbox.optional))
 
-    def audit_logs(self) -> dict[str, CachedQuery[list[audit.AuditEntry]]]:
-        return {"outbox": self.outbox("log", audit.read_outbox_entries)} | {
-            inbox.name: self._panels.get(
-                ("log", inbox.name), partial(inbox.transactions.read, audit.read_inbox_entries)
-            )
+    def each_inbox(self, name: str, read: Callable[[Connection], T]) -> dict[str, CachedQuery[T]]:
+        """Like `outbox`, for every database that may have an inbox."""
+        return {
+            inbox.name: self._panels.get((name, inbox.name), partial(inbox.transactions.read, read))
             for inbox in self.systems.inboxes
         }
+
+    def audit_logs(self) -> dict[str, CachedQuery[list[audit.AuditEntry]]]:
+        return {"outbox": self.outbox("log", audit.read_outbox_entries)} | self.each_inbox(
+            "log", audit.read_inbox_entries
+        )
 
     def doctor(self) -> CachedQuery[doctor.Report]:
         options = doctor.Options(inbox=next(iter(self._options.inboxes), None), timeout=20.0)

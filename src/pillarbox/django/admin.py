@@ -1,11 +1,13 @@
-"""The Django admin pages for events, dead letters, held keys and the dashboard.
+"""The Django admin pages for events, dead letters, held keys, consumers' parked events and the dashboard.
 
 A *held key* is an ordering key, or a whole destination, whose events are blocked behind an earlier event that failed.
 """
 
 from __future__ import annotations
 
-from functools import cached_property, lru_cache
+import json
+from collections import defaultdict
+from functools import cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
@@ -21,13 +23,15 @@ from django.utils.html import format_html
 from django.views.decorators.csrf import csrf_exempt
 
 from pillarbox.django import conf, engines
-from pillarbox.django.models import DeadLetter, HeldKey, OutboxEvent, Overview
+from pillarbox.django.models import DeadLetter, HeldKey, OutboxEvent, Overview, ParkedEvent
 from pillarbox.django.transactions import borrow_connection
 from pillarbox.errors import ConfigError, MissingDependencyError
+from pillarbox.masking import printable
+from pillarbox.ops import dead_letters
 from pillarbox.ops.sql.deliveries import read_state_names
 from pillarbox.ops.sql.repair import replay
 from pillarbox.relay.store import EVERY_KEY
-from pillarbox.relay_factory import config_for
+from pillarbox.relay_factory import config_for, open_tables
 
 if TYPE_CHECKING:
     from pillarbox.dashboard.outbox_list import OutboxList
@@ -74,6 +78,9 @@ class _ReadOnlyAdmin(admin.ModelAdmin):
 
     def _deny(self, request: HttpRequest, obj: object = None) -> bool:
         return False
+
+    def has_replay_permission(self, request: Any) -> bool:
+        return bool(request.user.has_perm("pillarbox.replay_deadletter"))
 
     has_add_permission = has_change_permission = has_delete_permission = _deny
 
@@ -144,9 +151,6 @@ class DeadLetterAdmin(_EventReferenceAdmin):
     search_fields = ("error",)
     actions = ("replay",)
 
-    def has_replay_permission(self, request: Any) -> bool:
-        return bool(request.user.has_perm("pillarbox.replay_deadletter"))
-
     @admin.action(description="Replay: publish again with the same event ID", permissions=["replay"])
     def replay(self, request: HttpRequest, queryset: Any) -> None:
         event_ids = list(queryset.values_list("event_id", flat=True)[:MAX_LISTED])
@@ -160,6 +164,46 @@ class DeadLetterAdmin(_EventReferenceAdmin):
 @admin.register(HeldKey)
 class HeldKeyAdmin(_EventReferenceAdmin):
     list_display = ("key", "destination", "mode", "event", "since", "due_at", "reason")
+
+
+@admin.register(ParkedEvent)
+class ParkedEventAdmin(_ReadOnlyAdmin):
+    list_display = ("id", "event_type", "key", "consumer", "source", "state", "attempts", "failed_at", "failure")
+    fields = list_display
+    list_display_links = None
+    list_filter = (_DatabaseFilter, "state", "consumer")  # type: ignore[assignment]
+    ordering = ("parked_at",)
+    search_fields = ("id__exact",)
+    actions = ("replay",)
+
+    def get_object(self, *_: Any, **__: Any) -> None:
+        """There is no detail page, because an event ID does not identify a row."""
+
+    def lookup_allowed(self, lookup: str, *args: Any, **kwargs: Any) -> bool:
+        """Reject filters on errors, because a handler's error can quote the payload."""
+        return lookup.partition("__")[0] != "error" and super().lookup_allowed(lookup, *args, **kwargs)
+
+    def key(self, event: ParkedEvent) -> str | None:
+        return None if (key := json.loads(event.message_key)) is None else printable(key)
+
+    def failure(self, event: ParkedEvent) -> str | None:
+        """Link to the dashboard, which shows the error and the traceback only to users who may see payloads."""
+        screen = "dead" if event.state == "DEAD" else "waiting"
+        link = '<a href="../overview/{}/{}">Show the error in the dashboard</a>'
+        return format_html(link, event._state.db, screen) if event.error else None
+
+    @admin.action(description="Replay dead letters: the listed consumers process them again", permissions=["replay"])
+    def replay(self, request: HttpRequest, queryset: Any) -> None:
+        rows, ids_by_consumer = list(queryset.values_list("consumer", "id")[:MAX_LISTED]), defaultdict(list)
+        for consumer, event_id in rows:
+            ids_by_consumer[consumer].append(event_id)
+        count, by = 0, request.user.get_username()
+        # Changes to parked events need READ COMMITTED, and the project's connection may have another isolation level.
+        with open_tables(config_for(engines.standalone_engine(queryset.db)), "inbox") as transactions:
+            for consumer, event_ids in ids_by_consumer.items():
+                letters = transactions.read(partial(dead_letters.take_snapshot, selection=event_ids, consumer=consumer))
+                count += sum(dead_letters.replay(transactions, letters, by=by, reason="Django admin", rate=0))
+        self.message_user(request, f"{count} of {len(rows)} events were dead letters and will be processed again.")
 
 
 @admin.register(Overview)

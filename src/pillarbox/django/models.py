@@ -105,6 +105,29 @@ class HeldKey(_ReadOnlyModel):
         db_table = "outbox_hold"
 
 
+class ParkedEvent(_ReadOnlyModel):
+    """An event that a consumer has not finished: a dead letter (DEAD), a retry (RETRY), or an event behind one (HELD).
+
+    ``id`` is the event ID. It is not unique, because several consumers can park the same event.
+    """
+
+    id = models.CharField("event ID", primary_key=True, max_length=100, db_column="event_id")
+    consumer = models.CharField(max_length=100)
+    source = models.CharField(max_length=255)
+    event_type = models.CharField(max_length=255, null=True)
+    message_key = models.TextField()
+    state = models.CharField(max_length=9)
+    attempts = models.SmallIntegerField()
+    error = models.TextField()
+    parked_at = models.DateTimeField()
+    failed_at = models.DateTimeField(null=True)
+
+    class Meta(_ReadOnlyModel.Meta):
+        db_table = "inbox_parked"
+        verbose_name = "parked event of a consumer"
+        verbose_name_plural = "parked events of consumers"
+
+
 class Overview(OutboxEvent):
     """A proxy model that gives the dashboard an entry in the admin index and its own permissions."""
 

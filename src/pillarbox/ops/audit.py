@@ -24,7 +24,7 @@ from sqlalchemy.exc import IntegrityError
 from pillarbox.db import clock, incidents
 from pillarbox.db.incidents import Incident
 from pillarbox.db.inspection import has_table
-from pillarbox.db.schema import inbox_resolution, outbox_incident, outbox_replay, sanitize_text
+from pillarbox.db.schema import inbox_replay, inbox_resolution, outbox_incident, outbox_replay, sanitize_text
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.sql.repair import ACTIONS_BY_PREFIX
 
@@ -44,6 +44,7 @@ class AuditEntry:
         outcome: "started" until the action finishes. If the process crashes, the outcome stays "started".
         detail: The server's error message, if any.
         id: The action ID. Empty if the entry summarizes rows of `outbox_replay`, or is an acknowledgment.
+        is_partial: True if the oldest rows of the action were not read, so that `count` is a lower bound.
     """
 
     at: datetime
@@ -55,6 +56,7 @@ class AuditEntry:
     outcome: str = "done"
     detail: str = ""
     id: str = ""
+    is_partial: bool = False
 
 
 def next_action_id(connection: Connection, subject: str) -> tuple[str, AuditEntry | None]:
@@ -100,7 +102,7 @@ def read_outbox_entries(connection: Connection) -> list[AuditEntry]:
 
 
 def read_inbox_entries(connection: Connection) -> list[AuditEntry]:
-    """Return the most recent prunes, erasures and resolved external calls. Return [] if there is no inbox."""
+    """Return the most recent prunes, erasures, resolved effects and actions on parked events, if there is an inbox."""
     if not has_table(connection, inbox_resolution.name):
         return []
     columns = inbox_resolution.c
@@ -113,12 +115,13 @@ def read_inbox_entries(connection: Connection) -> list[AuditEntry]:
         case((columns.previous_state == "", columns.error)),
     )
     rows = connection.execute(query.order_by(columns.seq.desc()).limit(MAX_ENTRIES))
-    return [
+    entries = [
         AuditEntry(clock.aware(at), by, verdict, reason=reason, id=effect_id, **json.loads(action))
         if action  # The row is from `incidents.Action.record_in_inbox`.
         else AuditEntry(clock.aware(at), by, "resolve", effect_id, reason, count=1, detail=verdict)
         for at, by, effect_id, reason, verdict, action in rows
     ]
+    return [*entries, *_read_parked_entries(connection)]
 
 
 def merge_entries(entries: Iterable[AuditEntry]) -> list[AuditEntry]:
@@ -137,8 +140,9 @@ def merge_entries(entries: Iterable[AuditEntry]) -> list[AuditEntry]:
 
 def _is_duplicate(entry: AuditEntry, dashboard_action: AuditEntry) -> bool:
     # The dashboard's "skip" discards the failed event that blocks a key, so the operation records it as "discard".
-    action = "discard" if dashboard_action.action == "skip" else dashboard_action.action
-    matches = (entry.by, entry.reason, entry.action) == (dashboard_action.by, dashboard_action.reason, action)
+    # Its "release" of a key that waits for a retry is recorded as "retry".
+    actions = (dashboard_action.action, {"skip": "discard", "release": "retry"}.get(dashboard_action.action))
+    matches = (entry.by, entry.reason) == (dashboard_action.by, dashboard_action.reason) and entry.action in actions
     return matches and abs(entry.at - dashboard_action.at) < _SAME_ACTION_WINDOW
 
 
@@ -146,12 +150,29 @@ def _read_replay_entries(connection: Connection) -> Iterator[AuditEntry]:
     """Yield one entry for each group of consecutive `outbox_replay` rows with the same operator, reason and minute."""
     columns = outbox_replay.c
     query = select(columns.replayed_at, columns.replayed_by, func.substr(columns.reason, 1, 600).label("reason"))
-    rows = connection.execute(query.order_by(columns.seq.desc()).limit(_MAX_REPLAY_ROWS))
+    rows = connection.execute(query.order_by(columns.seq.desc()).limit(_MAX_REPLAY_ROWS)).all()
+    cut_off = rows[-1] if len(rows) == _MAX_REPLAY_ROWS else None
     # The table also records other actions than replays. A prefix of the reason tells them apart.
     for (by, reason, _), group in groupby(rows, lambda row: (row.replayed_by, row.reason, f"{row.replayed_at:%F %R}")):
-        times = [clock.aware(row.replayed_at) for row in group]
+        *newer, oldest = group
         prefix = next(prefix for prefix in ACTIONS_BY_PREFIX if reason.startswith(prefix))
-        yield AuditEntry(times[-1], by, ACTIONS_BY_PREFIX[prefix], "", reason.removeprefix(prefix), len(times))
+        at, action = clock.aware(oldest.replayed_at), ACTIONS_BY_PREFIX[prefix]
+        yield AuditEntry(at, by, action, "", reason.removeprefix(prefix), len(newer) + 1, is_partial=oldest is cut_off)
+
+
+def _read_parked_entries(connection: Connection) -> Iterator[AuditEntry]:
+    """Like `_read_replay_entries`, for `inbox_replay`. The subject is the consumer. An erasure has its own entry."""
+    columns = inbox_replay.c
+    query = select(
+        columns.acted_at, columns.acted_by, columns.action, columns.consumer, func.substr(columns.reason, 1, 600)
+    )
+    rows = connection.execute(query.order_by(columns.seq.desc()).limit(_MAX_REPLAY_ROWS)).all()
+    cut_off = rows[-1] if len(rows) == _MAX_REPLAY_ROWS else None
+    for (by, action, consumer, reason, _), group in groupby(rows, lambda row: (*row[1:], f"{row.acted_at:%F %R}")):
+        *newer, oldest = group
+        if action != "erase":
+            at, is_partial = clock.aware(oldest.acted_at), oldest is cut_off
+            yield AuditEntry(at, by, action, consumer, reason, len(newer) + 1, is_partial=is_partial)
 
 
 def _insert_action(connection: Connection, action_id: str, by: str, subject: str, body: str) -> None:

@@ -1,10 +1,11 @@
-"""List, release and skip holds.
+"""List, retry, release and skip holds.
 
 After an event has failed, a hold blocks the later events with the same ordering key. The failed event is the hold's
 head. A hold can also block all events of a failing destination.
 
 The functions work on the relay's holds. With the argument `consumer`, they work on that consumer's holds instead.
-`destination` is then a topic or queue that the consumer reads, and the database must be that of its inbox.
+`destination` is then a topic or queue that the consumer reads, and the database must be that of its inbox. Every
+action on a consumer's hold needs `by` and `reason`, for the audit log.
 """
 
 from __future__ import annotations
@@ -69,7 +70,6 @@ def release_key(
     """Release the holds on a key and return their number.
 
     An event that waits for a retry is retried now. A dead letter that blocked the key remains a dead letter.
-    `by` and `reason` are required for a consumer, whose audit log records them.
     """
     if consumer is not None:
         return _act_on_heads(transactions, consumer, destination, key, _RELEASE, parking.Operator(by, reason), expected)
@@ -78,15 +78,36 @@ def release_key(
     )
 
 
-def release_destination(transactions: Transactions, destination: str) -> int:
+def release_destination(
+    transactions: Transactions, destination: str, *, consumer: str | None = None, by: str = "", reason: str = ""
+) -> int:
     """Release the holds on a destination and on all its keys, and return their number."""
+    if consumer is not None:
+        return _act_on_heads(transactions, consumer, destination, None, _RELEASE, parking.Operator(by, reason))
     keys = transactions.read(partial(holds.find_by_destination, destination=destination))
     return sum(transactions.write(partial(_release, keys=batch)) for batch in chunked(keys, _HOLDS_PER_TRANSACTION))
 
 
-def retry_all(transactions: Transactions, consumer: str, source: str | None, *, by: str, reason: str) -> int:
-    """Make all of a consumer's retries due now, and return their number. Dead letters continue to hold their keys."""
-    return _act_on_heads(transactions, consumer, source, None, _RETRY, parking.Operator(by, reason))
+def retry(
+    transactions: Transactions,
+    key: str | None,
+    destination: str | None,
+    *,
+    consumer: str | None = None,
+    by: str = "",
+    reason: str = "",
+) -> int:
+    """Make the retries of a key (None: of all keys) due now, and return their number. Dead letters are unchanged."""
+    if consumer is not None:
+        return _act_on_heads(transactions, consumer, destination, key, _RETRY, parking.Operator(by, reason))
+
+    def release_retrying(connection: Connection, keys: Sequence[OrderingKey]) -> int:
+        holds.lock(connection, keys)  # Check again under the lock, because a head may have become a dead letter.
+        return holds.release(connection, {*holds.find_retrying(connection, destination, key, among=keys)} & {*keys})
+
+    found = transactions.read(partial(holds.find_retrying, destination=destination, key=key))
+    batches = chunked(found, _HOLDS_PER_TRANSACTION)
+    return sum(transactions.write(partial(release_retrying, keys=batch)) for batch in batches)
 
 
 def skip(

@@ -83,7 +83,7 @@ SelectAll = Annotated[bool, option("--all", "Select all dead letters.")]
 
 
 @app.command("list")
-@command(*OUTBOX_OPTIONS)
+@command(*OUTBOX_OPTIONS, "inbox")
 def list_dead_letters(
     context: CommandContext,
     consumer: ConsumerName = None,
@@ -134,7 +134,7 @@ def list_dead_letters(
 
 
 @app.command("show")
-@command(*OUTBOX_OPTIONS)
+@command(*OUTBOX_OPTIONS, "inbox")
 def show_dead_letter(
     context: CommandContext,
     event_id: Annotated[str, typer.Argument(metavar="EVENT_ID", help="The event's ID, as shown by `list`.")],
@@ -177,7 +177,7 @@ def _show(config: Config, event_id: str, consumer: str | None, full: bool) -> Re
 
 
 @app.command("replay")
-@command(*OUTBOX_OPTIONS, *LOG_OPTIONS)
+@command(*OUTBOX_OPTIONS, "inbox", *LOG_OPTIONS)
 def replay_dead_letters(
     context: CommandContext,
     event_ids: EventIds = None,
@@ -262,7 +262,7 @@ def replay_dead_letters(
 
 
 @app.command("discard")
-@command(*OUTBOX_OPTIONS)
+@command(*OUTBOX_OPTIONS, "inbox")
 def discard_dead_letters(
     context: CommandContext,
     reason: Reason,

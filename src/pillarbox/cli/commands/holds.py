@@ -1,4 +1,4 @@
-"""`pillarbox holds`: list, release and skip holds.
+"""`pillarbox holds`: list, retry, release and skip holds.
 
 A hold blocks the later events of an ordering key or a destination while an earlier event cannot be published.
 That earlier event is the hold's head. A hold in the mode "drain" has been released, but some of its events still wait.
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, group
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, group, reject_options
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, ConsumerName, DestinationOrSource, Key, Limit, Reason, option
 from pillarbox.cli.outboxes import combine, map_outboxes, open_database, select_databases
@@ -25,13 +25,13 @@ if TYPE_CHECKING:
     from pillarbox.db.transactions import Transactions
     from pillarbox.ops.holds import HeldPage
 
-app = group("List or release events that wait behind a failed event.")
+app = group("List, retry or release events that wait behind a failed event.")
 
 _KEY_HELP = "The ordering key. For an event without a key, use its event ID."
 
 
 @app.command("list")
-@command(*OUTBOX_OPTIONS)
+@command(*OUTBOX_OPTIONS, "inbox")
 def list_holds(
     context: CommandContext,
     consumer: ConsumerName = None,
@@ -53,40 +53,58 @@ def list_holds(
     return combine(map_outboxes(select_databases(context, consumer), list_in_database))
 
 
+@app.command("retry")
+@command(*OUTBOX_OPTIONS, "inbox")
+def retry_holds(
+    context: CommandContext,
+    key: Annotated[str | None, typer.Argument(metavar="KEY", help=_KEY_HELP)] = None,
+    consumer: ConsumerName = None,
+    destination: DestinationOrSource = None,
+    all_keys: Annotated[bool, option("--all", "Retry every key.")] = False,
+    by: By = "",
+    reason: Reason = "not given",
+) -> Result:
+    """Retry failed events now, without waiting for their next attempt.
+
+    This preserves the order. Dead letters are not retried, and continue to hold their keys.
+    """
+    if (key is not None) == all_keys:
+        raise typer.BadParameter("specify either a key or --all")
+    from pillarbox.ops.holds import retry
+
+    with _open_one_database(context, consumer) as transactions:
+        return _action_result(retry(transactions, key, destination, consumer=consumer, by=by, reason=reason), "retried")
+
+
 @app.command("release")
-@command(*OUTBOX_OPTIONS)
+@command(*OUTBOX_OPTIONS, "inbox")
 def release_holds(
     context: CommandContext,
     key: Annotated[str | None, typer.Argument(metavar="KEY", help=_KEY_HELP)] = None,
     consumer: ConsumerName = None,
     destination: DestinationOrSource = None,
-    all_keys: Annotated[
-        bool, option("--all", "Release every key of the --destination, or retry every event of the --consumer.")
-    ] = False,
+    all_keys: Annotated[bool, option("--all", "Release every key of the --destination.")] = False,
     by: By = "",
     reason: Reason = "not given",
 ) -> Result:
-    """Retry a key's failed event now, or continue without its dead letter.
+    """Continue with the waiting events now.
 
     If a dead letter caused the hold, that event remains a dead letter, and the key's later events overtake it.
-    With --consumer, --all only retries: dead letters continue to hold their keys.
     """
-    if (key is not None) == all_keys or (all_keys and destination is None and consumer is None):
-        raise typer.BadParameter("specify either a key, or --all together with --destination or --consumer")
-    from pillarbox.ops.holds import release_destination, release_key, retry_all
+    if (key is not None) == all_keys or (all_keys and destination is None):
+        raise typer.BadParameter("specify either a key, or --all together with --destination")
+    from pillarbox.ops.holds import release_destination, release_key
 
     with _open_one_database(context, consumer) as transactions:
-        if key is not None:
-            count = release_key(transactions, key, destination, consumer=consumer, by=by, reason=reason)
-        elif consumer is not None:
-            count = retry_all(transactions, consumer, destination, by=by, reason=reason)
+        if key is None:
+            count = release_destination(transactions, destination or "", consumer=consumer, by=by, reason=reason)
         else:
-            count = release_destination(transactions, destination or "")
+            count = release_key(transactions, key, destination, consumer=consumer, by=by, reason=reason)
     return _action_result(count, "released")
 
 
 @app.command("skip")
-@command(*OUTBOX_OPTIONS)
+@command(*OUTBOX_OPTIONS, "inbox")
 def skip_hold(
     context: CommandContext,
     key: Annotated[str, typer.Argument(metavar="KEY", help=_KEY_HELP)],
@@ -104,6 +122,7 @@ def skip_hold(
 
 def _open_one_database(context: CommandContext, consumer: str | None) -> AbstractContextManager[Transactions]:
     if consumer is None:
+        reject_options({"--inbox": context.values["inbox"]}, "requires --consumer")
         return context.open_outbox()
     databases = select_databases(context, consumer)
     if len(databases) > 1:

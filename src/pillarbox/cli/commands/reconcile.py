@@ -26,7 +26,7 @@ from pillarbox.cli.commands.trace import (
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, DryRun, Inboxes, Reason, ReconcileFile, Since, option, parse_time
 from pillarbox.cli.outboxes import apply_plans, run_on_outboxes
-from pillarbox.cli.output import progress
+from pillarbox.cli.output import adapt_commands, progress
 from pillarbox.wording import counted
 
 if TYPE_CHECKING:
@@ -153,7 +153,10 @@ def _render_report(report: Report, out: Path | None) -> list[str]:
         examples = [example for example in report.examples if example.kind is kind]
         lines += ["", f"{count:,} {kind}: {meaning}"]
         lines += [f"  {example.event_id}  {example.where}  {example.evidence}" for example in examples]
-        lines.append("  next: " + next_step.format(file=shlex.quote(str(out or "FILE")), event=examples[0].event_id))
+        lines.append(
+            "  next: "
+            + adapt_commands(next_step).format(file=shlex.quote(str(out or "FILE")), event=examples[0].event_id)
+        )
     if report.found:
         lines += ["", f"The full list is in {out}." if out else "Run again with --out FILE to get the full list."]
     lines += render_gaps(report.gaps)

@@ -19,7 +19,7 @@ from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, comman
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, Inboxes, Reason, Yes, option
 from pillarbox.cli.outboxes import combine, without_errors
-from pillarbox.cli.output import Styled, print_json, print_lines
+from pillarbox.cli.output import PROGRAM, Styled, adapt_commands, print_json, print_lines
 from pillarbox.concurrency import map_concurrently
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, PillarboxError
 from pillarbox.masking import printable
@@ -330,9 +330,9 @@ def _render_finding(finding: Finding, facts: Facts) -> Iterator[str]:
     yield from (f"  why     {line}" for line in finding.evidence)
     if finding.ack:
         yield f"  acked   by {finding.ack.reported_by} at {finding.ack.reported_at:%T} UTC: {finding.ack.body}"
-    yield f"  fix     {finding.advice}"
-    yield from (f"            {line}" for line in finding.commands)
-    yield f"  more    pillarbox runbook {finding.cause}"
+    yield f"  fix     {adapt_commands(finding.advice)}"
+    yield from (f"            {adapt_commands(line)}" for line in finding.commands)
+    yield f"  more    {PROGRAM.get()} runbook {finding.cause}"
 
 
 def _colorize(text: str, color: str) -> str:

@@ -12,7 +12,7 @@ from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, comman
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import ErrorText, EventType, Inboxes, Key, Limit, Since, option, parse_time, positive_seconds
 from pillarbox.cli.outboxes import map_outboxes
-from pillarbox.cli.output import table
+from pillarbox.cli.output import adapt_commands, table
 from pillarbox.errors import DatabaseUnavailableError, PillarboxError
 
 if TYPE_CHECKING:
@@ -151,7 +151,7 @@ def _render_trace(result: Trace) -> list[Table | str]:
 
     parts: list[Table | str] = [result.verdict.summary]
     if result.verdict.command:
-        parts.append(f"  next: {result.verdict.command}")
+        parts.append(f"  next: {adapt_commands(result.verdict.command)}")
     if result.timeline:
         rows = [
             (f"{step.at:%Y-%m-%d %H:%M:%S.%f}"[:-3] if step.at else "now", step.system, step.description, step.detail)

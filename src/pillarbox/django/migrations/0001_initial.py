@@ -17,14 +17,16 @@ def install(_apps: Any, editor: Any) -> None:
     install_tables(editor.connection.alias)
 
 
-def create_unmanaged_model(name: str, table: str, **options: Any) -> migrations.CreateModel:
+def create_unmanaged_model(
+    name: str, table: str, primary_key: models.Field | None = None, **options: Any
+) -> migrations.CreateModel:
     """Declare an unmanaged model. Only its primary key is listed, because Django does not migrate its fields.
 
     The manager named `dumped` is only a placeholder here. The real one, in `models.py`, returns no rows. Because
     `dumpdata` reads through the default manager, making `dumped` the default keeps these tables out of dumps.
     """
     options |= {"db_table": table, "managed": False, "default_permissions": ("view",), "default_manager_name": "dumped"}
-    primary_key_field = ("id", models.BigIntegerField(primary_key=True, serialize=False))
+    primary_key_field = ("id", primary_key or models.BigIntegerField(primary_key=True, serialize=False))
     return migrations.CreateModel(name, [primary_key_field], options, managers=[("dumped", models.Manager())])
 
 
@@ -39,6 +41,13 @@ class Migration(migrations.Migration):
             "DeadLetter", "outbox_parked", permissions=(("replay_deadletter", "Can replay dead letters"),)
         ),
         create_unmanaged_model("HeldKey", "outbox_hold"),
+        create_unmanaged_model(
+            "ParkedEvent",
+            "inbox_parked",
+            models.CharField("event ID", primary_key=True, serialize=False, max_length=100, db_column="event_id"),
+            verbose_name="parked event of a consumer",
+            verbose_name_plural="parked events of consumers",
+        ),
         migrations.CreateModel(
             name="Overview",
             fields=[],

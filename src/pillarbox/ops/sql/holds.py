@@ -11,7 +11,7 @@ To avoid deadlocks, lock holds first, in primary key order, and then the rows of
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime
 from itertools import groupby
 from operator import attrgetter
@@ -140,6 +140,18 @@ def find_by_key(connection: Connection, key: str, destination: str | None) -> li
 def find_by_destination(connection: Connection, destination: str) -> list[OrderingKey]:
     """Return the holds on a destination and on its individual keys."""
     query = select(*_PRIMARY_KEY).where(_hold.destination_hash == hash_of(destination)).order_by(*_PRIMARY_KEY)
+    return [OrderingKey._make(row) for row in connection.execute(query)]
+
+
+def find_retrying(
+    connection: Connection, destination: str | None, key: str | None, among: Collection[OrderingKey] = ()
+) -> list[OrderingKey]:
+    """Return the holds that wait for another attempt. With `among`, read only those keys' partitions and hashes."""
+    conditions = [_hold.mode.in_(("backoff", "outage")), *_filter_conditions(connection, destination, key)]
+    if among:
+        conditions.append(_hold.partition_no.in_({hold.partition_no for hold in among}))
+        conditions.append(_hold.key_hash.in_({hold.key_hash for hold in among}))
+    query = select(*_PRIMARY_KEY).where(*conditions).order_by(*_PRIMARY_KEY)
     return [OrderingKey._make(row) for row in connection.execute(query)]
 
 
