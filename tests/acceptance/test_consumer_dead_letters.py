@@ -1,153 +1,198 @@
-"""`pillarbox dead-letters` lists a consumer's dead letters and replays them to that consumer only, on every broker."""
+"""With `--consumer`, the commands `dead-letters` and `holds` work on a consumer's parked events, without a broker."""
 
-import subprocess
-import sys
-from collections.abc import Iterator
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine
-from sqlalchemy.orm import Session
 
-from pillarbox import Received
-from pillarbox.brokers.registry import open_publisher
-from pillarbox.db.consumer_engine import consumer_engine
-from pillarbox.db.migrations.install import install
-from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest, ConsumerHarness, Thing, write_effect
-from tests.acceptance.processes import COMMAND, Inline, environment
-from tests.conformance.test_consumer_kafka import Kafka
-from tests.conformance.test_consumer_nats import Nats
-from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.conformance.test_database_broker import DatabaseUnderTest
+from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, install, relay_for
+from pillarbox.db.engines import relay_engine
+from pillarbox.ops import dead_letters
+from pillarbox.ops.sql.dead_letters import DeadLetterFilter
+from pillarbox.relay_factory import config_for, open_tables
+from tests.acceptance.incidents import until
+from tests.acceptance.processes import Finished, Inline
+from tests.acceptance.shop import Shop, parked_event
 
+Run = Callable[..., Finished]
 
-@pytest.fixture(params=["database", "kafka", "rabbitmq", "nats"])
-def under_test(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BrokerUnderTest]:
-    if request.param == "database":
-        database = DatabaseUnderTest(f"sqlite:///{tmp_path / 'broker.db'}")
-        yield database
-        database.close()
-    elif request.param == "kafka":
-        fixtures = [request.getfixturevalue(name) for name in ("kafka_url", "kafka_admin", "make_topic")]
-        kafka = Kafka(*fixtures)
-        yield kafka
-        kafka.clean_up()
-    elif request.param == "nats":
-        nats = Nats(request.getfixturevalue("nats_url"))
-        yield nats
-        nats.streams.close()
-    else:
-        rabbit = Rabbit(request.getfixturevalue("rabbitmq_url"))
-        yield rabbit
-        rabbit.connection.close()
+DATABASES = (
+    "sqlite",
+    *(pytest.param(name, marks=pytest.mark.services) for name in ("postgres", "mysql")),
+    *(pytest.param(name, marks=pytest.mark.long) for name in ("mysql57", "mariadb", "mariadb102")),
+)
+on_servers = pytest.mark.parametrize("shop", DATABASES, indirect=True)
 
 
 @pytest.fixture
-def harness(under_test: BrokerUnderTest, tmp_path: Path) -> Iterator[ConsumerHarness]:
-    engine: Engine = consumer_engine(f"sqlite:///{tmp_path / 'inbox.db'}")
+def shop(request: pytest.FixtureRequest) -> Shop:
+    return Shop.create(request.getfixturevalue(f"{getattr(request, 'param', 'sqlite')}_url"), "database")
+
+
+@pytest.fixture
+def run(shop: Shop, inline: Inline) -> Run:
+    """Run a command for the consumer "stock". No broker is configured."""
+    return lambda *arguments: inline.run(*arguments, "--consumer", "stock", env={"PILLARBOX_DATABASE": shop.database})
+
+
+def listed(run: Run, *options: str) -> list[str]:
+    return [letter["event_id"] for letter in run("dead-letters", "list", *options, "--json").json["dead_letters"]]
+
+
+def states(shop: Shop, consumer: str = "stock") -> dict[Any, Any]:
+    return dict(shop.rows(f"SELECT event_id, state FROM inbox_parked WHERE consumer = '{consumer}'"))
+
+
+def holds(run: Run, *options: str) -> dict[str, tuple[str, str, int]]:
+    page = run("holds", "list", *options, "--json").json["holds"]
+    return {hold["key"]: (hold["mode"], hold["head_event_id"], hold["waiting"]) for hold in page}
+
+
+@on_servers
+def test_dead_letters_are_listed_filtered_grouped_and_shown(shop: Shop, run: Run) -> None:
+    shop.park(
+        parked_event("A-1", "ä", "KeyError: article 17"),
+        parked_event("A-2", "ä"),
+        parked_event("b-1", "b", "KeyError: article 18"),
+        parked_event("c-1", None, "ValueError: 100%", event_type="order.paid", source="payments", body=b"\xff"),
+        parked_event("d-1", "d", "TimeoutError: later", delay=3_600),
+    )
+    shop.park(parked_event("e-1", "b", "KeyError: other consumer"), consumer="billing")
+
+    assert sorted(listed(run)) == ["A-1", "b-1", "c-1"]
+    assert listed(run, "--key", "ä") == ["A-1"]
+    assert listed(run, "--type", "order.paid") == listed(run, "--source", "payments") == ["c-1"]
+    assert listed(run, "--error", "%") == ["c-1"]
+    groups = run("dead-letters", "list", "--group-by", "reason", "--json").json
+    assert [(group["count"], group["destination"]) for group in groups["reasons"]] == [(2, "orders"), (1, "payments")]
+    assert "source" in run("dead-letters", "list").out
+    shown = run("dead-letters", "show", "A-1").out
+    assert 'File "shop.py", line 7\nKeyError: article 17' in shown
+    assert '{"n": 1}' in shown
+    assert run("dead-letters", "show", "c-1", "--json").json["message"]["payload_base64"] == "/w=="
+    assert "it waits for a retry" in run("dead-letters", "show", "d-1").out
+    run("dead-letters", "show", "e-1").assert_stderr("[PB-050]", "list --consumer stock")
+    assert holds(run) == {"ä": ("dead", "A-1", 1), "b": ("dead", "b-1", 0), "d": ("backoff", "d-1", 0)}
+    assert [*holds(run, "--key", "b")] == ["b"]
+    assert "and 2 more" in run("holds", "list", "--limit", "1").out
+
+
+@on_servers
+def test_pages_contain_each_dead_letter_once(shop: Shop, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pillarbox.ops.sql.consumer_dead_letters.PAGE_SIZE", 3)
+    for batch in range(4):  # The events of one batch can have the same time.
+        shop.park(*(parked_event(f"e-{batch}-{n}", None, "KeyError: 1") for n in range(batch + 2)))
+    pages = [listed(run, "--limit", "4")]
+    while pages[-1]:
+        pages.append(listed(run, "--limit", "4", "--after", pages[-1][-1]))
+    assert [event_id for page in pages for event_id in page] == listed(run) == sorted(states(shop))
+
+
+@on_servers
+def test_replay_and_discard_change_only_the_selected_dead_letters_of_one_consumer(shop: Shop, run: Run) -> None:
+    events = [
+        parked_event("A-1", "a", "KeyError: 1"),
+        parked_event("b-1", "b", "ValueError: 2"),
+        parked_event("b-2", "b"),
+    ]
+    shop.park(*events)
+    shop.park(*events, consumer="billing")
+
+    assert run("dead-letters", "replay", "--all").code == 2  # It needs a confirmation.
+    assert "2 dead letters match" in run("dead-letters", "replay", "--all", "--dry-run").out
+    assert "1 of 1" in run("dead-letters", "replay", "A-1", "--by", "ann", "--reason", "fixed").out
+    run("dead-letters", "discard", "A-1", "b-2", "--reason", "no").assert_stderr("A-1 (retry), b-2 (held)")
+    assert run("dead-letters", "discard", "--error", "Value", "--by", "bo", "--reason", "spam", "--yes").code == 0
+
+    assert states(shop) == {"A-1": "RETRY", "b-2": "HELD"}
+    assert states(shop, "billing") == {"A-1": "DEAD", "b-1": "DEAD", "b-2": "HELD"}
+    assert shop.rows("SELECT consumer FROM inbox_hold WHERE due_at IS NOT NULL") == [("stock",)] * 2
+    assert shop.rows("SELECT consumer, event_id FROM inbox_event") == [("stock", "b-1")]
+    audit = shop.rows("SELECT event_id, action, acted_by, reason, error FROM inbox_replay ORDER BY seq")
+    assert audit == [
+        ("A-1", "replay", "ann", "fixed", "KeyError: 1"),
+        ("b-1", "discard", "bo", "spam", "ValueError: 2"),
+    ]
+    assert [row["replayed_by"] for row in run("dead-letters", "show", "A-1", "--json").json["replays"]] == ["ann"]
+
+
+@on_servers
+def test_holds_are_retried_released_and_skipped(shop: Shop, run: Run) -> None:
+    for key, delay in (("a", None), ("b", None), ("c", 3_600.0)):
+        shop.park(parked_event(f"{key}-1", key, "KeyError: 1", delay=delay), parked_event(f"{key}-2", key))
+    due_at = "SELECT MAX(due_at) FROM inbox_hold"
+    (in_an_hour,) = shop.rows(due_at)
+
+    assert run("holds", "retry", "--all", "--json").json == {"retried": 1}
+    assert shop.rows(due_at)[0] < in_an_hour
+    assert run("holds", "release", "a", "--json").json == {"released": 1}
+    assert run("holds", "skip", "b", "--reason", "spam", "--json").json == {"skipped": 1}
+    assert run("holds", "skip", "b", "--reason", "again").code == 1  # The next event has not failed.
+
+    assert holds(run) == {"a": ("drain", "a-2", 0), "b": ("drain", "b-2", 0), "c": ("backoff", "c-1", 1)}
+    assert listed(run, "--key", "a") == ["a-1"]
+    assert run("dead-letters", "replay", "a-1").code == 0
+    assert holds(run, "--key", "a-1") == {"a-1": ("backoff", "a-1", 0)}
+    actions = shop.rows("SELECT action FROM inbox_replay ORDER BY seq")
+    assert actions == [("retry",), ("release",), ("discard",), ("replay",)]
+
+
+def test_an_action_leaves_out_a_dead_letter_that_failed_after_the_confirmation(shop: Shop) -> None:
+    shop.park(parked_event("a-1", "a", "KeyError: 1"), parked_event("b-1", "b", "KeyError: 1"))
+    with open_tables(config_for(shop.database), "inbox") as transactions:
+        letters = transactions.read(partial(dead_letters.take_snapshot, selection=DeadLetterFilter(), consumer="stock"))
+        shop.execute("UPDATE inbox_parked SET failed_at = '2999-01-01 00:00:00.000' WHERE event_id = 'a-1'")
+        assert dead_letters.discard(transactions, letters, by="ann", reason="spam") == 1
+    assert states(shop) == {"a-1": "DEAD"}
+
+
+def test_a_canary_that_no_consumer_processes_stops_the_replay(shop: Shop, run: Run) -> None:
+    shop.park(parked_event("a-1", "a", "KeyError: 1"), parked_event("b-1", "b", "KeyError: 1"))
+    result = run("dead-letters", "replay", "--all", "--yes", "--canary", "--canary-timeout", "0.1")
+    assert (result.code, "is still RETRY" in result.out) == (1, True)
+    assert states(shop) == {"a-1": "RETRY", "b-1": "DEAD"}
+
+
+@on_servers
+def test_a_running_consumer_processes_replayed_events_in_order_after_a_canary(shop: Shop, run: Run) -> None:
+    policy = FailurePolicy(retry=RetryPolicy(max_attempts=1))
+    consumer = Consumer("stock", database=shop.database, broker="database", sources=["orders"], failures=policy)
+    is_fixed, handled = False, list[str]()
+
+    @consumer.on("order.created")
+    def reserve(event: Received) -> None:
+        if not is_fixed:
+            raise KeyError("no such article")
+        handled.append(event.id)
+
+    first, second = shop.add_events(2), shop.add_events(2)  # Two events for each of two keys.
+    relay_for(shop.database, "database").run(until_empty=True)
+    replay = partial(run, "dead-letters", "replay", "--all", "--yes", "--canary", "--rate", "100")
+    with consumer.start():
+        until(lambda: states(shop) == dict.fromkeys(first, "DEAD") | dict.fromkeys(second, "HELD"), "two dead letters")
+        assert ", in reserve" in run("dead-letters", "show", first[0]).out
+        assert "failed again (last error: KeyError" in replay().out
+        assert shop.rows("SELECT COUNT(*) FROM inbox_replay") == [(1,)]
+        is_fixed = True
+        assert "2 of 2 dead letters" in replay().out
+        until(lambda: not states(shop), "the replay")
+    assert sorted(handled) == sorted(first + second)
+    assert all(handled.index(earlier) < handled.index(later) for earlier, later in zip(first, second, strict=True))
+
+
+def test_a_consumer_may_have_its_own_database_without_an_outbox(run: Run, inline: Inline, tmp_path: Path) -> None:
+    inbox = Shop(f"sqlite:///{tmp_path / 'inbox.db'}", "")
+    engine = relay_engine(inbox.database)
     install(engine, ["inbox"])
-    yield ConsumerHarness(under_test, engine)
     engine.dispose()
+    inbox.park(parked_event("a-1", "a", "KeyError: 1"))
 
-
-def test_replayed_dead_letter_is_applied_once_and_only_by_the_consumer_that_failed(
-    harness: ConsumerHarness, inline: Inline
-) -> None:
-    consumer, fixed = harness.consumer(), list[bool]()
-    healthy = harness.recording_consumer() if harness.under_test.capabilities.broadcast else None
-
-    @consumer.on("thing.happened")
-    def handle(event: Received[Thing], session: Session) -> None:
-        write_effect(session, event.id, "fixed")
-        if event.payload.n == 2 and not fixed:
-            raise KeyError("stock")
-
-    sent = [harness.message(n, key=f"k{n}") for n in range(4)]
-    harness.send(*sent)
-    failing_id = sent[2].event_id
-    options = ["--consumer", consumer.name, "--source", harness.source, "--broker", str(harness.under_test.broker)]
-
-    def run(*arguments: str) -> Any:
-        result = inline.run("dead-letters", *arguments, *options, "--json")
-        assert result.code == 0, result.err
-        return result.json
-
-    with consumer.start() as running:
-        if healthy is not None:
-            with healthy.start():
-                running.wait_until(lambda: healthy.stats.acknowledged == 4, 40)
-        running.wait_until(lambda: consumer.stats.acknowledged == 4, 40)
-        (letter,) = run("list")["dead_letters"]
-        assert (letter["event_id"], letter["attempts"], letter["event_type"]) == (failing_id, "3", "thing.happened")
-        assert "KeyError" in letter["reason"]
-        fixed.append(True)
-        assert run("replay", failing_id, "--dry-run") == {"matched": 1, "replayed": 0, "missing": [], "dry_run": True}
-        assert run("replay", failing_id, "--by", "ann", "--reason", "fixed")["replayed"] == 1
-        running.wait_until(lambda: consumer.stats.applied == 4, 40)
-        assert run("list") == {"dead_letters": []}
-    applied = [event_id for event_id, note in zip(harness.effects(), harness.notes(), strict=True) if note == "fixed"]
-    assert sorted(applied) == sorted(message.event_id for message in sent)
-    if healthy is not None:
-        assert healthy.stats.received == 4
-    no_match = inline.run("dead-letters", "replay", failing_id, *options)
-    assert (no_match.code, no_match.out) == (1, "No dead letter matches.\n")
-    no_match.assert_stderr(f"not a dead letter: {failing_id}")
-
-
-_KILLED_REPLAY = """
-import os, signal
-from pillarbox import faultpoints
-from pillarbox.cli import main
-passed = []
-def hook(name):
-    passed.append(name)
-    if passed.count("dead-letters.sent") == 2:
-        os.kill(os.getpid(), signal.SIGKILL)
-faultpoints.attach(hook)
-main()
-"""
-
-
-def test_a_replay_killed_in_the_middle_and_run_again_applies_each_event_once(
-    harness: ConsumerHarness, inline: Inline
-) -> None:
-    consumer, fixed = harness.consumer(), list[bool]()
-
-    @consumer.on("thing.happened")
-    def handle(event: Received[Thing], session: Session) -> None:
-        if not fixed:
-            raise KeyError("stock")
-        write_effect(session, event.id)
-
-    sent = [harness.message(n) for n in range(4)]
-    harness.send(*sent)
-    options = ["--consumer", consumer.name, "--source", harness.source, "--broker", str(harness.under_test.broker)]
-    arguments = ["dead-letters", "replay", "--all", "--yes", *options]
-    with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.dead == 4, 40)
-        fixed.append(True)
-        killed = subprocess.run(
-            [sys.executable, "-c", _KILLED_REPLAY, *arguments], env=environment(None), timeout=60, check=False
-        )
-        assert killed.returncode == -9
-        second_run = subprocess.run(
-            [*COMMAND, *arguments], env=environment(None), timeout=60, capture_output=True, text=True, check=False
-        )
-        assert second_run.returncode == 0, second_run.stderr
-        assert second_run.stderr.count("), requested by ") == 3  # one log line for each replay
-        running.wait_until(lambda: consumer.stats.duplicates == 1 and consumer.stats.applied == 4, 40)
-    assert sorted(harness.effects()) == sorted(message.event_id for message in sent)
-
-
-def test_unknown_consumers_and_invalid_selections_are_rejected(inline: Inline, tmp_path: Path) -> None:
-    broker = f"database+sqlite:///{tmp_path / 'events.log'}"
-    options = ["--consumer", "nobody", "--source", "nothing", "--broker", broker]
-    inline.run("dead-letters", "list", *options).assert_stderr("no SQLite file")
-    assert not (tmp_path / "events.log").exists()
-    open_publisher(broker).close()  # creates the file
-    missing = inline.run("dead-letters", "list", *options)
-    assert missing.code == 1
-    missing.assert_stderr("[PB-042]", "no consumer 'nobody'")
-    assert inline.run("dead-letters", "replay", *options).code == 2
-    assert inline.run("dead-letters", "replay", "--all", "one-id", *options).code == 2
+    run("dead-letters", "list").assert_stderr("[PB-050]", "no consumer 'stock'", "--inbox URL")
+    assert listed(run, "--inbox", inbox.database) == listed(run, "--database", inbox.database) == ["a-1"]
+    assert "a-1" in inline.run("holds", "list", "--consumer", "stock", "--inbox", inbox.database).out
+    misspelled = inline.run("dead-letters", "list", "--consumer", "stok", "--database", inbox.database)
+    misspelled.assert_stderr("Its consumers are: stock.")

@@ -1,56 +1,30 @@
-"""`pillarbox dead-letters` leads the user to a consumer's dead letters."""
+"""The commands that Pillarbox suggests for a consumer's dead letters work when they are pasted."""
 
-import subprocess
-import sys
+import shlex
 from pathlib import Path
 
-from tests.acceptance.processes import COMMAND, environment
+from tests.acceptance.processes import Cli
+from tests.acceptance.shop import Shop, parked_event
 
 APPLICATION = """
-import subprocess
-import sys
+from pillarbox import Pillarbox, sqlite_engine
 
-from pillarbox import Event, Pillarbox, sqlite_engine
-
-engine = sqlite_engine("sqlite:///shop.db")
-pillarbox = Pillarbox(engine, broker="database")
-pillarbox.install()
-welcome = pillarbox.consumer("welcome", sources=["users"])
-pillarbox.consumer("audit", sources=["users", "orders"])
-
-@welcome.on("user.registered")
-def greet(event): ...
-
-if __name__ == "__main__":  # Make a dead letter: no handler exists for this event type.
-    with engine.begin() as connection:
-        pillarbox.add(connection, Event({}, type="user.renamed"), to="users")
-    subprocess.run([sys.executable, "-m", "pillarbox", "--app", "shop:pillarbox", "relay", "--until-empty"], check=True)
-    with welcome.start() as running:
-        running.wait_until(lambda: running.stats.dead == 1)
+pillarbox = Pillarbox(sqlite_engine("sqlite:///shop.db"), broker="database")
+pillarbox.consumer("stock", sources=["orders", "payments"])
 """
 
 
-def run(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    (directory / "shop.py").write_text(APPLICATION)
-    command = [*COMMAND, "--app", "shop:pillarbox", "dead-letters", *arguments]
-    return subprocess.run(command, cwd=directory, env=environment(None), capture_output=True, text=True, check=False)
-
-
-def test_an_empty_list_points_to_the_dead_letters_of_consumers(tmp_path: Path) -> None:
-    output = run(tmp_path, "list").stdout
-    assert output.startswith("The relay has no dead letters.")
-    assert "dead-letters list --consumer NAME" in output
-
-
-def test_the_source_defaults_to_the_only_source_of_the_consumer(tmp_path: Path) -> None:
+def test_suggested_commands_keep_the_application(cli: Cli, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(APPLICATION)
-    subprocess.run([sys.executable, "shop.py"], cwd=tmp_path, env=environment(None), check=True)
-    assert "user.renamed" in run(tmp_path, "list", "--consumer", "welcome").stdout
-    result = run(tmp_path, "replay", "--consumer", "welcome", "--all", "--reason", "fixed", "--yes")
-    assert "1 dead letter will be redelivered" in result.stdout, result.stderr
+    Shop.create(f"sqlite:///{tmp_path / 'shop.db'}", "database").park(parked_event("e-1", "a", "KeyError: 'total'"))
 
+    def paste(output: str, words: str, *more: str) -> str:
+        program, *arguments = shlex.split(next(line for line in output.splitlines() if words in line))
+        assert program == "pillarbox"
+        return cli.run(*arguments, *more).out
 
-def test_the_error_names_the_sources_of_a_consumer_that_has_several(tmp_path: Path) -> None:
-    result = run(tmp_path, "list", "--consumer", "audit")
-    assert result.returncode == 2
-    assert "users, orders" in result.stderr
+    no_letters = cli.run("--app", "shop:pillarbox", "dead-letters", "list").out
+    assert no_letters.startswith("The relay has no dead letters.")
+    assert "KeyError: 'total'" in paste(no_letters, "--consumer stock")
+    status = cli.run("--app", "shop:pillarbox", "status").out
+    assert "1 of 1 dead letter will be processed again" in paste(status, "dead-letters replay", "--yes")

@@ -10,8 +10,8 @@ from typing import Annotated, Any, Final
 import typer
 
 from pillarbox.cli.command import Application, CommandGroup
-from pillarbox.cli.output import PROGRAM
 from pillarbox.errors import MissingDependencyError, ObjectImportError
+from pillarbox.wording import PROGRAM
 
 SECTIONS: Final = {
     "Run": {

@@ -7,9 +7,10 @@ from enum import IntEnum
 from typing import Final
 
 from pillarbox import errors
-from pillarbox.cli.output import adapt_commands, print_json
+from pillarbox.cli.output import print_json
 from pillarbox.logs import get_logger
 from pillarbox.masking import printable
+from pillarbox.wording import adapt_commands
 
 
 class ExitCode(IntEnum):

@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from pillarbox.cli.command import CommandContext, Result, confirm, reject_options
 from pillarbox.cli.exit_codes import ExitCode, error_to_json, exit_code
-from pillarbox.cli.output import adapt_commands, print_lines
+from pillarbox.cli.output import print_lines
 from pillarbox.concurrency import map_concurrently
 from pillarbox.errors import DeadLetterNotFoundError, PillarboxError, TablesMissingError
+from pillarbox.wording import adapt_commands
 
 if TYPE_CHECKING:
     from pillarbox.config import Config

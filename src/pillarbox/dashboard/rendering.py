@@ -23,6 +23,7 @@ from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES, runbook, runbooks
 from pillarbox.ops.diagnose.relays import format_ranges, is_unresponsive
 from pillarbox.ops.facts import LATE_SECONDS
 from pillarbox.ops.find import parse_event_id
+from pillarbox.wording import adapt_commands
 
 _CONTENT_TYPES: Final = {
     "css": "text/css; charset=utf-8",
@@ -70,6 +71,7 @@ def _environment(language: str) -> Environment:
         time=_format_time,
         number=_format_number,
         mask_json=mask_json,
+        adapt_commands=adapt_commands,
         trace_id=_extract_trace_id,
         format_ranges=format_ranges,
     )

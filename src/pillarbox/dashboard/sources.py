@@ -16,6 +16,7 @@ from pillarbox import doctor
 from pillarbox.config import Config
 from pillarbox.dashboard.cache import WAIT_SECONDS, CachedQuery, QueryCache
 from pillarbox.dashboard.options import DashboardOptions
+from pillarbox.db.inspection import check_schema
 from pillarbox.errors import DeadlineExceededError
 from pillarbox.i18n import gettext
 from pillarbox.ops import audit, consumers
@@ -70,18 +71,18 @@ class Sources:
         return {inbox.name: self._panels.get(inbox.name, partial(self.read_inbox, inbox)) for inbox in inboxes}
 
     def read_inbox(self, inbox: InboxAccess) -> consumers.InboxFacts:
-        # Hide the dead letters from before an operator last marked the "consumer-dead-letters" warning as resolved.
-        # That time is stored in the outbox, so if the outbox does not respond, show all dead letters.
-        resolved_at = self.outbox("closed", consumers.read_dead_letters_resolved_at).result(WAIT_SECONDS / 2).value
-        max_age = None if resolved_at is None else time.monotonic() - resolved_at
-        return inbox.transactions.read(partial(consumers.read_inbox_facts, max_age=max_age, optional=inbox.optional))
+        return inbox.transactions.read(partial(consumers.read_inbox_facts, optional=inbox.optional))
 
     def each_inbox(self, name: str, read: Callable[[Connection], T]) -> dict[str, CachedQuery[T]]:
         """Like `outbox`, for every database that may have an inbox."""
-        return {
-            inbox.name: self._panels.get((name, inbox.name), partial(inbox.transactions.read, read))
-            for inbox in self.systems.inboxes
-        }
+
+        def read_checked(inbox: InboxAccess) -> T:
+            if not inbox.optional:
+                inbox.transactions.read(partial(check_schema, part="inbox"))
+            return inbox.transactions.read(read)
+
+        inboxes = self.systems.inboxes
+        return {inbox.name: self._panels.get((name, inbox.name), partial(read_checked, inbox)) for inbox in inboxes}
 
     def audit_logs(self) -> dict[str, CachedQuery[list[audit.AuditEntry]]]:
         return {"outbox": self.outbox("log", audit.read_outbox_entries)} | self.each_inbox(

@@ -32,6 +32,7 @@ from pillarbox.ops.sql.deliveries import read_state_names
 from pillarbox.ops.sql.repair import replay
 from pillarbox.relay.store import EVERY_KEY
 from pillarbox.relay_factory import config_for, open_tables
+from pillarbox.wording import running_as
 
 if TYPE_CHECKING:
     from pillarbox.dashboard.outbox_list import OutboxList
@@ -236,7 +237,10 @@ def dashboard_view(request: Any, page: str = "") -> HttpResponse:
     user = User(
         request.user.get_username(), "operator" if request.user.has_perm("pillarbox.operate_outbox") else "viewer"
     )
-    response = site.handle(Request(request.method, page, request.GET.urlencode(), request.headers, user, request.body))
+    with running_as(conf.PROGRAM):
+        response = site.handle(
+            Request(request.method, page, request.GET.urlencode(), request.headers, user, request.body)
+        )
     return HttpResponse(response.body, status=response.status, headers=response.headers)
 
 

@@ -15,6 +15,7 @@ from pillarbox.consumer.failure_handling import format_reason
 from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode
 from pillarbox.inbox import Effects
+from tests.acceptance.shop import parked_event
 from tests.integration.dashboard.harness import DashboardHarness, DashboardPage
 
 PRIVATE = "Zq9private"
@@ -52,7 +53,19 @@ def test_errors_of_handlers_are_hidden_from_users_who_may_not_see_payloads(dashb
 
     assert pages_that_quote_the_payload(dashboard.open(user="viewer")) == set()
     assert pages_that_quote_the_payload(dashboard.open(payloads="nobody")) == set()
-    assert pages_that_quote_the_payload(dashboard.open()) >= {"now", "dead", "event", "redeliver", "resolve", "log"}
+    assert pages_that_quote_the_payload(dashboard.open()) >= {"now", "dead", "event", "replay", "resolve", "log"}
+
+
+def test_parked_payloads_headers_errors_and_tracebacks_are_hidden_too(dashboard: DashboardHarness) -> None:
+    dead = parked_event("e-1", "a", f"KeyError: {PRIVATE}", body=f'{{"note": "{PRIVATE}"}}'.encode())
+    dashboard.shop.park(
+        dead._replace(headers={"note": PRIVATE}), parked_event("e-2", "b", f"OSError: {PRIVATE}", delay=60)
+    )
+
+    assert pages_that_quote_the_payload(dashboard.open(user="viewer")) == set()
+    assert pages_that_quote_the_payload(dashboard.open(payloads="nobody")) == set()
+    assert pages_that_quote_the_payload(dashboard.open()) >= {"dead", "waiting", "replay", "discard", "release", "skip"}
+    assert dashboard.open("dead").click("Replay…").text.count(PRIVATE) == 4
 
 
 class Login(pydantic.BaseModel):

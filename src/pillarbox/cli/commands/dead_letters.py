@@ -47,10 +47,10 @@ from pillarbox.cli.outboxes import (
     select_databases,
     without_errors,
 )
-from pillarbox.cli.output import adapt_commands, progress, table
+from pillarbox.cli.output import progress, table
 from pillarbox.concurrency import MAX_THREADS
 from pillarbox.errors import DeadLetterNotFoundError, PillarboxError
-from pillarbox.wording import counted
+from pillarbox.wording import adapt_commands, counted
 
 if TYPE_CHECKING:
     from rich.table import Table

@@ -26,8 +26,8 @@ from pillarbox.cli.commands.trace import (
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, DryRun, Inboxes, Reason, ReconcileFile, Since, option, parse_time
 from pillarbox.cli.outboxes import apply_plans, run_on_outboxes
-from pillarbox.cli.output import adapt_commands, progress
-from pillarbox.wording import counted
+from pillarbox.cli.output import progress
+from pillarbox.wording import adapt_commands, counted
 
 if TYPE_CHECKING:
     from pillarbox.config import Config
@@ -49,6 +49,10 @@ _DISCREPANCIES: Final = {
     "consumer_dead_letter": (
         "a consumer dead-lettered the event",
         "pillarbox trace {event} prints the command that replays it",
+    ),
+    "parked": (
+        "a consumer will retry the event, or holds it behind an earlier event",
+        "pillarbox status shows the error",
     ),
     "behind": (
         "a consumer has not reached the event yet",

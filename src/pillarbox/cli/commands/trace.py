@@ -12,8 +12,9 @@ from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, comman
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import ErrorText, EventType, Inboxes, Key, Limit, Since, option, parse_time, positive_seconds
 from pillarbox.cli.outboxes import map_outboxes
-from pillarbox.cli.output import adapt_commands, table
+from pillarbox.cli.output import table
 from pillarbox.errors import DatabaseUnavailableError, PillarboxError
+from pillarbox.wording import adapt_commands
 
 if TYPE_CHECKING:
     from rich.table import Table

@@ -14,7 +14,7 @@ from django.db import connections
 from pillarbox.cli import main
 from pillarbox.cli.command import Application
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.django import engines
+from pillarbox.django import conf, engines
 from pillarbox.django.consumer import discover
 from pillarbox.masking import MASK
 
@@ -36,7 +36,7 @@ class Command(BaseCommand):
                 redirect_stdout(options.get("stdout") or sys.stdout),
                 redirect_stderr(options.get("stderr") or sys.stderr),
             ):
-                main(list(_translate_arguments(arguments)), application, "python manage.py pillarbox")
+                main(list(_translate_arguments(arguments)), application, conf.PROGRAM)
         except SystemExit as system_exit:
             if system_exit.code == ExitCode.TABLES and "--json" not in arguments:
                 self.stderr.write("  in Django: manage.py migrate")

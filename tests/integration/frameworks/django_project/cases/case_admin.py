@@ -1,11 +1,13 @@
 """The Django admin, with dead letters produced by a real relay."""
 
 import re
+from io import StringIO
 from unittest.mock import patch
 from urllib.parse import urljoin
 
 from django.contrib import admin
 from django.contrib.auth.models import Permission, User
+from django.core.management import call_command
 from django.db.transaction import atomic
 from django.test import Client, TransactionTestCase, override_settings
 from django.urls import path
@@ -15,6 +17,7 @@ from pillarbox.brokers.publishing import Rejected, Withheld
 from pillarbox.django import clear_tables, conf, engines, outbox
 from pillarbox.django.admin import get_site
 from pillarbox.django.models import DeadLetter, OutboxEvent
+from pillarbox.inbox import parking
 from pillarbox.testing import MemoryPublisher
 
 from .case_adding import column
@@ -53,6 +56,41 @@ class Admin(TransactionTestCase):
         relay_for(engines.standalone_engine("default"), "memory:").run(until_empty=True)
         assert column("SELECT status FROM outbox_status") == ["SENT", "SENT"]
         assert column("SELECT replayed_by FROM outbox_replay") == ["ada"]
+
+    @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
+    def test_a_consumers_dead_letter_is_listed_without_its_error_and_replayed(self):
+        self.addCleanup(clear_tables)
+        self.addCleanup(get_site(conf.current()).close)
+        failure = parking.Failure("KeyError: 'teapot'", 1, None)
+        event = parking.NewEvent(
+            parking.hash_key("orders", "order-7"), "e-1", "orders", "0/1", "order-7", {}, b"{}", failure
+        )
+        with engines.standalone_engine("default").begin() as connection:
+            for consumer in ("mailer", "ledger"):
+                parking.park(connection, consumer, [event])
+        user = User.objects.create(username="ada", is_staff=True)
+        user.user_permissions.set(Permission.objects.filter(codename__startswith="view_"))
+        self.client.force_login(user)
+
+        page = self.client.get("/pillarbox/parkedevent/")
+        self.assertContains(page, "order-7", count=2)
+        self.assertNotContains(page, "teapot")
+        assert self.client.get("/pillarbox/parkedevent/?error__contains=tea").status_code == 400
+        command = "python manage.py pillarbox dead-letters list --consumer mailer"
+        self.assertContains(self.client.get("/pillarbox/overview/default/"), command)
+        output = StringIO()
+        call_command("pillarbox", "dead-letters", "list", stdout=output)
+        assert command in output.getvalue()
+        call_command(*command.split()[2:], stdout=output)
+        assert "teapot" in output.getvalue()
+
+        url, replay = "/pillarbox/parkedevent/?consumer=mailer", {"action": "replay", "_selected_action": "e-1"}
+        self.client.post(url, replay)
+        assert column("SELECT acted_by FROM inbox_replay") == []
+        user.user_permissions.add(Permission.objects.get(codename="replay_deadletter"))
+        self.assertContains(self.client.post(url, replay, follow=True), "1 of 1")
+        assert column("SELECT state FROM inbox_parked ORDER BY consumer") == ["DEAD", "RETRY"]
+        assert column("SELECT acted_by FROM inbox_replay") == ["ada"]
 
     @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
     def test_payloads_and_headers_are_shown_only_through_the_dashboard(self):
