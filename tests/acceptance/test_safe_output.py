@@ -126,5 +126,5 @@ def test_handler_error_is_escaped_in_log_records_and_stored_without_secrets(
     assert_escaped(listed.out)
     engine = relay_engine(shop.database)
     with engine.connect() as connection:
-        assert_escaped(repr(connection.execute(text("SELECT error FROM inbox_effect")).all()))
+        assert_escaped(repr(connection.execute(text("SELECT error, traceback FROM inbox_parked")).all()))
     engine.dispose()

@@ -276,3 +276,12 @@ def test_concurrent_discards_discard_each_dead_letter_once(outbox: SqlOutbox) ->
     assert sum(discarded) == 20
     assert len(audit(outbox)) == 20
     assert set(modes(outbox).values()) == {"drain"}
+
+
+def test_retrying_all_keys_leaves_the_holds_of_dead_letters(outbox: SqlOutbox) -> None:
+    hold_key(outbox, "a")
+    for key in "bc":
+        hold_key(outbox, key, mode="backoff", state="RETRY")
+    transactions = Transactions(outbox.engine)
+    assert [ops.retry(transactions, key, None) for key in ("a", "b", None)] == [0, 1, 1]
+    assert modes(outbox) == {hash_of("a"): "dead", hash_of("b"): "drain", hash_of("c"): "drain"}

@@ -36,6 +36,7 @@ RULES: Final = (
     events.check_held_keys,
     events.check_retries,
     parked.check_parked_events,
+    database.check_handler_locks,
     consumers.check_consumer_health,
     consumers.check_missed_events,
     consumers.check_unconsumed,
