@@ -71,7 +71,7 @@ def test_dead_letters_are_listed_filtered_grouped_and_shown(shop: Shop, run: Run
     assert [(group["count"], group["destination"]) for group in groups["reasons"]] == [(2, "orders"), (1, "payments")]
     assert "source" in run("dead-letters", "list").out
     shown = run("dead-letters", "show", "A-1").out
-    assert 'File "shop.py", line 7\nKeyError: article 17' in shown
+    assert 'File "shop.py", line 7\n| KeyError: article 17' in shown
     assert '{"n": 1}' in shown
     assert run("dead-letters", "show", "c-1", "--json").json["message"]["payload_base64"] == "/w=="
     assert "it waits for a retry" in run("dead-letters", "show", "d-1").out

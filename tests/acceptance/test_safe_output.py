@@ -107,7 +107,7 @@ def test_commands_escape_keys_payloads_and_errors(shop: Shop, inline: Inline) ->
 def test_handler_error_is_escaped_in_log_records_and_stored_without_secrets(
     shop: Shop, inline: Inline, caplog: pytest.LogCaptureFixture
 ) -> None:
-    add_forged_event(shop)
+    event_id = add_forged_event(shop)
     assert inline.run("relay", "--until-empty", env=shop.env).code == 0
     retry = RetryPolicy(max_attempts=1)
     consumer = Consumer(
@@ -124,6 +124,7 @@ def test_handler_error_is_escaped_in_log_records_and_stored_without_secrets(
     assert_escaped("\n".join(map(logging.Formatter().format, caplog.records)))
     listed = inline.run("dead-letters", "list", "--consumer", "stock", "--source", "orders", env=shop.env)
     assert_escaped(listed.out)
+    assert_escaped(inline.run("dead-letters", "show", event_id, "--consumer", "stock", env=shop.env).out)
     engine = relay_engine(shop.database)
     with engine.connect() as connection:
         assert_escaped(repr(connection.execute(text("SELECT error, traceback FROM inbox_parked")).all()))

@@ -66,7 +66,7 @@ def test_skip_and_release_show_their_consequences_and_a_stale_form_does_nothing(
     overview.click("Skip…").assert_text("4 events that waited").send(number="1").assert_text("Skipped")
     dashboard.relay(100).run(until_empty=True)
     overview.click("Release…").assert_text("stays a dead letter").send().go("log").assert_text(
-        "Released a key", "by command"
+        "Released 1 key", "by command"
     )
     dashboard.relay(100).run(until_empty=True)
     assert dashboard.states() == {"DISCARDED": 2, "DEAD": 1, "SENT": 3}

@@ -492,7 +492,8 @@ def _render_details(event: DeadLetterDetails, payload: str | None, truncated: bo
         waits_for = "a retry" if event.letters[0].state == "RETRY" else "the earlier events of its key"
         parts.append(f"not a dead letter: it waits for {waits_for}")
     if event.traceback:
-        parts += ["", *event.traceback.splitlines()]
+        # The prefix prevents an exception's message from imitating other output.
+        parts += ["", *(f"| {line}" for line in event.traceback.splitlines())]
     if event.replays:
         columns = ("at", "by", "reason", "destination", "attempts", "error")
         rows = [
