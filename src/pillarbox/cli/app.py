@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Annotated, Any, Final
@@ -10,6 +11,7 @@ import typer
 
 from pillarbox.cli.command import Application, CommandGroup
 from pillarbox.errors import MissingDependencyError, ObjectImportError
+from pillarbox.wording import PROGRAM
 
 SECTIONS: Final = {
     "Run": {
@@ -146,6 +148,7 @@ def _global_options(
 ) -> None:
     if app:
         context.obj = _load_application(app)
+        PROGRAM.set(f"pillarbox --app {shlex.quote(app)}")
 
 
 def _load_application(path: str) -> Application:

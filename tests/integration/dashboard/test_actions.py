@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.acceptance.processes import Inline
+from tests.acceptance.shop import parked_event
 from tests.integration.dashboard.harness import DashboardHarness, on_servers
 from tests.waiting import wait_until
 
@@ -65,7 +66,7 @@ def test_skip_and_release_show_their_consequences_and_a_stale_form_does_nothing(
     overview.click("Skip…").assert_text("4 events that waited").send(number="1").assert_text("Skipped")
     dashboard.relay(100).run(until_empty=True)
     overview.click("Release…").assert_text("stays a dead letter").send().go("log").assert_text(
-        "Released a key", "by command"
+        "Released 1 key", "by command"
     )
     dashboard.relay(100).run(until_empty=True)
     assert dashboard.states() == {"DISCARDED": 2, "DEAD": 1, "SENT": 3}
@@ -85,15 +86,15 @@ def test_acknowledgement_is_visible_to_others_and_orphans_are_requeued(dashboard
 
 
 @on_servers
-def test_consumer_dead_letters_are_replayed_or_closed_and_effects_are_resolved(dashboard: DashboardHarness) -> None:
+def test_consumer_dead_letters_are_replayed_or_discarded_and_effects_are_resolved(dashboard: DashboardHarness) -> None:
     ids = dashboard.add("a", "b", payload={"poison": "no such article"})
     dashboard.relay().run(until_empty=True)
     with dashboard.consumer().start(60):
-        wait_until(lambda: dashboard.shop.rows("SELECT COUNT(*) FROM inbox_effect WHERE state = 'dead'") == [(2,)], 60)
+        wait_until(lambda: dashboard.shop.rows("SELECT COUNT(*) FROM inbox_parked WHERE state = 'DEAD'") == [(2,)], 60)
         form = dashboard.open("dead").assert_text("no such article").click("Replay…")
         dashboard.fixed = True
         form.send(first="1").assert_text("the consumer applied it", "Replay 1 event to stock?")
-    form.go("dead").click("Close the consumers").send().go("dead").assert_text("No dead letters")
+    form.go("dead").click("Discard…").send(number="1").go("dead").assert_text("No dead letters")
 
     dashboard.add_effect_in_doubt(ids[0])
     form = form.go("consumers").assert_text("1 effect is in doubt").click("Resolve…")
@@ -113,3 +114,35 @@ def test_cancel_says_when_a_relay_was_faster(dashboard: DashboardHarness) -> Non
     dashboard.relay().run(until_empty=True)
     form.send().assert_text("Too late to cancel")
     assert dashboard.states() == {"CANCELED": 1, "SENT": 1}
+
+
+@on_servers
+def test_a_consumers_holds_and_dead_letters_have_the_same_actions_as_the_relays(dashboard: DashboardHarness) -> None:
+    for key in "abcd":
+        dashboard.shop.park(parked_event(f"{key}-1", key, f"KeyError: {key}"), parked_event(f"{key}-2", key))
+    dashboard.shop.park(parked_event("e-1", "e", "TimeoutError: later", delay=3_600))
+
+    page = dashboard.open("waiting").assert_text("5 keys wait in consumers", "Held keys of stock")
+    page = page.click("Retry now…").assert_text("the order is kept").send(reason="up again")
+    page = page.click("Release…").assert_text("1 event that waited").send(reason="urgent")
+    page = page.click("Skip…").assert_text("stock never processes it").send(reason="spam", number="1")
+    page = page.go("dead").assert_text("3 dead letters, 3 reasons", 'File "shop.py"')
+    form = page.click("Discard…").assert_text("Nothing waits behind them")
+    form = form.send(reason="obsolete", number="1").click("Discard…")
+    form.assert_text("1 event of 1 key will be processed without them").send(reason="obsolete", number="1")
+
+    assert dashboard.shop.rows("SELECT event_id FROM inbox_parked WHERE state = 'DEAD'") == [("d-1",)]
+    assert dashboard.shop.rows("SELECT event_id FROM inbox_event ORDER BY event_id") == [("a-1",), ("b-1",), ("c-1",)]
+    log = page.go("log").text
+    assert [log.count(reason) for reason in ("up again", "urgent", "spam", "obsolete")] == [1, 1, 1, 2]
+
+
+def test_the_audit_log_shows_commands_for_a_consumer(
+    dashboard: DashboardHarness, inline: Inline, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dashboard.shop.park(*(parked_event(f"e-{n}", None, "KeyError: 1") for n in range(3)))
+    inline.run("dead-letters", "replay", "--consumer", "stock", "--all", "--yes", "--by", "bo", env=dashboard.shop.env)
+    dashboard.shop.execute("UPDATE inbox_replay SET acted_at = '2026-01-01 00:00:00.000'")
+    dashboard.open("log").assert_text("Replayed 3 events stock", "bo")
+    monkeypatch.setattr("pillarbox.ops.audit._MAX_REPLAY_ROWS", 2)
+    dashboard.open("log").assert_text("Replayed 2 events (at least)")

@@ -23,7 +23,7 @@ from pillarbox.cli.output import Styled, print_json, print_lines
 from pillarbox.concurrency import map_concurrently
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, PillarboxError
 from pillarbox.masking import printable
-from pillarbox.wording import age, counted
+from pillarbox.wording import PROGRAM, adapt_commands, age, counted
 
 if TYPE_CHECKING:
     from pillarbox.config import Config
@@ -343,9 +343,9 @@ def _render_finding(finding: Finding, facts: Facts) -> Iterator[str]:
     yield from (f"  why     {line}" for line in finding.evidence)
     if finding.ack:
         yield f"  acked   by {finding.ack.reported_by} at {finding.ack.reported_at:%T} UTC: {finding.ack.body}"
-    yield f"  fix     {finding.advice}"
-    yield from (f"            {line}" for line in finding.commands)
-    yield f"  more    pillarbox runbook {finding.cause}"
+    yield f"  fix     {adapt_commands(finding.advice)}"
+    yield from (f"            {adapt_commands(line)}" for line in finding.commands)
+    yield f"  more    {PROGRAM.get()} runbook {finding.cause}"
 
 
 def _colorize(text: str, color: str) -> str:
