@@ -85,8 +85,7 @@ def stock(outbox: SqlOutbox) -> Iterator[Stock]:
 def empty_inbox(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
         for table in inbox_metadata.tables.values():
-            if table.name.startswith("inbox_") and table.name != "inbox_meta":
-                connection.execute(table.delete())
+            connection.execute(table.delete())
 
 
 @pytest.mark.parametrize("failure", [RETRY, DEAD], ids=["retry", "dead"])

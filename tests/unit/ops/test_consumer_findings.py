@@ -41,6 +41,11 @@ CASES = {
     "source that the consumer no longer reads": ([beat(sources=["payments"]), beat(90)], group(1, 9, 900), ""),
     "consumer of another broker": ([beat(broker="amqp")], group(3, name=""), ""),
     "short outage": ([beat(problem="PB-005", problem_seconds=8.0)], group(1), ""),
+    "lasting problem of one process": (
+        [beat(problem="an event is too large to park", problem_seconds=25.0), beat(2)],
+        group(2),
+        "consumer-down critical",
+    ),
     "killed": ([beat(25)], group(0, 300, 24), "consumer-down critical"),
     "killed, and the broker is not visible": ([beat(25)], None, "consumer-down critical"),
     "stopped while idle": ([beat(25, stopped=True)], group(0), "consumer-down warning"),

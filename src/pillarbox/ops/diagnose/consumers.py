@@ -198,14 +198,15 @@ def _has_received_for_a_while(consumer: ConsumerFacts, facts: Facts) -> bool:
 
 
 def _check_blocked(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
-    reports = [beat.report for beat in consumer.running]
-    if not reports or not all(report.problem for report in reports):
-        return None
-    if (seconds := max(report.problem_seconds for report in reports)) <= GRACE_SECONDS:
+    # One such instance is enough. For example, only the process that has an event too large to park reports it.
+    reports = [beat.report for beat in consumer.running if beat.report.problem]
+    if (seconds := max((report.problem_seconds for report in reports), default=0.0)) <= GRACE_SECONDS:
         return None
     title = gettext(
         "Consumer {name!r} is running, but cannot consume {source!r}", name=consumer.name, source=consumer.source
     )
+    if len(reports) < len(consumer.running):
+        title = gettext("A process of consumer {name!r} reports a problem", name=consumer.name)
     advice = gettext("Fix the problem that it reports. The consumer then continues automatically.")
     errors = [*dict.fromkeys(report.problem for report in reports)][:3]
     return _build_finding("consumer-down", "critical", title, advice, errors, seconds, consumer, facts)
