@@ -180,3 +180,52 @@ def test_an_unreachable_broker_is_listed_as_not_checked(shop: Shop, inline: Inli
     assert "Not checked: consumers on the broker: [PB-005]" in result.out
     assert "Healthy" not in result.out
     assert "hush" not in result.out
+
+
+@pytest.mark.parametrize("pipeline", [PAIRS[0]], indirect=True)
+def test_a_consumer_that_fails_everything_is_critical_and_retiring_it_discards_its_events(pipeline: Pipeline) -> None:
+    pipeline.order(6)
+    pipeline.relay()
+    consumer = Consumer("stock", database=pipeline.shop.database, broker=pipeline.shop.broker, sources=["orders"])
+
+    @consumer.on("order.created")
+    def reserve(event: Received) -> None:
+        raise LookupError("no such article")
+
+    with consumer.start(60):
+        status = wait_for_causes(pipeline, "consumer-failing", parked=6, lag_events=6)
+        assert "no such article" in str(status["findings"])
+        assert pipeline.run("status").code == 1
+    with pipeline.engine.connect() as connection:
+        (beat,) = heartbeats.read(connection)
+    assert sum(minute.failed for minute in beat.report.history) == consumer.stats.retried >= 6
+    pipeline.run("retire", "stock", "--reason", "replaced").assert_stderr("6 messages", "--yes")
+    assert pipeline.run("retire", "stock", "--reason", "replaced", "--yes").code == 0
+    assert pipeline.shop.rows("SELECT event_id FROM inbox_parked") == []
+
+
+@pytest.mark.services
+def test_an_erased_event_is_not_parked_when_its_running_handler_fails(inline: Inline, postgres_url: str) -> None:
+    shop = Shop.create(postgres_url, f"database+sqlite:///{inline.folder / 'log.db'}")
+    shop.add_events(2)
+    assert inline.run("relay", "--until-empty", env=shop.env).code == 0
+    consumer = Consumer("stock", database=shop.database, broker=shop.broker, sources=["orders"])
+    started, erased = threading.Event(), threading.Event()
+
+    @consumer.on("order.created")
+    def reserve(event: Received[dict[str, int]]) -> None:
+        if event.payload["n"] == 0:
+            started.set()
+            erased.wait(60)
+        raise LookupError(event.payload)
+
+    with consumer.start(60):
+        assert started.wait(60)
+        try:
+            assert inline.run("erase", "order", "0", "--yes", "--json", env=shop.env).json["events"] == 1
+        finally:
+            erased.set()
+        wait_until(lambda: consumer.stats.acknowledged == 2, 60)
+    assert shop.rows("SELECT aggregate_id FROM inbox_parked") == [("1",)]
+    assert inline.run("erase", "order", "1", "--yes", "--json", env=shop.env).json["parked"] == 1
+    assert shop.rows("SELECT aggregate_id FROM inbox_parked") == []
