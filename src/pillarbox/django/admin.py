@@ -172,7 +172,7 @@ class ParkedEventAdmin(_ReadOnlyAdmin):
     list_display = ("id", "event_type", "key", "consumer", "source", "state", "attempts", "failed_at", "failure")
     fields = list_display
     list_display_links = None
-    list_filter = (_DatabaseFilter, "state", "consumer")  # type: ignore[assignment]
+    list_filter = (_DatabaseFilter, "state", "consumer")
     ordering = ("parked_at",)
     search_fields = ("id__exact",)
     actions = ("replay",)
