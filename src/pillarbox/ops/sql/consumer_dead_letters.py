@@ -242,4 +242,4 @@ def count_held(connection: Connection, consumer: str, hashes: Sequence[int]) -> 
 def _count_events(connection: Connection, consumer: str, hashes: Sequence[int]) -> dict[int, int]:
     query = with_index(select(_parked.key_hash, func.count()), inbox_parked).group_by(_parked.key_hash)
     rows = connection.execute(query.where(_parked.key_hash.in_(hashes), _parked.consumer == consumer))
-    return dict(rows.tuples().all())
+    return {row[0]: row[1] for row in rows}
