@@ -128,7 +128,9 @@ def _redact(value: Any) -> Any:
             return replace(_redact_children(value), traceback="")
         case ConsumerReasons():
             return replace(_redact_children(value), tracebacks={})
-        case EffectRow() | parked_health.ParkedRow() | parked_health.ActionRow():
+        case parked_health.ParkedRow() | parked_health.ActionRow():
+            return value._replace(error=_hide_message(value.error))
+        case EffectRow():
             return value._replace(error=value.error and _hide_message(value.error))
         case EffectDetails():
             return value._replace(error=value.error and _hide_message(value.error), answer=None, refusal=None)

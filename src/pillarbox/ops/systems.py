@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
@@ -11,6 +12,7 @@ from pillarbox.brokers.consuming import TopicReader
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import InvalidFileError, PillarboxError
 from pillarbox.i18n import gettext
+from pillarbox.masking import MASK
 
 BROKER: Final = gettext("broker")
 
@@ -92,6 +94,12 @@ def record_failure(system: str, gaps: list[Gap]) -> Iterator[None]:
         raise
     except PillarboxError as error:
         gaps.append(Gap.from_error(system, error))
+
+
+def format_consumer_options(consumer: str, inbox: str | None) -> str:
+    """Return the options that select a consumer in a command. `inbox` is the masked URL of its own database, if any."""
+    database = [] if inbox is None else ["--inbox", "URL" if MASK in inbox else inbox]
+    return shlex.join(["--consumer", consumer, *database])
 
 
 def build_unreadable_broker_gap(broker: BrokerAccess | None) -> Gap:

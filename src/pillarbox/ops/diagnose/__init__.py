@@ -36,10 +36,10 @@ RULES: Final = (
     events.check_held_keys,
     events.check_retries,
     database.check_handler_locks,
-    parked.check_parked_events,
     consumers.check_consumer_health,
     consumers.check_missed_events,
     consumers.check_unconsumed,
+    parked.check_parked_events,
     events.check_effects,
     retention.check_table_growth,
 )

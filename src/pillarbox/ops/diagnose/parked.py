@@ -7,14 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import timedelta
-from shlex import join
 from typing import Final
 
 from pillarbox.i18n import gettext, ngettext
-from pillarbox.masking import MASK
 from pillarbox.ops.consumer_health import GRACE_SECONDS, ParkedFacts, ParkedGroup
 from pillarbox.ops.diagnose.consumers import CRITICAL_SECONDS
 from pillarbox.ops.facts import Facts, Finding, Severity
+from pillarbox.ops.systems import format_consumer_options
 
 MIN_PARKED_IN_A_ROW: Final = 5
 """A consumer "fails every event" when it has parked this many since its last success."""
@@ -148,10 +147,7 @@ def _list_repair_commands(parked: ParkedFacts, facts: Facts) -> list[str]:
 
 
 def _list_commands(state: str, parked: ParkedFacts, facts: Facts) -> list[str]:
-    options = ["--consumer", parked.consumer]
-    if parked.database != facts.database:
-        options += ["--inbox", "URL" if MASK in parked.database else parked.database]
-    selection = join(options)
+    selection = format_consumer_options(parked.consumer, None if parked.database == facts.database else parked.database)
     if state == "DEAD":
         return [
             f"pillarbox dead-letters list {selection}",

@@ -6,6 +6,7 @@ A parked event was acknowledged to the broker, but is not finished. See `inbox/p
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
@@ -79,7 +80,8 @@ def summarize(connection: Connection, database: str) -> list[ParkedFacts]:
     names = events.c["consumer", "source", "state", "hold"]
     totals = func.count(), func.count(events.c.key_hash.distinct()), func.sum(events.c.size)
     query = select(*names, *totals, func.min(events.c.parked_at), func.min(events.c.due_at)).group_by(*names)
-    for consumer, source, state, hold, count, keys, size, parked_at, due_at in connection.execute(query):
+    rows: Sequence[Any] = connection.execute(query).all()
+    for consumer, source, state, hold, count, keys, size, parked_at, due_at in rows:
         age, overdue = (max(0.0, (now - aware(time or now)).total_seconds()) for time in (parked_at, due_at))
         groups[consumer].append(ParkedGroup(source, state, hold, count, keys, int(size), age, overdue))
     summaries = [ParkedFacts(consumer, database, sorted(groups[consumer])) for consumer in sorted(groups)]
@@ -151,7 +153,8 @@ def _read_rows(connection: Connection, *conditions: Any) -> list[ParkedRow]:
     columns = *_parked["consumer", "event_id", "source", "state", "attempts"], _ERROR
     query = select(*columns, _hold.claim, _parked.parked_at, _hold.due_at).select_from(_WITH_HOLD).where(*conditions)
     query = with_index(query, inbox_parked, "inbox_parked_event").order_by(_parked.event_id).limit(PAGE_SIZE)
+    rows: Sequence[Any] = connection.execute(query).all()
     return [
         ParkedRow._make((*values, claim != "", aware(parked_at), due_at and aware(due_at)))
-        for *values, claim, parked_at, due_at in connection.execute(query)
+        for *values, claim, parked_at, due_at in rows
     ]

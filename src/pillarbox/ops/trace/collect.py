@@ -77,6 +77,7 @@ class ConsumerRecord:
             one of the event's destinations and a handler for its type.
         parked: The event's row among the consumer's parked events, if it has one.
         actions: What operators did with the parked event, oldest first.
+        inbox: The masked URL of the consumer's database, if it was specified with `--inbox`.
     """
 
     name: str
@@ -85,6 +86,7 @@ class ConsumerRecord:
     effects: tuple[inbox.EffectRow, ...] = ()
     parked: parked_health.ParkedRow | None = None
     actions: tuple[parked_health.ActionRow, ...] = ()
+    inbox: str | None = None
 
     @property
     def is_discarded(self) -> bool:
@@ -190,7 +192,8 @@ def _read_inboxes(systems: Systems, facts: TraceFacts, gaps: list[Gap]) -> list[
         with record_failure(f"inbox {database.name}", gaps):
             read = partial(_read_inbox, optional=database.optional, systems=systems, facts=facts)
             inbox_records, complete = database.transactions.read(read)
-            records += inbox_records or ()
+            url = None if database.optional else database.name
+            records += [replace(record, inbox=url) for record in inbox_records or ()]
             has_inbox.append(inbox_records is not None)
             if not complete:
                 reason = f"only {inbox.SCAN_SIZE:,} effects after the commit and before each inbox record were searched"

@@ -18,6 +18,7 @@ from pillarbox.ops.sql.deliveries import DeliveryState
 from pillarbox.ops.sql.inbox import IN_DOUBT_STATES
 from pillarbox.ops.sql.parked_health import ParkedRow
 from pillarbox.ops.sql.repair import CANCELED_PREFIX, DISCARDED_PREFIX, REDIRECTED_PREFIX, REQUEUED_PREFIX
+from pillarbox.ops.systems import format_consumer_options
 from pillarbox.ops.trace.collect import ConsumerRecord, OutboxRecord, Presence, TraceFacts
 
 StepOutcome = Literal["good", "bad", "open", "operator"]
@@ -138,15 +139,14 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
                 )
                 yield Verdict("in_doubt", summary, f"pillarbox effects show {effect.effect_id}")
         if consumer.parked:
-            yield _parked_verdict(consumer.parked)
+            yield _parked_verdict(consumer.parked, format_consumer_options(consumer.name, consumer.inbox))
     for consumer in facts.consumers:
         if consumer.is_discarded:
             summary = gettext("Discarded by an operator. {consumer} will not apply it.", consumer=consumer.name)
             yield Verdict("consumer_discarded", summary)
 
 
-def _parked_verdict(parked: ParkedRow) -> Verdict:
-    selection = shlex.join(["--consumer", parked.consumer])
+def _parked_verdict(parked: ParkedRow, selection: str) -> Verdict:
     if parked.state == "DEAD":
         summary = gettext("{consumer} dead-lettered it: {error}", consumer=parked.consumer, error=parked.error)
         return Verdict("consumer_dead_letter", summary, f"pillarbox dead-letters replay {parked.event_id} {selection}")
