@@ -98,11 +98,17 @@ groups:
           summary: A consumer of outbox {{ $labels.outbox }} has stopped fetching, because too many events are parked
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxConsumerParking
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-parked-limit|consumer-retries"}) == 1
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-parked-limit"}) == 1
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: A consumer of outbox {{ $labels.outbox }} has many parked events, or has been retrying for a while
+          summary: A consumer of outbox {{ $labels.outbox }} has used half of its limit of parked events
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxConsumerRetrying
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-retries"}) >= 1
+        labels: {severity: ticket}
+        annotations:
+          summary: A consumer of outbox {{ $labels.outbox }} has been retrying events for over five minutes
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxConsumerShared
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-shared"})
