@@ -1,6 +1,7 @@
 """The Django admin, with dead letters produced by a real relay."""
 
 import re
+from functools import partial
 from io import StringIO
 from unittest.mock import patch
 from urllib.parse import urljoin
@@ -18,6 +19,7 @@ from pillarbox.django import clear_tables, conf, engines, outbox
 from pillarbox.django.admin import get_site
 from pillarbox.django.models import DeadLetter, OutboxEvent
 from pillarbox.inbox import parking
+from pillarbox.relay_factory import config_for, open_tables
 from pillarbox.testing import MemoryPublisher
 
 from .case_adding import column
@@ -65,9 +67,9 @@ class Admin(TransactionTestCase):
         event = parking.NewEvent(
             parking.hash_key("orders", "order-7"), "e-1", "orders", "0/1", "order-7", {}, b"{}", failure
         )
-        with engines.standalone_engine("default").begin() as connection:
+        with open_tables(config_for(engines.standalone_engine("default")), "inbox") as transactions:
             for consumer in ("mailer", "ledger"):
-                parking.park(connection, consumer, [event])
+                transactions.write(partial(parking.park, consumer=consumer, events=[event]))
         user = User.objects.create(username="ada", is_staff=True)
         user.user_permissions.set(Permission.objects.filter(codename__startswith="view_"))
         self.client.force_login(user)
