@@ -198,14 +198,15 @@ def _has_received_for_a_while(consumer: ConsumerFacts, facts: Facts) -> bool:
 
 
 def _check_blocked(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
-    reports = [beat.report for beat in consumer.running]
-    if not reports or not all(report.problem for report in reports):
-        return None
-    if (seconds := max(report.problem_seconds for report in reports)) <= GRACE_SECONDS:
+    # One such instance is enough. For example, only the process that has an event too large to park reports it.
+    reports = [beat.report for beat in consumer.running if beat.report.problem]
+    if (seconds := max((report.problem_seconds for report in reports), default=0.0)) <= GRACE_SECONDS:
         return None
     title = gettext(
         "Consumer {name!r} is running, but cannot consume {source!r}", name=consumer.name, source=consumer.source
     )
+    if len(reports) < len(consumer.running):
+        title = gettext("A process of consumer {name!r} reports a problem", name=consumer.name)
     advice = gettext("Fix the problem that it reports. The consumer then continues automatically.")
     errors = [*dict.fromkeys(report.problem for report in reports)][:3]
     return _build_finding("consumer-down", "critical", title, advice, errors, seconds, consumer, facts)
@@ -233,8 +234,8 @@ def _check_stuck(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
 
 
 def _check_behind(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
-    lag, rate, reports = consumer.lag or 0.0, consumer.rate, [beat.report for beat in consumer.running]
-    waiting = max(consumer.waiting or 0, sum(report.buffered for report in reports))
+    lag, rate, reports = consumer.ready_lag or 0.0, consumer.rate, [beat.report for beat in consumer.running]
+    waiting = max(consumer.ready or 0, sum(report.buffered for report in reports))
     is_catching_up = waiting <= (rate or 0.0) * GRACE_SECONDS and lag <= CRITICAL_SECONDS
     if lag <= max([GRACE_SECONDS, *(report.handler_timeout or 0 for report in reports)]) or is_catching_up:
         return None
@@ -249,7 +250,7 @@ def _check_behind(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
         "consumer-behind",
         "critical" if lag > CRITICAL_SECONDS else "warning",
         gettext("Consumer {name!r} is behind on {source!r}", name=consumer.name, source=consumer.source),
-        gettext("If the lag keeps growing, check the consumer's log for retries, and add workers or processes."),
+        gettext("If the lag keeps growing, add workers or processes."),
         evidence,
         lag,
         consumer,
