@@ -17,6 +17,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Final
 
+import msgspec
 from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import IncomingMessage
@@ -25,6 +26,8 @@ from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.processor import ProcessJobs
 from pillarbox.consumer.scheduler import Job
 from pillarbox.consumer.work_queue import JobOutcome
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.raw_sql import execute
 from pillarbox.inbox import heartbeats
 from pillarbox.inbox.parking import Failure
 from pillarbox.logs import get_logger
@@ -52,6 +55,7 @@ _DEAD_LETTER_REASON: Final = (
     f"crash-loop: {CRASHES_BEFORE_DEAD_LETTER - CRASHES_BEFORE_ISOLATION} consumer processes crashed"
     " while handling this event in isolation"
 )
+_MAX_HEARTBEATS: Final = 1_000
 _POSTPONE_BRIEFLY: Final = Postpone(0.1)
 
 
@@ -71,14 +75,14 @@ def is_crash_loop(connection: Connection, consumer: str) -> bool:
 
     A process that died soon after its start looks like one that has just started, as this process has. Both count.
     """
-    interval = heartbeats.INTERVAL_SECONDS
-    suspicious = [
-        heartbeat
-        for heartbeat in heartbeats.read(connection)
-        if heartbeat.consumer == consumer and not heartbeat.report.stopped and heartbeat.age < MAX_RESTART_GAP_SECONDS
-        if heartbeat.age > 2 * interval or heartbeat.report.uptime < interval
-    ]
-    return len(suspicious) > RESTARTS_BEFORE_DETECTION
+    age, interval = dialect_of(connection).seconds_since("seen_at"), heartbeats.INTERVAL_SECONDS
+    sql = f"SELECT {age}, report FROM inbox_consumer WHERE consumer = ? ORDER BY seen_at DESC LIMIT {_MAX_HEARTBEATS}"
+    crashes = 0
+    for seconds, text in execute(connection, sql, consumer):
+        report = msgspec.json.decode(text, type=heartbeats.Report)
+        if not report.stopped and seconds < MAX_RESTART_GAP_SECONDS:
+            crashes += seconds > 2 * interval or report.uptime < interval
+    return crashes > RESTARTS_BEFORE_DETECTION
 
 
 class PoisonDetector:
