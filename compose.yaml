@@ -35,7 +35,7 @@ services:
       retries: 60
 
   broker:
-    image: rabbitmq:4.2
+    image: rabbitmq:4.2-management # consumers ask the management API for their queues' policies
     hostname: broker # RabbitMQ stores its data under the host name
     user: rabbitmq # a health check that runs as root can create an Erlang cookie that the server cannot read
     environment: { RABBITMQ_DEFAULT_USER: shop, RABBITMQ_DEFAULT_PASS: shop }

@@ -36,6 +36,11 @@ def with_api(rabbitmq_url: str) -> str:
     return f"{rabbitmq_url}?management={address.drivername}://{address.host}:{address.port}"
 
 
+def without_limit_check(rabbitmq_url: str) -> str:
+    """Let a consumer read quorum queues at once. RabbitMQ 3 needs several seconds to report a new queue's policy."""
+    return f"{rabbitmq_url}?allow_delivery_limit=*"
+
+
 @dataclass(frozen=True, slots=True)
 class Management:
     """The management API, for one virtual host."""
@@ -70,11 +75,16 @@ class Management:
             self._call("DELETE", f"/connections/{urllib.parse.quote(connection['name'], safe='')}")
         return len(listed)
 
-    def set_policy(self, queue: str, **definition: object) -> None:
+    def limit_connections(self, count: int) -> None:
+        self._call("PUT", f"/vhost-limits/{self._vhost}/max-connections", {"value": count})
+
+    def set_policy(self, queue: str, *, wait: bool = True, **definition: object) -> None:
         """Apply a policy to one queue and wait until it is in effect. Write ``_`` for ``-`` in its keys."""
         settings = {name.replace("_", "-"): value for name, value in definition.items()}
         body = {"pattern": f"^{queue}$", "definition": settings, "apply-to": "queues"}
         self._call("PUT", f"/policies/{self._vhost}/{queue}", body)
+        if not wait:
+            return
         # RabbitMQ 3 reports the policy only as part of the statistics.
         query = "" if self._call("GET", "/overview")["rabbitmq_version"].startswith("3.") else "?disable_stats=true"
         path = f"/queues/{self._vhost}/{queue}{query}"

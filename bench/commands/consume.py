@@ -133,10 +133,11 @@ def measure(side: Callable[[Subscription], None], subscription: Subscription) ->
 
 def consume(subscription: Subscription) -> None:
     """Consume the events with a Pillarbox consumer."""
+    options = "?allow_delivery_limit=*" if subscription.broker.startswith("amqp") else ""  # The queue has no policy.
     consumer = Consumer(
         subscription.name,
         database=subscription.engine,
-        broker=subscription.broker,
+        broker=subscription.broker + options,
         sources=[subscription.source],
         settings=ConsumerSettings(batch=subscription.batch),
     )

@@ -25,7 +25,8 @@ def make_environment() -> None:
     if "ORDERS_BROKER" not in os.environ:
         broker, management = servers["PILLARBOX_TEST_RABBITMQ"], servers["PILLARBOX_TEST_RABBITMQ_MANAGEMENT"]
         fresh_virtual_host(management)
-        os.environ["ORDERS_BROKER"] = broker.removesuffix("%2F") + NAME
+        api_address = management.rpartition("@")[2]
+        os.environ["ORDERS_BROKER"] = f"{broker.removesuffix('%2F')}{NAME}?management=http://{api_address}"
 
 
 def fresh_virtual_host(management: str) -> None:

@@ -21,7 +21,8 @@ def prepare(shelves: dict[str, int]) -> None:
         for item, free in shelves.items():
             if session.get(stock.Shelf, item) is None:
                 session.add(stock.Shelf(item=item, free=free))
-    connection = pika.BlockingConnection(pika.URLParameters(settings.broker()))
+    url = settings.broker().partition("?")[0]  # pika does not know Pillarbox's URL options.
+    connection = pika.BlockingConnection(pika.URLParameters(url))
     channel = connection.channel()
     for exchange, queue in EXCHANGES.items():
         channel.exchange_declare(exchange, "topic", durable=True)

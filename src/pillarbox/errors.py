@@ -517,7 +517,7 @@ class InvalidConsumerError(ConsumerError, code="PB-041"):
 
 
 class DeliveryLimitError(InvalidConsumerError, code="PB-140"):
-    """A RabbitMQ or SQS queue has a delivery limit, so reading from it could lose events."""
+    """A RabbitMQ or SQS queue has a delivery limit, or the limit cannot be checked. Reading could lose events."""
 
     fix = (
         "Remove the limit. On RabbitMQ 4, declare the queue with x-delivery-limit=-1, or set the policy "

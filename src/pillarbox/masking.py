@@ -26,7 +26,7 @@ _SAFE_OPTIONS: Final = frozenset(
         *("ca", "cert", "verify", "tls", "password_file", "heartbeat", "declare", "stream", "deduplicate"),
         "allow_delivery_limit",
         # Redis
-        *("durable", "replicas"),
+        *("durable", "replicas", "maxmemory_policy"),
         # SQS and SNS
         *("account", "profile"),
         # Kafka

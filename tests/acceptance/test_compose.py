@@ -18,6 +18,7 @@ from sqlalchemy import NullPool, create_engine, text
 from pillarbox_lab.ports import free_port
 from tests.acceptance.processes import Started, environment
 from tests.paths import ROOT
+from tests.rabbitmq_management import with_api
 
 SERVICES = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
@@ -68,7 +69,7 @@ class Service:
 def test_an_order_reaches_the_consumer_and_the_dashboard(postgres_url: str, rabbitmq4_url: str, tmp_path: Path) -> None:
     (application,) = re.findall(r"^COPY (\S+/) \./$", DOCKERFILE, re.M)
     folder = shutil.copytree(ROOT / application, tmp_path / "app")
-    urls = {"PILLARBOX_DATABASE": postgres_url, "PILLARBOX_BROKER": rabbitmq4_url}
+    urls = {"PILLARBOX_DATABASE": postgres_url, "PILLARBOX_BROKER": with_api(rabbitmq4_url)}
     services = {name: Service(name, folder, urls) for name, settings in SERVICES.items() if "build" in settings}
     init, order = services.pop("init"), services.pop("order")
     engine = create_engine(postgres_url, poolclass=NullPool)

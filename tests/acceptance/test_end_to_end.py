@@ -9,6 +9,7 @@ import pytest
 from tests.acceptance.processes import Cli
 from tests.acceptance.shop import Shop
 from tests.nats_server import Streams
+from tests.rabbitmq_management import without_limit_check
 from tests.services_fixtures import MakeTopic
 
 EVENTS = 200
@@ -65,4 +66,4 @@ def test_postgresql_to_nats(cli: Cli, postgres_url: str, nats_url: str) -> None:
 
 
 def test_postgresql_to_rabbitmq(cli: Cli, postgres_url: str, rabbitmq_url: str, queue: str) -> None:
-    assert_delivered_end_to_end(cli, postgres_url, rabbitmq_url, "orders", queue)
+    assert_delivered_end_to_end(cli, postgres_url, without_limit_check(rabbitmq_url), "orders", queue)

@@ -8,13 +8,18 @@ from pathlib import Path
 
 from tests.acceptance.processes import environment
 from tests.docs.test_documentation import ROOT
+from tests.rabbitmq_management import without_limit_check
 
 
 def test_orders_and_stock_agree_after_kills(
     mysql_url: str, postgres_url: str, rabbitmq_url: str, tmp_path: Path
 ) -> None:
     """Place 150 orders, of which some are out of stock and some roll back, and kill each process once."""
-    urls = {"ORDERS_DATABASE": mysql_url, "STOCK_DATABASE": postgres_url, "ORDERS_BROKER": rabbitmq_url}
+    urls = {
+        "ORDERS_DATABASE": mysql_url,
+        "STOCK_DATABASE": postgres_url,
+        "ORDERS_BROKER": without_limit_check(rabbitmq_url),
+    }
     load = ["--orders", "150", "--rate", "25", "--short", "0.2", "--refused", "0.1"]
     kills = ["--kills", "3", "--kill-every", "1.5"]
     result = subprocess.run(

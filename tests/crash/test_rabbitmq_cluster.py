@@ -19,6 +19,7 @@ from pillarbox.events.destination import Exchange
 from tests.conformance.shared_database import shared_database
 from tests.publisher_pump import OrderedPump
 from tests.rabbitmq_cluster import Cluster, rabbitmq_cluster
+from tests.rabbitmq_management import without_limit_check
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.services, pytest.mark.long, pytest.mark.timeout(400)]
@@ -62,9 +63,8 @@ def test_killing_the_leader_loses_nothing_and_recovery_takes_seconds(
     after newer ones, because it does not immediately treat the consumers of a failed node as gone.
     """
     declare(cluster, single_active=single_active)
-    consumer = Consumer(
-        "stock", database=engine, broker=cluster.url, sources=[QUEUE], settings=ConsumerSettings(workers=2)
-    )
+    url = without_limit_check(cluster.url)
+    consumer = Consumer("stock", database=engine, broker=url, sources=[QUEUE], settings=ConsumerSettings(workers=2))
 
     @consumer.on("thing.happened")
     def handle(event: Received[bytes], session: Session) -> None:

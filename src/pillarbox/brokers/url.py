@@ -27,6 +27,10 @@ TLS_OPTIONS: Final = ("ca", "cert", "key", "verify")
 """``ca``, ``cert`` and ``key`` are file paths. ``verify=no`` disables certificate verification."""
 
 
+UNTRUSTED_FIX: Final = (
+    "Add ca=FILE to the URL, where FILE is the certificate of the authority that signed the server's certificate, or"
+    " the server's own certificate if it is self-signed. The URL must use a host name that the certificate lists."
+)
 PASSWORD_FILE: Final = "password_file"
 """The option that names a file containing the password, as an alternative to a password in the URL."""
 

@@ -83,7 +83,8 @@ def read_log_state(connection: Connection) -> LogState | None:
     """Return the row of ``outbox_log``, or None if the outbox uses polling."""
     columns = f"slot, first_id, seen_id, log_position, lost, {clock.age(connection, 'read_at')}"
     rows = fetch(connection, f"SELECT {columns} FROM outbox_log WHERE singleton = 1")
-    return LogState._make([*rows[0][:-1], float(rows[0][-1])]) if rows else None
+    # The absolute age reveals a stopped reader even if the clock was set back.
+    return LogState._make([*rows[0][:-1], abs(float(rows[0][-1]))]) if rows else None
 
 
 def read_checkpoint(connection: Connection) -> Checkpoint:

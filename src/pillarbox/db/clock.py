@@ -6,10 +6,14 @@ Leases, retries and retention all use this clock, so the clocks of the applicati
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from typing import Final
 
 from sqlalchemy import Connection, DateTime, text
 
 from pillarbox.db.dialects import dialect_of
+
+TOLERANCE: Final = 1.0
+"""A stored time may be this many seconds in the future, because MySQL reads its clock when a statement starts."""
 
 
 def now(connection: Connection) -> str:
@@ -25,6 +29,20 @@ def after(connection: Connection, seconds: str) -> str:
 def age(connection: Connection, timestamp: str) -> str:
     """Return SQL for the number of seconds since ``timestamp``, which is a SQL expression."""
     return dialect_of(connection).seconds_since(timestamp)
+
+
+def is_in_future(connection: Connection, timestamp: str) -> str:
+    """Return the SQL condition that the clock was set back after it stored the current time in ``timestamp``."""
+    return f"{timestamp} > {after(connection, str(TOLERANCE))}"
+
+
+def is_leased(connection: Connection, until: str) -> str:
+    """Return the SQL condition that the lease in the columns ``until`` and ``lease_ms`` has not expired.
+
+    A lease also counts as expired if its remaining time is longer than the whole lease. That happens only if the clock
+    was set back, and a running process corrects it with its next renewal.
+    """
+    return f"({until} > {now(connection)} AND {until} <= {after(connection, f'lease_ms / 1000.0 + {TOLERANCE}')})"
 
 
 def read(connection: Connection) -> datetime:

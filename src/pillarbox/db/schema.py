@@ -224,6 +224,7 @@ outbox_relay = Table(
     outbox_metadata,
     Column("relay_id", _ascii(64, indexed=True), primary_key=True),  # The relay's unique name.
     Column("alive_until", _TIMESTAMP, nullable=False),  # Extended by each heartbeat.
+    Column("lease_ms", Integer, nullable=False),  # The duration of that extension in milliseconds.
     # The advisory lock that the relay holds while it is connected. NULL if other relays cannot detect its crash.
     Column("session_lock", BigInteger, nullable=True),
     Column("wants_partitions", Boolean, nullable=False),  # Whether this relay should get a share of the partitions.

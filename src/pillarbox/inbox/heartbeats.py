@@ -90,7 +90,7 @@ def read(connection: Connection, database: str = "") -> list[Heartbeat]:
             Heartbeat(
                 row.consumer,
                 row.instance,
-                max(0.0, (now - clock.aware(row.seen_at)).total_seconds()),
+                abs(now - clock.aware(row.seen_at)).total_seconds(),  # The clock may have been set back.
                 msgspec.json.decode(row.report, type=Report),
                 database,
             )

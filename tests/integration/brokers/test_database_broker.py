@@ -276,6 +276,15 @@ def test_a_frozen_member_is_replaced_and_can_change_nothing_when_it_continues(br
             assert broker.topics.subscriptions()[0].waiting == 2
 
 
+def test_a_frozen_member_is_replaced_after_the_clock_was_set_back(broker: Broker) -> None:
+    sent = broker.send("1", "2", key="a")
+    with broker.member() as frozen:
+        fetch(frozen, 2)
+        broker.sql("UPDATE outbox_broker_member SET renewed_at = '2999-01-01 00:00:00'")
+        with broker.member() as successor:
+            assert ids(fetch(successor, 2)) == sent
+
+
 def test_a_member_checks_an_expired_lease_before_it_handles_a_fetched_message(broker: Broker) -> None:
     sent = broker.send("1")
     with broker.member(lease=0.2) as frozen:

@@ -106,13 +106,13 @@ def test_PB_005_error_names_the_unreachable_cluster(proxied_kafka: KafkaBroker) 
     ("replicas", "needed", "acknowledged_by"),
     [(3, 2, 2), (3, 1, 1), (3, 5, 3), (2, 2, 2), (1, 2, 1), (1, None, 1), (3, None, None)],
 )
-def test_warning_is_given_only_if_a_single_replica_can_acknowledge(
+def test_warning_is_given_unless_two_replicas_are_known_to_acknowledge(
     replicas: int, needed: int | None, acknowledged_by: int | None
 ) -> None:
     brokers = tuple(range(replicas))
     seen = TopicReplication("t", {0: brokers}, {0: brokers[:1]}, needed)
     assert seen.acknowledged_by == acknowledged_by
-    assert (seen.warning() is None) == (acknowledged_by != 1)
+    assert (seen.warning() is None) == (acknowledged_by not in (1, None))
 
 
 def ids_in(url: str, *topics: str) -> dict[tuple[str, int, int], str]:

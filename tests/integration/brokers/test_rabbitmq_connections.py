@@ -1,17 +1,22 @@
-"""RabbitMQ connections to hosts that are down, frozen or stop sending heartbeats."""
+"""RabbitMQ connections to hosts that are down, frozen, full or stop sending heartbeats, and what is logged."""
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 
+import pika
 import pytest
+from pika.exceptions import ChannelClosedByBroker
 
 from pillarbox.brokers.publishing import Confirmed, Unavailable
-from pillarbox.brokers.registry import make_publisher, open_publisher
+from pillarbox.brokers.registry import make_publisher, make_source, open_publisher
+from pillarbox.errors import BrokerUnavailableError, SourceMissingError
 from pillarbox_lab.conformance.publisher_harness import message
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
+from tests.rabbitmq_management import Management
 from tests.waiting import wait_until
 
 
@@ -75,3 +80,27 @@ def test_missing_heartbeats_close_an_idle_connection(broker: RabbitBroker, caplo
         wait_until(lambda: "the connection was lost: AMQPHeartbeatTimeout" in caplog.text)
         broker.proxy.heal()
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
+
+
+def test_connection_limit_is_not_reported_as_a_missing_permission(each_rabbitmq_url: str) -> None:
+    Management.of(each_rabbitmq_url).limit_connections(0)
+    expected = r"PB-005.*has reached a connection limit.*NOT_ALLOWED.*raise the limit"
+    with pytest.raises(BrokerUnavailableError, match=expected):
+        open_publisher(each_rabbitmq_url)
+    with (
+        closing(make_source(each_rabbitmq_url, "stock", ["orders"], {})) as source,
+        pytest.raises(BrokerUnavailableError, match=expected),
+    ):
+        source.open()
+
+
+def test_pika_logs_only_the_failures_of_the_application(rabbitmq_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "pika")
+    with closing(make_source(rabbitmq_url, "stock", ["missing"], {})) as source, pytest.raises(SourceMissingError):
+        source.open()
+    with pytest.raises(BrokerUnavailableError):
+        open_publisher("amqp://127.0.0.1:1")
+    assert [record.getMessage() for record in caplog.records if record.name.startswith("pika")] == []
+    with pika.BlockingConnection(pika.URLParameters(rabbitmq_url)) as connection, pytest.raises(ChannelClosedByBroker):
+        connection.channel().queue_declare("missing", passive=True)
+    assert "NOT_FOUND" in caplog.text

@@ -1,6 +1,6 @@
 """RabbitMQ 4 drops a message from a quorum queue after 20 redeliveries by default.
 
-Queues declared by Pillarbox have no delivery limit, and consumers refuse other queues that have one.
+Queues declared by Pillarbox have no delivery limit, and consumers refuse other queues that may have one.
 """
 
 from __future__ import annotations
@@ -71,10 +71,41 @@ def test_a_queue_with_a_limit_is_refused_before_anything_is_fetched(
             start_consumer(url, queue)
         assert error.value.code == "PB-140"
     assert not channel.basic_get("explicit", auto_ack=True)[0].redelivered
-    start_consumer(url, "unlimited")
+    start_consumer(with_api(rabbitmq4_url), "unlimited")
     start_consumer(url, "classic")
     start_consumer(f"{url}&allow_delivery_limit=other,explicit", "explicit")
     assert "inequivalent" not in caplog.text  # pika would log each of the probes
+
+
+def test_a_quorum_queue_is_refused_if_its_policy_cannot_be_checked(
+    each_rabbitmq_url: str, request: pytest.FixtureRequest
+) -> None:
+    unlimited = {"x-delivery-limit": -1} if "rabbitmq4_url" in request.fixturenames else {}
+    with pika.BlockingConnection(pika.URLParameters(each_rabbitmq_url)) as connection:
+        connection.channel().queue_declare("orders", durable=True, arguments=QUORUM | unlimited)
+    url = without_api(each_rabbitmq_url)
+    with pytest.raises(PillarboxError, match=r"PB-140.*from a policy.*rabbitmq_management.*allow_delivery_limit=QUEUE"):
+        start_consumer(url, "orders")
+    start_consumer(f"{url}&allow_delivery_limit=orders", "orders")
+    start_consumer(f"{url}&allow_delivery_limit=*", "orders")
+
+
+def test_the_management_api_of_another_broker_proves_nothing(
+    rabbitmq4_url: str, rabbitmq_url: str, channel: BlockingChannel
+) -> None:
+    channel.queue_declare("orders", durable=True, arguments=QUORUM | {"x-delivery-limit": -1})
+    with pytest.raises(PillarboxError, match=r"PB-140.*does not know this queue"):
+        start_consumer(f"{rabbitmq4_url}?{with_api(rabbitmq_url).partition('?')[2]}", "orders")
+
+
+@pytest.mark.long
+def test_the_policy_of_a_new_queue_on_rabbitmq_3_is_awaited(rabbitmq_url: str) -> None:
+    """RabbitMQ 3 describes a new queue without its policy for several seconds."""
+    Management.of(rabbitmq_url).set_policy("orders", wait=False, delivery_limit=2)
+    with pika.BlockingConnection(pika.URLParameters(rabbitmq_url)) as connection:
+        connection.channel().queue_declare("orders", durable=True, arguments=QUORUM)
+    with pytest.raises(PillarboxError, match="delivery limit of 2"):
+        start_consumer(with_api(rabbitmq_url), "orders")
 
 
 def test_a_policy_decides_if_the_management_api_is_available(rabbitmq4_url: str, channel: BlockingChannel) -> None:

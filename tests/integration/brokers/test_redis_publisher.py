@@ -10,6 +10,7 @@ import pytest
 import redis
 
 from pillarbox.brokers import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown, open_publisher
+from pillarbox.brokers.redis import durability
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.errors import AccessDeniedError, BrokerMisconfiguredError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic
@@ -97,6 +98,35 @@ def test_server_without_config_is_checked_through_info_and_waitaof() -> None:
         assert_unavailable(publish(server.url), "allkeys-lru")
 
 
+def hide_from_info(monkeypatch: pytest.MonkeyPatch, field: str) -> None:
+    """Some hosted services omit fields from INFO, which Redis itself cannot be configured to do."""
+    parse = durability.parse_info
+    monkeypatch.setattr(durability, "parse_info", lambda reply: parse(reply.replace(field.encode(), b"hidden")))
+
+
+def test_hidden_eviction_policy_comes_from_the_configuration_or_else_from_the_url(
+    server: OwnRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hide_from_info(monkeypatch, "maxmemory_policy")
+    url_with_policy = f"{server.url}?maxmemory_policy=noeviction"
+    assert publish(server.url) == [Confirmed()]
+    server.client.config_set("maxmemory-policy", "allkeys-lru")
+    assert_unavailable(publish(url_with_policy), "maxmemory-policy is allkeys-lru")
+    server.client.execute_command("ACL SETUSER default -config")
+    assert_unavailable(publish(server.url), "add maxmemory_policy=noeviction")
+    assert publish(url_with_policy) == [Confirmed()]
+
+
+@pytest.mark.parametrize(("field", "option"), [("connected_slaves", "replicas=0"), ("aof_enabled", "durable=no")])
+def test_check_that_the_server_prevents_needs_an_option(
+    server: OwnRedis, monkeypatch: pytest.MonkeyPatch, field: str, option: str
+) -> None:
+    hide_from_info(monkeypatch, field)
+    with pytest.raises(BrokerMisconfiguredError, match=f"hides whether.*{option}"):
+        open_publisher(server.url, timeout=60)
+    assert publish(f"{server.url}?{option}") == [Confirmed()]
+
+
 def test_server_that_never_syncs_and_hides_it_gets_one_unconfirmed_copy() -> None:
     with (
         own_redis('rename-command CONFIG ""\nappendfsync no') as server,
@@ -134,13 +164,30 @@ def test_server_without_waitaof_must_show_that_it_syncs_before_it_replies(packag
 def test_required_replica_has_every_confirmed_event(durable: str) -> None:
     with own_redis("repl-diskless-sync-delay 0") as primary:
         url = f"{primary.url}?replicas=1&durable={durable}"
-        wait_until(lambda: "Only 0 of 1 replicas" in str(publish(url, timeout=0.5)))
+        wait_until(lambda: "has 0 replicas, but the URL requires 1" in str(publish(url, timeout=0.5)))
         assert not primary.client.exists("orders")
         with own_redis(f"replicaof 127.0.0.1 {primary.port}") as replica:
+            wait_until(lambda: primary.client.info()["connected_slaves"])
             assert set(publish(url, 100)) == {Confirmed()}
             primary.kill()
             assert_unavailable(publish(replica.url), "read-only replica")
             assert replica.client.xlen("orders") == 100
+
+
+def test_primary_with_a_replica_needs_the_replicas_option_even_after_the_replica_was_promoted(
+    server: OwnRedis, publisher: Publisher
+) -> None:
+    """In a planned failover, the old primary accepts writes for a few more seconds, and then discards them."""
+    server.client.config_set("repl-diskless-sync-delay", 0)
+    with own_redis(f"replicaof 127.0.0.1 {server.port}") as replica:
+        wait_until(lambda: replica.client.info()["master_link_status"] == "up")
+        assert_unavailable(publisher.publish([message(ORDERS)]), "Add replicas=1 to the URL")
+        replica.client.replicaof("NO", "ONE")
+        wait_until(lambda: server.client.info()["connected_slaves"] == 0)
+        assert_unavailable(publisher.publish([message(ORDERS)]), "recently had a replica")
+        assert_unavailable(publish(f"{server.url}?replicas=1"), "has 0 replicas")
+    assert not server.client.exists("orders")
+    assert publish(f"{server.url}?replicas=0") == [Confirmed()]
 
 
 def test_primary_that_becomes_a_replica_is_an_outage(server: OwnRedis, publisher: Publisher) -> None:
@@ -227,6 +274,11 @@ def test_write_that_is_applied_after_its_timeout_only_adds_duplicates(server: Ow
     assert server.streams.ids("orders") == [item.event_id for item in sent + sent[:2]]
 
 
+def test_connection_limit_is_reported_as_such(server: OwnRedis) -> None:
+    server.client.config_set("maxclients", 1)
+    wait_until(lambda: "has reached its connection limit" in str(publish(server.url)))
+
+
 # Users and TLS
 
 
@@ -266,7 +318,7 @@ def test_tls_verifies_the_server_and_sends_the_client_certificate(tmp_path: Path
         assert set(publish(f"rediss://localhost:{port}?ca={authority.ca}&{client}", 2_000)) == {Confirmed()}
         assert publish(f"rediss://127.0.0.1:{port}?verify=no&{client}") == [Confirmed()]
         for url in (f"rediss://localhost:{port}?{client}", f"rediss://127.0.0.1:{port}?ca={authority.ca}&{client}"):
-            with pytest.raises(BrokerUnavailableError, match="certificate verify failed"):
+            with pytest.raises(BrokerUnavailableError, match=r"certificate verify failed.*ca=FILE"):
                 open_publisher(url, timeout=60)
 
 

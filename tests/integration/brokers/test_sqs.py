@@ -177,6 +177,24 @@ class TestErrors:
 
 
 class TestConsuming:
+    def test_failed_deletion_does_not_block_its_key_until_the_visibility_timeout_ends(
+        self, harness: SourceHarness, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        request, failures = Client.request, [RequestError("unknown", "InternalError")] * 2
+
+        def fail_two_deletions(client: Client, operation: str, subject: str, **parameters: Any) -> dict[str, Any]:
+            if operation == "delete_message_batch" and failures:
+                raise failures.pop()
+            return request(client, operation, subject, **parameters)
+
+        monkeypatch.setattr(Client, "request", fail_two_deletions)
+        harness.send(harness.message(1, key="a"))
+        with harness.member(visibility_timeout=3_600) as member:
+            with pytest.raises(BrokerUnavailableError, match="InternalError"):
+                member.acknowledge(fetch(member, 1))
+            sent = harness.send(harness.message(2, key="a"))
+            assert ids(fetch(member, 1)) == sent
+
     def test_no_long_poll_starts_while_the_process_blocks_a_fifo_group(
         self, harness: SourceHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:

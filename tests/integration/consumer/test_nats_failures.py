@@ -17,6 +17,7 @@ from pillarbox import Consumer, FailurePolicy, Received
 from pillarbox.brokers.consuming import Source
 from pillarbox.brokers.dead_letters import DeadLetterFilter, replay, select_dead_letters
 from pillarbox.brokers.nats import source as nats_source
+from pillarbox.brokers.nats.durables import JetStreamApi
 from pillarbox.brokers.nats.url import durable_name
 from pillarbox.brokers.registry import make_source, open_dead_letters
 from pillarbox.consumer.consumer import runtime_of
@@ -135,6 +136,22 @@ def test_acknowledgments_for_a_deleted_stream_do_not_affect_its_replacement(
             member.acknowledge(old)
     with harness.member() as successor:
         assert sorted(ids(fetch(successor, 3, within=5))) == sorted(new)
+
+
+def test_nothing_is_acknowledged_if_a_recreated_stream_cannot_be_ruled_out(
+    nats: Nats, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def has_no_leader(*_: object) -> dict[str, object]:
+        return {"error": {"code": 503, "err_code": 10008, "description": "JetStream system temporarily unavailable"}}
+
+    monkeypatch.setattr(nats_source, "DURABLE_CHECK_SECONDS", 0.0)
+    harness = SourceHarness(nats)
+    harness.send(harness.message())
+    with harness.member() as member, monkeypatch.context() as patch:
+        received = fetch(member, 1)
+        patch.setattr(JetStreamApi, "_request", has_no_leader)
+        with pytest.raises(BrokerUnavailableError, match="temporarily unavailable"):
+            member.acknowledge(received)
 
 
 # Timeouts

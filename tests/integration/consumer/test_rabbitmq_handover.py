@@ -16,6 +16,7 @@ from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing
 from tests.conformance.test_consumer_rabbitmq import Rabbit
+from tests.rabbitmq_management import without_limit_check
 
 KEYS, EVENTS = 5, 200
 
@@ -36,7 +37,7 @@ def test_the_successor_of_a_stopped_consumer_keeps_the_order_of_each_key(
     sent, some_applied = threading.Event(), threading.Event()
 
     def make_consumer(name: str) -> Consumer:
-        consumer = harness.consumer("stock", sources=["things"])
+        consumer = harness.consumer("stock", sources=["things"], broker=without_limit_check(each_rabbitmq_url))
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing]) -> None:

@@ -95,6 +95,19 @@ def test_new_member_gets_a_key_only_after_its_owner_has_released_it(harness: Sou
             assert not any(first.owns(incoming) for incoming in received if incoming.key in taken_over)
 
 
+def test_frozen_member_loses_its_entries_after_the_clock_was_set_back(harness: SourceHarness, server: OwnRedis) -> None:
+    sent, state_key = send(harness, 3), group_state_key(harness.source, harness.consumer)
+    with harness.member(lease=60, timeout=60) as frozen:
+        fetch(frozen, 3)
+        for name, value in server.client.hgetall(state_key).items():
+            if name.startswith(b"member:"):  # Each stored time is now an hour in the future.
+                stored_time, *rest = value.split()
+                server.client.hset(state_key, name, b" ".join([b"%d" % (int(stored_time) + 3_600_000), *rest]))
+        assert subscription(harness).members == 0
+        with harness.member(**STEADY) as other:
+            assert ids(fetch(other, 3)) == sent
+
+
 def test_frozen_member_loses_its_entries_and_later_resumes_at_the_oldest_unacknowledged_one(
     harness: SourceHarness,
 ) -> None:

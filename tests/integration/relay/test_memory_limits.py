@@ -19,6 +19,7 @@ from pillarbox import Event, Outbox, sqlite_engine
 from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_event
+from tests.rabbitmq_management import without_limit_check
 from tests.waiting import wait_until
 
 MIB = 1 << 20
@@ -59,7 +60,7 @@ def test_events_that_together_exceed_the_memory_limit_are_published_and_consumed
     pillarbox = [sys.executable, "-m", "pillarbox"]
     relay = [*pillarbox, "relay", "--database", database, "--broker", broker, "--until-empty", "--timeout", "90"]
     subprocess.run(relay, preexec_fn=limit_memory(RELAY_LIMIT), check=True, timeout=120)
-    (tmp_path / "stock.py").write_text(MODULE.format(database=database, broker=rabbitmq_url))
+    (tmp_path / "stock.py").write_text(MODULE.format(database=database, broker=without_limit_check(rabbitmq_url)))
     environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
     consumer = subprocess.Popen(
         [*pillarbox, "consume", "stock:consumer"], preexec_fn=limit_memory(CONSUMER_LIMIT), env=environment

@@ -69,8 +69,9 @@ def test_relay_without_a_partition_exits_when_the_whole_outbox_is_empty(
     owner = ManualRelay(store(harness, "a")).enter()
     for number in range(1, PARTITIONS):  # one relay for each partition, so that the last one by name has none
         harness.execute(
-            "INSERT INTO outbox_relay (relay_id, alive_until, wants_partitions, version, host, started_at)"
-            f" SELECT 'b{number:02d}', alive_until, wants_partitions, version, host, started_at FROM outbox_relay"
+            "INSERT INTO outbox_relay (relay_id, alive_until, lease_ms, wants_partitions, version, host, started_at)"
+            f" SELECT 'b{number:02d}', alive_until, lease_ms, wants_partitions, version, host, started_at"
+            " FROM outbox_relay"
             " WHERE relay_id = 'a'"
         )
     last = RelayLoop(store(harness, "z"), broker, settings(60.0))

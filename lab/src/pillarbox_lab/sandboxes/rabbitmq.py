@@ -170,6 +170,9 @@ class RabbitSandbox:
 def sandbox(url: str, reservation: Reservation) -> Iterator[RabbitSandbox]:
     """Create an exchange and its audit stream. On exit, delete them and all queues that belong to them."""
     parsed = parse_rabbitmq_url(url, connect_timeout=5.0)
+    # The lab declares its own queues without a delivery limit, and must also work without the management API.
+    if "allow_delivery_limit=" not in url:
+        url += f"{'&' if '?' in url else '?'}allow_delivery_limit=*"
     sandbox = RabbitSandbox(url, reservation.name, parsed, ManagementClient(parsed))
     connected = False
     try:

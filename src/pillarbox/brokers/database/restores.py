@@ -57,7 +57,7 @@ class RestoreDetector:
             try:
                 self.outbox.write(partial(self._store, count=total))
             except BrokerUnavailableError as error:  # A later batch tries again. The relay reports database outages.
-                _log.debug("the broker's message count was not stored: %s", error)
+                _log.warning("the broker's message count, which detects a restore, was not stored: %s", error)
             self._store_at = time.monotonic() + _STORE_INTERVAL
 
     def _store(self, connection: Connection, count: int, change: str = "") -> None:

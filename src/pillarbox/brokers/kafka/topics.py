@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from contextlib import closing
 from typing import Any, Final, NamedTuple
 
-from confluent_kafka import KafkaError, KafkaException, TopicCollection
+from confluent_kafka import KafkaError, KafkaException, TopicCollection, Uuid
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType, TopicMetadata  # type: ignore[attr-defined]
 
 from pillarbox.brokers.kafka.client import NO_SUCH_TOPIC, KafkaClients
@@ -63,8 +63,13 @@ class TopicReplication(NamedTuple):
         return None if self.min_in_sync is None else min(self.min_in_sync, self.replication_factor)
 
     def warning(self) -> str | None:
-        """Return a warning if a single replica can acknowledge a message, or else None."""
-        if self.acknowledged_by is None or self.acknowledged_by > 1:
+        """Return a warning if a single replica can acknowledge a message or if that is unknown, or else None."""
+        if self.acknowledged_by is None:
+            return (
+                f"the {MIN_IN_SYNC} of topic {self.topic!r} could not be read. If it is 1, acknowledged events can be"
+                " lost with one disk. Grant this user DESCRIBE_CONFIGS on the topic."
+            )
+        if self.acknowledged_by > 1:
             return None
         if self.replication_factor <= 1:
             return (
@@ -287,6 +292,7 @@ _REJECTIONS: Final = {  # error code: (message, whether the rejection is permane
 # Recreated topics
 
 TOPIC_ID_CHECK_SECONDS: Final = 5.0
+_NO_TOPIC_ID: Final = str(Uuid(0, 0))
 
 
 class TopicIdMonitor:
@@ -320,6 +326,12 @@ class TopicIdMonitor:
             for name, future in self._futures.items():
                 if future.exception() is None:  # otherwise the topic is missing or the cluster is unavailable
                     topic_id = str(future.result().topic_id)
+                    if topic_id == _NO_TOPIC_ID and name not in self._ids:
+                        _log.warning(
+                            "the broker reports no ID for topic %r, so a consumer cannot detect that the topic was"
+                            " recreated. Stop the consumers before you delete it, or use Kafka 2.8 or later",
+                            name,
+                        )
                     if self._ids.setdefault(name, topic_id) != topic_id:
                         self._ids[name] = topic_id
                         recreated.add(name)

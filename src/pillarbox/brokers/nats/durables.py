@@ -127,8 +127,10 @@ class JetStreamApi:
         return Durable(stream, name, source, ack_wait, response.get("created", ""))
 
     async def created_at(self, stream: str, durable: str) -> str | None:
-        """Return the durable's creation time, or None if it does not exist or the server reports an error."""
+        """Return the durable's creation time, or None if it does not exist. Raise BrokerUnavailableError otherwise."""
         response = await self._request(f"CONSUMER.INFO.{stream}.{durable}")
+        if "error" in response and _error_code(response) not in (_NO_STREAM, _NO_CONSUMER):
+            raise BrokerUnavailableError(f"NATS did not describe the consumer {durable!r}: {response['error']}.")
         return response.get("created")
 
     async def _request(self, subject: str, request: object = None) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from typing import Any, Final
 import nats.errors
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.url import UNTRUSTED_FIX
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, PillarboxError
 
 CLIENT_ERRORS: Final = (nats.errors.Error, OSError, asyncio.TimeoutError)
@@ -91,7 +92,12 @@ def translate_connect_error(error: BaseException, redacted_url: str) -> Pillarbo
     if "certificate" in text.lower() or "ssl" in text.lower() or "tls" in text.lower():
         return BrokerUnavailableError(
             f"NATS at {redacted_url}: the TLS handshake failed: {text}.",
-            fix="Set ca=FILE to the authority that signed the server's certificate, and use the host name in it.",
+            fix=UNTRUSTED_FIX,
+        )
+    if "connections exceeded" in text.lower():
+        return BrokerUnavailableError(
+            f"NATS at {redacted_url} has reached a connection limit: {text}.",
+            fix="Close unused connections, or raise max_connections for the server or the account.",
         )
     return BrokerUnavailableError(f"NATS at {redacted_url} does not answer: {text}.")
 

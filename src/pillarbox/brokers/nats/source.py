@@ -12,7 +12,6 @@ import asyncio
 import json
 import time
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final, Literal, get_args
 
@@ -197,14 +196,14 @@ class NatsSource(ThreadedSource):
         return self._durable_created_at[delivery.stream, delivery.durable] == delivery.durable_created
 
     async def _refresh_creation_times(self, connection: Connection, deliveries: Sequence[NatsDelivery]) -> None:
-        """Check for recreated durables. Pulling also detects them, but a member with a full buffer does not pull."""
-        api = JetStreamApi(connection, self._url, self.timeout / 10)
+        """Check for recreated durables. Pulling also detects them, but a member with a full buffer does not pull.
+
+        If the check fails, nothing is acknowledged. The server redelivers the messages, and the inbox skips them.
+        """
+        api = JetStreamApi(connection, self._url, self.timeout / 2)
         for durable in {(delivery.stream, delivery.durable) for delivery in deliveries}:
             if time.monotonic() - self._durable_checked_at.get(durable, 0.0) >= DURABLE_CHECK_SECONDS:
-                with suppress(PillarboxError, *CLIENT_ERRORS):  # acknowledge even if this check fails
-                    self._durable_created_at[durable] = (
-                        await api.created_at(*durable) or self._durable_created_at[durable]
-                    )
+                self._durable_created_at[durable] = await api.created_at(*durable) or self._durable_created_at[durable]
                 self._durable_checked_at[durable] = time.monotonic()
 
     # Subscribing

@@ -18,6 +18,7 @@ from pika.exceptions import (
 )
 
 from pillarbox.brokers.publishing import Rejected
+from pillarbox.brokers.url import UNTRUSTED_FIX
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, PillarboxError
 from pillarbox.events.message import Message
 
@@ -65,13 +66,16 @@ def classify_channel_close(error: ChannelClosedByBroker, message: Message) -> Re
     return Rejected(text, permanent=error.reply_code in _PERMANENT)
 
 
-_UNTRUSTED_FIX: Final = (
-    "Set ca=FILE to the authority that signed the broker's certificate, and use the host name in that certificate."
-)
 _HANDSHAKE_FIX: Final = "Check that this is the port for TLS (usually 5671), and the URL's cert and key."
 
 
 def translate_connect_error(error: BaseException, redacted_url: str) -> PillarboxError:
+    # pika guesses the cause from the step at which the broker closed the connection, so check the broker's text first.
+    if "connection limit" in (text := describe_error(error).removeprefix("ProbableAccessDeniedError: ")):
+        return BrokerUnavailableError(
+            f"RabbitMQ at {redacted_url} has reached a connection limit: {text}.",
+            fix="Close unused connections, or raise the limit of the virtual host, the user or the node.",
+        )
     if isinstance(error, ProbableAuthenticationError):
         return AccessDeniedError(
             f"RabbitMQ at {redacted_url} refused the user name or password: {describe_error(error)}."
@@ -87,7 +91,7 @@ def translate_connect_error(error: BaseException, redacted_url: str) -> Pillarbo
         untrusted = isinstance(cause, ssl.SSLCertVerificationError)
         return BrokerUnavailableError(
             f"RabbitMQ at {redacted_url}: the TLS handshake failed: {describe_error(error)}.",
-            fix=_UNTRUSTED_FIX if untrusted else _HANDSHAKE_FIX,
+            fix=UNTRUSTED_FIX if untrusted else _HANDSHAKE_FIX,
         )
     if isinstance(cause, (StreamLostError, IncompatibleProtocolError)) and not redacted_url.startswith("amqps:"):
         return BrokerUnavailableError(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import re
 import time
 import urllib.error
@@ -18,11 +17,10 @@ from urllib.parse import quote, urlsplit
 from pika.exceptions import ChannelClosedByBroker
 
 from pillarbox.brokers.rabbitmq.connection import Connection
-from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
+from pillarbox.brokers.rabbitmq.url import ALL_QUEUES, RabbitUrl, parse_rabbitmq_url
 from pillarbox.brokers.url import format_host, open_url
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, DeliveryLimitError, PillarboxError
 from pillarbox.events.destination import Destination
-from pillarbox.logs import get_logger
 
 # Delivery limits
 #
@@ -88,13 +86,17 @@ _TLS_PORT: Final = 15671
 
 
 class QueueInfo(NamedTuple):
-    """Describes a queue. ``members`` is its number of replicas. ``warnings`` explain how it can lose messages."""
+    """Describes a queue. ``members`` is its number of replicas. ``warnings`` explain how it can lose messages.
+
+    ``policy_known`` is False if the warnings do not cover the queue's policy, because RabbitMQ has not reported it.
+    """
 
     name: str
     type: str  # classic, quorum or stream
     durable: bool
     members: int
     warnings: tuple[str, ...]
+    policy_known: bool = True
 
 
 class DestinationInfo(NamedTuple):
@@ -180,7 +182,13 @@ def _inspect_queue(api: ManagementApi, name: str) -> QueueInfo | None:
         return None
     kind = queue.get("type") or queue["arguments"].get("x-queue-type", "classic")
     members = len(queue.get("members", ())) or 1
-    return QueueInfo(name, kind, bool(queue["durable"]), members, tuple(_queue_warnings(queue, kind, members)))
+    warnings = tuple(_queue_warnings(queue, kind, members))
+    return QueueInfo(name, kind, bool(queue["durable"]), members, warnings, _has_policy_information(queue))
+
+
+def _has_policy_information(queue: Mapping[str, Any]) -> bool:
+    """RabbitMQ 3 reports policies only with a queue's statistics, which a new queue lacks for several seconds."""
+    return "effective_policy_definition" in queue
 
 
 def _queue_warnings(queue: Mapping[str, Any], kind: str, members: int) -> Iterator[str]:
@@ -234,10 +242,10 @@ def _topic_pattern_matches(pattern: tuple[str, ...], words: tuple[str, ...]) -> 
 
 
 class ManagementApi:
-    """Reads from the management API of one virtual host."""
+    """Reads from the management API of one virtual host. Its default host is ``node``, or else the first node."""
 
-    def __init__(self, url: RabbitUrl, deadline: float) -> None:
-        node = url.nodes[0]
+    def __init__(self, url: RabbitUrl, deadline: float, node: Any = None) -> None:
+        node = node or url.nodes[0]
         address = urlsplit(url.management or _default_address(node))
         credentials = f"{node.credentials.username}:{node.credentials.password}"
         self._authorization = f"Basic {b64encode(credentials.encode()).decode()}"
@@ -255,7 +263,7 @@ class ManagementApi:
         # Try without statistics first, because they are several seconds old. Older versions of RabbitMQ report the
         # policy only together with the statistics.
         queue = self._get(f"queues/{self._vhost}/{quote(name, safe='')}?disable_stats=true")
-        return queue if queue is None or "effective_policy_definition" in queue else self.get("queues", name)
+        return queue if queue is None or _has_policy_information(queue) else self.get("queues", name)
 
     def queue_history(self, name: str) -> Any:
         """Describe a queue with samples of its length and deliveries. RabbitMQ keeps those for ten minutes."""
@@ -298,7 +306,8 @@ class ManagementApi:
     def _unavailable_error(self, reason: str) -> BrokerUnavailableError:
         return BrokerUnavailableError(
             f"RabbitMQ's management API at {self._base_url} does not answer: {reason}.",
-            fix="Run `rabbitmq-plugins enable rabbitmq_management`, or set its address: ?management=http://host:15672",
+            fix="Run `rabbitmq-plugins enable rabbitmq_management` or use a `-management` Docker image, and open the"
+            " API's port. If the API has another address, add ?management=http://host:15672 to the broker URL.",
         )
 
 
@@ -307,16 +316,13 @@ def _default_address(node: Any) -> str:
     return f"https://{host}:{_TLS_PORT}" if node.ssl_options else f"http://{host}:{_PORT}"
 
 
-_log = get_logger("pillarbox.consumer")
-
 # Checking a consumer's queues
 
 _API_TIMEOUT_SECONDS: Final = 10.0
-_SHORT_API_TIMEOUT_SECONDS: Final = 1.0
-"""The timeout for the management API when `_probe_queue` found no delivery limit and only policies remain to check.
-
-It is short, so that an unreachable API does not delay every start of the consumer.
-"""
+_STATISTICS_TIMEOUT_SECONDS: Final = 20.0
+_STATISTICS_POLL_SECONDS: Final = 0.5
+_LIMIT_RISK: Final = "RabbitMQ counts a delivery each time a consumer stops, and drops messages that exceed the limit."
+_SKIP_CHECK_FIX: Final = "To skip this check for a queue that has no limit, add ?allow_delivery_limit=QUEUE instead."
 
 _MAX_PROBE_ROUNDS: Final = 20
 _PROBE_ARGUMENTS: Final = {
@@ -328,9 +334,7 @@ _MISMATCH: Final = re.compile(r"PRECONDITION_FAILED - inequivalent arg '([\w-]{1
 _CURRENT_VALUE: Final = re.compile(r"none|'(.{0,255})'|the value '(.{0,255})' of type '(\w{1,20})'")
 
 
-async def refuse_delivery_limits(
-    connection: Connection, url: RabbitUrl, queues: Iterable[str], *, accepted: Mapping[str, str] | None = None
-) -> Mapping[str, str]:
+async def refuse_delivery_limits(connection: Connection, url: RabbitUrl, queues: Iterable[str]) -> None:
     """Refuse to read from queues that have a delivery limit. Call this before fetching any message.
 
     A quorum queue counts a delivery whenever a connection closes with unacknowledged messages, and drops a message once
@@ -341,45 +345,54 @@ async def refuse_delivery_limits(
         connection: An open connection to the queues' virtual host.
         url: The broker URL. Queues named in its option ``allow_delivery_limit`` are not checked.
         queues: The names of existing queues.
-        accepted: The return value of the previous call. That call accepted a limit only if a policy removed the
-            limit. If the management API is unavailable and the limit has not changed, assume that the policy still
-            applies, so that the consumer can reconnect.
-
-    Returns:
-        For each queue, a description of the limit that would apply without policies, or an empty string if there is
-        none. Pass this mapping as ``accepted`` in the next call.
 
     Raises:
-        DeliveryLimitError: A queue has a limit, or may have RabbitMQ 4's default limit (PB-140).
+        DeliveryLimitError: A queue has a limit, or its limit cannot be checked (PB-140).
     """
-    version = connection.version
-    probed = {name: await _probe_queue(connection, name) for name in queues if name not in url.allow_delivery_limit}
-    limits = {name: _describe_limit(queue, version) for name, queue in probed.items()}
-    problems = {name: "" if accepted and accepted.get(name) == limit else limit for name, limit in limits.items()}
-    # Only the management API knows the policies, which can both set and remove a limit.
-    candidates = [name for name, queue in probed.items() if queue.get("type") != "classic"]
-    seconds = _API_TIMEOUT_SECONDS if any(problems.values()) else _SHORT_API_TIMEOUT_SECONDS
-    api, api_error = ManagementApi(url, time.monotonic() + seconds), ""
-    for name in sorted(candidates, key=lambda name: not problems[name]):  # queues with a problem come first
+    for name in queues:
+        if url.allow_delivery_limit & {name, ALL_QUEUES}:
+            continue
+        queue = await _probe_queue(connection, name)
+        if queue.get("type") == "classic":
+            continue
+        # Only the management API knows the policies, which can both set and remove a limit.
+        subject = f"The queue {name!r} at {url.redacted}"
         try:
-            if queue := await asyncio.to_thread(api.queue, name):
-                problems[name] = _describe_limit(queue, version)
+            queue = await _read_queue_with_policy(connection, url, name)
         except PillarboxError as error:
-            _log.debug("the policies of the queue %r were not checked: %s", name, error.message)
-            api_error = f" Policies could not be checked: {error.message}"
-        if problems[name]:
+            limit = _describe_limit(queue, connection.version)
             raise DeliveryLimitError(
-                f"The queue {name!r} at {url.redacted} {problems[name]}. RabbitMQ counts a delivery each time a "
-                f"consumer stops or dead letters are listed, and drops messages that exceed the limit.{api_error}"
+                f"{subject} {limit or 'may get a delivery limit from a policy'}. {_LIMIT_RISK} Policies could not be"
+                f" checked: {error.message}",
+                fix=None if limit and "error" not in queue else f"{error.how_to_fix} {_SKIP_CHECK_FIX}",
+            ) from error
+        if limit := _describe_limit(queue, connection.version):
+            raise DeliveryLimitError(f"{subject} {limit}. {_LIMIT_RISK}")
+
+
+async def _read_queue_with_policy(connection: Connection, url: RabbitUrl, name: str) -> Any:
+    """Describe an existing queue. This asks the connection's node, because the cluster's other nodes may be down."""
+    give_up_at = time.monotonic() + _STATISTICS_TIMEOUT_SECONDS
+    while time.monotonic() < give_up_at:
+        api = ManagementApi(url, time.monotonic() + _API_TIMEOUT_SECONDS, connection.raw.params)
+        if (queue := await asyncio.to_thread(api.queue, name)) is None:
+            raise BrokerUnavailableError(
+                "The management API does not know this queue (HTTP 404).",
+                fix="Add the address of this broker's API to the broker URL, as in ?management=http://host:15672.",
             )
-    return limits
+        if _has_policy_information(queue):
+            return queue
+        await asyncio.sleep(_STATISTICS_POLL_SECONDS)
+    raise BrokerUnavailableError(
+        f"The management API did not report the queue's policy within {_STATISTICS_TIMEOUT_SECONDS:g} s.",
+        fix="Set management_agent.disable_metrics_collector = false in RabbitMQ's configuration.",
+    )
 
 
 def _describe_limit(queue: Mapping[str, Any], version: str) -> str:
     """Describe the queue's delivery limit, or return an empty string if it has none."""
     if "error" in queue:
-        unknown = f"may have a delivery limit (its arguments could not be read: {queue['error']})"
-        return unknown if has_default_limit(version) else ""
+        return f"may have a delivery limit (its arguments could not be read: {queue['error']})"
     limit = delivery_limit(queue, version) if queue.get("type") == "quorum" else None
     return "" if limit is None else f"has a delivery limit of {limit}"
 
@@ -416,17 +429,9 @@ async def _probe_queue(connection: Connection, name: str) -> dict[str, Any]:
 async def _redeclare_queue(connection: Connection, name: str, arguments: Mapping[str, Any]) -> str:
     """Return RabbitMQ's error message, or an empty string if it accepts the declaration."""
     channel = await connection.channel()
-    pika_log = logging.getLogger("pika.channel")  # noqa: TID251 - pika logs each of these expected errors
-
-    def is_unrelated(record: logging.LogRecord) -> bool:
-        return not isinstance(record.args, tuple) or channel.raw not in record.args
-
-    pika_log.addFilter(is_unrelated)
     try:
         await channel.call(channel.raw.queue_declare, name, durable=True, arguments=arguments)
     except ChannelClosedByBroker as error:
         return str(error.reply_text)
-    finally:
-        pika_log.removeFilter(is_unrelated)
     channel.raw.close()
     return ""

@@ -135,7 +135,6 @@ class RabbitSource(ThreadedSource):
         self._source_by_queue |= {name: name for name in sources}
         self._consumer_queues = ConsumerQueues(self._url, consumer)
         self._max_properties_bytes = MAX_PROPERTIES
-        self._checked_delivery_limits: Mapping[str, str] = {}  # by queue, as last returned by `refuse_delivery_limits`
         self._generation = 0  # incremented for each channel, because delivery tags are only valid on their own channel
         self._tags = DeliveryTags()
         self._connection: Connection | None = None
@@ -192,9 +191,7 @@ class RabbitSource(ThreadedSource):
         await self._consumer_queues.declare(consumer_queues)
         self._connection = self._connection or await self._connect()
         self._max_properties_bytes = self._connection.raw.params.frame_max - PROPERTIES_OVERHEAD
-        self._checked_delivery_limits = await refuse_delivery_limits(
-            self._connection, self._url, self._source_by_queue, accepted=self._checked_delivery_limits
-        )
+        await refuse_delivery_limits(self._connection, self._url, set(self._source_by_queue.values()))
         self._channel = channel = await self._connection.channel()
         self._generation += 1
         self._tags = DeliveryTags()

@@ -25,6 +25,7 @@ from pillarbox.errors import InvalidUrlError
 EXAMPLE: Final = "amqp://user:password@host:5672/vhost"
 OPTIONS: Final = ("heartbeat", "declare", "management", "allow_delivery_limit", PASSWORD_FILE, *TLS_OPTIONS)
 QUEUE_TYPES: Final = ("quorum", "classic")
+ALL_QUEUES: Final = "*"  # a value of allow_delivery_limit
 DEFAULT_HEARTBEAT: Final = 15
 """In seconds. An idle connection detects a dead peer after about two heartbeats. Publishing has its own timeout."""
 
@@ -72,8 +73,8 @@ class RabbitUrl(NamedTuple):
         redacted: The URL without credentials and options, for errors and logs.
         declare: If set, the publisher creates a missing exchange, and a queue of this type. None creates nothing.
         management: The address of the management API, or None for the default address.
-        allow_delivery_limit: The queues that a consumer may read although they have a delivery limit. Such queues are
-            otherwise refused, because RabbitMQ drops a message that it has redelivered too often.
+        allow_delivery_limit: The queues that a consumer reads without checking their delivery limit, or ``*`` for all.
+            RabbitMQ drops a message that it has redelivered more often than that limit.
     """
 
     nodes: Nodes

@@ -12,7 +12,7 @@ import redis
 from pillarbox.brokers import url as urls
 from pillarbox.errors import AccessDeniedError, BrokerMisconfiguredError, BrokerUnavailableError, InvalidUrlError
 
-OPTIONS: Final = ("durable", "replicas", *urls.TLS_OPTIONS, urls.PASSWORD_FILE)
+OPTIONS: Final = ("durable", "replicas", "maxmemory_policy", *urls.TLS_OPTIONS, urls.PASSWORD_FILE)
 _EXAMPLE: Final = "redis://user:password@localhost:6379/0"
 
 Command = Sequence[str | bytes | int]
@@ -23,7 +23,8 @@ class RedisUrl:
 
     Attributes:
         durable: Whether a write counts only after the server has synced it to disk.
-        replicas: The number of replicas that must also have a write.
+        replicas: The number of replicas that must also have a write. None allows only a server without replicas.
+        maxmemory_policy: The eviction policy to assume if the server does not report it.
     """
 
     def __init__(self, url: str) -> None:
@@ -35,7 +36,9 @@ class RedisUrl:
                 fix="Use one address that always leads to the primary.",
             )
         self.database = _parse_number(parts.path or "0", "database")
-        self.replicas = _parse_number(parts.options.get("replicas", "0"), "replicas option")
+        replicas = parts.options.get("replicas")
+        self.replicas = None if replicas is None else _parse_number(replicas, "replicas option")
+        self.maxmemory_policy = parts.options.get("maxmemory_policy")
         self.durable = urls.parse_bool_option(parts, "durable", default=True)
         self._password = urls.load_password(parts)
         if parts.scheme == "rediss":
@@ -139,6 +142,11 @@ class RedisClient:
         if isinstance(error, redis.ResponseError):
             fix = "Correct the problem that the server reports. Committed events wait in the outbox."
             return BrokerUnavailableError(f"{self.name} refused a command: {text}.", fix=fix)
+        if "certificate verify failed" in text:  # redis-py keeps only the text of the TLS error.
+            return BrokerUnavailableError(f"{self.name}: the TLS handshake failed: {text}.", fix=urls.UNTRUSTED_FIX)
+        if "max number of clients" in text:
+            fix = "Close unused connections, or raise the server's maxclients."
+            return BrokerUnavailableError(f"{self.name} has reached its connection limit: {text}.", fix=fix)
         return BrokerUnavailableError(f"{self.name} is unavailable: {text}.")
 
     def _require_supported_server(self, info: Mapping[str, str]) -> None:

@@ -13,9 +13,11 @@ from typing import Any, Final, NamedTuple
 
 from pillarbox.brokers.redis.client import Command, RedisClient, RedisUrl, parse_info, to_dict
 from pillarbox.errors import BrokerUnavailableError
+from pillarbox.wording import counted
 
 _ACCEPT_LOSS: Final = "To accept that a crash of the server loses events, add durable=no to the URL."
 _SYNC_ALWAYS: Final = "CONFIG SET appendonly yes appendfsync always no-appendfsync-on-rewrite no"
+_CONFIG_NAMES: Final = ("appendfsync", "no-appendfsync-on-rewrite", "proto-max-bulk-len", "maxmemory-policy")
 
 
 class ServerSettings(NamedTuple):
@@ -30,6 +32,11 @@ class ServerSettings(NamedTuple):
         """The size of the largest value that the server accepts. A larger one makes it close the connection."""
         return int(self.config.get("proto-max-bulk-len", 512 * 1024 * 1024))
 
+    @property
+    def maxmemory_policy(self) -> str | None:
+        """The eviction policy, or None if the server hides it."""
+        return self.info.get("maxmemory_policy") or self.config.get("maxmemory-policy")
+
 
 class Problem(NamedTuple):
     """A reason not to write to a server, and the remedy."""
@@ -41,7 +48,7 @@ class Problem(NamedTuple):
 def read_settings(client: RedisClient, deadline: float | None = None) -> ServerSettings:
     """Read the server's current settings. A command that the server has refused is not sent again."""
     optional: dict[str, Command] = {
-        "CONFIG": ("CONFIG", "GET", "appendfsync", "no-appendfsync-on-rewrite", "proto-max-bulk-len"),
+        "CONFIG": ("CONFIG", "GET", *_CONFIG_NAMES),
         "WAITAOF": ("WAITAOF", 0, 0, 1),
     }
     names = [name for name in optional if name not in client.refused_commands]
@@ -55,21 +62,59 @@ def read_settings(client: RedisClient, deadline: float | None = None) -> ServerS
     return ServerSettings(parse_info(info), config, has_waitaof="WAITAOF" in accepted)
 
 
-def find_problems(settings: ServerSettings, *, durable: bool) -> Iterator[Problem]:
+def find_problems(settings: ServerSettings, url: RedisUrl) -> Iterator[Problem]:
     """Yield the settings that could lose a confirmed entry, or that prevent its confirmation."""
-    info, config = settings.info, settings.config
-    if info.get("role") == "slave":
+    if settings.info.get("role") == "slave":
         yield Problem("the server is a read-only replica", "Use the address of the primary.")
         return
+    yield from _check_eviction(settings.maxmemory_policy or url.maxmemory_policy)
+    yield from _check_replicas(settings.info, url.replicas)
+    if url.durable:
+        yield from _check_persistence(settings)
+
+
+def _check_eviction(policy: str | None) -> Iterator[Problem]:
+    if policy is None:
+        yield Problem(
+            "the server hides its maxmemory-policy, so it may evict whole streams",
+            "Turn off eviction in your provider's settings, and then add maxmemory_policy=noeviction to the URL.",
+        )
     # The volatile-* policies only evict keys that have an expiry time, and Pillarbox sets none.
-    policy = info.get("maxmemory_policy", "unknown")
-    if policy != "noeviction" and not policy.startswith("volatile-"):
+    elif policy != "noeviction" and not policy.startswith("volatile-"):
         text = f"maxmemory-policy is {policy}, so the server can evict whole streams"
         yield Problem(text, _describe_change("CONFIG SET maxmemory-policy noeviction"))
-    if not durable:
+
+
+def _check_replicas(info: Mapping[str, str], required: int | None) -> Iterator[Problem]:
+    connected = int(info["connected_slaves"]) if "connected_slaves" in info else None
+    if required is not None:
+        if connected is not None and connected < required:
+            text = f"the server has {counted(connected, 'replica')}, but the URL requires {required}"
+            yield Problem(text, "Start the replicas, or lower the URL's replicas option.")
         return
+    if connected is None:
+        state = "hides whether it has replicas"
+    elif connected:
+        state = f"has {counted(connected, 'replica')}"
+    elif info.get("repl_backlog_active") == "1":
+        # During a failover, the old primary has no replica but still accepts writes, which it later discards. It keeps
+        # its replication backlog for repl-backlog-ttl, an hour by default.
+        state = "recently had a replica"
+    else:
+        return
+    yield Problem(
+        f"the server {state}, so a failover can lose confirmed events",
+        f"Add replicas={connected or 1} to the URL, so that each event waits for the replicas that can become the"
+        " primary. To accept that a failover loses events, add replicas=0.",
+    )
+
+
+def _check_persistence(settings: ServerSettings) -> Iterator[Problem]:
+    info, config = settings.info, settings.config
     fix = f"{_describe_change(_SYNC_ALWAYS)} {_ACCEPT_LOSS}"
-    if info.get("aof_enabled") != "1":
+    if "aof_enabled" not in info:
+        yield Problem("the server hides whether appendonly is on, so a crash may lose confirmed events", _ACCEPT_LOSS)
+    elif info["aof_enabled"] != "1":
         yield Problem("appendonly is off, so a crash loses confirmed events", fix)
     elif config.get("appendfsync") == "no":
         yield Problem("appendfsync is no, so the server does not sync its writes to disk", fix)
@@ -92,7 +137,7 @@ def wait_commands(url: RedisUrl, settings: ServerSettings, deadline: float) -> l
     """Return the commands, none or one, that wait until the connection's earlier writes are durable."""
     milliseconds = max(1, int((deadline - time.monotonic()) * 800))  # This leaves time for the reply.
     if url.durable and settings.has_waitaof:
-        return [("WAITAOF", 1, url.replicas, milliseconds)]
+        return [("WAITAOF", 1, url.replicas or 0, milliseconds)]
     return [("WAIT", url.replicas, milliseconds)] if url.replicas else []
 
 
@@ -105,7 +150,7 @@ def require_durable(client: RedisClient, replies: list[Any]) -> None:
                 f"{client.name} did not sync its writes to disk in time.",
                 fix="Set appendfsync to always, and check the server's disk.",
             )
-        if replicas < client.url.replicas:
+        if replicas < (client.url.replicas or 0):
             raise BrokerUnavailableError(
                 f"Only {replicas} of {client.url.replicas} replicas of {client.name} confirmed the writes in time.",
                 fix="Start the replicas and turn on their appendonly setting, or lower the URL's replicas option.",

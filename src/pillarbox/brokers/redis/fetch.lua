@@ -11,7 +11,7 @@
 -- therefore handle the same entries in the same order, and the inbox lets only one of them apply each entry.
 --
 -- The state is a hash with these fields:
---   member:<name>      when the member's lease expires, in Unix milliseconds
+--   member:<name>      when the member last renewed its lease, in Unix milliseconds, and the lease's duration
 --   partition-<digit>  the member that owns the partition
 --   started            when the consumer first started, in Unix milliseconds
 --   last               the ID of the last entry that was assigned to a partition
@@ -35,6 +35,13 @@ local function to_table(list)
   local result = {}
   for index = 1, #list, 2 do result[list[index]] = list[index + 1] end
   return result
+end
+
+-- The absolute value ends a dead member's lease even if the server's clock was set back.
+local function remaining_lease(value)
+  if not value then return 0 end
+  local renewed_at, duration = value:match('(%d+) (%d+)')
+  return duration - math.abs(now - renewed_at)
 end
 
 local function spend_budget(fields)
@@ -122,15 +129,15 @@ if state.last ~= last then
 end
 
 -- 3. Renew the lease, and remove expired members. An idle member only writes a few times per lease.
-if tonumber(state[member] or 0) - now < lease * 0.8 then
-  state[member] = now + lease
-  redis.call('HSET', state_key, member, string.format('%.0f', now + lease))
+if remaining_lease(state[member]) < lease * 0.8 then
+  state[member] = string.format('%.0f %.0f', now, lease)
+  redis.call('HSET', state_key, member, state[member])
   -- A new consumer waits before it trims old entries, because other consumers may be starting for the first time too.
   if keep >= 0 and now - state.started >= keep then trim(groups) end
 end
 local members, is_live = {}, {}
 for name, value in pairs(state) do
-  if name:match('^member:') and tonumber(value) > now then
+  if name:match('^member:') and remaining_lease(value) > 0 then
     members[#members + 1], is_live[name] = name, true
   elseif name:match('^member:') then
     redis.call('HDEL', state_key, name)
@@ -181,4 +188,4 @@ while #entries < limit and budget > 0 do
 end
 if state.last ~= last then redis.call('HSET', state_key, 'last', last) end
 
-return { partitions, cursor, changed and 1 or 0, state[member] - now, created and 1 or 0, deleted, entries }
+return { partitions, cursor, changed and 1 or 0, remaining_lease(state[member]), created and 1 or 0, deleted, entries }

@@ -105,7 +105,8 @@ def _read_group(client: RedisClient, stream: str, group: Mapping[str, Any], dead
     # An entry's ID begins with the time at which the server stored it.
     oldest_ms = int((pending or unread)[0][0].partition(b"-")[0]) if pending or unread else now_ms
     fields = to_dict(state)
-    hosts = [name.split(":")[1] for name in fields if name.startswith("member:") and int(fields[name]) > now_ms]
+    leases = {name: map(int, value.split()) for name, value in fields.items() if name.startswith("member:")}
+    hosts = [name.split(":")[1] for name, (renewed, duration) in leases.items() if abs(now_ms - renewed) < duration]
     members = len(hosts) if fields else None  # A group without this state belongs to another program.
     age = max(0, now_ms - oldest_ms) / 1000
     return Subscription(consumer, stream, members, group["pending"] + unread_count, age, hosts=sorted(set(hosts)))

@@ -106,7 +106,7 @@ class RedisPublisher:
             with suppress(BrokerUnavailableError):
                 settings = durability.read_settings(client, (time.monotonic() + deadline) / 2)
         settings = settings or durability.read_settings(client, deadline)
-        if problems := list(durability.find_problems(settings, durable=client.url.durable)):
+        if problems := list(durability.find_problems(settings, client.url)):
             client.close()  # After a failover, a new connection may reach another server.
             raise BrokerMisconfiguredError(
                 f"Pillarbox does not write to {client.name}: {'; '.join(problem.text for problem in problems)}.",

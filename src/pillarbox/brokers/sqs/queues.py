@@ -28,6 +28,7 @@ CONSUMER_TAG: Final = "pillarbox-consumer"
 """The tag of a retry queue that names the consumer. Two consumers of one queue would each miss events."""
 
 _TAG_DELAYS: Final = (0.5, 1.0, 2.0)  # seconds
+_DELETE_RETRY_SECONDS: Final = 1.0
 
 MAX_RETENTION_SECONDS: Final = 14 * 86_400
 MIN_RECEIVE_LIMIT: Final = 100
@@ -70,7 +71,9 @@ class Queue(NamedTuple):
 def describe_queue(client: Client, name: str, account: str | None = None) -> Queue:
     url = client.queue_url(name, account)
     response = client.request("get_queue_attributes", name, QueueUrl=url, AttributeNames=["All"])
-    return Queue(name, url, response.get("Attributes", {}))
+    if not (attributes := response.get("Attributes")):  # The redrive policy would otherwise seem to be safe.
+        raise client.error("unknown", name, "the response has no queue attributes.")
+    return Queue(name, url, attributes)
 
 
 def find_queue(client: Client, name: str, account: str | None = None) -> Queue | None:
@@ -175,6 +178,7 @@ class HeldMessages:
         self._timeout = timeout
         self._lock = threading.Lock()
         self._held: dict[Delivery, None] = {}  # in the order of arrival
+        self._undeleted: set[Delivery] = set()  # Deleting these has failed, and is retried.
         self._closed = threading.Event()
         self._extender = threading.Thread(target=self._keep_extending, name="pillarbox-sqs-visibility", daemon=True)
         self._extender.start()
@@ -207,12 +211,18 @@ class HeldMessages:
 
     def holds(self, queue: Queue) -> bool:
         with self._lock:
-            return any(delivery.queue.url == queue.url for delivery in self._held)
+            return any(delivery.queue.url == queue.url for delivery in (*self._held, *self._undeleted))
 
     def delete(self, deliveries: Sequence[Delivery]) -> None:
-        """Delete messages. Raise BrokerUnavailableError if that fails for any. SQS then delivers it again."""
+        """Delete messages. Raise BrokerUnavailableError if that fails for any.
+
+        A message that is not deleted blocks its FIFO group. So the deletion is retried in the background until the
+        message's visibility timeout ends, when SQS delivers it again.
+        """
         self._forget(deliveries)
         if failures := self._request_for_each("delete_message_batch", deliveries):
+            with self._lock:
+                self._undeleted.update(failures)
             raise next(iter(failures.values())).to_public()
 
     def release(self, deliveries: Sequence[Delivery], delay: int = 0) -> None:
@@ -230,10 +240,11 @@ class HeldMessages:
         self._extender.join(self._timeout)  # A late extension would hide the released messages again.
         with self._lock:
             deliveries = [delivery for delivery in self._held if delivery.lease.is_valid]
+        self._retry_deletions()
         self.release(deliveries)
 
     def _keep_extending(self) -> None:
-        while not self._closed.wait(self._visibility_timeout / 10):
+        while not self._closed.wait(min(self._visibility_timeout / 10, _DELETE_RETRY_SECONDS)):
             now = time.monotonic()
             with self._lock:
                 expired = [delivery for delivery in self._held if delivery.lease.deadline <= now]
@@ -250,6 +261,15 @@ class HeldMessages:
             if failures:
                 reason = next(iter(failures.values()))
                 _log.warning("cannot extend the visibility timeout of %d messages: %s", len(failures), reason)
+            self._retry_deletions()
+
+    def _retry_deletions(self) -> None:
+        with self._lock:
+            self._undeleted = {delivery for delivery in self._undeleted if delivery.lease.is_valid}
+            deliveries = list(self._undeleted)
+        failures = self._request_for_each("delete_message_batch", deliveries)  # `delete` has reported the error.
+        with self._lock:
+            self._undeleted -= set(deliveries) - failures.keys()
 
     def _forget(self, deliveries: Iterable[Delivery]) -> None:
         with self._lock:

@@ -124,6 +124,8 @@ def quorum_queues(context: CheckContext) -> Iterator[Evidence]:
         if queue.warnings:
             text = f"queue {queue.name}: {'; '.join(queue.warnings)}"
             yield (warned if queue.durable else failed)(text, _queue_fix(queue))
+        elif not queue.policy_known:
+            yield unknown(f"queue {queue.name}: RabbitMQ has not reported its policy", "Run the doctor again.")
         else:
             yield passed(f"queue {queue.name}: {queue.type}, durable, {counted(queue.members, 'member')}")
     yield from context.report_unchecked_destinations()
@@ -193,10 +195,13 @@ def redis_settings(context: CheckContext) -> Iterator[Evidence]:
             return client.url, read_settings(client)
 
     url, settings = context.query_broker(lambda url, _: read(url), needs_destinations=False)
-    if problems := list(find_problems(settings, durable=url.durable)):
+    if problems := list(find_problems(settings, url)):
         yield from (failed(f"relays do not publish, because {text}", fix) for text, fix in problems)
         return
-    yield passed(f"maxmemory-policy is {settings.info['maxmemory_policy']}, so streams are not evicted")
+    if settings.maxmemory_policy:
+        yield passed(f"maxmemory-policy is {settings.maxmemory_policy}, so streams are not evicted")
+    else:
+        yield unknown(f"the server hides its maxmemory-policy; the URL says that it is {url.maxmemory_policy}")
     appendfsync, always = settings.config.get("appendfsync"), "CONFIG SET appendfsync always"
     if not url.durable:
         yield warned("the URL has durable=no, so a crash of the server can lose sent events", "Remove durable=no.")
@@ -207,10 +212,8 @@ def redis_settings(context: CheckContext) -> Iterator[Evidence]:
     else:
         yield warned(f"appendfsync is {appendfsync}, so each batch waits up to a second for the disk", always)
     replicas = int(settings.info.get("connected_slaves", 0))
-    text = f"the server has {counted(replicas, 'replica')}, and the URL requires {url.replicas}"
-    if replicas < url.replicas:
-        yield failed(f"{text}, so relays do not publish", "Start the replicas, or lower the URL's replicas option.")
-    elif replicas > url.replicas:
+    if replicas > (url.replicas or 0):
+        text = f"the server has {counted(replicas, 'replica')}, and the URL requires {url.replicas}"
         yield warned(f"{text}, so a failover can lose sent events", f"Set replicas={replicas} in the URL.")
 
 

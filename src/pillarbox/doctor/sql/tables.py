@@ -175,7 +175,7 @@ def max_writer_clock_skew(connection: Connection) -> float:
 
 def running_relays(connection: Connection) -> list[str]:
     """Return the IDs of the relays whose registration has not expired."""
-    sql = f"SELECT relay_id FROM outbox_relay WHERE alive_until > {clock.now(connection)} LIMIT {SAMPLE_SIZE}"
+    sql = f"SELECT relay_id FROM outbox_relay WHERE {clock.is_leased(connection, 'alive_until')} LIMIT {SAMPLE_SIZE}"
     return [*connection.scalars(text(sql))]
 
 
@@ -189,7 +189,8 @@ class Partition(NamedTuple):
 
 def partitions(connection: Connection) -> list[Partition]:
     """Return all partitions, ordered by number."""
-    sql = f"SELECT partition_no, owner <> '' AND leased_until > {clock.now(connection)}, crashes FROM outbox_partition"
+    is_leased = clock.is_leased(connection, "leased_until")
+    sql = f"SELECT partition_no, owner <> '' AND {is_leased}, crashes FROM outbox_partition"
     return sorted(Partition(number, bool(leased), crashes) for number, leased, crashes in connection.execute(text(sql)))
 
 

@@ -68,7 +68,7 @@ def read_backlog(connection: Connection) -> Backlog:
     states = Counter({"READY": 0})
     for index_range, size in sizes.items():
         states[index_range.state] += size
-    destinations, now = read_destination_backlogs(connection, sizes), clock.now(connection)
+    destinations = read_destination_backlogs(connection, sizes)
 
     def count(from_clause: str) -> int:
         return int(connection.execute(text(f"SELECT COUNT(*) FROM {from_clause}")).scalar_one())
@@ -77,8 +77,8 @@ def read_backlog(connection: Connection) -> Backlog:
         states=dict(states),
         holds={},
         oldest_age=max((destination.oldest_age for destination in destinations), default=None),
-        relays=count(f"outbox_relay WHERE alive_until > {now}"),
-        unowned=count(f"outbox_partition WHERE owner = '' OR leased_until <= {now}"),
+        relays=count(f"outbox_relay WHERE {clock.is_leased(connection, 'alive_until')}"),
+        unowned=count(f"outbox_partition WHERE owner = '' OR NOT {clock.is_leased(connection, 'leased_until')}"),
         destinations=destinations,
         estimated=estimated,
     )
@@ -129,21 +129,33 @@ def read_relays(connection: Connection) -> list[RelayFacts]:
     renewals: dict[str, dict[int, datetime]] = defaultdict(dict)
     for row in connection.execute(select(outbox_partition)):
         renewals[row.owner][row.partition_no] = aware(row.leased_until) - timedelta(milliseconds=row.lease_ms)
-    return [
+    rows = connection.execute(select(outbox_relay).order_by(outbox_relay.c.alive_until.desc()).limit(200)).all()
+    now = clock.read(connection)
+    relays = [
         RelayFacts(
             row.relay_id,
             row.host,
             row.version,
             aware(row.started_at),
-            aware(row.alive_until),
+            _lease_end(row.alive_until, row.lease_ms, now),
             state=row.state or "working",
             state_since=aware(row.state_since or row.started_at),
             reason=row.reason or "",
             partitions=sorted(renewals[row.relay_id]),
             last_active_at=max(renewals[row.relay_id].values(), default=None),
         )
-        for row in connection.execute(select(outbox_relay).order_by(outbox_relay.c.alive_until.desc()).limit(200))
+        for row in rows
     ]
+    return sorted(relays, key=lambda relay: relay.alive_until, reverse=True)
+
+
+def _lease_end(until: datetime, lease_ms: int, now: datetime) -> datetime:
+    """Return when a lease ends, or a past time if the clock was set back (see `clock.is_leased`).
+
+    ``now`` must have been read after the lease. Otherwise a renewal in between would look like a clock change.
+    """
+    lease = timedelta(milliseconds=lease_ms, seconds=clock.TOLERANCE)
+    return aware(until) if aware(until) <= now + lease else now - lease
 
 
 def read_partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:

@@ -1,7 +1,6 @@
 """Queries on ``outbox_relay`` and ``outbox_partition``: registering relays, and acquiring, renewing and ending leases.
 
-Only the database's clock is used. A partition is free if it has no owner or if its lease has expired. It is also free
-if the remaining time is longer than the whole lease, which happens only if the clock was set back.
+Only the database's clock is used. A partition is free if it has no owner or if its lease has expired.
 
 A lease is identified by its fencing `token` and its `nonce` (a random number). A partition's row also stores progress:
 
@@ -21,7 +20,8 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection, text
 from sqlalchemy.exc import OperationalError
 
-from pillarbox.db.dialects import Dialect, dialect_of
+from pillarbox.db import clock
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.schema import MAX_ATTEMPTS, NEVER
 from pillarbox.relay.polling.parked import find_key_hash, load_holds
@@ -50,7 +50,7 @@ class Registration:
         """Register the relay for ``seconds``, and delete registrations that expired long ago."""
         add_missing_partitions(connection)
         # An earlier process with this ID may have left its lock number. Its leases have expired with its registration.
-        is_expired = f"relay_id = :relay AND alive_until <= {dialect_of(connection).now}"
+        is_expired = f"relay_id = :relay AND NOT {clock.is_leased(connection, 'alive_until')}"
         forget_lock = text(f"UPDATE outbox_relay SET session_lock = NULL WHERE {is_expired}")
         connection.execute(forget_lock, {"relay": self.relay_id})
         self.renew(connection, seconds)
@@ -67,15 +67,16 @@ class Registration:
             return
         dialect = dialect_of(connection)
         sql = (
-            "INSERT INTO outbox_relay (relay_id, alive_until, wants_partitions, version, host, started_at)"
-            f" VALUES (:relay, {dialect.now_plus(f'{seconds:f}')}, TRUE, :version, :host, {dialect.now})"
+            "INSERT INTO outbox_relay (relay_id, alive_until, lease_ms, wants_partitions, version, host, started_at)"
+            f" VALUES (:relay, {dialect.now_plus(f'{seconds:f}')}, {seconds * 1000:.0f}, TRUE, :version, :host,"
+            f" {dialect.now})"
         )
         connection.execute(text(sql), {"relay": self.relay_id, "version": self.version[:32], "host": self.host[:255]})
 
     def renew_existing(self, connection: Connection, seconds: float) -> bool:
         """Extend the registration with one statement, which needs no transaction. Return False if it is missing."""
-        alive_until = dialect_of(connection).now_plus(f"{seconds:f}")
-        sql = f"UPDATE outbox_relay SET alive_until = {alive_until} WHERE relay_id = :relay"
+        lease = f"alive_until = {clock.after(connection, f'{seconds:f}')}, lease_ms = {seconds * 1000:.0f}"
+        sql = f"UPDATE outbox_relay SET {lease} WHERE relay_id = :relay"
         return connection.execute(text(sql), {"relay": self.relay_id}).rowcount == 1
 
     def set_standby(self, connection: Connection, *, standby: bool) -> None:
@@ -109,8 +110,8 @@ def read_members(connection: Connection) -> Members:
     dialect = dialect_of(connection)
     sql = (
         "SELECT -1 AS partition_no, relay_id, 0 AS free, 0 AS free_in FROM outbox_relay"
-        f" WHERE wants_partitions AND alive_until > {dialect.now}"
-        f" UNION ALL SELECT partition_no, owner, CASE WHEN {_is_free_sql(dialect)} THEN 1 ELSE 0 END,"
+        f" WHERE wants_partitions AND {clock.is_leased(connection, 'alive_until')}"
+        f" UNION ALL SELECT partition_no, owner, CASE WHEN {_is_free_sql(connection)} THEN 1 ELSE 0 END,"
         f" -{dialect.seconds_since('leased_until')} FROM outbox_partition"
     )
     rows = connection.execute(text(sql)).all()
@@ -197,7 +198,7 @@ def _select_acquirable(connection: Connection, claim: Claim, *, skip_locked: boo
     dialect = dialect_of(connection)
     sql = (
         f"SELECT {', '.join(_PartitionRow._fields)} FROM outbox_partition"
-        f" WHERE partition_no IN ({sql_list(claim.nonces)}) AND ({_is_free_sql(dialect)} OR owner = :owner)"
+        f" WHERE partition_no IN ({sql_list(claim.nonces)}) AND ({_is_free_sql(connection)} OR owner = :owner)"
         f" ORDER BY partition_no{dialect.for_update(skip_locked=True) if skip_locked else ''}"
     )
     return [_PartitionRow(*row) for row in connection.execute(text(sql), {"owner": claim.terms.owner})]
@@ -266,7 +267,7 @@ def _acquire_row(connection: Connection, claim: Claim, row: _PartitionRow, max_e
         "UPDATE outbox_partition SET owner = :new_owner, token = token + 1, nonce = :new_nonce, lease_ms = :lease_ms,"
         f" leased_until = {dialect.now_plus(f'{claim.terms.seconds:f}')}, low_watermark = :low_watermark,"
         " in_flight_max_id = 0, recovery_max_id = :recovery_max_id, crashes = :crashes"
-        f" WHERE {_HAS_LEASE} AND {_is_free_sql(dialect)}"
+        f" WHERE {_HAS_LEASE} AND {_is_free_sql(connection)}"
     )
     parameters = {
         **_lease_parameters(old_lease, owner),
@@ -352,6 +353,5 @@ def _lease_parameters(lease: Lease, owner: str) -> dict[str, Any]:
     return {**lease._asdict(), "owner": owner}
 
 
-def _is_free_sql(dialect: Dialect) -> str:
-    latest_valid_end = dialect.now_plus("lease_ms / 1000.0")
-    return f"(owner = '' OR leased_until <= {dialect.now} OR leased_until > {latest_valid_end})"
+def _is_free_sql(connection: Connection) -> str:
+    return f"(owner = '' OR NOT {clock.is_leased(connection, 'leased_until')})"

@@ -12,6 +12,7 @@ from typing import Final
 
 from sqlalchemy import Connection, text
 
+from pillarbox.db import clock
 from pillarbox.db.dialects import Dialect, dialect_of
 from pillarbox.db.dialects.base import KeyIndex
 from pillarbox.db.event_rows import detect_lock_clause
@@ -31,14 +32,18 @@ _KEYS_PER_STATEMENT: Final = 250
 
 
 def load_holds(connection: Connection, partition_nos: Sequence[int], *, drain_only: bool = False) -> list[Hold]:
-    """Load the holds of these partitions. With ``drain_only``, load only those in mode "drain" (cause resolved)."""
+    """Load the holds of these partitions. With ``drain_only``, load only those in mode "drain" (cause resolved).
+
+    If the clock was set back to before a hold began, the hold is due now, because its stored due time is too late.
+    """
     if not partition_nos:
         return []
     dialect = dialect_of(connection)
     hint, mode_filter = (dialect.force_index("outbox_hold_mode"), " AND mode = 'drain'") if drain_only else ("", "")
     sql = (
         "SELECT partition_no, key_hash, destination_hash, mode, head_id,"
-        f" CASE WHEN due_at IS NOT NULL THEN -{dialect.seconds_since('due_at')} END, destination, reason"
+        f" CASE WHEN due_at IS NULL THEN NULL WHEN {clock.is_in_future(connection, 'since')} THEN 0"
+        f" ELSE -{dialect.seconds_since('due_at')} END, destination, reason"
         f" FROM outbox_hold{hint} WHERE partition_no IN ({sql_list(partition_nos)}){mode_filter}"
         " ORDER BY partition_no, key_hash, destination_hash"
     )
@@ -178,6 +183,26 @@ def _due_rows_sql(dialect: Dialect, state: str, partition_nos: Sequence[int]) ->
         f" WHERE p.state = '{state}' AND p.due_at <= {dialect.now_as_index_bound()}"
         f" AND p.partition_no IN ({sql_list(partition_nos)}) AND h.key_hash IS NULL AND d.key_hash IS NULL"
     )
+
+
+def has_retries_from_the_future(connection: Connection) -> bool:
+    """Return True if the clock was set back after the retry with the latest due time had failed. This reads one row."""
+    sql = (
+        f"SELECT CASE WHEN due_at > {clock.now(connection)} AND {clock.is_in_future(connection, 'error_at')}"
+        f" THEN 1 ELSE 0 END FROM outbox_parked{dialect_of(connection).force_index('outbox_parked_due')}"
+        " WHERE state = 'RETRY' AND due_at IS NOT NULL ORDER BY state DESC, due_at DESC LIMIT 1"
+    )
+    return bool(connection.scalar(text(sql)))
+
+
+def reset_retries_from_the_future(connection: Connection, partition_nos: Sequence[int]) -> None:
+    """Make the retries due that would otherwise wait until the clock has caught up."""
+    now = clock.now(connection)
+    sql = (
+        f"UPDATE outbox_parked SET due_at = {now} WHERE state = 'RETRY' AND due_at > {now}"
+        f" AND {clock.is_in_future(connection, 'error_at')} AND partition_no IN ({sql_list(partition_nos)})"
+    )
+    connection.execute(text(sql))
 
 
 def find_key_hash(connection: Connection, key: DeliveryKey) -> int:

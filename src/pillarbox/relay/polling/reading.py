@@ -12,6 +12,7 @@ from typing import Final, cast
 
 from sqlalchemy import Connection
 
+from pillarbox.db import clock
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import fetch
 from pillarbox.relay.polling.parked import any_due_sql
@@ -131,7 +132,8 @@ def poll(
     )
     conditions = (any_ready, any_due_sql(dialect, partition_nos), any_released_hold)
     flags = ", ".join(f"CASE WHEN {condition} THEN 1 ELSE 0 END" for condition in conditions)
-    relay_count = f"SELECT COUNT(*) FROM outbox_relay WHERE wants_partitions AND alive_until > {dialect.now}"
+    is_alive = clock.is_leased(connection, "alive_until")
+    relay_count = f"SELECT COUNT(*) FROM outbox_relay WHERE wants_partitions AND {is_alive}"
     sql = f"SELECT {flags}, ({relay_count}), {extra_flag_sql}"
     ready, due, drain, relays, extra_flag = fetch(connection, sql)[0]
     return PendingWork(bool(ready), bool(due), bool(drain), relays), bool(extra_flag)

@@ -256,12 +256,14 @@ class PollingStore:
     def find_stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
         """Return the partitions that have unpublished rows at or below their low watermark, where reads miss them.
 
-        Also unblock the parked rows whose hold no longer exists.
+        Also unblock the parked rows whose hold no longer exists, and the retries from before the clock was set back.
         """
         partition_nos = [span.partition_no for span in spans]
         if keys := self.database.read(lambda connection: self._lost_hold_scanner.scan(connection, partition_nos)):
             released = self.database.write(lambda connection: parked_sql.release_unheld_rows(connection, keys))
             log.warning("%d held rows had no hold (deleted by hand?) and will be published", released)
+        if partition_nos and self.database.read(parked_sql.has_retries_from_the_future):
+            self.database.write(lambda connection: parked_sql.reset_retries_from_the_future(connection, partition_nos))
         return self.database.read(lambda connection: reading.find_stragglers(connection, spans))
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
