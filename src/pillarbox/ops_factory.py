@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
 from functools import partial
 
-from pillarbox.brokers.registry import load_topic_reader_factory, open_dead_letters
+from pillarbox.brokers.registry import load_topic_reader_factory
 from pillarbox.concurrency import map_concurrently
 from pillarbox.config import Config
 from pillarbox.db.credentials import Database
 from pillarbox.db.engines import Timeouts
 from pillarbox.db.errors import mask_database_url, require_sqlite_file
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.ops.systems import BrokerAccess, BrokerDeadLetter, Gap, InboxAccess, OutboxAccess, Systems
 from pillarbox.relay_factory import (
     check_database_responds,
@@ -99,15 +98,6 @@ def _broker_access(config: Config, timeout: int) -> BrokerAccess | None:
 
 
 def _find_dead_letter(url: str, timeout: int, consumer: str, source: str, event_id: str) -> BrokerDeadLetter | None:
-    with open_dead_letters(url, consumer, source, timeout=timeout) as queue:
-        deadline = time.monotonic() + timeout
-        for count, message in enumerate(queue.messages(), 1):
-            if message.event_id == event_id:
-                return BrokerDeadLetter(message.location, _parse_time(message.dead_lettered_at), message.reason)
-            if time.monotonic() > deadline:
-                raise BrokerUnavailableError(
-                    f"The event is not among the first {count:,} dead letters. No more could be read in {timeout} s."
-                )
     return None
 
 

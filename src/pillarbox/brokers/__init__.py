@@ -11,8 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from pillarbox.brokers.consuming import IncomingMessage, Source, StoredRecord, TopicReader
-from pillarbox.brokers.dead_letters import DeadLetterMessage, DeadLetterQueue, ReplayRequest
+from pillarbox.brokers.consuming import HistorySource, IncomingMessage, Source, StoredRecord, TopicReader
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
@@ -41,8 +40,7 @@ __all__ = [
     "BrokerAdapter",
     "BrokerIdentity",
     "Confirmed",
-    "DeadLetterMessage",
-    "DeadLetterQueue",
+    "HistorySource",
     "IdentifiablePublisher",
     "IncomingMessage",
     "Message",
@@ -51,7 +49,6 @@ __all__ = [
     "Publisher",
     "PublisherCapabilities",
     "Rejected",
-    "ReplayRequest",
     "Source",
     "StoredRecord",
     "Subscription",

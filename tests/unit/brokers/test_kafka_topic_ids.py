@@ -15,5 +15,6 @@ def test_broker_without_topic_ids_causes_one_warning(caplog: pytest.LogCaptureFi
     response.set_result(SimpleNamespace(topic_id=Uuid(0, 0)))
     admin: Any = SimpleNamespace(describe_topics=lambda *_, **__: {"orders": response})
     monitor = TopicIdMonitor(lambda: admin, ["orders"], iter(range(0, 1_000, 10)).__next__)
-    assert [monitor.poll_recreated() for _ in range(4)] == [set()] * 4
+    for _ in range(4):
+        monitor.poll()
     assert caplog.text.count("cannot detect that the topic was recreated") == 1

@@ -9,19 +9,16 @@ in progress, so that the server does not redeliver it.
 from __future__ import annotations
 
 import asyncio
-import json
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
-from typing import Final, Literal, get_args
+from typing import Final
 
 from nats.aio.msg import Msg
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.dead_letters import dead_letter_headers
 from pillarbox.brokers.loop_thread import ThreadedSource
 from pillarbox.brokers.nats.connection import Connection, connect
-from pillarbox.brokers.nats.dead_letters import copy_id, publish_copy
 from pillarbox.brokers.nats.durables import (
     PREFETCH_BYTES,
     Durable,
@@ -32,30 +29,23 @@ from pillarbox.brokers.nats.durables import (
     parse_reply_subject,
 )
 from pillarbox.brokers.nats.errors import CLIENT_ERRORS, describe_error
-from pillarbox.brokers.nats.headers import unescape_headers, unescape_headers_losslessly
+from pillarbox.brokers.nats.headers import unescape_headers
 from pillarbox.brokers.nats.url import (
-    RETRY_STREAM,
-    dead_letter_subject,
     parse_nats_url,
-    retry_subject,
     subject_syntax_error,
 )
-from pillarbox.brokers.retries import restore_retry, retry_headers, without_retry_headers
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, PillarboxError
 from pillarbox.events.message import KEY
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.nats")
 
-Start = Literal["all", "new"]
 
 DEFAULT_PREFETCH: Final = 500
 MAX_PREFETCH: Final = 10_000
 MAX_ACK_PENDING: Final = 20_000
 """The limit on unacknowledged messages across all members. The server's default of 1,000 is too low."""
 
-_DUE_TOLERANCE_SECONDS: Final = 0.005
-"""A retry that is due within this time is delivered immediately."""
 
 DURABLE_CHECK_SECONDS: Final = 1.0
 """The minimum interval between checks of whether a durable has been recreated."""
@@ -67,8 +57,7 @@ _NAK, _PROGRESS = b"-NAK", b"+WPI"  # JetStream's replies for "redeliver this me
 class NatsSource(ThreadedSource):
     """Implements `pillarbox.brokers.Source` for NATS JetStream.
 
-    The durables and the streams ``pillarbox-dead`` and ``pillarbox-retry`` are created automatically. ``ack_wait`` and
-    ``start`` apply only when a durable is created.
+    The durables are created automatically. ``ack_wait`` applies only when a durable is created.
 
     Args:
         url: ``nats://host:port?stream=NAME``.
@@ -78,7 +67,6 @@ class NatsSource(ThreadedSource):
             that the consumer's settings need for each source, and at least 500 in total.
         ack_wait: The time in seconds until the messages of a killed process are redelivered. A handler may run for
             longer than this.
-        start: ``"all"`` reads the existing messages too. ``"new"`` reads only later ones.
         timeout: The timeout of each request, in seconds.
     """
 
@@ -92,15 +80,12 @@ class NatsSource(ThreadedSource):
         *,
         prefetch: int | None = None,
         ack_wait: float = 10.0,
-        start: Start = "all",
         timeout: float = 5.0,
     ) -> None:
         if prefetch is not None and not 1 <= prefetch <= MAX_PREFETCH:
             raise InvalidConsumerError(f"prefetch is {prefetch}.", fix=f"Use a number from 1 to {MAX_PREFETCH:,}.")
         if not 0.5 <= ack_wait <= 86_400:
             raise InvalidConsumerError(f"ack_wait is {ack_wait:g} s.", fix="Use 0.5 to 86,400 seconds.")
-        if start not in get_args(Start):
-            raise InvalidConsumerError(f"start is {start!r}.", fix="Use 'all' or 'new'.")
         for source in sources:
             if (problem := subject_syntax_error(source)) is not None:
                 raise InvalidConsumerError(f"Nothing can be read from {source!r}: {problem}.", fix="Correct `sources`.")
@@ -115,7 +100,6 @@ class NatsSource(ThreadedSource):
             "ack_wait": int(ack_wait * 1e9),
             "max_deliver": -1,  # unlimited, because the server would silently drop a message that reaches a limit
             "max_ack_pending": MAX_ACK_PENDING,
-            "deliver_policy": start,
             "replay_policy": "instant",
         }
         self._connection: Connection | None = None
@@ -125,10 +109,14 @@ class NatsSource(ThreadedSource):
         self._pullers: list[Puller] = []
         self._first_server_index = 0  # each reconnect starts with the next server in the URL
         self._closing = False
+        self._at_latest = set[str]()
 
     def fit_prefetch(self, messages: int) -> None:
         """Allow this many unacknowledged messages per source, unless the user set ``prefetch``."""
         self._prefetch = self._prefetch or min(max(messages * len(self._sources), DEFAULT_PREFETCH), MAX_PREFETCH)
+
+    def start_at_latest(self, sources: Collection[str]) -> None:
+        self._at_latest = set(sources)
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
         """Return the received messages whose ``ack_wait`` has not expired."""
@@ -142,32 +130,7 @@ class NatsSource(ThreadedSource):
         """Acknowledge the messages and wait until the server has received the acknowledgements."""
         self.run_in_loop(self._acknowledge([incoming.position for incoming in done]))
 
-    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
-        """Publish a copy to the dead-letter stream and wait for its acknowledgement."""
-        added = dead_letter_headers(incoming, self.consumer, reason, attempts)
-        self.run_in_loop(self._publish_copy(dead_letter_subject(incoming.source, self.consumer), incoming, dict(added)))
-
-    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Schedule a retry by publishing a copy to the retry stream.
-
-        If the copy is delivered before it is due, the source replies with a NAK (negative acknowledgement) that
-        tells the server how long to wait before it redelivers the copy.
-        """
-        added = retry_headers(incoming.origin, seconds, reason, attempts)
-        self.run_in_loop(self._publish_copy(retry_subject(incoming.source, self.consumer), incoming, dict(added)))
-
     # The following methods run on the loop's thread.
-
-    async def _publish_copy(self, subject: str, incoming: IncomingMessage, added: dict[str, str]) -> None:
-        if self._connection is None:
-            raise BrokerUnavailableError("The connection to NATS is lost.")
-        delivery: NatsDelivery = incoming.position
-        msg_id, headers = copy_id(subject, delivery), unescape_headers_losslessly(delivery.headers)
-        if delivery.stream == RETRY_STREAM:
-            headers = without_retry_headers(headers)
-        await publish_copy(
-            self._connection, subject, incoming.body, headers, added, msg_id=msg_id, seconds=self.timeout
-        )
 
     async def _acknowledge(self, deliveries: Sequence[NatsDelivery]) -> None:
         # The handler's transaction has committed, so acknowledge a message even if another member has received it too.
@@ -222,15 +185,12 @@ class NatsSource(ThreadedSource):
         self._connection = connection
 
     async def _ensure_durables(self, api: JetStreamApi) -> list[Durable]:
-        streams = {source: await api.find_stream(source) for source in self._sources}
-        await api.ensure_consumer_streams(
-            max([await api.fetch_replica_count(stream) for stream in set(streams.values())])
-        )
-        # Retries that are not due yet count towards max_ack_pending, so disable that limit for the retry durables.
-        retry_config = {**self._durable_config, "max_ack_pending": -1, "deliver_policy": "all"}
-        targets = [(stream, source, self._durable_config) for source, stream in streams.items()]
-        targets += [(RETRY_STREAM, source, retry_config) for source in streams]
-        return [await api.ensure_durable(stream, self.consumer, source, config) for stream, source, config in targets]
+        durables = []
+        for source in self._sources:
+            config = {**self._durable_config, "deliver_policy": "new" if source in self._at_latest else "all"}
+            durables.append(await api.ensure_durable(await api.find_stream(source), self.consumer, source, config))
+        self._at_latest.clear()  # If a durable is deleted later, this consumer is not new.
+        return durables
 
     async def receive_until_lost(self) -> str:
         connection = self._connection
@@ -260,27 +220,20 @@ class NatsSource(ThreadedSource):
                 return 0
             return max(0, prefetch_per_source - self._unacked.count(durable.stream, durable.name))
 
-        deliver = partial(self._on_message, connection, durable)
+        deliver = partial(self._on_message, durable)
         return Puller(connection, durable, max_messages=prefetch_per_source, free_slots=free_slots, deliver=deliver)
 
     # Receiving messages
 
-    async def _on_message(self, connection: Connection, durable: Durable, message: Msg) -> None:
+    async def _on_message(self, durable: Durable, message: Msg) -> None:
         headers = unescape_headers(message.headers)
         delivery_count, sequence, stored_at = parse_reply_subject(message.reply)
         created = self._durable_created_at[durable.stream, durable.name]
-        delivery = NatsDelivery(
-            durable.stream, durable.name, sequence, message.reply, created, stored_at, message.headers
-        )
-        redelivered, origin = delivery_count > 1 and not durable.reads_retries, delivery.position
+        delivery = NatsDelivery(durable.stream, durable.name, sequence, message.reply, created, stored_at)
+        redelivered, origin = delivery_count > 1, delivery.position
         incoming = IncomingMessage(
             durable.source, headers, message.data, headers.get(KEY), delivery, redelivered, origin=origin
         )
-        if durable.reads_retries:
-            incoming = restore_retry(incoming, durable.source)
-            if (due_in := incoming.due - time.time()) > _DUE_TOLERANCE_SECONDS:
-                await connection.publish(message.reply, _NAK + b" " + json.dumps({"delay": int(due_in * 1e9)}).encode())
-                return
         self._unacked.add(delivery, durable.ack_wait, len(message.data))
         self.deliver(incoming)
 

@@ -10,7 +10,7 @@ from typing import Any
 from sqlalchemy import Connection, Executable, Table
 from sqlalchemy.dialects.mysql import insert
 
-from pillarbox.db.dialects.base import AdvisoryLock, Dialect, KeyIndex, Keys, Merge, TablePartition
+from pillarbox.db.dialects.base import AdvisoryLock, Dialect, KeyIndex, Keys, Merge, TablePartition, TimeoutStatements
 from pillarbox.db.naming import Naming
 from pillarbox.db.raw_sql import fetch
 
@@ -67,8 +67,12 @@ class MysqlDialect(Dialect):
             f"SELECT GET_LOCK({key}, 0)", f"SELECT IS_USED_LOCK({key}) = CONNECTION_ID()", f"SELECT RELEASE_LOCK({key})"
         )
 
-    def set_idle_session_timeout(self, seconds: float) -> str:
-        return f"SET SESSION wait_timeout = CAST(LEAST(@@wait_timeout, {seconds:.0f}) AS UNSIGNED)"
+    def limit_transaction(self, *, lock_wait: int, idle: float) -> TimeoutStatements:
+        names = ("innodb_lock_wait_timeout", "lock_wait_timeout")  # For row locks and for metadata locks.
+        return TimeoutStatements(
+            "SET " + ", ".join(f"@pillarbox_{name} = @@{name}, SESSION {name} = {lock_wait:d}" for name in names),
+            "SET " + ", ".join(f"SESSION {name} = @pillarbox_{name}" for name in names),
+        )
 
     def idle_lock_holder_query(self, table: str) -> str:
         # ``table`` is ignored, because InnoDB does not report which table the locked rows belong to.

@@ -3,7 +3,7 @@
 import pytest
 
 from pillarbox import install
-from pillarbox.db import clock
+from pillarbox.db import clock, incidents
 from pillarbox.inbox import heartbeats
 from pillarbox.ops.sql.facts import read_relays
 from pillarbox.relay.store import Span
@@ -22,7 +22,7 @@ STORED_TIMES = {
 AN_HOUR_LATER = {
     "postgresql": "{} + interval '1 hour'",
     "mysql": "{} + INTERVAL 1 HOUR",
-    "sqlite": "datetime({}, '+1 hour')",
+    "sqlite": "strftime('%Y-%m-%d %H\\:%M\\:%f', {}, '+1 hour')",
 }
 
 
@@ -74,3 +74,14 @@ def test_the_heartbeat_of_a_dead_consumer_does_not_look_recent(outbox: SqlOutbox
     with outbox.engine.connect() as connection:
         (heartbeat,) = heartbeats.read(connection)
     assert heartbeat.age > HOUR / 2
+
+
+def test_an_incident_and_its_resolution_keep_their_order(outbox: SqlOutbox) -> None:
+    """Otherwise an earlier resolution would hide a new loss of data."""
+    kinds = [incidents.DATABASE_REWOUND, incidents.SETTLED]
+    for kind in kinds * 2:
+        with outbox.engine.begin() as connection:
+            incidents.write(connection, kind, by="test", subject=incidents.DATABASE_REWOUND)
+            written = incidents.newest_of_each(connection, kinds, 1)
+        assert max(written, key=lambda incident: incident.reported_at).kind == kind
+        set_clock_back(outbox, {"outbox_incident": ("reported_at",)})
