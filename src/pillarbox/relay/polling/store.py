@@ -262,7 +262,7 @@ class PollingStore:
         if keys := self.database.read(lambda connection: self._lost_hold_scanner.scan(connection, partition_nos)):
             released = self.database.write(lambda connection: parked_sql.release_unheld_rows(connection, keys))
             log.warning("%d held rows had no hold (deleted by hand?) and will be published", released)
-        if partition_nos and self.database.read(parked_sql.has_retries_from_the_future):
+        if self.database.read(parked_sql.has_retries_from_the_future) and partition_nos:
             self.database.write(lambda connection: parked_sql.reset_retries_from_the_future(connection, partition_nos))
         return self.database.read(lambda connection: reading.find_stragglers(connection, spans))
 
