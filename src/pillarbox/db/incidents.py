@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 from uuid import uuid4
 
-from sqlalchemy import Connection, delete, insert, select, text, update
+from sqlalchemy import Connection, TextClause, delete, func, insert, select, text, update
 
 from pillarbox.db import clock
 from pillarbox.db.backlog import combine_selects
@@ -96,7 +96,19 @@ def write(
         if connection.execute(update_existing).rowcount:
             return
     values |= {"incident_id": incident_id or str(uuid4()), "kind": kind, "reported_by": sanitize_text(by)[:255]}
-    connection.execute(insert(outbox_incident).values(reported_at=text(clock.now(connection)), **values))
+    connection.execute(insert(outbox_incident).values(reported_at=_report_time(connection, kind, subject), **values))
+
+
+def _report_time(connection: Connection, kind: str, subject: str) -> datetime | TextClause:
+    """Return the current time, unless the clock was set back.
+
+    An incident is open if it is newer than the last `SETTLED` row for its kind, so the two must keep their order.
+    """
+    columns = outbox_incident.c
+    earlier = columns.kind == subject if kind == SETTLED else (columns.kind == SETTLED) & (columns.subject == kind)
+    now = text(clock.now(connection))
+    latest = connection.scalar(select(func.max(columns.reported_at)).where(earlier, columns.reported_at >= now))
+    return now if latest is None else latest + timedelta(milliseconds=1)
 
 
 def newest(connection: Connection, kind: str, limit: int = 50) -> list[Incident]:
