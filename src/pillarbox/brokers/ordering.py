@@ -33,7 +33,7 @@ remaining time to wait for the responses to the messages in flight."""
 OUT_OF_TIME: Final = Withheld("not sent: all earlier messages were confirmed, but the publish call ran out of time")
 """Neither the message nor the destination is at fault. The relay passes the message to the next ``publish`` call."""
 
-_NO_RESPONSE: Final = Unknown("the broker did not respond in time", destination_healthy=False)
+_NO_RESPONSE: Final = Unknown("the broker did not respond in time", destination_healthy=False, known_outage=True)
 
 
 class MessageBatch:

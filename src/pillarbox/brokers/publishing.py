@@ -1,6 +1,8 @@
 """The publisher interface that a relay uses, and the outcomes that a publisher reports for each message.
 
 A failure that "counts as an attempt" brings the event closer to its retry limit, after which it becomes a dead letter.
+An outage does not count. However, one bad message can cause an error that looks like an outage. If a message keeps
+failing while its destination accepts others, the relay therefore counts the failures, unless ``known_outage`` is set.
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ class Rejected(NamedTuple):
         destination_wide: True if every message for this destination would be rejected, for example because the topic
             is missing or the user may not write to it. Publishing resumes automatically once the broker is fixed.
         route_wide: Like ``destination_wide``, but only for this routing key, for example because no queue is bound.
+        known_outage: See `Unavailable`. It applies only together with ``route_wide``.
 
     Example:
         if response.status_code == 413:
@@ -48,14 +51,19 @@ class Rejected(NamedTuple):
     permanent: bool
     destination_wide: bool = False
     route_wide: bool = False
+    known_outage: bool = False
 
 
 class Unavailable(NamedTuple):
-    """The message was not sent because the broker or the destination is unavailable. It does not count as an attempt.
+    """The message was not sent because the broker or the destination is unavailable.
+
+    It counts as an attempt only if the message keeps failing while the destination accepts other messages.
 
     Attributes:
         reason: The error message to show to operators.
         broker_reachable: True if only this destination is unavailable. The relay then continues to publish to others.
+        known_outage: True if the message cannot be the cause, for example because its Kafka partition has no leader.
+            The failure then never counts as an attempt.
 
     Example:
         if response.status_code == 503:
@@ -64,6 +72,7 @@ class Unavailable(NamedTuple):
 
     reason: str
     broker_reachable: bool = False
+    known_outage: bool = False
 
 
 class Unknown(NamedTuple):
@@ -72,8 +81,9 @@ class Unknown(NamedTuple):
     Attributes:
         reason: The error message to show to operators.
         destination_healthy: False if the destination has an outage (no leader, too few replicas, lost connection). In
-            that case the failure does not count as an attempt.
+            that case the failure counts as an attempt only if the destination keeps accepting other messages.
         broker_reachable: True if the outage affects only this destination.
+        known_outage: See `Unavailable`.
 
     Example:
         try:
@@ -85,6 +95,7 @@ class Unknown(NamedTuple):
     reason: str
     destination_healthy: bool
     broker_reachable: bool = False
+    known_outage: bool = False
 
 
 class Withheld(NamedTuple):

@@ -117,7 +117,7 @@ class Holds:
             self._dead_head_ids.get((partition_no, destination_hash), {}).pop(key_hash, None)
 
     def due(self, now: float, limit: int) -> list[Hold]:
-        """Return up to ``limit`` holds that are due. A key's hold is postponed while its whole destination is held."""
+        """Return up to ``limit`` holds that are due. A key's hold is postponed while its destination is failing."""
         due_holds: list[Hold] = []
         items_to_push: list[tuple[float, OrderingKey]] = []
         seen: set[OrderingKey] = set()  # A hold that was put twice with the same due time is in the heap twice.
@@ -128,7 +128,7 @@ class Holds:
                 continue
             seen.add(key)
             destination_entry = self.get(key._replace(key_hash=EVERY_KEY)) if key.key_hash != EVERY_KEY else None
-            if destination_entry is not None and destination_entry.hold.mode != "drain":
+            if destination_entry is not None and destination_entry.hold.mode in ("outage", "dead"):
                 postponed_to = max(destination_entry.due_at or 0.0, now + 1.0)
                 self._entries[key] = entry._replace(due_at=postponed_to)
                 items_to_push.append((postponed_to, key))

@@ -1,6 +1,7 @@
 """Tracking outages of the broker (with a circuit breaker) and of single destinations.
 
-An outage never counts towards an event's retry limit. A probe is a publish that tests whether the outage has ended.
+An outage never counts towards an event's retry limit. `failure_history` finds the failures that only look like one.
+A probe is a publish that tests whether the outage has ended.
 All times are passed in, as seconds of a monotonic clock.
 """
 

@@ -20,10 +20,11 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, assert_never
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.events.message import Message
 from pillarbox.events.partitions import is_ordered
 from pillarbox.relay import store
 from pillarbox.relay.batch import AllSent, Batch, park_behind
-from pillarbox.relay.outages import MAX_CONSECUTIVE_REJECTIONS, partial_scope, route_scope
+from pillarbox.relay.outages import MAX_CONSECUTIVE_REJECTIONS, MAX_PROBE_DELAY, partial_scope, route_scope
 from pillarbox.relay.store import EVERY_KEY, Attempt, Delivery, Hold, OrderingKey, Parked, Sent, SentParked
 from pillarbox.retry import RetryPolicy
 
@@ -97,6 +98,7 @@ class FailureRules(NamedTuple):
         rng: Returns a random number in [0, 1).
         probe_delay: Returns the seconds until an unavailable destination is tried again, given the outage's scope.
         count_rejections: Returns the number of permanent rejections since a destination last accepted an event.
+        is_down: Returns True if a failed message's destination fails for other events too.
     """
 
     retry: RetryPolicy
@@ -104,6 +106,7 @@ class FailureRules(NamedTuple):
     rng: Callable[[], float]
     probe_delay: Callable[[str], float]
     count_rejections: Callable[[str], int] = lambda destination: 0
+    is_down: Callable[[Message], bool] = lambda message: True
 
 
 @dataclass(slots=True)
@@ -226,12 +229,14 @@ class _DecisionBuilder:
     ) -> None:
         """Park a delivery until its destination is available again, without counting an attempt.
 
-        The whole destination is held, except in two cases: the destination accepted other events of this batch, or the
-        error concerns only one routing key.
+        The whole destination is held if it is down. It is not held if it accepted other events of this batch, if the
+        error concerns only one routing key, or if too few events have failed.
 
-        A permanent rejection (``was_rejected``) is treated as an outage if the destination seems to reject everything.
-        The rejected event then also gets its own hold, so that the relay tests the destination with a different event
-        next. If the destination accepts that other event, the rejected event can become a dead letter.
+        The event may be the cause of the failure, unless the publisher reports a ``destination_wide`` error. It
+        therefore gets its own hold, so that the relay tests the destination with a different key next. If the
+        destination accepts that other event, the failed event can become a dead letter.
+
+        ``was_rejected`` marks a permanent rejection that is treated as an outage, because every event is rejected.
         """
         destination = delivery.message.destination
         if isinstance(outcome, Rejected) and not outcome.destination_wide and outcome.route_wide:
@@ -240,15 +245,21 @@ class _DecisionBuilder:
             scope = partial_scope(destination)
         else:
             scope = destination
-        whole_destination = scope == destination
         reason = f"{store.DESTINATION_REJECTS if was_rejected else store.DESTINATION_UNAVAILABLE}: {outcome.reason}"
         due_in = self._rules.probe_delay(scope)
         self._decision.destination_outages.setdefault(scope, outcome.reason)
         blocks_key = self._rules.on_failure == "hold" and is_ordered(delivery.message.key, delivery.key_hash)
-        if was_rejected or (not whole_destination and (blocks_key or self._batch.is_drain)):
+        rejects_all = isinstance(outcome, Rejected) and outcome.destination_wide
+        if scope == destination:
+            holds_key = not rejects_all
+            holds_destination = rejects_all or was_rejected or self._rules.is_down(delivery.message)
+        else:
+            holds_key, holds_destination = was_rejected or blocks_key or self._batch.is_drain, False
+        if holds_key:
             self._add_hold(delivery, ordering_key, "outage", due_in, reason)
-        if whole_destination:
-            self._add_hold(delivery, ordering_key._replace(key_hash=EVERY_KEY), "outage", due_in, reason)
+        if holds_destination:
+            every_key = ordering_key._replace(key_hash=EVERY_KEY)
+            self._add_hold(delivery, every_key, "outage", min(due_in, MAX_PROBE_DELAY), reason)
         self._decision.parked.append(Parked(delivery.key, ordering_key, "RETRY", due_in, delivery.attempts, reason))
 
     def _hold_slow_destination(self, delivery: Delivery, outcome: Withheld) -> None:

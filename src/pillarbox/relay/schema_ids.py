@@ -60,8 +60,8 @@ def _convert(message: Message, registry: SchemaRegistry | None) -> Message | Rej
     try:
         return add_schema_id(message, registry)
     except (SchemaRegistryUnavailableError, MissingDependencyError) as error:
-        # `route_wide` means that no attempt is counted, and that the destination's other event types continue.
-        return Rejected(str(error), permanent=False, route_wide=True)
+        # No attempt is counted, and the destination's other event types continue.
+        return Rejected(str(error), permanent=False, route_wide=True, known_outage=True)
     except SchemaRejectedError as error:
         return Rejected(str(error), permanent=False)
     except Exception as error:  # noqa: BLE001 - Another program may have written the row, and it must not stop the relay.

@@ -2,13 +2,14 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.ops.status import Monitor
 from pillarbox.outbox.sql import insert
+from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.store_harness import event
 from tests.crash.relay_harness import RelayHarness
 from tests.crash.relay_order import in_topic
@@ -155,3 +156,37 @@ def test_destination_that_rejects_everything_loses_no_events(
         arrived = [event(event_id=event_id, key=key) for event_id, key in faulty.arrived()]
     assert active_relay.stats.dead == 0
     assert find_delivery_problems(harness, arrived) == []
+
+
+@contextmanager
+def small_rabbitmq_queue(request: pytest.FixtureRequest) -> Iterator[tuple[str, str, str | None]]:
+    with rabbit_broker(request.getfixturevalue("rabbitmq_url")) as broker:
+        limit = {"x-max-length-bytes": 5_000, "x-overflow": "reject-publish"}
+        broker.channel.queue_declare("small", durable=True, arguments=limit)
+        yield broker.direct, "", "small"
+
+
+@contextmanager
+def small_nats_stream(request: pytest.FixtureRequest) -> Iterator[tuple[str, str, str | None]]:
+    with closing(Streams(request.getfixturevalue("nats_url"))) as streams:
+        yield streams.url, streams.make(max_bytes=5_000, discard="new"), None
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+@pytest.mark.parametrize("small", [small_rabbitmq_queue, small_nats_stream])
+def test_event_that_never_fits_into_its_destination_becomes_a_dead_letter(
+    harness: RelayHarness, small: Any, request: pytest.FixtureRequest
+) -> None:
+    """The broker reports a full destination, although it has room for every other event."""
+    with small(request) as (url, destination, routing_key):
+
+        def add(key: str, size: int) -> None:
+            message = event(key=key, destination=destination, routing_key=routing_key, payload=b"1" * size)
+            with harness.database.engine.begin() as connection:
+                insert.insert(connection, [insert.build_row(message, ())])
+
+        with running_relay(harness.url, make_publisher(url, timeout=5), retry=RetryPolicy(max_attempts=1)) as relay:
+            add("large", 10_000)
+            wait_until(lambda: relay.stats.retried)
+            add("small", 1)
+            wait_until(lambda: (relay.stats.dead, relay.stats.sent) == (1, 1), 20, lambda: f"{relay.stats}")

@@ -142,6 +142,8 @@ def test_only_the_failed_messages_of_a_batch_are_rejected() -> None:
 )
 def test_each_error_code_maps_to_its_outcome(code: int, outcome: Outcome) -> None:
     classified = classify_error(code, "text")
+    if isinstance(outcome, Unavailable) or (isinstance(outcome, Unknown) and not outcome.destination_healthy):
+        outcome = outcome._replace(known_outage=True)  # Other partitions may accept events in the meantime.
     assert classified._replace(reason="") == outcome
     assert classified.reason
 

@@ -162,6 +162,11 @@ def test_holds_come_due_in_order_and_wait_for_their_destination() -> None:
     assert {hold.ordering_key.key_hash for hold in holds.due(100.0, 10)} == {1, 2, 3}
 
 
+def test_retry_of_a_key_does_not_wait_for_a_destination_that_is_only_slow() -> None:
+    holds = Holds([hold_on(n)._replace(mode="backoff", due_in=due_in) for n, due_in in ((1, 1.0), (EVERY_KEY, 9.0))], 0)
+    assert [hold.ordering_key.key_hash for hold in holds.due(2.0, 10)] == [1]
+
+
 # Outcomes ---------------------------------------------------------------------------------------------------------
 
 RULES = FailureRules(RetryPolicy(max_attempts=3, jitter=False), "hold", lambda: 0.5, lambda _: 2.0)
@@ -198,7 +203,7 @@ def test_outage_parks_nothing_and_records_the_first_unpublished_id() -> None:
 def test_unavailable_destination_is_held_entirely_unless_some_of_its_events_succeeded() -> None:
     no_leader = Unavailable("no leader", broker_reachable=True)
     decision = decide_batch([delivery(1), delivery(2, 2)], [no_leader, no_leader])
-    assert [ordering_key.key_hash for ordering_key in decision.holds] == [EVERY_KEY]
+    assert [ordering_key.key_hash for ordering_key in decision.holds] == [1, EVERY_KEY]
     assert [(parked.key.id, parked.state) for parked in decision.parked] == [(1, "RETRY"), (2, "HELD")]
     decision = decide_batch([delivery(1), delivery(2, 2)], [no_leader, Confirmed()])
     assert [(ordering_key.key_hash, hold.mode) for ordering_key, hold in decision.holds.items()] == [(1, "outage")]

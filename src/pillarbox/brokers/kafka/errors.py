@@ -117,8 +117,11 @@ def classify_error(code: int, text: str, *, problem: str | None = None, broker_r
     if code in MISSING:
         return Rejected(text, permanent=False, destination_wide=True)
     if code in _NOT_WRITTEN:
-        return Unavailable(text, broker_reachable=code in _PARTITION_ERRORS)
+        return Unavailable(text, broker_reachable=code in _PARTITION_ERRORS, known_outage=True)
     reason = _PURGED.get(code, text)
     if problem is not None:
-        return Unknown(f"{reason}: {problem}", destination_healthy=False, broker_reachable=broker_reachable)
-    return Unknown(reason, destination_healthy=code not in _OUTAGE and code != KafkaError._PURGE_QUEUE)
+        return Unknown(
+            f"{reason}: {problem}", destination_healthy=False, broker_reachable=broker_reachable, known_outage=True
+        )
+    is_outage = code in _OUTAGE or code == KafkaError._PURGE_QUEUE
+    return Unknown(reason, destination_healthy=not is_outage, known_outage=is_outage)

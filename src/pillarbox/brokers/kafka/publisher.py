@@ -164,7 +164,7 @@ class KafkaPublisher:
         if state.rejection is not None:
             return state.rejection
         if self._had_recent_errors and state.unwritable and state.problem:
-            return Unavailable(state.problem, broker_reachable=True)
+            return Unavailable(state.problem, broker_reachable=True, known_outage=True)
         return None
 
     def _fetch_state_with_retry(self, name: str, timeout: float) -> TopicState:

@@ -48,7 +48,7 @@ def no_stream(subject: str) -> Rejected:
 
 def no_leader(subject: str) -> Unavailable:
     """Return the outcome for a stream that exists but does not respond, because its leader or replicas are down."""
-    return Unavailable(f"the stream of {subject!r} has no leader now", broker_reachable=True)
+    return Unavailable(f"the stream of {subject!r} has no leader now", broker_reachable=True, known_outage=True)
 
 
 def too_large(size: int, max_payload: int) -> Rejected:
