@@ -30,7 +30,7 @@ from pillarbox.db.schema import outbox_event
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DeadLetterNotFoundError
 from pillarbox.events.message import Message
-from pillarbox.ops.sql import repair
+from pillarbox.ops.sql import repair, unsent
 from pillarbox.ops.sql.dead_letters import (
     PAGE_SIZE,
     DeadLetterRow,
@@ -233,11 +233,13 @@ class NameLookup(NamedTuple):
         not_dead: Names that are not dead letters, each with the event's actual state.
         without_event: Dead letters whose event was deleted. They can only be discarded.
         orphans: Events that exist but are neither queued nor published. They can be replayed or discarded.
+        waiting: The events in `not_dead` that wait to be published. They can only be discarded.
     """
 
     not_dead: dict[str, str]
     without_event: list[str]
     orphans: list[str]
+    waiting: list[str]
 
 
 def look_up_names(connection: Connection, names: Sequence[str]) -> NameLookup:
@@ -252,6 +254,7 @@ def look_up_names(connection: Connection, names: Sequence[str]) -> NameLookup:
         {name: description for name, description in descriptions.items() if description != "orphan"},
         [name for name in names if name in event_ids and event_ids[name] is None],
         orphans,
+        [name for name, states in states_by_name.items() if {*map(str.upper, states)} & {*unsent.WAITING_TO_SEND}],
     )
 
 
@@ -259,6 +262,13 @@ def discard_by_name(transactions: Transactions, names: Sequence[str], *, by: str
     """Discard these dead letters or orphans (see `NameLookup`), and unblock later events. Return how many."""
     batches = chunked(names, BATCH_SIZE)
     return sum(transactions.write(partial(repair.discard, names=batch, by=by, reason=reason)) for batch in batches)
+
+
+def discard_waiting(transactions: Transactions, event_ids: Sequence[str], *, by: str, reason: str) -> list[str]:
+    """Discard these waiting events (see `NameLookup`), and unblock later events. Return the discarded events' IDs."""
+    discard_batch = partial(unsent.discard_waiting, by=by, reason=reason)
+    batches = chunked(event_ids, BATCH_SIZE)
+    return [event_id for batch in batches for event_id in transactions.write(partial(discard_batch, event_ids=batch))]
 
 
 # Bulk actions

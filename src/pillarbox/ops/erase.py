@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, Table, case, delete, insert, select, text, update
+from sqlalchemy import ColumnElement, Connection, Table, case, select, update
 
-from pillarbox.db import clock, incidents, modes
+from pillarbox.db import incidents, modes
 from pillarbox.db.backlog import PARKED_STATES
-from pillarbox.db.event_rows import ERASED_CONTENT_TYPE, WAITING_STATES, read_partition_count
+from pillarbox.db.event_rows import ERASED_CONTENT_TYPE, read_partition_count
 from pillarbox.db.inspection import has_table
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import (
@@ -32,19 +32,16 @@ from pillarbox.db.schema import (
     outbox_hold,
     outbox_incident,
     outbox_parked,
-    outbox_ready,
     outbox_replay,
 )
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import UnsentEventsError
-from pillarbox.events.partitions import hash_of
-from pillarbox.ops.sql import events, holds, repair
+from pillarbox.ops.sql import events, repair
 from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries
 from pillarbox.ops.sql.events import EventFilter, EventRow, in_list
 from pillarbox.ops.sql.facts import read_mode
 from pillarbox.ops.sql.inbox import DEAD_LETTER_STATE
-from pillarbox.ops.sql.unsent import revoke_leases, update_parked
-from pillarbox.relay.store import OrderingKey
+from pillarbox.ops.sql.unsent import read_queued, remove_queued
 from pillarbox.wording import counted
 
 ERASED: Final = "(erased)"
@@ -159,7 +156,7 @@ class Erasure:
         pending_ids = {delivery.event.id for delivery in unsent if delivery.state == "PENDING"}
         if pending_ids and (mode := read_mode(connection)) != modes.POLLING:
             if mode != modes.CDC:
-                pending_ids -= {row.id for row in _read_queued(connection, pending_ids)}
+                pending_ids -= {row.id for row in read_queued(connection, pending_ids)}
             if pending_ids:
                 raise UnsentEventsError(
                     f"The aggregate has {counted(len(pending_ids), 'event')} that will be published from the"
@@ -170,8 +167,8 @@ class Erasure:
 
     def _erase_events(self, connection: Connection, batch: Sequence[EventRow], action: incidents.Action) -> None:
         row_ids = [event.id for event in batch]
-        if self._read_unsent(connection, batch) or _read_queued(connection, row_ids):
-            self._cancel_queued(connection, row_ids)
+        if self._read_unsent(connection, batch) or read_queued(connection, row_ids):
+            remove_queued(connection, row_ids)
         is_head = in_list(outbox_hold.c.head_id, row_ids)
         connection.execute(update(outbox_hold).where(is_head).values(reason=ERASED))
         is_parked = outbox_parked.c.state.in_(PARKED_STATES) & in_list(outbox_parked.c.id, row_ids)
@@ -190,39 +187,6 @@ class Erasure:
             update(outbox_replay).where(in_list(outbox_replay.c.id, row_ids)).values(error=ERASED, reason=erased_reason)
         )
         action.record(connection, len(batch))
-
-    def _cancel_queued(self, connection: Connection, row_ids: Sequence[int]) -> None:
-        """Cancel the scheduled deliveries. Discard the others, because the broker may already have received them."""
-        revoke_leases(connection, (row.partition_no for row in _read_queued(connection, row_ids)))
-        by_id = {event.id: event for event in events.get_by_row_ids(connection, row_ids)}
-        rows = [row for row in _read_queued(connection, row_ids) if row.id in by_id]
-        keys = [
-            OrderingKey(row.partition_no, row.key_hash, hash_of(by_id[row.id].destinations[row.destination_no].name))
-            for row in rows
-        ]
-        heads, now = holds.lock(connection, keys), text(clock.now(connection))
-        for row, key in zip(rows, keys, strict=True):
-            state = "CANCELED" if row.state == "SCHEDULED" else "DISCARDED"
-            if row.state != "PENDING":
-                update_parked(connection, [row], state=state, due_at=None, error_at=now)
-                continue
-            primary_key = (column == getattr(row, column.name) for column in outbox_ready.primary_key)
-            connection.execute(delete(outbox_ready).where(*primary_key))
-            values = {"id": row.id, "destination_no": row.destination_no, "attempts": 0, "error": "", "error_at": now}
-            connection.execute(insert(outbox_parked).values(state=state, **key._asdict(), **values))
-        holds.release_by_head(connection, heads, [(key, row.id) for row, key in zip(rows, keys, strict=True)])
-
-
-def _read_queued(connection: Connection, row_ids: Collection[int]) -> Sequence[Any]:
-    """Return the unsent rows of `outbox_ready` and `outbox_parked`. One statement cannot miss a row that is moving."""
-    columns, ready, parked = ("partition_no", "key_hash", "id", "destination_no"), outbox_ready.c, outbox_parked.c
-    parked_rows = select(*parked[columns], parked.state).where(
-        parked.state.in_((*WAITING_STATES, "DEAD")), in_list(parked.id, row_ids)
-    )
-    ready_rows = select(*ready[columns], text("'PENDING'")).where(
-        ready.partition_no.in_(range(read_partition_count(connection))), ready.id.in_(sorted(row_ids))
-    )
-    return sorted(connection.execute(parked_rows.union_all(ready_rows)).all())
 
 
 def _scan(

@@ -291,6 +291,7 @@ def discard_dead_letters(
     """Mark dead letters as never to be replayed.
 
     Discarded events stay in the database for auditing. Later events with the same key are no longer held.
+    By its ID, you can also discard an event that is still waiting to be published, for all its destinations.
     """
     if bool(event_ids) + (key is not None) + without_event != 1:
         raise typer.BadParameter("select dead letters in exactly one way: event IDs, --key or --without-event")
@@ -306,16 +307,19 @@ def discard_dead_letters(
     def discard_selection(selection: _Selection) -> Result:
         config, letters, lookup = selection
         if dry_run:
-            matched = len(letters) + len(lookup.orphans)
-            data = {"matched": matched, "discarded": 0, "not_dead": [*lookup.not_dead]}
-            return _action_result(data, _describe_dry_run(matched), matched, lookup.not_dead)
+            matched = len(letters) + len(lookup.orphans) + len(lookup.waiting)
+            not_dead = {name: state for name, state in lookup.not_dead.items() if name not in lookup.waiting}
+            data = {"matched": matched, "discarded": 0, "not_dead": [*not_dead]}
+            return _action_result(data, _describe_dry_run(matched), matched, not_dead)
         with open_tables(config) as transactions:
-            discarded = dead_letters.discard(transactions, letters, by=by, reason=reason)
-            discarded += dead_letters.discard_by_name(transactions, lookup.orphans, by=by, reason=reason)
-        message = f"Discarded {counted(discarded, 'dead letter')}." if discarded else _NO_MATCH
-        return _action_result(
-            {"discarded": discarded, "not_dead": [*lookup.not_dead]}, message, discarded, lookup.not_dead
-        )
+            dead = dead_letters.discard(transactions, letters, by=by, reason=reason)
+            dead += dead_letters.discard_by_name(transactions, lookup.orphans, by=by, reason=reason)
+            waiting = dead_letters.discard_waiting(transactions, lookup.waiting, by=by, reason=reason)
+        not_dead = {name: state for name, state in lookup.not_dead.items() if name not in waiting}
+        counts = {"dead letter": dead, "waiting event": len(waiting)}
+        what = " and ".join(counted(count, noun) for noun, count in counts.items() if count)
+        discarded, message = dead + len(waiting), f"Discarded {what}." if what else _NO_MATCH
+        return _action_result({"discarded": discarded, "not_dead": [*not_dead]}, message, discarded, not_dead)
 
     return apply_plans(selections, discard_selection)
 
