@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import base64
 import json
+import select
+import socket
 import ssl
 import threading
 from collections import defaultdict
@@ -11,6 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple
+from urllib.parse import urlsplit
 
 SECRET = "whsec_" + base64.b64encode(b"a secret of thirty-two bytes ...").decode()
 TOKEN = "token-in-the-url"
@@ -35,15 +38,30 @@ class _Handler(BaseHTTPRequestHandler):
     server: WebhookServer
 
     def handle(self) -> None:
+        self.server.connections.add(self)
         with suppress(OSError):  # The client may disconnect at any time.
             super().handle()
+        self.server.connections.remove(self)
+
+    def do_CONNECT(self) -> None:
+        """Act as a proxy. The tunnel leads to the requested port on this machine, whatever the host is."""
+        request, self.close_connection = Request(dict(self.headers), b"", self.path), True
+        self.server.requests["CONNECT"].append(request)
+        status = self.server.behaviors["CONNECT"](request)
+        self.wfile.write(b"HTTP/1.1 %d X\r\n\r\n" % status)
+        if status != 204:
+            return
+        with socket.create_connection(("127.0.0.1", int(self.path.rpartition(":")[2]))) as upstream:
+            peers = {self.connection: upstream, upstream: self.connection}
+            while data := (source := select.select([*peers], [], [])[0][0]).recv(65_536):
+                peers[source].sendall(data)
 
     def do_POST(self) -> None:
         length = int(self.headers["content-length"] or -1)
         if length < 0 or len(body := self.rfile.read(length)) < length:
             self.close_connection = True
             return
-        name = self.path.split("/")[1]
+        name = urlsplit(self.path).path.split("/")[1]
         request = Request(dict(self.headers), body, self.path)
         self.server.requests[name].append(request)
         response = self.server.behaviors[name](request)
@@ -67,6 +85,7 @@ class WebhookServer(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
+        self.connections: set[_Handler] = set()
         self.behaviors: dict[str, Behavior] = defaultdict(lambda: lambda request: 204)
         self.requests: dict[str, list[Request]] = defaultdict(list)
         self.accepted: dict[str, list[Request]] = defaultdict(list)

@@ -217,8 +217,9 @@ def relay_for(
         settings: Defaults to ``RelaySettings()``.
         options: Additional arguments for the publisher, if ``broker`` is a URL. For example, Kafka takes client
             settings as ``{"config": {"oauth_cb": ...}}``. Defaults to none.
-        webhooks: The HTTP endpoints by name, each with a ``url`` and a ``secret``, and optionally ``timeout`` and
-            ``concurrency``. Events for the destination ``webhook:NAME`` are posted there. Defaults to none.
+        webhooks: The HTTP endpoints by name, each with a ``url`` and a ``secret``, and optionally
+            ``authorization``, ``timeout`` and ``concurrency``. Events for the destination ``webhook:NAME`` are posted
+            there. Defaults to none.
         retention: Delete each event this many seconds after it was published. With 0, an event is deleted as soon as
             it is published. With None, this relay deletes nothing. Defaults to 7 days.
         table_prefix: The same prefix as that of the ``Outbox``. Defaults to no prefix.

@@ -150,7 +150,8 @@ def _describe_source(layer: str, key: str) -> str:
 
 def _mask(key: str, value: object) -> object:
     name = key.rpartition(".")[2]
-    if name in ("secret", "webhooks"):  # A `webhooks` value that is not a table may be a misplaced URL or secret.
+    # A `webhooks` value that is not a table may be a misplaced URL or secret.
+    if name in ("secret", "authorization", "webhooks") and value is not None:
         return MASK
     if name in ("database", "broker", "url", "schema_registry") and value is not None:
         return mask_whole_url(value) if isinstance(value, str) else MASK

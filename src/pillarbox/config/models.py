@@ -190,12 +190,14 @@ class WebhookConfig(_Section):
         url: The URL to post to. A user and password in it are sent with basic authentication. Required.
         secret: The `whsec_` secret that signs the requests. To rotate it, list the old and the new one, separated by
             a space. Required.
+        authorization: The value of the `Authorization` header, such as `Bearer TOKEN`. Defaults to no header.
         timeout: How long a request may take in total, in seconds.
         concurrency: How many requests each relay may have in flight to this endpoint.
     """
 
     url: Annotated[str, Field(repr=False)]
     secret: Annotated[str, Field(repr=False)]
+    authorization: Annotated[str | None, Field(repr=False)] = None
     timeout: Seconds = 15.0
     concurrency: Annotated[int, Field(ge=1, le=256)] = 16
 

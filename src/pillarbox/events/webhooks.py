@@ -12,6 +12,9 @@ from pillarbox.errors import ConfigError
 DESTINATION_PREFIX: Final = "webhook:"
 """The destination ``webhook:NAME`` means the configured endpoint NAME. It never means a topic of the broker."""
 
+LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
+"""Endpoints on these hosts need neither TLS nor a proxy."""
+
 _SECRET_FIX: Final = 'Create a secret with: echo "whsec_$(openssl rand -base64 32)". Separate several with spaces.'
 
 

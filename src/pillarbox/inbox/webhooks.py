@@ -19,6 +19,7 @@ _TOLERANCE_SECONDS: Final = 300
 """How far a signature's timestamp may be from the local time. An intercepted request is useless after that."""
 
 _MAX_HEADER_LENGTH: Final = 4_096
+_TIMESTAMP_DIGITS: Final = 10
 _MIN_SECRET_BYTES: Final = 8  # Lower than for sending, because the other party has chosen the secret.
 
 
@@ -92,7 +93,8 @@ class WebhookReceiver:
             The verified webhook.
 
         Raises:
-            InvalidWebhookError: No signature matches, or the timestamp is more than 5 minutes off (PB-180).
+            InvalidWebhookError: No signature matches, the timestamp is more than 5 minutes off, or the ID contains a
+                dot followed by a timestamp (PB-180).
         """
         if not isinstance(body, bytes | bytearray):
             raise TypeError(f"Pass the request's raw body as bytes, not as {type(body).__name__}.")
@@ -101,6 +103,13 @@ class WebhookReceiver:
         webhook_id, timestamp, signatures = (
             _read_header(by_name, f"{prefix}-{name}") for name in ("id", "timestamp", "signature")
         )
+        # The signed text is ID.TIMESTAMP.BODY. If a body starts with a timestamp and a dot, the same signature is also
+        # valid for the new ID "ID.TIMESTAMP" and the rest of the body.
+        if any(part.isdecimal() and len(part) >= _TIMESTAMP_DIGITS for part in webhook_id.split(".")[1:]):
+            raise InvalidWebhookError(
+                "The webhook's ID contains a dot followed by a timestamp, so the request may be a replay.",
+                fix="The sender must use IDs without dots, as Standard Webhooks requires.",
+            )
         expected = sign(self._keys, webhook_id, timestamp, body)
         if not any(hmac.compare_digest(ours, theirs) for ours in expected for theirs in signatures.split()):
             raise InvalidWebhookError("No signature of the webhook matches.")

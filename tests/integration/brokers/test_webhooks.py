@@ -2,6 +2,7 @@
 
 import base64
 import json
+import resource
 import ssl
 import threading
 import time
@@ -15,10 +16,11 @@ from typing import Any
 import pytest
 from standardwebhooks import Webhook, WebhookVerificationError
 
-from pillarbox.brokers import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.brokers.webhooks import http
+from pillarbox.brokers import Confirmed, Outcome, Unavailable, Unknown, Withheld
+from pillarbox.brokers.webhooks import health, http
 from pillarbox.brokers.webhooks.publisher import WebhookPublisher
 from pillarbox.config.loading import parse_webhooks
+from pillarbox.errors import ConfigError
 from pillarbox.events.destination import Topic
 from pillarbox.relay.retries import classify
 from pillarbox_lab.conformance.publisher_harness import message, messages
@@ -97,7 +99,7 @@ def test_event_cannot_add_or_replace_http_headers(server: WebhookServer, make_pu
     plain, request = server.requests["shop"]
     assert request.headers.keys() == plain.headers.keys()
     assert request.headers["host"] == plain.headers["host"]
-    assert hostile.items() <= json.loads(request.headers["pillarbox-event"]).items()
+    assert json.loads(request.headers["pillarbox-event"])["eventType"] == attack
     assert Webhook(SECRET).verify(request.body, request.headers) == {"n": 1}
 
 
@@ -108,8 +110,23 @@ def test_credentials_in_the_url_become_basic_authentication(
     assert server.requests["shop"][0].headers["authorization"] == "Basic " + base64.b64encode(b"user:p@ss").decode()
 
 
+def test_authorization_header_is_sent(server: WebhookServer, make_publisher: MakePublisher) -> None:
+    post(make_publisher(authorization="Bearer abc"))
+    assert server.requests["shop"][0].headers["authorization"] == "Bearer abc"
+
+
+def test_custom_headers_of_an_event_are_not_sent(server: WebhookServer, make_publisher: MakePublisher) -> None:
+    assert post(make_publisher(), headers='{"user": "ann@example.com"}') == Confirmed()
+    assert "ann@example.com" not in repr(server.requests)
+
+
+def test_signed_id_has_no_dot(server: WebhookServer, make_publisher: MakePublisher) -> None:
+    post(make_publisher(), event_id="order.1700000000")
+    assert server.requests["shop"][0].headers["webhook-id"] == "order%2E1700000000"
+
+
 def test_invalid_row_fails_alone(make_publisher: MakePublisher) -> None:
-    bad, good = make_publisher().publish([message(SHOP, headers="[", key="a"), message(SHOP, key="b")])
+    bad, good = make_publisher().publish([message(SHOP, key="a")._replace(occurred_at=None), message(SHOP, key="b")])
     assert (classify(bad), good) == ("retryable", Confirmed())
 
 
@@ -127,31 +144,139 @@ def test_certificate_is_verified(
     http._tls_context.cache_clear()
 
 
+# Proxies
+
+
+def test_https_request_uses_a_tunnel_through_the_proxy(
+    tmp_path: Path, server: WebhookServer, make_publisher: MakePublisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority, context = Authority(tmp_path / "tls"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue("server", "hooks.invalid")
+    context.load_cert_chain(tmp_path / "tls/server.pem", tmp_path / "tls/server.key")
+    monkeypatch.setattr(http, "_tls_context", lambda: ssl.create_default_context(cafile=authority.ca))
+    monkeypatch.setenv("HTTPS_PROXY", server.url.replace("//", "//user:p%40ss@"))
+    with webhook_server(context) as partner:
+        url = f"https://hooks.invalid:{partner.server_port}"
+        assert make_publisher(url=url).publish(messages(SHOP, 2, keys=1)) == [Confirmed()] * 2
+        ((headers, _, target),) = server.requests["CONNECT"]
+        assert target == url.removeprefix("https://")
+        assert headers["proxy-authorization"] == "Basic " + base64.b64encode(b"user:p@ss").decode()
+        assert "proxy-authorization" not in partner.requests["shop"][0].headers
+        assert "CERTIFICATE_VERIFY_FAILED" in post(make_publisher(url=url.replace("hooks", "other"))).reason
+        server.behaviors["CONNECT"] = lambda request: 407
+        refusal = post(make_publisher(url=url))
+    assert isinstance(refusal, Unavailable)
+    assert "did not open a tunnel: HTTP 407" in refusal.reason
+
+
+def test_http_request_goes_to_the_proxy_unless_its_host_is_exempt(
+    server: WebhookServer, make_publisher: MakePublisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HTTP_PROXY", server.url)
+    monkeypatch.setenv("NO_PROXY", "internal.invalid")
+    assert post(make_publisher(url="http://hooks.invalid")) == post(make_publisher()) == Confirmed()
+    targets = [request.target for request in server.requests["shop"]]
+    assert targets == [f"http://hooks.invalid/shop/{TOKEN}", f"/shop/{TOKEN}"]
+    assert make_publisher(url="http://hooks.internal.invalid").endpoints["shop"].proxy is None
+
+
+def test_unsupported_proxy_is_refused_instead_of_bypassed(
+    make_publisher: MakePublisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("ALL_PROXY", f"socks5://user:{TOKEN}@proxy.invalid")
+    with pytest.raises(ConfigError, match="ALL_PROXY") as raised:
+        make_publisher(url="https://hooks.invalid")
+    assert TOKEN not in str(raised.value)
+
+
+# Connections
+
+
+def test_idle_connections_are_closed(
+    server: WebhookServer, make_publisher: MakePublisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http, "_MAX_IDLE_SECONDS", 0.05)
+    server.behaviors["shop"] = lambda request: time.sleep(0.1) or 200  # A busy connection must stay open.
+    publisher = make_publisher()
+    for _ in range(2):
+        assert publisher.publish(messages(SHOP, 8, keys=8)) == [Confirmed()] * 8
+    assert len(server.requests["shop"]) == 16
+    wait_until(lambda: not server.connections, 10)
+
+
+def test_endpoints_together_use_at_most_half_of_the_file_limit(
+    server: WebhookServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (1_024, 1_024))
+    publisher = WebhookPublisher(parse_webhooks(server.endpoints(*(f"c{n}" for n in range(100)))), timeout=FOREVER)
+    assert {endpoint.concurrency for endpoint in publisher.endpoints.values()} == {5}
+    assert "raise `ulimit -n` to 3200" in caplog.text
+
+
+def test_408_with_which_a_server_closes_an_idle_connection_is_no_failure(
+    server: WebhookServer, make_publisher: MakePublisher
+) -> None:
+    responses = iter([200, b"HTTP/1.1 408 X\r\nconnection: close\r\n\r\n", 200])
+    server.behaviors["shop"] = lambda request: next(responses)
+    assert make_publisher().publish(messages(SHOP, 2, keys=1)) == [Confirmed()] * 2
+
+
 # Responses
 
 
 @pytest.mark.parametrize(
-    ("status", "while_all_fail", "while_others_succeed"),
+    ("status", "kind"),
     [
-        (299, "confirmed", "confirmed"),
-        *((status, "permanent", "permanent") for status in (413, 422)),
-        *((status, "destination-outage", "destination-outage") for status in (302, 429, 503)),
-        *((status, "destination-outage", "retryable") for status in (400, 401, 410, 500)),
-        (b"", "destination-outage", "unknown"),  # The connection is closed without a response.
+        (299, "confirmed"),
+        *((status, "permanent") for status in (413, 422)),
+        *((status, "destination-outage") for status in (302, 400, 410, 429, 500, 503)),
+        (b"", "destination-outage"),  # The connection is closed without a response.
     ],
 )
-def test_failure_counts_against_an_event_only_if_the_event_is_the_cause(
-    server: WebhookServer,
-    make_publisher: MakePublisher,
-    status: int | bytes,
-    while_all_fail: str,
-    while_others_succeed: str,
+def test_only_an_invalid_event_is_rejected_at_once(
+    server: WebhookServer, make_publisher: MakePublisher, status: int | bytes, kind: str
 ) -> None:
-    publisher, failing = make_publisher(), [message(SHOP, payload=b'"fails"')]
-    server.behaviors["shop"] = lambda request: status if request.data == "fails" else 200
-    assert [classify(*publisher.publish(failing)) for _ in range(3)] == [while_all_fail] * 3
-    assert post(publisher) == Confirmed()
-    assert classify(*publisher.publish(failing)) == while_others_succeed
+    server.behaviors["shop"] = lambda request: status
+    assert classify(post(make_publisher())) == kind
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        b"X Powered By: legacy\r\n\r\n",
+        b"content-length: many\r\n\r\n",
+        b"transfer-encoding: gzip, chunked\r\n\r\n0\r\n\r\n",
+        b"content-length: 0\r\n",
+    ],
+)
+def test_status_of_a_malformed_response_decides_the_outcome(
+    server: WebhookServer, make_publisher: MakePublisher, rest: bytes
+) -> None:
+    starts = iter([b"HTTP/1.1 200 OK", b"HTTP/1.1 100 X\r\n\r\nHTTP/1.1 204", b"HTTP/1.1 500 X"])
+    server.behaviors["shop"] = lambda request: next(starts) + b"\r\n" + rest
+    publisher = make_publisher()
+    assert post(publisher) == post(publisher) == Confirmed()
+    assert "HTTP 500" in post(publisher).reason
+
+
+def test_endpoint_that_is_gone_gets_no_requests_during_a_pause(
+    server: WebhookServer, make_publisher: MakePublisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(health, "_MIN_GONE_PAUSE", FOREVER, raising=False)
+    server.behaviors["shop"] = lambda request: 410
+    publisher = make_publisher()
+    outcomes = [post(publisher, event_id=f"e-{number}") for number in range(20)]
+    assert len(server.requests["shop"]) == 3
+    assert all(classify(outcome) == "destination-outage" and "410 Gone" in outcome.reason for outcome in outcomes)
+
+
+def test_pause_after_410_grows_to_five_minutes() -> None:
+    endpoint, now, pauses = health.EndpointHealth(), 0.0, []
+    for number in range(11):
+        endpoint.record(str(number), http.Response(410), monotonic=now, unix_time=0)
+        pauses.append(endpoint.paused_until - now)
+        now = endpoint.paused_until
+    assert pauses == [0, 0, 5, 5, 10, 20, 40, 80, 160, 300, 300]
 
 
 def test_failing_endpoint_does_not_get_the_whole_batch(server: WebhookServer, make_publisher: MakePublisher) -> None:
@@ -205,10 +330,12 @@ def endless(start: bytes, piece: bytes, pause: float = 0) -> Callable[[Request],
             Confirmed,
             id="compressed",
         ),
-        pytest.param(endless(b"HTTP/1.1 200 X\r\n", b"a: b\r\n" * 500), Unknown, id="endless-headers"),
+        pytest.param(endless(b"HTTP/1.1 200 X\r\n", b"a: b\r\n" * 500), Confirmed, id="endless-headers"),
         pytest.param(endless(b"", b"HTTP/1.1 103 X\r\n\r\n" * 99), Unknown, id="endless-early-hints"),
         pytest.param(lambda request: f"{request.target}\r\n\r\n".encode(), Unknown, id="not-http"),
-        pytest.param(lambda request: f"HTTP/1.1 404 {TOKEN}\r\n\r\n{TOKEN}".encode(), Rejected, id="repeats-the-url"),
+        pytest.param(
+            lambda request: f"HTTP/1.1 404 {TOKEN}\r\n\r\n{TOKEN}".encode(), Unavailable, id="repeats-the-url"
+        ),
     ],
 )
 def test_hostile_response_is_cut_off_and_not_quoted(
@@ -221,7 +348,7 @@ def test_hostile_response_is_cut_off_and_not_quoted(
 
 
 def test_timeout_covers_the_whole_request(server: WebhookServer, make_publisher: MakePublisher) -> None:
-    server.behaviors["shop"] = endless(b"HTTP/1.1 200 X\r\nslow: ", b"x", 0.02)
+    server.behaviors["shop"] = endless(b"HTTP/1.1 103 X\r\nslow: ", b"x", 0.02)
     assert "within 0.3 s" in post(make_publisher(timeout=0.3)).reason
 
 

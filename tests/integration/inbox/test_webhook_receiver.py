@@ -89,6 +89,16 @@ def test_changed_or_outdated_request_is_refused(age: float, changes: dict[str, s
         WebhookReceiver("shop", SECRET).verify(signed(age=age) | changes, body)
 
 
+def test_replay_that_moves_the_timestamp_into_the_id_is_refused() -> None:
+    now, receiver = datetime.now(UTC), WebhookReceiver("shop", SECRET)
+    timestamp = str(int(now.timestamp()))
+    signature = standardwebhooks.Webhook(SECRET).sign("msg.1", now, f"{timestamp}.25,paid")
+    headers = {"webhook-id": "msg.1", "webhook-timestamp": timestamp, "webhook-signature": signature}
+    assert receiver.verify(headers, f"{timestamp}.25,paid".encode()).id == "msg.1"
+    with pytest.raises(InvalidWebhookError, match="may be a replay"):
+        receiver.verify(headers | {"webhook-id": f"msg.1.{timestamp}"}, b"25,paid")
+
+
 @pytest.mark.parametrize("secret", ["", "whsec_", None])
 def test_empty_secret_is_refused_because_anyone_could_sign_with_it(secret: str) -> None:
     with pytest.raises(ConfigError):

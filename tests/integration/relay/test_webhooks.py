@@ -22,6 +22,7 @@ from pillarbox.config import Config
 from pillarbox.db.engines import relay_engine
 from pillarbox.doctor import Options, examine
 from pillarbox.errors import BrokerUnavailableError
+from pillarbox.relay import outages
 from pillarbox.relay.sender import Sender
 from pillarbox.relay_factory import open_monitor
 from pillarbox_lab.ports import free_port
@@ -49,6 +50,10 @@ class Shop:
         with self.engine.connect() as connection:
             rows = connection.exec_driver_sql("SELECT destination, status FROM outbox_status")
             return Counter(status for name, status in rows if name == destination)
+
+    def rows(self, sql: str) -> list[Any]:
+        with self.engine.connect() as connection:
+            return [*connection.exec_driver_sql(sql).scalars()]
 
     def wait_for(self, destination: str, **states: int) -> None:
         wait_until(
@@ -235,6 +240,84 @@ def test_event_that_the_endpoint_always_fails_becomes_a_dead_letter_and_can_be_r
     assert "HTTP 500 Internal Server Error" in caplog.text
     assert TOKEN not in caplog.text
     assert SECRET not in caplog.text
+
+
+@pytest.fixture
+def quick_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outages, "MIN_PROBE_DELAY", 0.05)
+    monkeypatch.setattr(outages, "MAX_PROBE_DELAY", 0.05)
+
+
+@pytest.mark.usefixtures("quick_probes")
+@pytest.mark.parametrize(
+    "response",
+    [302, 410, 429, 503, b"", b"HTTP/1.1 500 X\r\nRetry-After: 0.01\r\n\r\n"],
+    ids=["302", "410", "429", "503", "no-response", "retry-after"],
+)
+def test_event_that_fails_alone_uses_attempts_and_blocks_only_its_key(
+    shop: Shop, server: WebhookServer, response: int | bytes
+) -> None:
+    server.behaviors["shop"] = lambda request: response if request.data == 0 else 200
+    shop.add("webhook:shop", [0, 1_000], keys=1_000)
+    with shop.relay(server.endpoints("shop"), retry=RetryPolicy(max_attempts=1), poll_max=0.02).started():
+        shop.wait_for("webhook:shop", RETRY=1, HELD=1)
+        shop.add("webhook:shop", range(1, 65), keys=1_000)
+        shop.wait_for("webhook:shop", DEAD=1, HELD=1, SENT=64)
+
+
+@pytest.mark.usefixtures("quick_probes")
+@pytest.mark.parametrize("status", [410, 503])
+def test_outage_of_an_endpoint_uses_no_attempts(
+    shop: Shop, server: WebhookServer, status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.brokers.webhooks.health._MAX_GONE_PAUSE", 0.02)
+    server.behaviors["shop"] = lambda request: 200 if len(server.requests["shop"]) not in range(10, 32) else status
+    shop.add("webhook:shop", range(60))
+    with shop.relay(server.endpoints("shop"), retry=RetryPolicy(max_attempts=1), poll_max=0.02).started():
+        shop.wait_for("webhook:shop", SENT=60)
+    assert_once_and_in_order(server.accepted["shop"], 60)
+
+
+def check_waiting_events_can_be_discarded(shop: Shop, server: WebhookServer) -> None:
+    """Events 0 and 10 are parked, because their endpoint fails. Event 1 is pending, because the broker is down."""
+    server.behaviors["shop"] = lambda request: 503 if request.data == 0 else 200
+    with shop.relay(server.endpoints("shop"), probe_interval=0.05).started() as relay:
+        shop.add("webhook:shop", [0, 10, 20])
+        shop.wait_for("webhook:shop", RETRY=1, HELD=2)
+        shop.broker.down = True
+        shop.add("orders", [1, 11])
+        wait_until(lambda: not relay.broker_reachable)
+        retried, held, _, pending, _ = shop.rows("SELECT event_id FROM outbox_event ORDER BY id")
+        output = shop.run("dead-letters", "discard", retried, held, pending, "--reason", "obsolete")
+        assert "Discarded 3 waiting events." in output
+        shop.broker.down = False
+        shop.wait_for("webhook:shop", DISCARDED=2, SENT=1)
+        shop.wait_for("orders", DISCARDED=1, SENT=1)
+    assert [request.data for request in server.accepted["shop"]] == [20]
+    assert [message.payload for message in shop.broker.arrived] == [b"11"]
+    assert shop.rows("SELECT reason FROM outbox_replay") == ["discarded: obsolete"] * 3
+
+
+@pytest.mark.parametrize(
+    "database_name",
+    ["postgres", *(pytest.param(name, marks=pytest.mark.long) for name in ("sqlite", "mysql", "mariadb"))],
+    indirect=True,
+)
+def test_waiting_events_can_be_discarded(database_url: str, server: WebhookServer) -> None:
+    shop = Shop(database_url)
+    check_waiting_events_can_be_discarded(shop, server)
+    shop.engine.dispose()
+
+
+@pytest.mark.long
+@pytest.mark.services
+def test_waiting_events_can_be_discarded_with_cdc(server: WebhookServer) -> None:
+    with own_postgres(wal_level="logical") as database:
+        shop = Shop(database.url)
+        use_log(engine := relay_engine(shop.url))
+        engine.dispose()
+        check_waiting_events_can_be_discarded(shop, server)
+        shop.engine.dispose()
 
 
 @pytest.mark.long

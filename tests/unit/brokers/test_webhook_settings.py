@@ -38,6 +38,9 @@ def test_retry_after_is_parsed_and_bounded(value: str, seconds: float) -> None:
         ({"url": URL, "secret": [TOKEN]}, "webhooks.shop.secret"),
         ({"url": URL}, "webhooks.shop.secret"),
         ({"url": URL, "secrets": TOKEN}, "Did you mean `webhooks.shop.secret`"),
+        ({"url": URL, "secret": SECRET, "authorization": TOKEN}, "its URL has credentials too"),
+        ({"url": "https://example.com", "secret": SECRET, "authorization": f"{TOKEN}\r\na: b"}, "is invalid"),
+        ({"url": URL, "secret": SECRET, "authorization": [TOKEN]}, "webhooks.shop.authorization"),
         (URL, "must be a table"),
     ],
 )
@@ -48,7 +51,9 @@ def test_invalid_endpoint_is_reported_without_its_secrets(endpoint: dict[str, ob
 
 
 def test_secret_can_come_from_the_environment_and_is_masked(tmp_path: Path) -> None:
-    (file := tmp_path / "settings.toml").write_text(f'[webhooks.shop]\nurl = "{URL}"\n')
+    (file := tmp_path / "settings.toml").write_text(
+        f'[webhooks.shop]\nurl = "{URL}"\nauthorization = "Custom {TOKEN}"\n'
+    )
     loaded = load({}, {"PILLARBOX_WEBHOOKS__SHOP__SECRET": SECRET}, file=file)
     assert (loaded.config.webhooks["shop"].secret, loaded.warnings) == (SECRET, ())
     assert all(secret not in f"{loaded.settings()} {loaded}" for secret in (SECRET, TOKEN))

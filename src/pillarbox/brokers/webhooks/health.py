@@ -1,8 +1,8 @@
-"""Decides whether a failed request is the fault of the event or of the endpoint. This module does no I/O.
+"""Maps an endpoint's responses to outcomes, and decides when to stop sending requests. This module does no I/O.
 
-A status code rarely answers that question. Receivers return 400 for a wrong secret, 403 if a firewall dislikes one
-payload, and 500 both for a bug that one event triggers and for a database outage. Therefore most failures count as an
-attempt only if the endpoint has accepted another event since the same event last failed.
+A status code rarely says whether the event or the endpoint is at fault. Receivers return 400 for a wrong secret, 403 if
+a firewall dislikes one payload, and 503 both for a crash that one event triggers and for a deployment. Most failures
+are therefore reported as outages. The relay counts them as attempts if the endpoint keeps accepting other events.
 """
 
 from __future__ import annotations
@@ -18,9 +18,11 @@ from pillarbox.brokers.webhooks.http import NoResponse, Response
 MAX_RETRY_AFTER: Final = 3_600.0
 """The longest pause, in seconds, that an endpoint can request."""
 
-_OVERLOAD_STATUSES: Final = (429, 503)
+_MIN_GONE_PAUSE: Final = 5.0
+_MAX_GONE_PAUSE: Final = 300.0
+_GONE: Final = 410
 _INVALID_EVENT_STATUSES: Final = (413, 422)
-_EVENTS_PER_OUTAGE: Final = 3  # If this many different events fail in a row, the endpoint has an outage.
+_EVENTS_PER_OUTAGE: Final = 3  # If this many events fail in a row for their first time, the endpoint has an outage.
 _MAX_REMEMBERED_FAILURES: Final = 10_000
 _CONFIRMED: Final = Confirmed()
 
@@ -53,51 +55,51 @@ class EndpointHealth:
     def __init__(self) -> None:
         self.outage: Unavailable | None = None
         self.paused_until = 0.0
-        self._accepted = 0
-        self._accepted_at_failure: dict[str, int] = {}  # event ID -> `_accepted` when that event last failed
-        self._failed_in_a_row: set[str] = set()
+        self._outage_started_at = 0.0
+        self._failed_ids: dict[str, None] = {}  # oldest first
+        self._new_failures = 0  # since the endpoint last accepted an event
 
     def record(self, event_id: str, result: Response | NoResponse, *, monotonic: float, unix_time: float) -> Outcome:
         """Record the result of a request, and return the outcome of its message."""
         if isinstance(result, NoResponse):
-            if result.sent and self._fails_while_others_succeed(event_id):
-                return Unknown(result.reason, destination_healthy=True)
-            outage = self._start_outage(result.reason)
-            return Unknown(result.reason, destination_healthy=False, broker_reachable=True) if result.sent else outage
+            if not result.sent:
+                return self._start_outage(result.reason, monotonic)
+            is_down = self._record_failure(event_id, result.reason, monotonic)
+            return Unknown(result.reason, destination_healthy=False, broker_reachable=True, known_outage=is_down)
         if 200 <= result.status < 300:
-            self._accepted += 1
-            self._accepted_at_failure.pop(event_id, None)
-            self._failed_in_a_row.clear()
+            self._failed_ids.pop(event_id, None)
+            self._new_failures = 0
             if monotonic >= self.paused_until:  # Otherwise this request had started before the pause.
                 self.outage = None
             return _CONFIRMED
         reason = f"HTTP {result.status} {responses.get(result.status, '')}".strip()
         if pause := parse_retry_after(result.retry_after, unix_time):
-            self.paused_until = max(self.paused_until, monotonic + pause)
-            return self._start_outage(f"{reason}, with a Retry-After of {pause:.0f} s")
-        if 300 <= result.status < 400:
-            return self._start_outage(f"{reason}; redirects are not followed, so correct the endpoint's URL")
-        if result.status in _OVERLOAD_STATUSES:
-            return self._start_outage(reason)
-        if result.status in _INVALID_EVENT_STATUSES:
+            reason += f", with a Retry-After of {pause:.0f} s"
+        elif result.status in _INVALID_EVENT_STATUSES:
             return Rejected(reason, permanent=True)
-        if self._fails_while_others_succeed(event_id):
-            return Rejected(reason, permanent=False)
-        if len(self._failed_in_a_row) < _EVENTS_PER_OUTAGE:
-            self._failed_in_a_row.add(event_id)
-        if len(self._failed_in_a_row) == _EVENTS_PER_OUTAGE:
-            self._start_outage(reason)
-        # With `route_wide`, the relay counts no attempt, and tests the endpoint with an event of another key next.
-        return Rejected(reason, permanent=False, route_wide=True)
+        elif 300 <= result.status < 400:
+            reason += "; redirects are not followed, so correct the endpoint's URL"
+        is_down = self._record_failure(event_id, reason, monotonic)
+        if is_down and result.status == _GONE:
+            pause = pause or min(max(monotonic - self._outage_started_at, _MIN_GONE_PAUSE), _MAX_GONE_PAUSE)
+        if pause:
+            self.paused_until = max(self.paused_until, monotonic + pause)
+            self._start_outage(reason, monotonic)
+        return Unavailable(reason, broker_reachable=True, known_outage=is_down)
 
-    def _fails_while_others_succeed(self, event_id: str) -> bool:
-        """Remember this failure. Return True if the endpoint has accepted an event since the previous one."""
-        previous = self._accepted_at_failure.pop(event_id, self._accepted)
-        if len(self._accepted_at_failure) >= _MAX_REMEMBERED_FAILURES:
-            del self._accepted_at_failure[next(iter(self._accepted_at_failure))]
-        self._accepted_at_failure[event_id] = self._accepted
-        return previous < self._accepted
+    def _record_failure(self, event_id: str, reason: str, now: float) -> bool:
+        """Return True if the endpoint is down. An event that fails repeatedly is no evidence of that."""
+        if event_id not in self._failed_ids:
+            if len(self._failed_ids) >= _MAX_REMEMBERED_FAILURES:
+                del self._failed_ids[next(iter(self._failed_ids))]
+            self._failed_ids[event_id] = None
+            self._new_failures += 1
+        if is_down := self._new_failures >= _EVENTS_PER_OUTAGE:
+            self._start_outage(reason, now)
+        return is_down
 
-    def _start_outage(self, reason: str) -> Unavailable:
-        self.outage = Unavailable(reason, broker_reachable=True)
+    def _start_outage(self, reason: str, now: float) -> Unavailable:
+        if self.outage is None:
+            self._outage_started_at = now
+        self.outage = Unavailable(reason, broker_reachable=True, known_outage=True)
         return self.outage

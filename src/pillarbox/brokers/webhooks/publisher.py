@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
+from dataclasses import replace
 
 from pillarbox.brokers.loop_thread import LoopThread, ThreadedPublisher
 from pillarbox.brokers.ordering import MessageBatch
@@ -15,6 +17,32 @@ from pillarbox.brokers.webhooks.queue import EndpointQueue, IdleTimeSelector
 from pillarbox.config.models import WebhookConfig
 from pillarbox.events.message import Message
 from pillarbox.events.webhooks import DESTINATION_PREFIX
+from pillarbox.logs import get_logger
+
+_log = get_logger("pillarbox.brokers")
+
+
+def _limit_concurrency(endpoints: dict[str, Endpoint]) -> dict[str, Endpoint]:
+    """Let the endpoints together use at most half of the files that the process may open, but one each at least."""
+    if sys.platform == "win32":
+        return endpoints
+    import resource
+
+    max_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = sum(endpoint.concurrency for endpoint in endpoints.values())
+    if max_files == resource.RLIM_INFINITY or 2 * wanted <= max_files:
+        return endpoints
+    _log.warning(
+        "the webhook endpoints' concurrency is reduced, because it adds up to %d and the process may open only %d"
+        " files; raise `ulimit -n` to %d",
+        wanted,
+        max_files,
+        2 * wanted,
+    )
+    return {
+        name: replace(endpoint, concurrency=max(1, endpoint.concurrency * max_files // (2 * wanted)))
+        for name, endpoint in endpoints.items()
+    }
 
 
 class _Session:
@@ -63,7 +91,8 @@ class _Session:
                 await asyncio.wait_for(connection.connect(), timeout)
             except OSError as error:
                 return str(error) or f"no connection within {timeout:g} s"
-            connection.close()
+            finally:
+                connection.close()
             return ""
 
         return dict(zip(endpoints, await asyncio.gather(*map(check, endpoints.values())), strict=True))
@@ -79,14 +108,14 @@ class WebhookPublisher(ThreadedPublisher[_Session]):
     ``timeout`` limits how long a call waits, in seconds. Requests have their endpoint's own timeout.
 
     Raises:
-        ConfigError: A URL or a secret is invalid (PB-001).
+        ConfigError: A URL, a secret or a proxy is invalid (PB-001).
     """
 
-    capabilities = PublisherCapabilities(scheme="webhook", positions=False, headers=True, one_in_flight_per_key=True)
+    capabilities = PublisherCapabilities(scheme="webhook", positions=False, headers=False, one_in_flight_per_key=True)
 
     def __init__(self, endpoints: Mapping[str, WebhookConfig], *, timeout: float) -> None:
         super().__init__("webhooks", BrokerIdentity("webhook"), timeout)
-        self.endpoints = {name: parse_endpoint(name, config) for name, config in endpoints.items()}
+        self.endpoints = _limit_concurrency({name: parse_endpoint(name, config) for name, config in endpoints.items()})
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Publish the messages, and wait for slow endpoints too. A relay calls `start` instead."""

@@ -202,6 +202,7 @@ class EndpointQueue:
             self._finished[request.message.event_id] = request
             while self._ready and self._health.outage is not None:
                 self._finish(self._ready.popleft(), self._health.outage)
+        connection.close_when_idle()
         self._idle_connections.append(connection)
 
     async def _send(self, connection: Connection, message: Message) -> Outcome:

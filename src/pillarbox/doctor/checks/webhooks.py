@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
-from typing import Final
 
 from pillarbox.brokers.webhooks.routing import make_webhook_publisher
 from pillarbox.doctor.checks import check, failed, passed, warned
 from pillarbox.doctor.context import REQUEST_TIMEOUT, CheckContext, NotApplicableError
 from pillarbox.doctor.report import Evidence
 from pillarbox.errors import ConfigError, MissingDependencyError
-from pillarbox.events.webhooks import DESTINATION_PREFIX, is_webhook
+from pillarbox.events.webhooks import DESTINATION_PREFIX, LOCAL_HOSTS, is_webhook
 from pillarbox.i18n import gettext
-
-_LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 
 
 @check(
@@ -42,7 +39,7 @@ def webhook_endpoints(context: CheckContext) -> Iterator[Evidence]:
     for name, endpoint in publisher.endpoints.items():
         if errors[name]:
             yield failed(f"cannot connect to {name!r}: {errors[name]}", f"Check webhooks.{name}.url and the server.")
-        elif not endpoint.tls and endpoint.host not in _LOCAL_HOSTS:
+        elif not endpoint.tls and endpoint.host not in LOCAL_HOSTS:
             yield warned(f"{name!r} accepts connections, but without TLS", f"Use https:// in webhooks.{name}.url.")
         else:
             yield passed(f"{name!r} accepts connections")
