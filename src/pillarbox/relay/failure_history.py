@@ -95,7 +95,7 @@ class FailureHistory:
         # A broker that routes messages uses the event's type as the default routing key.
         default_key = message.event_type if isinstance(outcome, Rejected) else None
         name = (message.destination, message.routing_key or default_key)
-        route = self._routes[name] = self._routes.pop(name, None) or _Route()
+        route = self._routes[name] = self._routes.pop(name, _Route())
         route.last_failure_at = now
         if delivery.key not in self._failures and not route.is_down:
             route.new_failures.add(delivery.key)
