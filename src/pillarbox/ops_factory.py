@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from datetime import UTC, datetime
-from functools import partial
 
-from pillarbox.brokers.registry import load_topic_reader_factory, open_dead_letters
+from pillarbox.brokers.registry import load_topic_reader_factory
 from pillarbox.concurrency import map_concurrently
 from pillarbox.config import Config
 from pillarbox.db.credentials import Database
 from pillarbox.db.engines import Timeouts
 from pillarbox.db.errors import mask_database_url, require_sqlite_file
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError
-from pillarbox.ops.systems import BrokerAccess, BrokerDeadLetter, Gap, InboxAccess, OutboxAccess, Systems
+from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.ops.systems import BrokerAccess, Gap, InboxAccess, OutboxAccess, Systems
 from pillarbox.relay_factory import (
     check_database_responds,
     config_for,
@@ -95,24 +92,4 @@ def _broker_access(config: Config, timeout: int) -> BrokerAccess | None:
     url = resolve_consumer_broker(config)
     reader_factory = load_topic_reader_factory(url)
     open_reader = None if reader_factory is None else lambda: closing(reader_factory(url, timeout=timeout))
-    return BrokerAccess(open_reader, partial(_find_dead_letter, url, timeout))
-
-
-def _find_dead_letter(url: str, timeout: int, consumer: str, source: str, event_id: str) -> BrokerDeadLetter | None:
-    with open_dead_letters(url, consumer, source, timeout=timeout) as queue:
-        deadline = time.monotonic() + timeout
-        for count, message in enumerate(queue.messages(), 1):
-            if message.event_id == event_id:
-                return BrokerDeadLetter(message.location, _parse_time(message.dead_lettered_at), message.reason)
-            if time.monotonic() > deadline:
-                raise BrokerUnavailableError(
-                    f"The event is not among the first {count:,} dead letters. No more could be read in {timeout} s."
-                )
-    return None
-
-
-def _parse_time(text: str) -> datetime | None:
-    try:
-        return datetime.fromisoformat(text).astimezone(UTC)
-    except ValueError:  # The header with the time is missing if adding it would have made the message too large.
-        return None
+    return BrokerAccess(open_reader)

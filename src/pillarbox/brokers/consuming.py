@@ -6,7 +6,7 @@ name of a topic or queue that the object reads.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
@@ -14,6 +14,9 @@ from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.destination import Destination
 from pillarbox.events.ids import read_event_id
 from pillarbox.events.message import TYPE
+from pillarbox.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
 
 
 class IncomingMessage(NamedTuple):
@@ -26,12 +29,9 @@ class IncomingMessage(NamedTuple):
         key: The ordering key, or None.
         position: An opaque value that the source uses to acknowledge the message.
         redelivered: True if the broker reported that it has delivered this message before.
-        attempts: The number of failed attempts, for a message from the consumer's retry topic or queue. Otherwise 0.
-        due: For a retry, the Unix time when it was due, otherwise 0. It also tells the retries of one message apart.
         resumed: True for the first message that is read from a newly assigned partition. That message may have been
             delivered before. This flag is set only for brokers that do not report redeliveries.
-        origin: The message's position as text, such as ``partition/offset``, to record in a dead letter. For a retry,
-            this is the position of the original message.
+        origin: The message's position as text, such as ``partition/offset``, which is stored with a parked event.
 
     Example:
         >>> headers = {"id": "42", "eventType": "order.created"}
@@ -45,8 +45,6 @@ class IncomingMessage(NamedTuple):
     key: str | None
     position: Any
     redelivered: bool
-    attempts: int = 0
-    due: float = 0.0
     resumed: bool = False
     origin: str = ""
 
@@ -58,6 +56,8 @@ class IncomingMessage(NamedTuple):
 
 class Source(Protocol):
     """A subscription to topics or queues of one broker. It is used by one thread at a time.
+
+    A source does not handle failures. The consumer parks a failed event in its database, and acknowledges the message.
 
     Example:
         source = broker.source("stock", ["orders"])
@@ -103,36 +103,7 @@ class Source(Protocol):
         """Acknowledge messages or commit their offsets. Called only after the database transaction has committed.
 
         Args:
-            done: The messages that have been processed.
-        """
-        ...
-
-    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
-        """Copy a message and its headers to the dead-letter topic or queue, and wait for the broker's confirmation.
-
-        Args:
-            incoming: The failed message. The caller acknowledges it afterwards.
-            reason: The error to store with the copy.
-            attempts: The number of failed attempts to store with the copy.
-
-        Raises:
-            BrokerUnavailableError: The broker did not confirm the copy (PB-005).
-        """
-        ...
-
-    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Copy a message to this consumer's retry topic or queue, and wait for the broker's confirmation.
-
-        Only this consumer receives the copy. The copy has the source, key, headers and body of the original.
-
-        Args:
-            incoming: The failed message. The caller acknowledges it afterwards.
-            seconds: The approximate delay before the copy is delivered.
-            reason: The error to store with the copy.
-            attempts: The number of failed attempts. It becomes the copy's ``attempts``.
-
-        Raises:
-            BrokerUnavailableError: The broker did not confirm the copy (PB-005).
+            done: The messages that have been handled or parked.
         """
         ...
 
@@ -148,6 +119,36 @@ class PrefetchingSource(Protocol):
     def fit_prefetch(self, messages: int) -> None:
         """Allow this many unacknowledged messages, unless the user set a limit. Called before ``open``."""
         ...
+
+
+@runtime_checkable
+class HistorySource(Protocol):
+    """A `Source` whose broker keeps messages after they were read. It supports ``Consumer(start_at="latest")``.
+
+    Example:
+        source.start_at_latest(["orders"])
+        source.open()
+    """
+
+    def start_at_latest(self, sources: Collection[str]) -> None:
+        """Make ``open`` store the current end as the consumer's position, in those topics where it has none.
+
+        Args:
+            sources: The topics whose stored messages a new consumer skips.
+        """
+        ...
+
+
+def warn_about_deleted_history(consumer: str, source: str, deleted: int) -> None:
+    """Call this when a new consumer starts at the oldest stored message, with the number of earlier messages."""
+    if deleted > 0:
+        _log.warning(
+            "consumer %s starts at the oldest stored message of %r, but the broker has already deleted %d earlier"
+            " messages; if the consumer needs them, see `pillarbox runbook new-consumer`",
+            consumer,
+            source,
+            deleted,
+        )
 
 
 class StoredRecord(NamedTuple):

@@ -8,7 +8,8 @@ from __future__ import annotations
 import inspect
 import json
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final, Literal, NamedTuple, cast, get_args, get_origin, get_type_hints
 
@@ -18,9 +19,18 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.decoding import Received, make_received
-from pillarbox.consumer.settings import MessageAction
-from pillarbox.errors import DeserializationError, DuplicateEventTypeError, InvalidConsumerError, InvalidHandlerError
+from pillarbox.consumer.decoding import FailedEvent, Received, make_received
+from pillarbox.consumer.middleware import HandlerCall, Middleware, run_async_in_middleware, run_in_middleware
+from pillarbox.consumer.scheduler import Mode
+from pillarbox.consumer.settings import FailurePolicy, MessageAction
+from pillarbox.errors import (
+    DeserializationError,
+    DuplicateEventTypeError,
+    InvalidConsumerError,
+    InvalidHandlerError,
+    UnknownEventTypeError,
+)
+from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.codec import find_decoding_problem, is_json
 from pillarbox.events.limits import MAX_NAME_LENGTH, check_name
 from pillarbox.events.message import ID, TYPE, VERSION, Message, from_wire
@@ -37,23 +47,33 @@ _log = get_logger("pillarbox.consumer")
 Role = Literal["event", "events", "session", "connection"]
 """Which value the consumer passes to a handler's parameter. ``"events"`` is the list that a batch handler takes."""
 
+HandlerArgument = Received[Any] | FailedEvent
+
+_ATOMIC: Final = Mode()
 _MAX_UNKNOWN_TYPES_LOGGED: Final = 1_000
 _UNKNOWN_TYPE_LOG: Final[Mapping[MessageAction, tuple[int, str]]] = {
     "skip": (logging.INFO, "these events are skipped"),
-    "dead_letter": (logging.WARNING, "these events are dead-lettered; to ignore them, set on_unknown_type='skip'"),
+    "dead_letter": (
+        logging.WARNING,
+        "these events wait up to {wait:g} s for a process that has one, and are then "
+        "dead-lettered; to ignore them, set on_unknown_type='skip'",
+    ),
     "raise": (logging.ERROR, "the consumer stops"),
 }
 
 
 class HandlerKind(NamedTuple):
-    """Whether a handler must be ``async def``, and whether it takes a list of events."""
+    """Whether a handler must be ``async def``, whether it takes a list of events, and the class of its events."""
 
     asynchronous: bool = False
     batched: bool = False
+    event_class: type[Any] = Received
 
     @property
     def event_annotation(self) -> str:
         """The expected annotation of the event parameter, for error messages."""
+        if self.event_class is not Received:
+            return self.event_class.__name__
         return "list[Received[T]]" if self.batched else "Received[T]"
 
     @property
@@ -84,6 +104,7 @@ class Handler(NamedTuple):
     """A registered function.
 
     If ``payload_type`` is ``Any``, payloads are plain JSON data. If ``batched``, the function takes a list of events.
+    If ``atomic``, it runs in the transaction that writes the inbox record.
     """
 
     function: Callable[..., object]
@@ -91,17 +112,19 @@ class Handler(NamedTuple):
     payload_type: Any
     signature: HandlerSignature
     batched: bool = False
+    atomic: bool = True
+    middleware: Sequence[Middleware] = ()
 
     @property
     def name(self) -> str:
         return _function_name(self.function)
 
-    def describe_call(self, events: Sequence[Received[Any]]) -> str:
+    def describe_call(self, events: Sequence[HandlerArgument]) -> str:
         """Return the function's name and the event's ID, for logs and error messages."""
         more = f" and {len(events) - 1} more" if len(events) > 1 else ""
         return f"{self.name!r} (event {events[0].id}{more})"
 
-    def call(self, events: Sequence[Received[Any]], session: object, get_connection: Callable[[], object]) -> object:
+    def call(self, events: Sequence[HandlerArgument], session: object, get_connection: Callable[[], object]) -> object:
         """Call the function. Unless the handler is batched, ``events`` must contain exactly one event."""
         roles, positional_only = self.signature.roles, self.signature.positional_only
         values: dict[str, object] = {"session": session}
@@ -113,13 +136,43 @@ class Handler(NamedTuple):
             values["connection"] = get_connection()
         args = [values[role] for name, role in roles if name in positional_only]
         kwargs = {name: values[role] for name, role in roles if name not in positional_only}
-        return self.function(*args, **kwargs)
+        call = partial(self.function, *args, **kwargs)
+        try:
+            result = self._call_in_middleware(call, events, session) if self.middleware else call()
+        except SystemExit as error:
+            raise self._exit_error(error) from error
+        return self._await(result) if inspect.iscoroutine(result) else result
+
+    def _call_in_middleware(self, call: Callable[[], Any], events: Sequence[Any], session: Any) -> object:
+        handler_call = HandlerCall(self.name, events, session)
+        if _is_async(self.function):
+            return run_async_in_middleware(self.middleware, handler_call, call)
+        return run_in_middleware(self.middleware, handler_call, call)
+
+    async def _await(self, coroutine: Awaitable[object]) -> object:
+        try:
+            return await coroutine
+        except SystemExit as error:
+            raise self._exit_error(error) from error
+
+    def _exit_error(self, error: SystemExit) -> RuntimeError:
+        """``sys.exit()``, for example in a management command, must fail the event instead of ending the consumer."""
+        return RuntimeError(f"The handler {self.name!r} raised SystemExit({error.code!r}).")
 
 
 class HandlerRegistry:
-    """The handlers of one consumer, by event type and in order of registration."""
+    """The handlers of one consumer, by event type and in order of registration.
+
+    Attributes:
+        has_task: For a consumer of tasks, returns whether this process has the task with the given name.
+    """
 
     def __init__(self) -> None:
+        self.middleware: list[Middleware] = []
+        self.all_atomic = True
+        self._modes: dict[str, Mode] = {}
+        self.dead_letter_callback: Handler | None = None
+        self.has_task: Callable[[str], bool] = lambda _: False
         self._by_type: dict[str, tuple[Handler, ...]] = {}
         self._payload_classes: dict[EventType, type] = {}
         self._session_class: type[Any] | None = None
@@ -128,7 +181,7 @@ class HandlerRegistry:
         self.schemas: SchemaRegistry | None = None
 
     def add(self, handler: Handler) -> None:
-        """Add a handler. All handlers of an event run in one transaction, which records the event in the inbox once.
+        """Add a handler. If any handler of an event needs a transaction, all of them run in that transaction.
 
         Raises:
             InvalidHandlerError: The handler's session class is incompatible with that of other handlers (PB-040).
@@ -146,7 +199,20 @@ class HandlerRegistry:
             if record_name := find_record_name(handler.payload_type):
                 self._types_by_record_name.setdefault(record_name, set()).add(declared)
         self._update_session_class(handler)
-        self._by_type[handler.event_type] = (*self.for_type(handler.event_type), handler)
+        handlers = (*self.for_type(handler.event_type), handler._replace(middleware=self.middleware))
+        self._by_type[handler.event_type] = handlers
+        atomic = any(each.atomic for each in handlers)
+        self._modes[handler.event_type] = Mode(atomic, shares_batch=atomic or any(each.batched for each in handlers))
+        self.all_atomic = all(mode.atomic for mode in self._modes.values())
+
+    def mode_of(self, incoming: IncomingMessage) -> Mode:
+        """Return how a message's handlers run, judging only by its headers."""
+        if self.all_atomic:
+            return _ATOMIC
+        event_type = incoming.headers.get(TYPE) or to_plain(incoming.headers).get(TYPE)
+        if event_type is None:  # Its schema may still name a type, so choose a mode that suits every handler.
+            return Mode(any(mode.atomic for mode in self._modes.values()), shares_batch=False)
+        return self._modes.get(event_type, _ATOMIC)
 
     def _update_session_class(self, handler: Handler) -> None:
         """Keep the most specific Session subclass that any handler requires, because handlers share their session."""
@@ -196,12 +262,17 @@ class HandlerRegistry:
     def for_type(self, event_type: str) -> tuple[Handler, ...]:
         return self._by_type.get(event_type, ())
 
-    def log_unknown_type(self, event_type: str, consumer: str, action: MessageAction) -> None:
+    def can_handle(self, name: str) -> bool:
+        """Return whether this process has a handler for the event type or task."""
+        return name in self._by_type or self.has_task(name)
+
+    def log_unknown_type(self, event_type: str, consumer: str, policy: FailurePolicy) -> None:
         """Log that an event type has no handler, once for each type."""
         logged = self._logged_unknown_types
         if event_type not in logged and len(logged) < _MAX_UNKNOWN_TYPES_LOGGED:
             logged.add(event_type)
-            level, consequence = _UNKNOWN_TYPE_LOG[action]
+            level, consequence = _UNKNOWN_TYPE_LOG[policy.on_unknown_type]
+            consequence = consequence.format(wait=policy.unknown_type_wait)
             _log.log(level, "consumer %s has no handler for %r: %s", consumer, event_type, consequence)
 
     def __iter__(self) -> Iterator[str]:
@@ -215,6 +286,14 @@ def _function_name(function: object) -> str:
     return str(getattr(function, "__qualname__", None) or repr(function))
 
 
+def _routine_of(function: Callable[..., object]) -> object:
+    return function if inspect.isroutine(function) else getattr(function, "__call__", function)  # noqa: B004
+
+
+def _is_async(function: Callable[..., object]) -> bool:
+    return inspect.iscoroutinefunction(_routine_of(function))
+
+
 def _full_name(cls: type) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
 
@@ -226,10 +305,19 @@ class MalformedMessageError(DeserializationError):
     """The message is not an event: it has no ID or type, an unexpected content type, or invalid JSON."""
 
 
-class DecodedEvent(msgspec.Struct, frozen=True):
+class UnknownTaskError(UnknownEventTypeError):
+    """This process does not have the task ``name``. The consumer treats it like an unknown event type."""
+
+    def __init__(self, name: str, *, fix: str) -> None:
+        super().__init__(f"{name[:200]!r} is not a task that this process has imported.", fix=fix)
+        self.name = name
+
+
+class DecodedEvent(msgspec.Struct):
     """An event that is ready for its handlers. ``calls`` pairs each handler with that handler's argument.
 
-    ``source`` is the topic or queue that delivered the event.
+    ``source`` is the topic or queue that delivered the event. ``hold_hashes`` identify the holds that prevent the event
+    from running: first the one for its own ID, then the one for its key. A claimed event has none.
     """
 
     event_id: str
@@ -237,6 +325,8 @@ class DecodedEvent(msgspec.Struct, frozen=True):
     source: str
     calls: Sequence[tuple[Handler, Received[Any]]]
     key: str | None = None
+    atomic: bool = True
+    hold_hashes: tuple[int, ...] = ()
 
     @property
     def ordering_key(self) -> tuple[str, str] | None:
@@ -254,7 +344,7 @@ class Unhandled(NamedTuple):
     event_type: str
 
 
-def decode_message(incoming: IncomingMessage, registry: HandlerRegistry) -> DecodedEvent | Unhandled:
+def decode_message(incoming: IncomingMessage, registry: HandlerRegistry, attempt: int = 1) -> DecodedEvent | Unhandled:
     """Find the handlers for a message and decode its payload for each of them.
 
     Raises:
@@ -274,13 +364,16 @@ def decode_message(incoming: IncomingMessage, registry: HandlerRegistry) -> Deco
     calls, schemas = [], registry.schemas
     try:
         for handler in handlers:
-            event = make_received(message, handler.payload_type, redelivered=incoming.redelivered, schemas=schemas)
+            event = make_received(
+                message, handler.payload_type, redelivered=incoming.redelivered, attempt=attempt, schemas=schemas
+            )
             calls.append((handler, event))
     except DeserializationError as error:
         if not _has_json_body(message) and not any(find_codec(handler.payload_type) for handler in handlers):
             raise MalformedMessageError(error.message, fix=error.how_to_fix) from error
         raise
-    return DecodedEvent(message.event_id, message.event_type, incoming.source, calls, incoming.key)
+    atomic = registry.mode_of(incoming).atomic
+    return DecodedEvent(message.event_id, message.event_type, incoming.source, calls, incoming.key, atomic)
 
 
 def _has_json_body(message: Message) -> bool:
@@ -301,8 +394,12 @@ def make_handler(
     function: Callable[..., object],
     local_names: Mapping[str, Any],
     kind: HandlerKind = HandlerKind(),
+    *,
+    atomic: bool | None = None,
 ) -> Handler:
     """Check a function and create its ``Handler``. ``local_names`` are the variables of the scope that defines it.
+
+    If ``atomic`` is None, the handler runs in a transaction if it takes a session or a connection.
 
     Raises:
         InvalidHandlerError: A parameter cannot be supplied, or the payload class is not for ``event_type`` (PB-040).
@@ -317,7 +414,13 @@ def make_handler(
     payload_type = signature.payload_type
     if payload_type is None:
         payload_type = Any if isinstance(event_type, str) else event_type
-    handler = Handler(function, type_name, payload_type, signature, kind.batched)
+    takes_session = len(signature.roles) > 1
+    handler = Handler(function, type_name, payload_type, signature, kind.batched, takes_session or bool(atomic))
+    if takes_session and atomic is False:
+        raise InvalidHandlerError(
+            f"The handler {handler.name!r} has atomic=False, but takes a session or connection.",
+            fix="Remove that parameter, or remove atomic=False.",
+        )
     if (declared := find_declared_type(handler.payload_type)) is not None and declared.name != type_name:
         raise InvalidHandlerError(
             f"The handler {handler.name!r} is registered for {type_name!r} but takes a payload of {declared.name!r}.",
@@ -329,6 +432,14 @@ def make_handler(
             fix="Change that type (a union needs tagged members, see msgspec), or take Received[Any] and decode there.",
         )
     return handler
+
+
+def make_dead_letter_callback(
+    function: Callable[..., object], local_names: Mapping[str, Any], *, asynchronous: bool
+) -> Handler:
+    """Check a function like a handler, except that it takes a `FailedEvent`."""
+    signature = _SignatureReader(function, local_names, HandlerKind(asynchronous, event_class=FailedEvent)).read()
+    return Handler(function, "", bytes, signature)
 
 
 def event_type_name(event_type: type | str) -> str:
@@ -372,8 +483,7 @@ class _SignatureReader:
         return HandlerSignature(tuple(roles), payload_type, frozenset(positional_only), session_class)
 
     def _check_function_kind(self) -> None:
-        function = self._function
-        routine = function if inspect.isroutine(function) else getattr(function, "__call__", function)  # noqa: B004
+        routine = _routine_of(self._function)
         if inspect.isgeneratorfunction(routine) or inspect.isasyncgenfunction(routine):
             raise InvalidHandlerError(
                 f"The handler {self._name!r} is a generator, so its body would never run.", fix="Remove the `yield`."
@@ -403,7 +513,7 @@ class _SignatureReader:
         empty = inspect.Parameter.empty
         parameters = [item for item in parameters if item.annotation is not empty or item.default is empty]
         if len(parameters) == 1 and parameters[0].annotation is empty:
-            annotation = list[Received] if self._kind.batched else Received  # type: ignore[type-arg]
+            annotation = list[Received] if self._kind.batched else self._kind.event_class  # type: ignore[type-arg]
             return [parameters[0].replace(annotation=annotation)]
         return parameters
 
@@ -432,7 +542,7 @@ class _SignatureReader:
     def _choose_role(self, parameter: inspect.Parameter, annotation: object) -> Role | None:
         """Return which value the consumer passes to the parameter, or None if the parameter keeps its default."""
         kind = self._kind
-        if _is_received(annotation) and not kind.batched:
+        if kind.event_class in (annotation, get_origin(annotation)) and not kind.batched:
             return "event"
         if kind.batched and get_origin(annotation) in (list, Sequence) and _is_received(get_args(annotation)[0]):
             return "events"

@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine
@@ -17,7 +17,6 @@ from sqlalchemy.exc import DBAPIError, OperationalError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from pillarbox.consumer.decoding import Received
 from pillarbox.consumer.handler_timeout import (
     HandlerWatchdog,
     Interrupter,
@@ -25,13 +24,13 @@ from pillarbox.consumer.handler_timeout import (
     ThreadInterrupter,
     cancel_statement,
 )
-from pillarbox.consumer.handlers import Handler
+from pillarbox.consumer.handlers import Handler, HandlerArgument
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.engines import BEGIN_OPTION
 from pillarbox.db.errors import rejects_all_writes, translate_error
 from pillarbox.db.inspection import check_schema
+from pillarbox.db.network_timeouts import copy_engine_with_timeouts, set_client_timeouts, set_server_timeouts
 from pillarbox.db.pooler import disable_prepare_behind_pooler
-from pillarbox.db.private_sqlalchemy import get_pool_capacity
 from pillarbox.db.transaction_state import driver_of, ends_transaction
 from pillarbox.errors import HandlerEndedTransactionError, HandlerTimeoutError, InvalidConsumerError
 from pillarbox.logs import get_logger
@@ -44,6 +43,9 @@ IDLE_TIMEOUT_SECONDS: Final = 600.0
 """The server ends a transaction that is idle for this long, so that a hung consumer cannot keep its locks.
 A transaction is also idle while its handler calls another service, but such calls normally take far less time."""
 
+LOCK_WAIT_SECONDS: Final = 5
+"""How long a statement in `InboxConnection.write` waits for a lock. Handlers keep the application's own limit."""
+
 
 class InboxConnection:
     """Keeps one connection open until it breaks, so that the isolation level does not have to be set for each event.
@@ -52,20 +54,22 @@ class InboxConnection:
     consumers would block each other.
     """
 
-    pool_setting = "pool_size={size} on the engine"
-    """A template for error messages that tells the user which setting enlarges the pool."""
+    reads_committed = True
+    """False if handlers' transactions do not run at READ COMMITTED, which only a Django project can cause.
+    Read it after `begin` or `write`."""
 
     @staticmethod
-    def get_pool_size(engine: Engine) -> int | None:
-        """Return the maximum number of connections that the engine can open, or None if there is no limit."""
-        return get_pool_capacity(engine)
+    def prepare_engine(engine: Engine) -> Engine:
+        """Return the engine for a consumer. On a server, that is a copy with timeouts and without a pool."""
+        return copy_engine_with_timeouts(engine) if dialect_of(engine).has_server else engine
 
     def __init__(self, engine: Engine, watchdog: HandlerWatchdog | None = None) -> None:
         self.engine = engine
         self.dialect = dialect_of(engine)
         handler_timeout = watchdog.timeout if watchdog is not None else None
         self.idle_timeout = max(IDLE_TIMEOUT_SECONDS, 2 * (handler_timeout or 0.0))
-        self._idle_timeout_sql = self.dialect.set_idle_session_timeout(self.idle_timeout)
+        self._write_timeouts = self.dialect.limit_transaction(lock_wait=LOCK_WAIT_SECONDS, idle=self.idle_timeout)
+        self._restore_timeouts_sql: str | None = None  # Set while the session has the timeouts of write().
         self._watchdog = watchdog
         self._connection: Connection | None = None
         self._guard: TransactionGuard | None = None
@@ -84,7 +88,14 @@ class InboxConnection:
 
     def is_outage(self, error: BaseException) -> bool:
         """Return whether a handler's error was caused by the database, and would occur for any event."""
-        return self.lost or rejects_all_writes(error) or self._is_driver_busy()
+        return self.rejects_writes(error) or self.lost or self._is_driver_busy()
+
+    def rejects_writes(self, error: BaseException) -> bool:
+        """Return whether a handler or a commit failed because the database is read-only or its disk is full.
+
+        Unlike a lost connection, which the handler itself may have caused, this never counts as an attempt.
+        """
+        return rejects_all_writes(error)
 
     def _is_driver_busy(self) -> bool:
         """Return True if the driver is still busy. libpq may report this if the connection broke during a send."""
@@ -121,19 +132,62 @@ class InboxConnection:
             self.close()
             raise translate_error(error, self.engine.url) from error
 
+    def connect(self) -> Self:
+        """Connect if necessary. Raises SQLAlchemy's errors."""
+        if self._connection is None or self._connection.closed:
+            self._connect()
+        return self
+
     def begin(self, session_class: type[Any] | None = None) -> Session:
         """Return a new session on the connection, connecting first if necessary. Raises SQLAlchemy's errors."""
-        return self._make_session(self._connect(), session_class)
+        connection = self._connect()
+        if self._restore_timeouts_sql:
+            try:
+                with connection.begin():
+                    connection.exec_driver_sql(self._restore_timeouts_sql)
+            except BaseException:
+                self.close()
+                raise
+            self._restore_timeouts_sql = None
+        return self._make_session(connection, session_class)
 
     def write(self, work: Callable[[Connection], T]) -> T:
-        """Run ``work`` in a separate transaction and commit it. Raises SQLAlchemy's errors."""
-        session = self.begin()
+        """Run ``work`` in a separate transaction and commit it. Raises SQLAlchemy's errors.
+
+        The transaction is READ COMMITTED, has the idle timeout, and waits at most `LOCK_WAIT_SECONDS` for each lock.
+        On SQLite, the engine's busy timeout limits the wait.
+        """
+        return self.write_in_session(lambda session: work(session.connection()))
+
+    def write_in_session(self, work: Callable[[Session], T], session_class: type[Any] | None = None) -> T:
+        """Like `write`, but pass a session that `call` accepts."""
+        session = self._make_session(self._connect(), session_class)
         try:
-            result = work(session.connection())
+            self._prepare_write(session.connection())
+            result = work(session)
             session.commit()
             return result
         finally:
             self.end(session)
+
+    def read(self, work: Callable[[Connection], T]) -> T:
+        """Run ``work``, which must not write, in a separate transaction. Raises SQLAlchemy's errors."""
+        connection = self._connect()
+        if not self.dialect.has_row_locks:  # Do not take SQLite's write lock, and discard this option afterwards.
+            connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
+            self.require_reconnect()
+        session = self._make_session(connection, None)
+        try:
+            result = work(session.connection())
+            session.commit()  # psycopg discards its prepared statements after a rollback.
+            return result
+        finally:
+            self.end(session)
+
+    def _prepare_write(self, connection: Connection) -> None:
+        if self._write_timeouts is not None and self._restore_timeouts_sql is None:
+            connection.exec_driver_sql(self._write_timeouts.apply)
+            self._restore_timeouts_sql = self._write_timeouts.restore
 
     def _make_session(self, connection: Connection, session_class: type[Any] | None) -> Session:
         # close_resets_only=False makes a closed session unusable. Otherwise a thread that a handler left running could
@@ -141,16 +195,22 @@ class InboxConnection:
         session: Session = (session_class or Session)(bind=connection, close_resets_only=False)
         return session
 
-    def call(self, handler: Handler, events: Sequence[Received[Any]], session: Session) -> None:
-        """Run a handler in the session's transaction. Raise HandlerTimeoutError (PB-049) if it takes too long."""
+    def call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session | None) -> None:
+        """Run a handler in the session's transaction, or without one. It may raise HandlerTimeoutError (PB-049)."""
         if self._watchdog is None:
             self._call(handler, events, session)
         else:
             interrupter = ThreadInterrupter(self._cancel_statement)
             self._run_with_watchdog(handler, events, lambda: self._call(handler, events, session), interrupter)
 
+    @contextmanager
+    def without_transaction(self) -> Iterator[None]:
+        """Surround handlers that run without a transaction. They may take hours, so do not keep a connection."""
+        self.close()
+        yield
+
     def _run_with_watchdog(
-        self, handler: Handler, events: Sequence[Received[Any]], run: Callable[[], None], interrupter: Interrupter
+        self, handler: Handler, events: Sequence[HandlerArgument], run: Callable[[], None], interrupter: Interrupter
     ) -> None:
         assert self._watchdog is not None
         try:
@@ -159,8 +219,8 @@ class InboxConnection:
             self.require_reconnect()  # the interrupt may have left the driver in an inconsistent state
             raise
 
-    def _call(self, handler: Handler, events: Sequence[Received[Any]], session: Session) -> None:
-        result = handler.call(events, session, session.connection)
+    def _call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session | None) -> None:
+        result = handler.call(events, session, lambda: session and session.connection())
         if hasattr(result, "__await__"):
             raise TypeError(f"The handler {handler.name!r} returned an awaitable, which will never be awaited.")
 
@@ -190,13 +250,17 @@ class InboxConnection:
             self.engine.dispose()
 
     def close(self) -> None:
-        """Return the connection to its pool. If an idle timeout was set on the connection, disconnect it instead."""
-        connection, self._connection, self._guard, self._must_reconnect = self._connection, None, None, False
+        """Disconnect from the server. On SQLite, return the connection to its pool."""
+        connection, may_be_broken = self._connection, self._must_reconnect
+        self._connection, self._guard, self._must_reconnect, self._restore_timeouts_sql = None, None, False, None
         if connection is None or connection.closed:
             return
         try:
-            if self._idle_timeout_sql and not connection.invalidated:
-                connection.detach()  # other users of the pool must not inherit the timeout
+            if self.dialect.has_server and not connection.invalidated:
+                if may_be_broken:
+                    connection.invalidate()  # close() would leave the session open if its rollback failed
+                else:
+                    connection.detach()  # the pool must not reuse a session that has these timeouts
             connection.close()
         except SQLAlchemyError as error:
             _log.debug("closing a database connection failed: %s", error)
@@ -208,13 +272,12 @@ class InboxConnection:
         if recently_used and connection is not None and not connection.closed and not connection.invalidated:
             return connection
         self.close()
-        connection = self.engine.connect()
+        connection = self._open()
         try:
-            disable_prepare_behind_pooler(connection)
-            if self._idle_timeout_sql:  # MySQL only; on PostgreSQL, each inbox insert sets the timeout
-                connection.exec_driver_sql(self._idle_timeout_sql)
-            connection.rollback()
-            if self.dialect.has_row_locks:  # SQLite has only one isolation level
+            if self.dialect.has_server:  # SQLite needs no settings, and has only one isolation level
+                set_client_timeouts(connection)
+                with connection.begin():
+                    self._configure(connection)
                 connection = connection.execution_options(isolation_level="READ COMMITTED")
         except self.engine.dialect.loaded_dbapi.Error as error:
             # The pooled connection was broken. SQLAlchemy does not wrap the driver's error when it sets the isolation
@@ -227,6 +290,17 @@ class InboxConnection:
             raise
         self._connection, self._guard, self._last_used_at = connection, TransactionGuard(connection), time.monotonic()
         return connection
+
+    def _open(self) -> Connection:
+        try:
+            return self.engine.connect()
+        except OSError as error:  # SQLAlchemy does not wrap asyncpg's timeouts and network errors
+            raise OperationalError("(connecting)", None, error) from error
+
+    def _configure(self, connection: Connection) -> None:
+        """Prepare a new connection to a server. This runs inside a transaction."""
+        disable_prepare_behind_pooler(connection)
+        set_server_timeouts(connection, self.idle_timeout)
 
 
 class AsyncInboxConnection(InboxConnection):
@@ -243,11 +317,10 @@ class AsyncInboxConnection(InboxConnection):
         self._async_wrappers = (async_connection, session)
         return session.sync_session
 
-    def call(self, handler: Handler, events: Sequence[Received[Any]], _session: Session) -> None:
+    def call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session | None) -> None:
         """Run an async handler to completion, in a separate task so that it can be cancelled."""
-        assert self._async_wrappers is not None, "call begin() first"
-        connection, session = self._async_wrappers
-        coroutine: Any = handler.call(events, session, lambda: connection)
+        connection, async_session = self._async_wrappers if session and self._async_wrappers else (None, None)
+        coroutine: Any = handler.call(events, async_session, lambda: connection)
         interrupter = TaskInterrupter(asyncio.ensure_future(coroutine))
         if self._watchdog is None:
             interrupter.wait()

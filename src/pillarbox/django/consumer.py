@@ -6,7 +6,8 @@ import inspect
 import re
 import time
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from django.apps import apps
-from django.db import Error, connections, reset_queries
+from django.db import Error, close_old_connections, connections, reset_queries
 from django.utils.module_loading import module_has_submodule
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
@@ -23,10 +24,11 @@ from sqlalchemy.orm import Session
 from pillarbox import consumer as consume
 from pillarbox.consumer import Broker, ConsumerSettings, FailurePolicy
 from pillarbox.consumer.consumer import H
-from pillarbox.consumer.handlers import Handler
+from pillarbox.consumer.handlers import Handler, HandlerArgument
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.runtime import ConsumerRuntime
-from pillarbox.consumer.workers import check_pool
+from pillarbox.consumer.starting import StartAt
+from pillarbox.db.network_timeouts import timeout_arguments
 from pillarbox.django import conf
 from pillarbox.django.engines import standalone_engine
 from pillarbox.django.transactions import atomic_engine
@@ -42,7 +44,6 @@ from pillarbox.relay_factory import import_consumer_broker
 
 log = get_logger("pillarbox.consumer")
 
-_DEFAULT_POOL_SIZE: Final = 4  # psycopg_pool's default
 _USES_PILLARBOX: Final = re.compile(rb"pillarbox|\.on(?:_batch)?\(")  # an import, or a handler's decorator
 
 
@@ -50,54 +51,92 @@ class _DjangoConnection(InboxConnection):
     """Gives a worker the connection that Django keeps for the worker's thread."""
 
     _statement_error: BaseException | None = None  # The driver's error for the handler's last failed statement.
-
-    pool_setting = '"pool": {{"max_size": {size}}} in the OPTIONS of the database'
+    _replaced_settings: tuple[Any, dict[str, Any]] | None = None  # Django's connection, and its original settings.
 
     @staticmethod
-    def get_pool_size(engine: Engine) -> int | None:
-        """Return the size of Django's connection pool, or None without a pool.
-
-        This reads the settings, because system checks must not create the pool.
-        """
-        pool = connections[engine.dialect.alias].settings_dict["OPTIONS"].get("pool")  # type: ignore[attr-defined]
-        if not pool:
-            return None
-        options = {} if pool is True else pool
-        return int(options.get("max_size") or options.get("min_size", _DEFAULT_POOL_SIZE))
+    def prepare_engine(engine: Engine) -> Engine:
+        """Return the engine unchanged, because Django opens the connections. `_open` adds the timeouts."""
+        return engine
 
     @property
     def _db(self) -> Any:
         return connections[self.engine.dialect.alias]  # type: ignore[attr-defined]
 
     def is_outage(self, error: BaseException) -> bool:
-        """Return whether the database is unavailable. Also invalidate the connection if it was lost.
-
-        If a statement of the handler failed, examine that statement's error instead of `error`, because the handler
-        may have caught the statement's error and raised a different exception. The saved error is then cleared.
-        """
-        statement_error, self._statement_error = self._statement_error, None
-        cause = error.__cause__ if isinstance(error, Error) and statement_error is None else statement_error
-        if isinstance(cause, self._db.Database.Error):
-            if self._connection and self.engine.dialect.is_disconnect(cause, self._db.connection, None):
-                self._connection.invalidate(cause)
-            error = DBAPIError(None, None, cause)
+        """Return whether the database is unavailable. Also invalidate the connection if it was lost."""
+        cause = self._find_driver_error(error)
+        if cause and self._connection and self.engine.dialect.is_disconnect(cause, self._db.connection, None):
+            self._connection.invalidate(cause)
         return super().is_outage(error)
+
+    def rejects_writes(self, error: BaseException) -> bool:
+        cause = self._find_driver_error(error)
+        return super().rejects_writes(DBAPIError(None, None, cause) if cause else error)
+
+    def _find_driver_error(self, error: BaseException) -> Any:
+        """Return the driver's error for the handler's last failed statement, or the one behind ``error``, or None.
+
+        The statement's error comes first, because the handler may have caught it and raised a different exception.
+        """
+        cause = self._statement_error or (error.__cause__ if isinstance(error, Error) else None)
+        return cause if isinstance(cause, self._db.Database.Error) else None
 
     def end(self, session: Session) -> None:
         """End the transaction, and return connections to other databases to their pools, for other workers to use."""
         super().end(session)
+        self._statement_error = None
         if not self._db.in_atomic_block:
             for other in connections.all(initialized_only=True):
                 if other is not self._db and not other.in_atomic_block and getattr(other, "pool", None):
                     other.close()
 
     def close(self) -> None:
-        was_open, must_reconnect, db = self._connection is not None, self._must_reconnect, self._db
+        was_open, db = self._connection is not None, self._db
         super().close()
-        if was_open and not db.in_atomic_block:
-            if must_reconnect and db.connection is not None and getattr(db, "pool", None):
-                db.connection.close()  # Otherwise Django's pool would reuse this connection, even after a failover.
+        if (was_open or self._replaced_settings) and not db.in_atomic_block:
             db.close()
+        if self._replaced_settings:
+            (db, settings), self._replaced_settings = self._replaced_settings, None
+            db.settings_dict = settings
+
+    def _open(self) -> Connection:
+        self._use_own_settings()
+        return super()._open()
+
+    def _use_own_settings(self) -> None:
+        """Make this thread reconnect with timeouts. Other threads keep the project's settings.
+
+        The connection bypasses Django's pool. That leaves the pool to web requests, and its idle connections would hang
+        after a failover.
+        """
+        db = self._db
+        if self.dialect.has_server and not db.in_atomic_block and not self._replaced_settings:
+            db.close()
+            options = timeout_arguments(self.engine.dialect.driver) | db.settings_dict["OPTIONS"]
+            options.pop("pool", None)
+            self._replaced_settings = db, db.settings_dict
+            db.settings_dict = db.settings_dict | {"OPTIONS": options}
+
+    @contextmanager
+    def without_transaction(self) -> Iterator[None]:
+        """Clean up this thread's connections before and after the handlers, as Django does around a request."""
+        if self._db.in_atomic_block:  # The connection belongs to a TestCase.
+            yield
+            return
+        if self._connection is not None:
+            self.close()
+        self._use_own_settings()
+        reset_queries()
+        close_old_connections()
+        try:
+            yield
+        finally:
+            for db in connections.all(initialized_only=True):
+                if db.in_atomic_block:  # After an interrupt, Django would treat all later blocks as nested in this one.
+                    del connections[db.alias]
+                    db.close()
+                    self.close()
+            close_old_connections()
 
     def _connect(self) -> Connection:
         """Return the worker's connection, after cleaning up old connections as Django does between requests.
@@ -118,7 +157,21 @@ class _DjangoConnection(InboxConnection):
                 self.close()
         return super()._connect()
 
-    def _call(self, handler: Handler, events: Sequence[consume.Received[Any]], session: Session) -> None:
+    def _configure(self, connection: Connection) -> None:
+        super()._configure(connection)
+        # Handlers keep the project's isolation level. Ask the server, because the level may be the server's default.
+        self.reads_committed = connection.get_isolation_level() == "READ COMMITTED"
+
+    def _prepare_write(self, connection: Connection) -> None:
+        # Inside a TestCase, the transaction is only a savepoint, so its level cannot change.
+        if not self.reads_committed and len(self._db.atomic_blocks) == 1:
+            connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        super()._prepare_write(connection)
+
+    def _call(self, handler: Handler, events: Sequence[HandlerArgument], session: Session | None) -> None:
+        if session is None:
+            super()._call(handler, events, session)
+            return
         db = self._db
         self._statement_error = None
         depth, callback_count = len(db.atomic_blocks), len(db.run_on_commit)
@@ -163,6 +216,7 @@ def _run_on_commit_callback(function: Callable[[], object], handler_description:
 
 class _DjangoRuntime(ConsumerRuntime):
     connection_class = _DjangoConnection
+    atomic_by_default = True
 
     def is_async(self) -> bool:
         """Return False, because Django's transactions are synchronous."""
@@ -194,13 +248,16 @@ class _DjangoRuntime(ConsumerRuntime):
 class Consumer(consume.Consumer):
     """A `pillarbox.Consumer` whose handlers use the Django ORM. Create it in an app's ``consumers.py``.
 
-    Each handler runs inside ``transaction.atomic(using)``, together with the event's inbox record.
+    Each handler runs inside ``transaction.atomic(using)``, together with the event's inbox record. A handler that
+    is registered with ``on(..., atomic=False)`` runs in autocommit mode instead, and at least once.
 
     Args:
         name: The consumer's name, which identifies its inbox records.
         sources: The topics or queues to read.
         using: A database alias, or a model for the routers to resolve. Defaults to the database of Pillarbox's models.
         broker: The broker to read from. Defaults to ``PILLARBOX["BROKER"]``.
+        start_at: Where a new consumer starts in a topic: at the "earliest" stored event (the default), or after the
+            "latest" one. RabbitMQ and SQS keep no history, and do not support "latest".
         settings: Concurrency, batching and timeouts. Defaults to ``ConsumerSettings()``.
         failures: How to retry and when to give up. Defaults to ``FailurePolicy()``.
         broker_options: Options for the broker's client.
@@ -229,6 +286,7 @@ class Consumer(consume.Consumer):
         sources: Sequence[str],
         using: conf.Using = None,
         broker: str | Broker | None = None,
+        start_at: StartAt = "earliest",
         settings: ConsumerSettings | None = None,
         failures: FailurePolicy | None = None,
         broker_options: Mapping[str, Any] | None = None,
@@ -240,22 +298,17 @@ class Consumer(consume.Consumer):
             database=lambda: atomic_engine(conf.resolve_alias(using)),
             broker=broker or import_consumer_broker(conf.current().broker),
             sources=sources,
+            start_at=start_at,
             settings=settings,
             failures=failures,
             broker_options=broker_options,
             schema_registry=schema_registry or conf.current().values["SCHEMA_REGISTRY"],
         )
 
-    def check_pool(self) -> None:
-        """Check that Django's connection pool has a connection for each worker.
-
-        Raises:
-            InvalidConsumerError: The pool is too small (PB-041).
-        """
-        check_pool(atomic_engine(conf.resolve_alias(self.using)), self._runtime.settings.workers, _DjangoConnection)
-
-    def _register(self, event_type: type | str, local_names: Mapping[str, Any], *, batched: bool) -> Callable[[H], H]:
-        register: Callable[[H], H] = super()._register(event_type, local_names, batched=batched)
+    def _register(
+        self, event_type: type | str, local_names: Mapping[str, Any], *, batched: bool, atomic: bool | None
+    ) -> Callable[[H], H]:
+        register: Callable[[H], H] = super()._register(event_type, local_names, batched=batched, atomic=atomic)
 
         def validate_and_register(function: H) -> H:
             if inspect.iscoroutinefunction(function):

@@ -9,19 +9,15 @@ state         meaning
 ``done``      The call has a result (``answer``) or was permanently refused (``refusal``).
 ``unknown``   The call failed or was interrupted, and may or may not have taken effect.
 ``not_done``  The call certainly had no effect and may be repeated.
-``dead``      Not a call: the row records a consumer's dead letter.
 ============  ========================================================================================================
 
 Each attempt has a random token, the ``claim``. Only the attempt that holds the claim may update a row. There is one
 exception: any caller that knows the outcome may set the row to ``done``, and the first outcome is kept.
-
-Consumers also count attempts, process starts and crashes in this table. Each count is in the ``attempts`` column.
-These rows have the state ``done``, so that they are deleted when they are old, like finished calls.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Literal, NamedTuple
@@ -31,7 +27,7 @@ from sqlalchemy.exc import IntegrityError
 
 from pillarbox.db import clock
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.schema import inbox_effect, inbox_resolution
+from pillarbox.db.schema import inbox_effect, inbox_parked, inbox_resolution
 from pillarbox.masking import mask_text
 
 EffectState = Literal["started", "done", "unknown", "not_done"]
@@ -39,7 +35,6 @@ EffectState = Literal["started", "done", "unknown", "not_done"]
 IN_DOUBT: Final = ("unknown", "started")  # the states in which the call may or may not have taken effect
 MAX_ERROR_LENGTH: Final = 4_000
 
-_PRUNABLE_STATES: Final = ("dead", "done")
 _columns: Final = inbox_effect.c
 
 
@@ -147,65 +142,6 @@ def fail_attempt(connection: Connection, effect_id: str, claim: str, state: Effe
         .where(_columns.effect_id == effect_id, _columns.claim == claim, _columns.state != "done")
         .values(state=state, error=mask_text(error, MAX_ERROR_LENGTH))
     )
-
-
-# A consumer's counters and dead letters
-
-
-class StoredCounter(NamedTuple):
-    """A counter that survives a crash. The process with the ID ``writer`` wrote it ``age`` seconds ago."""
-
-    value: int = 0
-    age: float = 0.0
-    writer: str = ""
-
-
-def read_counters(connection: Connection, keys: Collection[EffectKey]) -> dict[EffectKey, StoredCounter]:
-    """Return a counter for each key. A missing counter is zero."""
-    query = (
-        select(_columns.effect_id, _columns.attempts, _age_sql(connection), _columns.claim)
-        .where(_columns.effect_id.in_([key.id for key in keys]))
-        .limit(len(keys))
-    )
-    rows = connection.execute(query)
-    counters = {effect_id: StoredCounter(value, float(age), writer) for effect_id, value, age, writer in rows}
-    return {key: counters.get(key.id, StoredCounter()) for key in keys}
-
-
-def write_counters(connection: Connection, values: Mapping[EffectKey, int], writer: str = "") -> None:
-    """Replace the counters. A value of 0 deletes the counter."""
-    # Wait at most 2 seconds for locks, because a process that hangs may still have these rows locked.
-    if sql := dialect_of(connection).set_transaction_lock_timeout(2):
-        connection.exec_driver_sql(sql)
-    connection.execute(delete(inbox_effect).where(_columns.effect_id.in_([key.id for key in values])))
-    if rows := [{**key.as_row(), "attempts": value} for key, value in values.items() if value]:
-        connection.execute(
-            insert(inbox_effect).values(state="done", claim=writer, started_at=_now_sql(connection)), rows
-        )
-
-
-def count_attempt(connection: Connection, key: EffectKey, minimum: int, error: str) -> int:
-    """Add a failed attempt to an event's count, and return the new count, which is at least ``minimum``."""
-    existing = find_effect(connection, key.id)
-    attempts = max(minimum, 1 if existing is None else existing.attempts + 1)
-    values = {
-        "state": "done",
-        "attempts": attempts,
-        "claim": "",
-        "started_at": _now_sql(connection),
-        "error": error[:MAX_ERROR_LENGTH],
-    }
-    if existing is None:
-        connection.execute(insert(inbox_effect).values(**key.as_row(), **values))
-    else:
-        connection.execute(update(inbox_effect).where(_columns.effect_id == key.id).values(**values))
-    return attempts
-
-
-def record_dead_letter(connection: Connection, key: EffectKey, source: str, attempts: int, error: str) -> None:
-    """Record a dead letter for operators. ``source`` is its topic or queue, and is stored in the ``answer`` column."""
-    count_attempt(connection, key, attempts, error)
-    connection.execute(update(inbox_effect).where(_columns.effect_id == key.id).values(state="dead", answer=source))
 
 
 # Inspection and manual resolution
@@ -326,14 +262,15 @@ def _summarize(row: Row[Any]) -> Effect:
 
 
 def delete_expired_effects(connection: Connection, keep: float, limit: int) -> int:
-    """Delete up to ``limit`` finished effects that started more than ``keep`` seconds ago. Return how many."""
+    """Delete up to ``limit`` finished effects that started more than ``keep`` seconds ago. Return how many.
+
+    The effects of a parked event are kept. Otherwise a late replay would repeat its calls.
+    """
     query = select(_columns.effect_id).where(*_expiry_conditions(connection, keep))
     ids = connection.scalars(query.order_by(_columns.state, _columns.started_at).limit(limit)).all()
     if ids:
         connection.execute(delete(inbox_resolution).where(inbox_resolution.c.effect_id.in_(ids)))
-        connection.execute(
-            delete(inbox_effect).where(_columns.effect_id.in_(ids), _columns.state.in_(_PRUNABLE_STATES))
-        )
+        connection.execute(delete(inbox_effect).where(_columns.effect_id.in_(ids), _columns.state == "done"))
     return len(ids)
 
 
@@ -342,5 +279,7 @@ def count_expired_effects(connection: Connection, keep: float) -> int:
     return connection.scalars(select(func.count()).where(*_expiry_conditions(connection, keep))).one()
 
 
-def _expiry_conditions(connection: Connection, keep: float) -> tuple[Any, Any]:
-    return _columns.state.in_(_PRUNABLE_STATES), text(f"started_at < {_seconds_ago_sql(connection, keep)}")
+def _expiry_conditions(connection: Connection, keep: float) -> tuple[Any, ...]:
+    # Match the event ID alone, because `Effects` can have another name than the consumer that uses it.
+    is_parked = select(inbox_parked.c.event_id).where(inbox_parked.c.event_id == _columns.event_id).exists()
+    return _columns.state == "done", text(f"started_at < {_seconds_ago_sql(connection, keep)}"), ~is_parked

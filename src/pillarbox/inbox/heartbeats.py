@@ -11,13 +11,22 @@ from sqlalchemy import Connection, delete, insert, select, update
 
 from pillarbox.db import clock
 from pillarbox.db.inspection import has_table
-from pillarbox.db.schema import inbox_consumer
+from pillarbox.db.schema import inbox_consumer, inbox_subscription
 from pillarbox.errors import SchemaMismatchError
 
 INTERVAL_SECONDS: Final = 5.0
-_KEEP_REPLACED: Final = timedelta(minutes=10)
+HISTORY_MINUTES: Final = 60
+_KEEP_REPLACED: Final = timedelta(minutes=HISTORY_MINUTES)  # The dashboard's graphs include replaced processes.
 _MAX_ROWS: Final = 2_000
 _columns: Final = inbox_consumer.c
+
+
+class Minute(msgspec.Struct, frozen=True, array_like=True):
+    """The applied events and the failed attempts in the minute that began `age` seconds before the report."""
+
+    age: int
+    handled: int
+    failed: int
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -32,6 +41,9 @@ class Report(msgspec.Struct, frozen=True):
         rate: The messages finished per second, over the last two intervals.
         retried: The failed attempts since the start. `duplicates` also counts from the start.
         buffered: The messages that are fetched but not finished. The oldest has waited for at least `lag`.
+        since_applied: The time since the process last applied an event, or None if it has applied none.
+        history: The minutes of the last hour in which a handler has finished.
+        max_parked: The process stops fetching at this many parked events, or at `max_parked_bytes`.
         handling: Describes the message that has been in a handler for the longest time, `handling_seconds`.
     """
 
@@ -53,6 +65,10 @@ class Report(msgspec.Struct, frozen=True):
     handling_source: str = ""
     handling_seconds: float = 0.0
     handler_timeout: float | None = None
+    max_parked: int = 0
+    max_parked_bytes: int = 0
+    since_applied: float | None = None
+    history: Sequence[Minute] = ()
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
@@ -101,6 +117,7 @@ def read(connection: Connection, database: str = "") -> list[Heartbeat]:
 
 
 def remove(connection: Connection, consumer: str) -> None:
-    """Delete a consumer's heartbeats. A process that is still running writes its row again."""
+    """Delete a retired consumer's heartbeats, and let a later consumer of that name start at the latest event."""
     if has_table(connection, inbox_consumer.name):
         connection.execute(delete(inbox_consumer).where(_columns.consumer == consumer))
+        connection.execute(delete(inbox_subscription).where(inbox_subscription.c.consumer == consumer))

@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 NAVIGATION = {
     **{name: (name,) for name in SCREENS},
-    **{name: ("dead", name) for name in ("event", "replay", "discard", "redeliver", "close")},
+    **{name: ("dead", name) for name in ("event", "replay", "discard")},
     **{name: ("waiting", name) for name in ("release", "skip")},
     **{name: ("now", name) for name in ("ack", "requeue")},
     "resolve": ("consumers", "resolve"),
@@ -66,7 +66,7 @@ def dashboard_url(dashboard: DashboardHarness) -> Iterator[str]:
     dashboard.add("10039")
     dashboard.block("10042", "10043", "10044", behind=2)
     with dashboard.consumer().start(60):
-        until(lambda: dashboard.shop.rows("SELECT COUNT(*) FROM inbox_effect WHERE state = 'dead'") == [(2,)], "two")
+        until(lambda: dashboard.shop.rows("SELECT COUNT(*) FROM inbox_parked WHERE state = 'DEAD'") == [(2,)], "two")
     dashboard.add("10045", available_at=datetime.now(UTC) + timedelta(days=1))
     dashboard.add("10046", payload={HOSTILE: HOSTILE})
     dashboard.shop.dead_letter_all(f"{HOSTILE} مرحبا {'W' * 300}")
@@ -137,7 +137,7 @@ def test_each_action_is_done_with_and_without_javascript(
         "release": "Released",
         "replay": "confirmed it",
     }
-    banners |= {"discard": "Discarded 1", "redeliver": "applied it", "close": "Closed", "resolve": "Resolved"}
+    banners |= {"discard": "Discarded 1", "resolve": "Resolved"}
     with dashboard.relay().started(), dashboard.consumer().start(60):
         for name, text in banners.items():
             page.goto(dashboard_url + NAVIGATION[name][0])
@@ -245,6 +245,6 @@ def resolve_incident(page: Any, deployment: Deployment, cause: str) -> None:
         submit(page)
     elif cause not in ("broker-unavailable", "access-denied"):
         follow(page, "dead")
-        follow(page, "redeliver" if cause == "consumer-dead-letters" else "replay")
+        follow(page, "replay")
         while page.locator("[name=reason]").count():
             assert "Replayed" in submit(page)

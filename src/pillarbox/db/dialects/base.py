@@ -31,6 +31,18 @@ class AdvisoryLock(NamedTuple):
     release: str
 
 
+class TimeoutStatements(NamedTuple):
+    """The SQL that sets timeouts for a transaction.
+
+    Attributes:
+        apply: Sets the timeouts.
+        restore: Restores the previous values. None if the end of the transaction restores them.
+    """
+
+    apply: str
+    restore: str | None = None
+
+
 Keys = Sequence[Sequence[int]]
 
 
@@ -202,10 +214,10 @@ class Dialect(ABC):
         """Return the statement that limits lock waits in this transaction, or None if no statement is needed."""
         return None
 
-    def set_idle_session_timeout(self, seconds: float) -> str | None:
-        """Return the statement that makes the server end this session after ``seconds`` of idle time, to free locks.
+    def limit_transaction(self, *, lock_wait: int, idle: float) -> TimeoutStatements | None:
+        """Return the SQL that limits a transaction's lock waits and idle time, in seconds, or None if there is none.
 
-        Return None if the database has a timeout for idle transactions instead, or has no server.
+        MySQL can limit the idle time only for a whole session. See ``network_timeouts.set_server_timeouts``.
         """
         return None
 

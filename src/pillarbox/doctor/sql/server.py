@@ -168,12 +168,16 @@ REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
         "inbox_event": _APPEND,
         "inbox_effect": _WRITE,
         "inbox_consumer": _WRITE,
+        "inbox_hold": _WRITE,
+        "inbox_parked": _WRITE,
+        "inbox_replay": _APPEND,
+        "inbox_erasure": READ,
+        "inbox_subscription": _APPEND,
         # The following are needed only with the database broker.
         "outbox_broker_partition": _APPEND | {"UPDATE"},
         "outbox_broker_message": READ,
         "outbox_broker_offset": _APPEND | {"UPDATE"},
         "outbox_broker_member": _WRITE,
-        "outbox_broker_failure": _APPEND | {"DELETE"},
     },
     "reader": dict.fromkeys(outbox_metadata.tables, READ),
 }
