@@ -109,10 +109,11 @@ _EXPRESSIONS: Final = {
 
 
 def create(dialect_name: str) -> str:
-    """Return the CREATE VIEW statement."""
+    """Return the CREATE VIEW statement. On MySQL, which cannot roll back a DROP, it replaces an existing view."""
     dialect = dialect_of(dialect_name)
     branches = (_select_ready, _select_parked, _select_receipts, _select_remaining_events)
-    return f"CREATE VIEW {VIEW} AS\n" + "\nUNION ALL\n".join(branch(dialect) for branch in branches)
+    verb = "CREATE" if dialect.has_transactional_ddl else "CREATE OR REPLACE"
+    return f"{verb} VIEW {VIEW} AS\n" + "\nUNION ALL\n".join(branch(dialect) for branch in branches)
 
 
 def _select_ready(dialect: Dialect) -> str:

@@ -5,8 +5,9 @@ another database. These rules apply to every script:
 
 * ``upgrade(op)`` receives its ``Operations`` as an argument. With Alembic's global ``op``, two installations in
   different threads would use each other's connection.
+* Revisions are consecutive numbers. An older release relies on that to recognize newer tables after a rollback.
 * Every statement must be safe to repeat. MySQL commits each DDL statement separately, so killing ``pillarbox init``
-  can leave the script half done.
+  can leave the script half done. On MySQL, a script also starts again after a lock timeout.
 * There is no ``downgrade``, and a released script never changes. The initial scripts read the definitions in
   `pillarbox.db.schema`, so before you change a table in that module, copy its old definition into the initial script.
 """

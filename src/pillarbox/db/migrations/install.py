@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
-from collections.abc import Callable, Mapping, Sequence
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from io import StringIO
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias, TypeVar
 
 from alembic.operations import Operations
 from alembic.runtime.migration import MigrationContext, MigrationStep
-from alembic.script import ScriptDirectory
+from alembic.runtime.migration import log as alembic_log
+from alembic.script import Script, ScriptDirectory
 from sqlalchemy import URL, Connection, Dialect, Engine, MetaData, func, insert, inspect, make_url, select, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
@@ -22,8 +26,8 @@ from pillarbox.db import add_procedure, modes, status_view
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.errors import translate_error
-from pillarbox.db.inspection import DRAIN_OLD_OUTBOX, check_id_allocation, columns, has_table, has_view
-from pillarbox.db.migrations.lock import MigrationTarget, lock_tables, migration_lock
+from pillarbox.db.inspection import DRAIN_OLD_OUTBOX, check_id_allocation, check_schema, columns, has_table, has_view
+from pillarbox.db.migrations.lock import MigrationTarget, change_tables, migration_lock
 from pillarbox.db.naming import PLAIN, Naming, naming_of
 from pillarbox.db.schema import (
     FIRST_RELEASED_SCHEMA_VERSION,
@@ -54,6 +58,7 @@ MIGRATION_TIMEOUTS: Final = Timeouts(statement=3_600)
 """The timeout is one hour, because a single statement of a migration may build an index on a large table."""
 
 _PRERELEASE_REVISION: Final = re.compile(r"000\d")
+_RELEASED_REVISION: Final = re.compile(r"[1-9][0-9]*")
 _REPLACE_OLD_INBOX: Final = (
     "Drain it first: with the checkout that created it, resolve the effects that `pillarbox effects list` shows, then "
     "stop the consumers. Save the rows of the inbox tables, drop the tables, run `pillarbox init` and restore the "
@@ -72,6 +77,7 @@ def install(
     """Create Pillarbox's tables, or migrate them to this release.
 
     It is safe to call this repeatedly, from several processes at once, and while applications and relays are running.
+    Tables that a newer release has migrated are left unchanged, so you can roll back to this release.
 
     Args:
         database: An engine (sync or async), a URL or a connection. In an Alembic migration, pass ``op.get_bind()``.
@@ -89,8 +95,8 @@ def install(
 
     Raises:
         MigrationLockedError: The ``timeout`` passed while waiting for a lock (PB-009).
-        SchemaMismatchError: The tables belong to a newer release, an earlier development checkout or another
-            application (PB-007).
+        SchemaMismatchError: The tables belong to an incompatible newer release, an earlier development checkout or
+            another application (PB-007).
         InvalidTablePrefixError: The prefix is not valid (PB-033).
         ConfigError: A part or the schema does not exist, or ``database`` has an unsupported type (PB-001).
         SessionTypeError: ``database`` is an async connection or session (PB-027).
@@ -106,6 +112,7 @@ def install(
     if unknown:
         raise ConfigError(f"There is no part {unknown[0]!r}, only {' and '.join(PARTS)}.", fix='Pass e.g. ["inbox"].')
 
+    @hide_alembic_log()
     def install_parts(bind: Engine | Connection) -> list[str]:
         summaries: list[str] = []
         target = MigrationTarget(bind, table_prefix, schema)
@@ -135,10 +142,14 @@ def _group_by_lock(parts: Sequence[Part], naming: Naming) -> list[tuple[Naming, 
 def _install_part(connection: Connection, part: Part, timeout: float) -> str:
     context = _migration_context(part, connection=connection, transactional_ddl=False)
     current_revision, latest_revision = context.get_current_revision(), load_scripts(part).get_current_head()
+    if is_from_newer_release(part, current_revision):
+        return f"The {part} has revision {current_revision} of a newer release, and was left unchanged."
     if current_revision is None:
         _check_no_name_collision(connection, part)
     if current_revision != latest_revision or (part == "outbox" and not has_view(connection, status_view.VIEW)):
-        _run_migrations(connection, context, part, timeout)
+        tables = [*METADATA[part].sorted_tables, *(archive_metadata.sorted_tables if part == "outbox" else ())]
+        existing = [table.name for table in tables if has_table(connection, table.name)]
+        change_tables(connection, existing, timeout, lambda: _run_migrations(connection, context, part))
     if part == "outbox" and dialect_of(connection) is MYSQL:
         add_procedure.create_if_missing(connection)
     repaired_tables = _restore_initial_rows(connection) if part == "outbox" else []
@@ -152,21 +163,23 @@ def _install_part(connection: Connection, part: Part, timeout: float) -> str:
     return f"{summary}."
 
 
-def _run_migrations(connection: Connection, context: MigrationContext, part: Part, timeout: float) -> None:
-    tables = [*METADATA[part].sorted_tables, *(archive_metadata.sorted_tables if part == "outbox" else ())]
-    lock_tables(connection, [table.name for table in tables if has_table(connection, table.name)], timeout)
-    if part == "inbox":
-        context.run_migrations(op=Operations(context))
-        return
-    # Drop the view and create it again, because PostgreSQL cannot change a column that a view uses. Dropping the view
-    # also drops its privileges, so they are granted again afterward.
-    is_postgres = dialect_of(connection) is POSTGRES
-    grantees = connection.scalars(text(status_view.SELECT_GRANTEES)).all() if is_postgres else ()
-    connection.execute(text(status_view.DROP))
-    context.run_migrations(op=Operations(context))
-    connection.exec_driver_sql(status_view.create(connection.dialect.name))
+def _run_migrations(connection: Connection, context: MigrationContext, part: Part) -> None:
+    """Run the pending scripts and update the view. After a failure at any statement, it is safe to call this again."""
+    # PostgreSQL cannot change a column that a view uses. Dropping the view also drops its privileges, so they are
+    # granted again afterward. On MySQL the view stays, because a failed migration would not bring it back.
+    scripts, dialect, grantees = load_scripts(part), dialect_of(connection), list[str]()
+    if part == "outbox" and dialect.has_transactional_ddl:
+        grantees += connection.scalars(text(status_view.SELECT_GRANTEES)) if dialect is POSTGRES else ()
+        connection.execute(text(status_view.DROP))
+    for script in _list_pending_scripts(scripts, context.get_current_heads()):
+        script.module.upgrade(Operations(context))
+        if not script.is_head:
+            context.stamp(scripts, script.revision)
+    if part == "outbox":
+        connection.exec_driver_sql(status_view.create(connection.dialect.name))
     for role in grantees:
         connection.execute(text(f"GRANT SELECT ON {status_view.VIEW} TO {role}".replace(":", "\\:")))
+    context.stamp(scripts, "head")  # This comes last, so that the newest revision implies the newest view.
 
 
 def _restore_initial_rows(connection: Connection) -> list[str]:
@@ -199,7 +212,10 @@ def _restore_initial_rows(connection: Connection) -> list[str]:
 
 def _check_can_migrate(connection: Connection, part: Part) -> None:
     revision = _migration_context(part, connection=connection).get_current_revision()
-    if revision is not None:
+    if is_from_newer_release(part, revision):
+        if part == "outbox":  # After a rollback, this release can use the tables unless the schema version has changed.
+            check_schema(connection)
+    elif revision is not None:
         _check_revision(part, revision)
     if part == "inbox" or not has_table(connection, "outbox_meta"):
         return
@@ -210,12 +226,19 @@ def _check_can_migrate(connection: Connection, part: Part) -> None:
             raise _earlier_checkout_error(part)
 
 
+def is_from_newer_release(part: Part, revision: str | None) -> bool:
+    """Return True if the revision is later than all of this release's revisions, which are consecutive numbers."""
+    if revision is None or not _RELEASED_REVISION.fullmatch(revision):
+        return False
+    return int(revision) > int(load_scripts(part).get_current_head() or 0)
+
+
 def _check_revision(part: Part, revision: str) -> None:
     if _PRERELEASE_REVISION.fullmatch(revision):
         raise _earlier_checkout_error(part)
     if revision not in {script.revision for script in load_scripts(part).walk_revisions()}:
         raise SchemaMismatchError(
-            f"The {part} has revision {revision!r}, which this release does not know. A newer release created it.",
+            f"The {part} has revision {revision!r}, which this release does not know.",
             fix="Run `pillarbox init` with the newest release in use.",
         )
 
@@ -254,6 +277,25 @@ def load_scripts(part: Part) -> ScriptDirectory:
     return ScriptDirectory(folder, version_locations=[folder])
 
 
+def _list_pending_scripts(scripts: ScriptDirectory, current: tuple[str, ...]) -> list[Script]:
+    return list(scripts.iterate_revisions("head", current or None))[::-1]
+
+
+@contextmanager
+def hide_alembic_log() -> Iterator[None]:
+    """Hide this thread's INFO lines from Alembic. Readers would take them for lines about their own migrations."""
+    thread = threading.get_ident()
+
+    def is_shown(record: logging.LogRecord) -> bool:
+        return record.levelno > logging.INFO or threading.get_ident() != thread
+
+    alembic_log.addFilter(is_shown)
+    try:
+        yield
+    finally:
+        alembic_log.removeFilter(is_shown)
+
+
 def _migration_context(
     part: Part, *, connection: Connection | None = None, dialect: Dialect | None = None, **options: Any
 ) -> MigrationContext:
@@ -261,14 +303,15 @@ def _migration_context(
 
     def list_steps(current: tuple[str, ...], _context: MigrationContext) -> list[MigrationStep]:
         scripts = load_scripts(part)
-        pending = list(scripts.iterate_revisions("head", current or None))
-        return [MigrationStep.upgrade_from_script(scripts.revision_map, script) for script in reversed(pending)]
+        pending = _list_pending_scripts(scripts, current)
+        return [MigrationStep.upgrade_from_script(scripts.revision_map, script) for script in pending]
 
     naming = PLAIN if connection is None else naming_of(connection)
     options |= {"version_table": naming.name(VERSION_TABLES[part]), "fn": list_steps}
     return MigrationContext.configure(connection=connection, dialect=dialect, opts=options)
 
 
+@hide_alembic_log()
 def ddl(dialect_name: str, parts: Sequence[Part] = PARTS, *, since: str | None = None, table_prefix: str = "") -> str:
     """Return the statements that `install` would run, as a script for ``psql``, ``mysql`` or ``sqlite3``.
 
@@ -297,11 +340,11 @@ def _render_part(part: Part, dialect_name: str, since: str | None) -> str:
         part, dialect=dialect, as_sql=True, output_buffer=script, transactional_ddl=transactional, starting_rev=since
     )
     with context.begin_transaction():
-        if part == "outbox" and since is not None:  # PostgreSQL cannot change a column that a view uses.
+        if part == "outbox" and transactional:  # PostgreSQL cannot change a column that a view uses.
             script.write(f"{status_view.DROP};\n\n")
         context.run_migrations(op=Operations(context))
         if part == "outbox":
-            script.write(f"{status_view.DROP};\n\n{status_view.create(dialect_name)};\n\n")
+            script.write(f"{status_view.create(dialect_name)};\n\n")
         if not transactional:
             script.write("COMMIT;\n")  # Commit the version row even if the client has autocommit disabled.
         if part == "outbox" and since is None and dialect_of(dialect_name) is MYSQL:

@@ -6,7 +6,7 @@ PostgreSQL and MySQL use an advisory lock, and SQLite uses the database's write 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Final
 
@@ -24,7 +24,7 @@ _ADVISORY_LOCK_NUMBER: Final = 0x70696C6C617262  # "pillarb" in ASCII
 _POLL_INTERVAL: Final = 0.05
 
 _TABLE_LOCK_TIMEOUT: Final = 0.8
-"""How long one attempt to lock the tables may wait, in seconds.
+"""How long one attempt to lock the tables may wait on PostgreSQL, and the pause between attempts, in seconds.
 
 While an attempt waits, it blocks every new query on the tables. The value is below PostgreSQL's default
 ``deadlock_timeout`` of 1 second, so the attempt gives up before PostgreSQL aborts an application's transaction.
@@ -86,28 +86,38 @@ def _without_schema_translation(connection: Connection) -> Iterator[None]:
         connection.execution_options(schema_translate_map=translation)
 
 
-def lock_tables(connection: Connection, tables: Sequence[str], timeout: float) -> None:
-    """Lock all the tables exclusively on PostgreSQL, in short attempts that do not block other sessions for long.
+def change_tables(connection: Connection, tables: Sequence[str], timeout: float, change: Callable[[], None]) -> None:
+    """Run DDL on the tables. Wait for their locks in short attempts, because other sessions queue behind each attempt.
 
-    On other databases, this function does nothing, and the DDL statements lock the tables implicitly.
+    PostgreSQL locks all tables first. On MySQL, each statement locks its own table, so ``change`` must be repeatable.
 
     Raises:
         MigrationLockedError: Other transactions used the tables for ``timeout`` seconds (PB-009).
     """
-    if dialect_of(connection) is not POSTGRES or not tables:
+
+    def lock_all() -> None:
+        with connection.begin_nested(), _local_setting(connection, "lock_timeout", f"{_TABLE_LOCK_TIMEOUT:g}s"):
+            connection.execute(text(f"LOCK TABLE {', '.join(tables)} IN ACCESS EXCLUSIVE MODE"))
+
+    if dialect_of(connection) is MYSQL:
+        _retry_lock_conflicts(change, tables, timeout)
         return
+    if dialect_of(connection) is POSTGRES and tables:
+        _retry_lock_conflicts(lock_all, tables, timeout)
+    change()
+
+
+def _retry_lock_conflicts(attempt: Callable[[], None], tables: Sequence[str], timeout: float) -> None:
     deadline = time.monotonic() + timeout
     while True:
         try:
-            with connection.begin_nested(), _local_setting(connection, "lock_timeout", f"{_TABLE_LOCK_TIMEOUT:g}s"):
-                connection.execute(text(f"LOCK TABLE {', '.join(tables)} IN ACCESS EXCLUSIVE MODE"))
-            return
+            return attempt()
         except DBAPIError as error:
             if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
                 raise
             if time.monotonic() > deadline:
                 raise _tables_in_use_error(f"the tables ({', '.join(tables)})", timeout) from error
-        time.sleep(_TABLE_LOCK_TIMEOUT / 2)
+        time.sleep(_TABLE_LOCK_TIMEOUT)
 
 
 def _tables_in_use_error(tables: str, timeout: float) -> MigrationLockedError:
@@ -188,12 +198,12 @@ def _lock_mysql(connection: Connection, timeout: float, naming: Naming) -> Itera
     with connection.begin():
         if connection.scalar(text(f"SELECT GET_LOCK({lock_name}, {seconds})")) != 1:
             raise _migration_in_progress_error(timeout)
-        # Shorten lock_wait_timeout. By default, DDL waits up to a year for the transactions that use a table.
+        # By default, DDL waits up to a year for a table's lock, and blocks `add` meanwhile. 1 second is the minimum.
         # Also turn off sql_safe_updates, which rejects updates without a key in the WHERE clause.
         previous_lock_wait, previous_safe_updates = connection.exec_driver_sql(
             "SELECT @@lock_wait_timeout, @@sql_safe_updates"
         ).one()
-        connection.exec_driver_sql(f"SET lock_wait_timeout = {min(previous_lock_wait, seconds)}, sql_safe_updates = 0")
+        connection.exec_driver_sql("SET lock_wait_timeout = 1, sql_safe_updates = 0")
     try:
         with connection.begin():  # Migrations also write rows, which must commit before the lock is released.
             yield

@@ -19,7 +19,13 @@ from alembic.operations.ops import MigrateOperation, UpgradeOps
 from alembic.runtime.migration import MigrationContext
 from sqlalchemy import BLANK_SCHEMA, Column, Connection, MetaData, Table, event
 
-from pillarbox.db.migrations.install import VERSION_TABLES, install, load_scripts
+from pillarbox.db.migrations.install import (
+    VERSION_TABLES,
+    hide_alembic_log,
+    install,
+    is_from_newer_release,
+    load_scripts,
+)
 from pillarbox.db.naming import NAMES, Naming
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_meta, outbox_metadata, outbox_partition
 from pillarbox.db.status_view import VIEW
@@ -136,12 +142,13 @@ class InstallOperation(MigrateOperation):
         for name in sorted(self.table_names - {table.name for table in metadata.tables.values()}):
             connection.exec_driver_sql(f"DROP TABLE IF EXISTS {qualifier}{name}")
 
+    @hide_alembic_log()
     def is_needed(self, connection: Connection) -> bool:
-        """Return True if the outbox or the inbox is missing, or is not at this release's revision."""
+        """Return True if the outbox or the inbox is missing, or is older than this release."""
         for part, name in VERSION_TABLES.items():
             options = {"version_table": self.naming.name(name), "version_table_schema": self.naming.schema or None}
             current = MigrationContext.configure(connection, opts=options).get_current_revision()
-            if current != load_scripts(part).get_current_head():
+            if current != load_scripts(part).get_current_head() and not is_from_newer_release(part, current):
                 return True
         return False
 

@@ -145,11 +145,12 @@ def test_an_unrelated_table_with_the_same_name_is_refused_before_anything_is_cre
 
 
 @on_databases("sqlite", "postgres")
-def test_tables_of_a_newer_release_are_refused(engine: Engine) -> None:
+def test_tables_of_an_incompatible_newer_release_are_refused(engine: Engine) -> None:
     install(engine)
     with engine.begin() as connection:
-        connection.execute(text("UPDATE outbox_alembic SET version_num = '0999'"))
-    with pytest.raises(SchemaMismatchError, match=r"PB-007.*'0999'.*newest release"):
+        connection.execute(text("UPDATE outbox_alembic SET version_num = '999'"))
+        connection.execute(text("UPDATE outbox_meta SET schema_version = 99"))
+    with pytest.raises(SchemaMismatchError, match=r"PB-007.*schema version 99"):
         install(engine)
 
 

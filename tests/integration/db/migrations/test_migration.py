@@ -14,7 +14,9 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.inspection import check_schema
-from pillarbox.db.migrations.install import ddl, install
+from pillarbox.db.migrations.install import PARTS, ddl, install
+from pillarbox.db.migrations.metadata import InstallOperation
+from pillarbox.db.naming import PLAIN
 from pillarbox.db.schema import SCHEMA_VERSION, outbox_metadata
 from pillarbox.errors import MigrationLockedError, SchemaMismatchError
 from pillarbox.events.event import Event
@@ -205,6 +207,47 @@ def test_writers_do_not_queue_behind_a_migration_that_waits_for_a_lock(
     assert written
     writer.dispose()
     assert install(engine, ["outbox"]) == ["Migrated the outbox from revision 1 to 2."]
+
+
+@on_databases("mysql", "mariadb")
+def test_a_mysql_migration_waits_for_a_reader_in_short_attempts_and_keeps_the_view(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    install(engine, ["outbox"])
+    add_second_revision(monkeypatch, tmp_path)
+    writer = relay_engine(engine.url)
+    lock_timeouts: list[int] = []
+
+    @event.listens_for(engine, "before_cursor_execute")
+    def write_before_the_second_attempt(connection: Any, _cursor: Any, statement: str, *_rest: Any) -> None:
+        if statement.endswith("ADD COLUMN first_addition INTEGER"):
+            lock_timeouts.append(connection.scalar(text("SELECT @@lock_wait_timeout")))
+            if len(lock_timeouts) == 2:
+                insert_ready_event(writer, "between attempts")
+                assert states(writer) == {"between attempts": {"PENDING"}}
+                reader.rollback()
+
+    with engine.connect() as reader:
+        reader.execute(text("SELECT count(*) FROM outbox_event"))
+        assert install(engine, ["outbox"]) == ["Migrated the outbox from revision 1 to 2."]
+    writer.dispose()
+    assert lock_timeouts == [1, 1]
+
+
+@on_databases("sqlite", "postgres", "mysql")
+def test_after_a_rollback_the_old_release_leaves_the_newer_tables_unchanged(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    add_second_revision(monkeypatch, tmp_path)
+    install(engine)
+    monkeypatch.undo()
+    with killed_after(engine, 0):
+        summaries = install(engine)
+    assert summaries == [f"The {part} has revision 2 of a newer release, and was left unchanged." for part in PARTS]
+    with engine.connect() as connection:
+        assert not InstallOperation(PLAIN).is_needed(connection)  # or `alembic check` would fail
+    insert_ready_event(engine, "after the rollback")
+    assert run_relay(engine) == ["after the rollback"]
 
 
 @on_databases("sqlite", "postgres", "mysql")
