@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 import pytest
 from celery import Celery
 
-from pillarbox import RelaySettings, relay_for
+from pillarbox import RelaySettings, install, relay_for
 from pillarbox.brokers.database.topics import Topics
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.celery import CeleryPublisher
@@ -207,3 +207,17 @@ def test_celery_is_identified_by_its_broker_url(harness: CdcHarness, rabbitmq_ur
         with pytest.raises(BrokerMismatchError):
             drain(harness, other)
     assert "guest" not in str(harness.sql("SELECT * FROM outbox_incident"))
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+def test_a_database_broker_in_another_schema_is_refused(harness: CdcHarness, database_url: str) -> None:
+    with open_cdc_harness(database_url, log=False) as broker:
+        broker.sql("CREATE SCHEMA staging")
+        install(database_url, ["outbox"], schema="staging")
+        drain(harness, f"database+{database_url}")
+        drain(harness, f"database+{database_url}?options=-csearch_path%3Dempty,public")
+        with pytest.raises(BrokerMismatchError, match=r"schema public.*schema staging"):
+            drain(harness, f"database+{database_url}?options=-csearch_path%3Dstaging")
+        broker.sql(f"ALTER DATABASE {broker.app.url.database} SET search_path = staging")
+        with pytest.raises(BrokerMismatchError, match=r"schema public.*schema staging"):
+            drain(harness, f"database+{database_url}")

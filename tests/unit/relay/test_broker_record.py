@@ -54,3 +54,11 @@ def test_each_node_name_of_an_unnamed_cluster_counts_as_a_change_only_once() -> 
     assert check_broker(record, KNOWN, connected=True) == record
     with pytest.raises(BrokerMismatchError):  # the replaced cluster may still run at another address
         check_broker(record, KNOWN._replace(addresses=("old:1",)), connected=True)
+
+
+def test_a_schema_is_compared_only_after_the_publisher_has_connected() -> None:
+    broker = BrokerIdentity("database", ("db:5432",), "shop")
+    record = BrokerRecord(broker._replace(namespace="shop, schema public"))
+    assert check_broker(record, broker, connected=False) == record
+    with pytest.raises(BrokerMismatchError):
+        check_broker(record, broker, connected=True)

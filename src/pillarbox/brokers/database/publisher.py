@@ -24,12 +24,16 @@ from pillarbox.brokers.publishing import (
     Unavailable,
     Unknown,
 )
-from pillarbox.db.dialects import MYSQL
+from pillarbox.db.dialects import MYSQL, POSTGRES
 from pillarbox.db.naming import naming_of
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.message import Message, to_headers
 
 _MAX_TOPIC_LENGTH: Final = 255
+_SELECT_SCHEMA: Final = (
+    "SELECT n.nspname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace"
+    " WHERE c.oid = to_regclass('outbox_broker_partition')"
+)
 _STATEMENT_OVERHEAD: Final = 16_384  # bytes for the SQL text, the key and the standard headers
 
 
@@ -69,6 +73,10 @@ class DatabasePublisher:
 
     def _check_server(self, connection: Connection) -> None:
         query(connection, "SELECT 1 FROM outbox_broker_partition WHERE id = 0")
+        if self._database.dialect is POSTGRES and has_separate_database(self.url):
+            # Only the server knows the schema, because the role or the database can set the search_path too.
+            ((schema,),) = query(connection, _SELECT_SCHEMA)
+            self._identity = _identify(self.url, self._database.engine, schema)
         if self._database.dialect is MYSQL:
             # The server drops the connection after a larger statement, which would look like an outage that never ends.
             # Escaping can double the size of a payload.
@@ -142,12 +150,16 @@ def _to_record(message: Message) -> NewRecord | Rejected:
     return NewRecord(message.destination, message.key, headers, message.payload)
 
 
-def _identify(url: str, engine: Engine) -> BrokerIdentity:
+def _identify(url: str, engine: Engine, schema: str = "") -> BrokerIdentity:
     if not has_separate_database(url):  # It has no address, because it moves with the outbox.
         return BrokerIdentity(SCHEME, namespace="the outbox's database")
     location, prefix = engine.url, naming_of(engine).prefix
     if engine.dialect.name == "sqlite":  # The same path on another host is a different file.
         address, name = f"{socket.gethostname()}:{Path(location.database or '').resolve()}", "SQLite"
     else:
-        address, name = f"{location.host or 'localhost'}:{location.port or 'default'}".lower(), str(location.database)
-    return BrokerIdentity(SCHEME, (address,), namespace=f"{name}, table prefix {prefix}" if prefix else name)
+        options = location.query  # Drivers also accept the address as options, which a Unix socket requires.
+        host = options.get("unix_socket") or options.get("host") or location.host or "localhost"
+        address = f"{host}:{options.get('port') or location.port or 'default'}".lower()
+        name = str(options.get("dbname") or location.database)
+    details = (name, prefix and f"table prefix {prefix}", schema and f"schema {schema}")
+    return BrokerIdentity(SCHEME, (address,), namespace=", ".join(filter(None, details)))

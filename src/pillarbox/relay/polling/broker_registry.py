@@ -56,7 +56,9 @@ def check_broker(record: BrokerRecord | None, broker: BrokerIdentity, *, connect
     recorded = record.broker
     if recorded.type != broker.type:
         raise _mismatch(recorded, broker, "The broker types differ.")
-    if recorded.namespace and broker.namespace and recorded.namespace != broker.namespace:
+    # A publisher may learn the last parts of its namespace only when it connects, such as a PostgreSQL schema.
+    may_be_incomplete = not connected and recorded.namespace.startswith(f"{broker.namespace}, ")
+    if recorded.namespace and broker.namespace and recorded.namespace != broker.namespace and not may_be_incomplete:
         raise _mismatch(
             recorded, broker, "The namespaces differ, so the existing consumers would not receive the messages."
         )
