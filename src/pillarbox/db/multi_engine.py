@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 import warnings
 import weakref
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -20,13 +20,20 @@ from typing import Any, Final
 from sqlalchemy import Connection, Engine, bindparam, event, text
 from sqlalchemy.orm import Session, SessionTransaction
 
-from pillarbox.db.dialects import MYSQL, POSTGRES
+from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE
 from pillarbox.db.errors import mask_database_url
-from pillarbox.db.private_sqlalchemy import get_root_engine, get_session_binds, listen_while_in_use
+from pillarbox.db.private_sqlalchemy import (
+    get_root_engine,
+    get_session_binds,
+    get_session_connections,
+    listen_while_in_use,
+)
 from pillarbox.errors import EngineMismatchError, PillarboxWarning
 
 _SESSION_KEY: Final = "pillarbox.branches"  # In Session.info: (current transaction, list of its branches).
 _CONNECTION_KEY: Final = "pillarbox.branch"  # In Connection.info: the connection's branch.
+
+_MYSQL_NAMES: Final = (MYSQL.name, "mariadb")
 
 _READS: Final = re.compile(  # Statements that do not write, judging by their first keyword.
     r"(?>\s|\(|/\*.*?\*/|--[^\n]*\n)*+"
@@ -48,6 +55,7 @@ class _Branch:
         connection: A weak reference to the connection. The pool owns the ``Connection.info`` dictionary, which contains
             this branch. With a strong reference, the pool would therefore keep the connection alive, and the garbage
             collector could never release the connection of a session that the application forgot to close.
+        tracked_from_begin: False if the branch may have run statements before this module began to watch it.
         called_names: On MySQL, the words in read statements that could be calls to stored functions.
         wrote_business_data: Whether the application has written on this connection.
         wrote_pillarbox_rows: Whether an event or inbox record has been written on this connection.
@@ -56,6 +64,7 @@ class _Branch:
     engine: Engine
     siblings: list[_Branch]
     connection: weakref.ref[Connection]
+    tracked_from_begin: bool
     called_names: set[str] = field(default_factory=set)
     wrote_business_data: bool = False
     wrote_pillarbox_rows: bool = False
@@ -85,12 +94,26 @@ def engines_written_to(session: Session) -> Sequence[Engine]:
 
 
 def _after_session_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
-    if transaction.nested or not (overrides_get_bind(session) or get_session_binds(session)):
+    if not transaction.nested:
+        track_session(session, just_begun=connection)
+
+
+def track_session(session: Session, just_begun: Connection | None = None) -> None:
+    """Watch all connections of the session's transaction, which may have begun before the first Outbox was created."""
+    transaction = session.get_transaction()
+    if transaction is None or not (overrides_get_bind(session) or get_session_binds(session)):
         return
     if session.info.get(_SESSION_KEY, (None,))[0] is not transaction:
         session.info[_SESSION_KEY] = (transaction, [])
     branches = session.info[_SESSION_KEY][1]
-    connection.info[_CONNECTION_KEY] = branch = _Branch(connection.engine, branches, weakref.ref(connection))
+    for connection in get_session_connections(transaction):
+        if not connection.invalidated and all(branch.connection() is not connection for branch in branches):
+            _add_branch(connection, branches, tracked_from_begin=connection is just_begun)
+
+
+def _add_branch(connection: Connection, branches: list[_Branch], *, tracked_from_begin: bool) -> None:
+    branch = _Branch(connection.engine, branches, weakref.ref(connection), tracked_from_begin)
+    connection.info[_CONNECTION_KEY] = branch
     branches.append(branch)
     engine = get_root_engine(connection.engine)
     if not event.contains(engine, "after_cursor_execute", _after_statement):
@@ -109,7 +132,7 @@ def _after_statement(connection: Connection, _cursor: Any, statement: str, *_oth
     if branch is None or (branch.wrote_business_data and branch.wrote_pillarbox_rows):
         return
     if _READS.match(statement):
-        if connection.dialect.name in (MYSQL.name, "mariadb"):
+        if connection.dialect.name in _MYSQL_NAMES:
             branch.called_names.update(_FUNCTION_CALL.findall(statement.lower()))
     elif _PILLARBOX_TABLES.search(statement):
         branch.wrote_pillarbox_rows = True
@@ -170,6 +193,9 @@ _POSTGRES_HAS_WRITTEN: Final = text(
     " WHERE l.pid = pg_backend_pid() AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'"
     " AND l.mode IN ('RowExclusiveLock', 'AccessExclusiveLock')) END"
 )
+_MYSQL_WRITE_COUNTERS: Final = text(
+    "SHOW SESSION STATUS WHERE variable_name REGEXP '^Com_(insert|update|delete|replace|load)'"
+)
 _MYSQL_WRITING_FUNCTION: Final = text(
     "SELECT routine_name FROM information_schema.routines WHERE routine_type = 'FUNCTION'"
     " AND routine_schema <> 'sys' AND sql_data_access NOT IN ('NO SQL', 'READS SQL DATA')"
@@ -190,20 +216,34 @@ def _mark_hidden_writes(branches: Sequence[_Branch]) -> list[str]:
         connection = branch.connection()
         if branch.wrote_anything or connection is None or not connection.in_transaction():
             continue
-        if explanation := _describe_hidden_write(connection, branch.called_names):
+        if explanation := _describe_hidden_write(connection, branch):
             branch.wrote_business_data = True
             explanations.append(explanation)
     return explanations
 
 
-def _describe_hidden_write(connection: Connection, called_names: Collection[str]) -> str | None:
+def _describe_hidden_write(connection: Connection, branch: _Branch) -> str | None:
     """Return a sentence about a write in the connection's open transaction, or None if it has only read.
 
     PostgreSQL reports whether the transaction has written. MySQL does not report that to an unprivileged session, so a
     call to any stored function that is not declared read-only counts as a write.
     """
-    if connection.dialect.name == POSTGRES.name and connection.scalar(_POSTGRES_HAS_WRITTEN):
-        return "PostgreSQL reports that a query changed data, for example by calling a function."
-    if called_names and (name := connection.scalar(_MYSQL_WRITING_FUNCTION, {"names": sorted(called_names)})):
+    if connection.dialect.name == POSTGRES.name:
+        explanation = "PostgreSQL reports that a query changed data, for example by calling a function."
+        return explanation if connection.scalar(_POSTGRES_HAS_WRITTEN) else None
+    if not branch.tracked_from_begin and _has_ever_written(connection):
+        return (
+            "The transaction began before the first Outbox or Inbox was created, so every earlier write on its"
+            " connections counts. Create them at start-up."
+        )
+    called_names = sorted(branch.called_names)
+    if called_names and (name := connection.scalar(_MYSQL_WRITING_FUNCTION, {"names": called_names})):
         return f"The stored function {name}() counts as a write, because it is not declared READS SQL DATA or NO SQL."
     return None
+
+
+def _has_ever_written(connection: Connection) -> bool:
+    """Return True if the connection has written in any transaction. Assume so on databases that cannot report it."""
+    if connection.dialect.name in _MYSQL_NAMES:
+        return any(int(count) for _, count in connection.execute(_MYSQL_WRITE_COUNTERS))
+    return connection.dialect.name != SQLITE.name or bool(connection.scalar(text("SELECT total_changes()")))

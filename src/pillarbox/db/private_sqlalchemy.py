@@ -18,7 +18,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.util import LRUCache
 
 if TYPE_CHECKING:
-    from sqlalchemy.orm import Session
+    from sqlalchemy.orm import Session, SessionTransaction
 
 _listen_lock = threading.Lock()
 
@@ -134,6 +134,11 @@ def get_session_binds(session: Session) -> list[Engine | Connection]:
     """Return the values of the session's ``binds`` argument. The attribute is public from SQLAlchemy 2.1."""
     binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
     return list(binds.values())
+
+
+def get_session_connections(transaction: SessionTransaction) -> list[Connection]:
+    """Return the connections on which a session's transaction has begun, without opening any."""
+    return list(dict.fromkeys(entry[0] for entry in vars(transaction)["_connections"].values()))
 
 
 def get_shards(session: Session) -> list[Engine | Connection]:

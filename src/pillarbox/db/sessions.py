@@ -22,7 +22,7 @@ from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.util import greenlet_spawn
 
 from pillarbox.db.errors import ErrorKind, classify_error, mask_database_url, translate_error
-from pillarbox.db.multi_engine import engines_written_to, overrides_get_bind
+from pillarbox.db.multi_engine import engines_written_to, overrides_get_bind, track_session
 from pillarbox.db.plain_connection import PlainConnection
 from pillarbox.db.plain_drivers import (
     AsyncpgConnection,
@@ -169,6 +169,7 @@ def connection_of(target: Target, bind: Engine | None, api: ApiClass) -> Connect
 
 
 def _get_session_connection(session: Session, bind: Engine | None, api: ApiClass) -> Connection:
+    track_session(session)
     try:
         return session.connection(bind_arguments=_choose_bind(session, bind, api))
     except (PendingRollbackError, UnboundExecutionError):

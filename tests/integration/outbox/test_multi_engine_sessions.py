@@ -8,13 +8,14 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from sqlalchemy import Delete, Engine, Update, create_engine, select, text
+from sqlalchemy import Delete, Engine, Executable, Update, create_engine, event, insert, select, text
 from sqlalchemy.exc import DBAPIError, ResourceClosedError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Inbox, Outbox, PillarboxWarning
+from pillarbox.db import multi_engine
 from pillarbox.errors import EngineMismatchError
 from tests.integration.shop import (
     Order,
@@ -248,3 +249,22 @@ def test_a_sharded_session_stores_the_event_in_the_shard_of_its_row(engine: Engi
     with pytest.raises(EngineMismatchError, match="commit separately"):
         commit(Outbox(engine), flush=True)
     assert (count_orders(other, name), count_events(other, name), count_events(engine, name)) == (2, 2, 0)
+
+
+@on_drivers("sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql", "mariadb-pymysql")
+def test_a_transaction_that_began_before_the_first_outbox_is_checked(engine: Engine, other: Engine) -> None:
+    name = unique_order_name()
+
+    def commit(statement: Executable) -> None:
+        Outbox()
+        event.remove(Session, "after_begin", multi_engine._after_session_begin)  # as in a new process
+        engine.dispose()
+        with Session(bind=other, binds={Order: engine}) as session:
+            session.execute(statement)
+            Outbox(other).add(session, order_created(name), to="orders")
+            session.commit()
+
+    with pytest.raises(EngineMismatchError, match="commit separately"):
+        commit(insert(Order).values(name=name))
+    commit(select(Order).limit(1))
+    assert (count_orders(engine, name), count_events(other, name)) == (0, 1)

@@ -104,3 +104,10 @@ def test_pymysql_stores_its_socket_timeouts() -> None:
     assert (connection._read_timeout, connection._write_timeout) == (1, 2)
     private_pymysql.set_socket_timeouts(connection, read=3, write=4)
     assert (connection._read_timeout, connection._write_timeout) == (3, 4)
+
+
+def test_sqlalchemy_lists_the_connections_of_a_sessions_transaction() -> None:
+    with Session(create_engine("sqlite://")) as session, session.begin() as transaction:
+        assert private_sqlalchemy.get_session_connections(transaction) == []
+        connection = session.connection()
+        assert private_sqlalchemy.get_session_connections(transaction) == [connection]
