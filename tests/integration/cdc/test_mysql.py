@@ -1,6 +1,6 @@
 """Every problem with the MySQL binary log is detected and reported, and no event is lost."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import pytest
 from sqlalchemy import Engine, create_engine, exc
@@ -182,3 +182,32 @@ def test_statements_suggested_by_init_are_sufficient(mysql_url: str) -> None:
         harness.add()
 
         assert harness.drain(source="log") == [1]
+
+
+def test_statements_on_tables_with_similar_names_are_ignored(harness: CdcHarness) -> None:
+    for name in ("`outbox_event-old`", "`outbox_event old`", "`outbox_event``s`", "outbox_event$old", "outbox_eventé"):
+        harness.sql(f"CREATE TABLE {name} (n INT)", f"TRUNCATE {name}", f"DROP TABLE {name}")
+    harness.add()
+    assert harness.drain() == [1]
+    assert "log-recovered" not in findings(harness)
+
+
+@pytest.mark.parametrize(
+    "statements",
+    [
+        ("SET sql_mode = 'ANSI_QUOTES'", 'TRUNCATE "outbox_event"', "SET sql_mode = DEFAULT"),
+        (
+            "CREATE TABLE old LIKE outbox_event",
+            "CREATE TABLE new LIKE outbox_event",
+            "DROP TABLE old, outbox_event",
+            "RENAME TABLE new TO outbox_event",
+        ),
+    ],
+    ids=["in-double-quotes", "in-a-list"],
+)
+def test_emptying_the_event_table_is_noticed_however_it_is_named(
+    harness: CdcHarness, statements: Sequence[str]
+) -> None:
+    harness.sql(*statements)
+    harness.add()
+    assert_loss_is_reported_and_recovered(harness, "truncated or dropped")

@@ -10,7 +10,7 @@ import re
 import struct
 import sys
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from pillarbox.cdc.interface import LoggedEvent
@@ -30,10 +30,27 @@ _CRC_RESIDUE: Final = 0x2144DF1C  # The CRC-32 of any bytes followed by their ow
 _unpack_header = struct.Struct("<IB4xII").unpack_from  # Timestamp, type, size, offset of the next event.
 _unpack_query_header = struct.Struct("<8xB2xH").unpack_from  # Lengths of the database name and the status variables.
 _STATEMENT: Final = re.compile(
-    rb"\s*(?:/\*.{0,2000}?\*/\s*)?(INSERT|REPLACE|TRUNCATE|DROP|ALTER)\s+(?:(?:IGNORE|INTO|TABLE|ONLINE|IF EXISTS)\s+)*"
-    rb"(?:`?([^`\s.(]+)`?\.)?`?(\w+)",
+    rb"\s*(?:/\*.{0,2000}?\*/\s*)?(INSERT|REPLACE|TRUNCATE|DROP|ALTER)\s+"
+    rb"(?:(?:IGNORE|INTO|TABLE|ONLINE|IF EXISTS)\s+)*",
     re.I | re.S,
 )
+_IDENTIFIER: Final = rb"""((?:`[^`]*+`)++|(?:"[^"]*+")++|[\w$\x80-\xff]++)"""  # Double quotes need ANSI_QUOTES.
+_TABLE_NAME: Final = re.compile(rb"(?:%b\s*+\.\s*+)?%b(\s*+,\s*+)?" % (_IDENTIFIER, _IDENTIFIER))
+
+
+def _parse_tables(statement: re.Match[bytes], default_database: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the database and name of each table in the list that follows a statement's keywords."""
+    position = statement.end()
+    while table := _TABLE_NAME.match(statement.string, position, statement.endpos):
+        yield _unquote(table[1]) if table[1] else default_database, _unquote(table[2])
+        if not table[3]:
+            break
+        position = table.end()
+
+
+def _unquote(identifier: bytes) -> bytes:
+    quote = identifier[:1]
+    return identifier[1:-1].replace(2 * quote, quote) if quote in b'`"' else identifier
 
 
 class Decoder:
@@ -172,7 +189,7 @@ class Decoder:
         ):  # Too short to name the table, such as BEGIN.
             return
         match = _STATEMENT.match(data, start + name_length + 1, len(data) - self._checksum_bytes)
-        if match is None or (match[2] or data[start : start + name_length], match[3]) != self._database_and_table:
+        if match is None or self._database_and_table not in _parse_tables(match, data[start : start + name_length]):
             return
         if match[1].upper() in (b"TRUNCATE", b"DROP"):
             raise LogPositionLostError("outbox_event was truncated or dropped, so its row IDs may be reused.")
