@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
+from sqlalchemy import NullPool, create_engine
 
 from pillarbox import Consumer, Received
 from pillarbox.inbox import heartbeats
@@ -70,6 +71,8 @@ def test_a_stopped_consumer_is_reported_with_its_lag_until_it_is_retired(pipelin
             pipeline, consumer="stock", source=pipeline.source, instances=1, members=1, lag_events=0
         )
         assert status["checked"][-2:] == ["the lag of stock", "the handlers of stock"]
+    with create_engine(pipeline.shop.database, poolclass=NullPool).connect() as connection:
+        assert [(beat.report.stopped, beat.report.problem) for beat in heartbeats.read(connection)] == [(True, "")]
     (event_id, *_) = pipeline.order(5)
     pipeline.relay()
 

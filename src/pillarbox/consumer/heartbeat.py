@@ -98,7 +98,8 @@ class _Sampler:
         incoming, wall_time = state.running.get(attempt), runtime.settings.clock.now()
         # An event may be old when it arrives, for example if it was scheduled or replayed. That time is not lag.
         lag = min(now - self._empty_at, max([0.0, *(event_age(message, wall_time) for message in state.buffered)]))
-        problem = next(filter(None, state.errors), "it is connecting" if state.seconds_since_poll is None else "")
+        is_connecting = state.seconds_since_poll is None and not stopped
+        problem = next(filter(None, state.errors), "it is connecting" if is_connecting else "")
         return heartbeats.Report(
             broker=runtime.instruments.broker_scheme,
             sources=runtime.sources,
