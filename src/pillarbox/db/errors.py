@@ -43,7 +43,7 @@ class ErrorKind(Enum):
 
 
 _MYSQL_CODES: Final = {
-    **dict.fromkeys((1205, 1213, 1020, 1614, 3101, 3572), ErrorKind.LOCK_CONFLICT),
+    **dict.fromkeys((1205, 1614, 3572), ErrorKind.LOCK_CONFLICT),
     **dict.fromkeys((1290, 1792, 1836), ErrorKind.READ_ONLY),
     **dict.fromkeys(
         (1044, 1045, 1130, 1142, 1143, 1227, 1251, 1698, 1820, 1862, 2059, 3118, 4151), ErrorKind.ACCESS_DENIED
@@ -61,6 +61,10 @@ _MYSQL_CODES: Final = {
     **dict.fromkeys((2002, 2003, 2005, 2006, 2013, 2014, 2026, 2045, 2055), ErrorKind.UNAVAILABLE),
     **dict.fromkeys((9001, 9002, 9006), ErrorKind.UNAVAILABLE),  # ProxySQL could not reach a backend server.
 }
+_MYSQL_ROLLBACK_ERRORS: Final = (1213, 1020, 3101)
+"""A deadlock, MariaDB's write conflict under snapshot isolation, and a write conflict in Group Replication."""
+_MYSQL_ERROR_DURING_COMMIT: Final = 1180
+_MYSQL_ENGINE_DEADLOCK: Final = re.compile(r"\b149\b")  # HA_ERR_LOCK_DEADLOCK, which error 1180 quotes
 _MYSQL_CLIENT_ERRORS: Final = range(2000, 3000)
 _MYSQL_DISK_FULL: Final = (3, 1021, 1114)
 _POSTGRES_DISK_FULL: Final = "53100"
@@ -122,6 +126,14 @@ def sqlstate_of(driver_error: BaseException | None) -> str | None:
     return getattr(driver_error, "sqlstate", None) or getattr(driver_error, "pgcode", None)
 
 
+def is_mysql_rollback_error(error: BaseException) -> bool:
+    """Return True if a conflict has rolled back a MySQL transaction. The next statement silently starts another."""
+    code, message, *_ = *error.args, None, None
+    if code == _MYSQL_ERROR_DURING_COMMIT:  # A cluster also reports a conflict this way, and not only for a COMMIT.
+        return _MYSQL_ENGINE_DEADLOCK.search(str(message)) is not None
+    return code in _MYSQL_ROLLBACK_ERRORS
+
+
 def rejects_all_writes(error: BaseException) -> bool:
     """Return True if the error shows that the server is read-only or its disk is full."""
     if not isinstance(error, exc.DBAPIError) or error.orig is None:
@@ -133,6 +145,8 @@ def rejects_all_writes(error: BaseException) -> bool:
 
 def _classify_driver_error(error: BaseException) -> ErrorKind:
     if error.args and isinstance(error.args[0], int):  # MySQL's error number is more specific than its SQLSTATE.
+        if is_mysql_rollback_error(error):
+            return ErrorKind.LOCK_CONFLICT
         return _MYSQL_CODES.get(error.args[0], ErrorKind.UNKNOWN)
     sqlstate = sqlstate_of(error)
     if isinstance(sqlstate, str):

@@ -15,6 +15,7 @@ from sqlalchemy import Connection, inspect, text
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.naming import PLAIN, Naming, naming_of
+from pillarbox.db.raw_sql import fetch
 from pillarbox.db.schema import (
     FIRST_RELEASED_SCHEMA_VERSION,
     SCHEMA_VERSION,
@@ -128,6 +129,19 @@ def check_server(connection: Connection) -> Capabilities:
         )
     check_schema(connection)
     return detect_capabilities(connection)
+
+
+def is_multi_primary(connection: Connection) -> bool:
+    """Return True for a node of Galera, or of Group Replication in multi-primary mode.
+
+    A node does not see the open transactions and locks of the other nodes, or whether any client writes to them.
+    """
+    if dialect_of(connection) is not MYSQL:
+        return False
+    sql = "SHOW GLOBAL VARIABLES WHERE variable_name IN ('wsrep_provider', 'group_replication_single_primary_mode')"
+    variables = {name: value.lower() for name, value in fetch(connection, sql)}
+    is_galera = variables.get("wsrep_provider", "") not in ("", "none")
+    return is_galera or variables.get("group_replication_single_primary_mode") == "off"
 
 
 def can_be_synchronous(standby_names: str, application_name: str) -> bool:

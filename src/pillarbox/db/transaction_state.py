@@ -123,7 +123,7 @@ DRIVERS: Final[Mapping[str, Driver]] = {
 """The drivers that Pillarbox is tested with."""
 
 
-# Statements and errors that end a transaction
+# Statements that end a transaction
 
 _LEADING_COMMENTS: Final = r"(?>\s|/\*(?!M?!).*?\*/|--[^\n]*\n)*+"
 _EXPLICIT_END: Final = r"commit|end|abort|rollback(?!(?:\s+(?:work|transaction))?\s+to\b)"
@@ -136,7 +136,6 @@ _ENDS_TRANSACTION: Final = re.compile(rf"{_LEADING_COMMENTS}(?:{_EXPLICIT_END})\
 _ENDS_MYSQL_TRANSACTION: Final = re.compile(
     rf"{_LEADING_COMMENTS}(?:{_EXPLICIT_END}|{_IMPLICIT_COMMIT})\b", re.I | re.S
 )
-_MYSQL_ROLLBACK_ERRORS: Final = (1213, 1020)  # A deadlock, and MariaDB's write conflict under snapshot isolation.
 
 
 def ends_transaction(sql: str, dialect_name: str) -> bool:
@@ -149,8 +148,3 @@ def ends_transaction(sql: str, dialect_name: str) -> bool:
     """
     pattern = _ENDS_TRANSACTION if dialect_of(dialect_name).has_transactional_ddl else _ENDS_MYSQL_TRANSACTION
     return pattern.match(sql) is not None
-
-
-def is_mysql_rollback_error(error: BaseException) -> bool:
-    """Return True if this MySQL error rolled back the transaction. The next statement then silently starts another."""
-    return bool(error.args) and error.args[0] in _MYSQL_ROLLBACK_ERRORS

@@ -14,8 +14,9 @@ from django.dispatch import Signal
 
 from pillarbox import faultpoints
 from pillarbox.db import modes
+from pillarbox.db.errors import is_mysql_rollback_error
 from pillarbox.db.naming import PLAIN
-from pillarbox.db.transaction_state import ends_transaction, is_mysql_rollback_error
+from pillarbox.db.transaction_state import ends_transaction
 from pillarbox.django import conf
 from pillarbox.django.transactions import BrokenAtomicError, borrow_connection, is_atomic, require_atomic
 from pillarbox.errors import (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import logging
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
@@ -11,12 +12,14 @@ from typing import Any, Final, NamedTuple
 
 from django.core.handlers.asgi import ASGIHandler
 from django.core.handlers.wsgi import WSGIHandler
+from django.utils.autoreload import DJANGO_AUTORELOAD_ENV
 
 from pillarbox import test_mode
 from pillarbox.application import should_run_relay
 from pillarbox.django import conf, engines
 from pillarbox.errors import PillarboxError
 from pillarbox.relay import Relay
+from pillarbox.relay.leases import crash_log
 from pillarbox.relay_factory import build_relay
 
 AsgiApplication = Callable[[Any, Any, Any], Awaitable[None]]
@@ -47,6 +50,9 @@ def start() -> None:
         return
     try:
         if should_run_relay(None, default=conf.current().values["RUN_RELAY"] and not test_mode.is_enabled()):
+            if os.environ.get(DJANGO_AUTORELOAD_ENV) == "true":
+                # When runserver is stopped, its reloader kills this process. The next relay must not report a crash.
+                crash_log.setLevel(logging.ERROR)
             for alias in conf.current().databases:
                 worker.relays[alias] = _start_relay(alias, worker.stack)
             atexit.register(stop)

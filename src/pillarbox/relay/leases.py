@@ -23,6 +23,7 @@ from pillarbox.relay.store import Lease, Members, Store
 from pillarbox.relay_settings import RelaySettings
 
 log = get_logger("pillarbox.relay")
+crash_log = get_logger("pillarbox.relay.crashes")
 
 REBALANCE_INTERVAL: Final = 1.0
 IDLE_REBALANCE_INTERVAL: Final = 60.0
@@ -260,7 +261,7 @@ class Rebalancer:
                 log.debug("partition %d: recovering rows up to ID %d", partition.number, partition.recovery_max_id)
         if crashes_by_partition:
             self.stats.crashes_seen += len(crashes_by_partition)
-            log.warning(
+            crash_log.warning(
                 "partitions %s: the previous owner crashed and may have had events in flight (consecutive crashes: %d)",
                 _format_numbers(crashes_by_partition),
                 max(crashes_by_partition.values()),

@@ -313,7 +313,10 @@ class Store(Protocol):
         """Make due RETRY and SCHEDULED rows ready, except blocked ones. Return the lowest moved ID by partition."""
 
     def open_transactions(self) -> frozenset[str] | None:
-        """Return an identifier for each open transaction that may have added events. None if they cannot be listed."""
+        """Return an identifier for each open transaction that may have added events. None if they cannot be listed.
+
+        In a multi-primary cluster, return `pillarbox.relay.watermark.ON_OTHER_NODES`.
+        """
 
     def count_isolated_attempt(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
         """Increment and commit ``isolated_attempts``. Return the new value, or 0 if the lease or the row is gone."""

@@ -12,6 +12,8 @@ A transaction with a lower row ID can commit after one with a higher ID. The wat
 2. A moment later, list the open transactions that may have added events.
 3. When all of those transactions have ended, the candidate is safe: no row with a lower ID can still commit.
 4. Read once more from the old watermark. If no rows remain up to the candidate, the candidate becomes the watermark.
+
+In a multi-primary cluster, step 2 is impossible, so the watermark never advances.
 """
 
 from __future__ import annotations
@@ -25,6 +27,9 @@ log = get_logger("pillarbox.relay")
 
 TRANSACTION_LIST_DELAY: Final = 0.25
 """Seconds between steps 1 and 2. MySQL's list of open transactions can be 0.1 seconds old."""
+
+ON_OTHER_NODES: Final = frozenset({"transactions on other nodes"})
+"""The list of open transactions in a multi-primary cluster, where another node may commit a low row ID at any time."""
 
 
 class WatermarkTracker:
@@ -72,6 +77,8 @@ class WatermarkTracker:
 
     def _transactions_have_ended(self, now: float) -> bool:
         transactions = self._list_transactions()
+        if transactions == ON_OTHER_NODES:
+            return False
         if transactions is None:
             return now - self._listed_at >= self._late_commit
         self._listed_at = now

@@ -20,6 +20,7 @@ from sqlalchemy import make_url
 
 from pillarbox.db.migrations.install import PARTS, load_scripts
 from pillarbox.db.notify import CHANNEL_SQL
+from pillarbox_lab.ports import free_port
 from tests.integration.frameworks.serving import count, listening, process
 from tests.paths import ROOT, python_path
 from tests.servers import PREFIX, read_settings
@@ -189,6 +190,24 @@ def test_an_asgi_worker_starts_and_stops_a_relay(postgres_url: str, tmp_path: Pa
         server.terminate()
         server.wait(30)
     assert count(postgres_url, "outbox_partition WHERE owner <> ''") == 0
+
+
+@pytest.mark.long
+def test_runserver_reports_no_crash_after_its_reloader_has_killed_the_previous_server(
+    postgres_url: str, tmp_path: Path
+) -> None:
+    project, log = Project(tmp_path, postgres_url, RUN_RELAY=True), tmp_path / "log"
+    project.migrate()
+    for number in (1, 2):
+        port = free_port()
+        with log.open("w") as file, project.running(MANAGE, "runserver", str(port), stderr=file) as reloader:
+            with httpx.Client(transport=httpx.HTTPTransport(retries=8), timeout=60, trust_env=False) as client:
+                client.post(f"http://127.0.0.1:{port}/orders", data={"total": 1}).raise_for_status()
+            wait_until(lambda: count(postgres_url, "outbox_receipt") == number, interval=0.1)  # noqa: B023
+            reloader.terminate()
+            reloader.wait(30)
+    assert "POST /orders" in log.read_text()
+    assert "crash" not in log.read_text()
 
 
 def test_a_commit_notifies_the_relays(postgres_url: str, tmp_path: Path) -> None:

@@ -22,8 +22,8 @@ from pillarbox.errors import (
 URL = "mysql+pymysql://app:s3cret@db.example:3306/shop"
 
 
-def mysql(code: int) -> Exception:
-    return pymysql.OperationalError(code, "server message")
+def mysql(code: int, message: str = "server message") -> Exception:
+    return pymysql.OperationalError(code, message)
 
 
 def postgres(state: str) -> Exception:
@@ -40,6 +40,8 @@ def sqlite(code: int, text: str = "library message") -> Exception:
     ("error", "kind"),
     [
         (mysql(1213), ErrorKind.LOCK_CONFLICT),
+        (mysql(1180, "Got error 149 - 'Lock deadlock; Retry transaction' during COMMIT"), ErrorKind.LOCK_CONFLICT),
+        (mysql(1180, "Got error 28 - 'No space left on device' during COMMIT"), ErrorKind.UNAVAILABLE),
         (mysql(1205), ErrorKind.LOCK_CONFLICT),
         (postgres("40001"), ErrorKind.LOCK_CONFLICT),
         (postgres("40P01"), ErrorKind.LOCK_CONFLICT),

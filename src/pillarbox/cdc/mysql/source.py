@@ -27,6 +27,7 @@ from pillarbox.db.credentials import resolve_credentials
 from pillarbox.db.dialects import is_mariadb
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.inspection import is_multi_primary
 from pillarbox.db.naming import naming_of
 from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.db.tls import MYSQL_MODES, read_mysql_tls
@@ -42,6 +43,10 @@ _REQUIRED_SETTINGS: Final = {
     ),
     "binlog_transaction_compression": ("OFF", "SET PERSIST binlog_transaction_compression = OFF;"),
     "log_bin_compress": ("OFF", "SET GLOBAL log_bin_compress = OFF;"),
+}
+# Without this setting, a node's binary log lacks the events that were added on other nodes.
+_REQUIRED_IN_CLUSTER: Final = {
+    "log_slave_updates": ("ON", "add log_slave_updates to the options of every node, and restart them."),
 }
 _PAGE_SIZE: Final = 10_000
 
@@ -59,10 +64,11 @@ class MysqlSource:
 
     def check(self, connection: Connection) -> None:
         """Check the server's variables and filters, the table's columns, and the user's privileges."""
+        required = _REQUIRED_SETTINGS | (_REQUIRED_IN_CLUSTER if is_multi_primary(connection) else {})
         problems = {
-            f"{name} is {value}": _REQUIRED_SETTINGS[name][1]
-            for name, value in _read_variables(connection, *_REQUIRED_SETTINGS).items()
-            if value != _REQUIRED_SETTINGS[name][0]
+            f"{name} is {value}": required[name][1]
+            for name, value in _read_variables(connection, *required).items()
+            if value != required[name][0]
         }
         if problems:
             raise LogMisconfiguredError.from_problems(problems)

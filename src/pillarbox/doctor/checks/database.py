@@ -9,7 +9,7 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.db import add_procedure, clock, modes
-from pillarbox.db.inspection import check_id_allocation, read_sequence
+from pillarbox.db.inspection import check_id_allocation, is_multi_primary, read_sequence
 from pillarbox.db.naming import naming_of
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.doctor.checks import built_in, check, failed, passed, unknown, warned
@@ -148,14 +148,17 @@ def sequence_cache(context: CheckContext) -> Iterator[Evidence]:
     why=gettext("An increment above 1 suggests several primaries, whose IDs do not reflect the order of events."),
 )
 def auto_increment(context: CheckContext) -> Iterator[Evidence]:
-    """On MySQL and MariaDB, verify that `auto_increment_increment` is 1."""
+    """On MySQL and MariaDB, verify that `auto_increment_increment` is 1, except in Galera and Group Replication."""
     outbox, variable = context.outbox, "auto_increment_increment"
     if outbox.dialect != "mysql":
         raise NotApplicableError("applies only to MySQL and MariaDB")
     increment = outbox.query(server.read_variables, variable)[variable]
     text = f"{variable} = {increment}"
     fix = f"{outbox.setting_statement(variable, 1)} -- only after all writers use the same primary"
-    yield passed(text) if increment == "1" else warned(text, fix)
+    if outbox.query(is_multi_primary):
+        yield passed(f"{text}; the cluster sets this, and each node allocates IDs above all that it has received")
+    else:
+        yield passed(text) if increment == "1" else warned(text, fix)
     if error := outbox.query_tables(_find_id_allocation_error):
         yield failed(error.message, error.how_to_fix)
 

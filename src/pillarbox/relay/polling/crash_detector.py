@@ -14,7 +14,8 @@ fencing token as in any other takeover. These rules keep a running relay from lo
 * A relay stores its lock's number only once per connection. If other relays cannot see the lock, for example because a
   proxy sends them to another server, its leases are revoked at most once.
 
-Leases expire as usual if a relay is frozen, if its host is unreachable, behind a PostgreSQL pooler, and on SQLite.
+Leases expire as usual if a relay is frozen, if its host is unreachable, behind a PostgreSQL pooler, in a
+multi-primary cluster, and on SQLite.
 """
 
 from __future__ import annotations
@@ -31,10 +32,12 @@ from sqlalchemy import Connection, Engine, exc, text
 
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error, translate_error
+from pillarbox.db.inspection import is_multi_primary
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.pooler import is_pooled, transaction_setup_sql
 from pillarbox.db.raw_sql import fetch
 from pillarbox.logs import get_logger
+from pillarbox.relay.leases import crash_log
 
 log = get_logger("pillarbox.relay")
 
@@ -162,7 +165,7 @@ class LockSession:
         self._registered_ids: set[str] = set()
         self._retry_at = 0.0
         self._failures = self._unregistered_checks = 0
-        self._is_behind_pooler = self._is_alone = self.has_lock = False
+        self._is_disabled = self._is_alone = self.has_lock = False
         self._has_stored_lock = self._has_stored_lock_on_connection = False
 
     @property
@@ -176,7 +179,7 @@ class LockSession:
 
     def run(self, stopping: threading.Event) -> None:
         try:
-            while not self._is_behind_pooler and not stopping.wait(self.check_interval):
+            while not self._is_disabled and not stopping.wait(self.check_interval):
                 self.check()
         finally:
             self.close()
@@ -222,7 +225,7 @@ class LockSession:
             self._pool_at_connect is not self._engine.pool or self._unregistered_checks >= _CHECKS_BEFORE_RECONNECTING
         )
         connection = self._connect() if self._connection is None or may_have_failed_over else self._connection
-        if self._is_behind_pooler:
+        if self._is_disabled:
             return
         self.has_lock = self.has_lock or bool(fetch(connection, self._sql.try_acquire)[0][0])
         rows = self._read_relays(connection)
@@ -262,8 +265,11 @@ class LockSession:
         may_be_pooled = bool(transaction_setup_sql(connection))
         connection.detach()
         if may_be_pooled and is_pooled(self._driver_connection):
-            self._is_behind_pooler = True
+            self._is_disabled = True
             log.info("the relay connects through a pooler, so after a crash its partitions wait for the lease")
+        elif is_multi_primary(connection):  # Relays on other nodes would not see the lock, and revoke the leases.
+            self._is_disabled = True
+            log.info("the database is a multi-primary cluster, so after a crash the partitions wait for the lease")
         return connection
 
     def _read_relays(self, connection: Connection) -> list[RelayRow]:
@@ -299,5 +305,7 @@ class LockSession:
         sql = f"UPDATE outbox_relay SET session_lock = NULL{expire_registration} WHERE {is_same_process}"
         if not connection.execute(text(sql), parameters).rowcount:
             return False
-        log.warning("relay %s has crashed or lost its database connection; its leases were revoked", crashed.relay_id)
+        crash_log.warning(
+            "relay %s has crashed or lost its database connection; its leases were revoked", crashed.relay_id
+        )
         return True

@@ -29,6 +29,7 @@ from sqlalchemy import Connection, exc, text
 
 from pillarbox.db.dialects import MYSQL, is_mariadb
 from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.inspection import is_multi_primary
 from pillarbox.db.persistent_connection import Database
 from pillarbox.db.raw_sql import chunked, chunked_by_weight, fetch
 from pillarbox.events.message import Message
@@ -56,6 +57,7 @@ from pillarbox.relay.polling.statements import (
     sql_list,
 )
 from pillarbox.relay.store import Delivery, DeliveryKey, Hold, Lease, Parked, Progress, Span
+from pillarbox.relay.watermark import ON_OTHER_NODES
 
 KEYS_PER_STATEMENT: Final = 2_000
 """2,000 keys use 1.4 MB of `range_optimizer_max_mem_size` (8 MiB). If that memory runs out, MySQL scans the table."""
@@ -126,6 +128,8 @@ class MysqlStatements(Statements):
         return self._transactions
 
     def _list_transactions(self, database: Database) -> frozenset[str] | None:
+        if database.read(is_multi_primary):  # Group Replication can change its mode at any time.
+            return ON_OTHER_NODES
         marker = secrets.token_hex(8)
         session, rows = database.write(lambda connection: _query_transactions(connection, marker))
         # The server caches the list while clients keep reading it. It is fresh only if it shows this very query, which
