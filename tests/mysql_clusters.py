@@ -51,8 +51,8 @@ class _BuildWithPath(DebianBuild):
 
 
 @contextmanager
-def galera() -> Iterator[list[OwnMySQL]]:
-    """Start a Galera cluster, and yield its nodes."""
+def galera(*more_options: str) -> Iterator[list[OwnMySQL]]:
+    """Start a Galera cluster with extra command-line options, and yield its nodes."""
     provider = next(apt.unpack(Layout.of_checkout(), ["galera-4"], "galera").glob("usr/lib/libgalera_smm.so"))
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
     with ExitStack() as stack:
@@ -75,7 +75,7 @@ def galera() -> Iterator[list[OwnMySQL]]:
                 "--innodb-autoinc-lock-mode=2",
                 "--innodb-log-file-size=16M",
             )
-            node = own_mysql(*options, kind=lambda layout: replace(mariadb(layout), build=build))
+            node = own_mysql(*options, *more_options, kind=lambda layout: replace(mariadb(layout), build=build))
             nodes.append(stack.enter_context(node))
             _wait_for(nodes[-1], "SHOW STATUS LIKE 'wsrep_local_state_comment'", ["Synced"])
         yield nodes

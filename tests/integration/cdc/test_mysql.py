@@ -205,9 +205,7 @@ def test_statements_on_tables_with_similar_names_are_ignored(harness: CdcHarness
     ],
     ids=["in-double-quotes", "in-a-list"],
 )
-def test_emptying_the_event_table_is_noticed_however_it_is_named(
-    harness: CdcHarness, statements: Sequence[str]
-) -> None:
+def test_an_emptied_table_is_noticed_however_it_is_named(harness: CdcHarness, statements: Sequence[str]) -> None:
     harness.sql(*statements)
     harness.add()
     assert_loss_is_reported_and_recovered(harness, "truncated or dropped")

@@ -5,6 +5,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 from uuid import uuid4
 
@@ -76,7 +77,7 @@ def test_a_transaction_that_stays_open_on_another_node_keeps_its_place_in_the_or
     def publish_more() -> bool:
         first.add(to="other")  # The key is the same, and so is the partition.
         wait_until(lambda: len(first.broker.arrived) == first.added)
-        return len(listings) > 10
+        return len(listings) > 60
 
     def arrived() -> list[int]:
         return [int(message.payload) for message in first.broker.arrived if message.destination == "orders"]
@@ -143,3 +144,13 @@ def test_the_doctor_accepts_the_clusters_auto_increment_step(nodes: Nodes) -> No
 def test_a_binary_log_without_the_events_of_other_nodes_is_refused(nodes: Nodes) -> None:
     with pytest.raises(LogMisconfiguredError, match="log_slave_updates is OFF"):
         use_log(nodes[0].engine)
+
+
+@pytest.mark.parametrize("cluster", [partial(galera, "--log-slave-updates")], ids=["galera"], indirect=True)
+def test_the_binary_log_of_one_node_publishes_the_events_of_another(nodes: Nodes) -> None:
+    first, second = nodes
+    use_log(first.engine)
+    wait_until(lambda: second.sql("SELECT mode FROM outbox_meta") == [("log",)])
+    with first.relay().started():
+        second.add(3)
+        wait_until(lambda: first.arrived == [1, 2, 3])

@@ -207,7 +207,8 @@ class Decoder:
             self.file, self.file_created_at = name.decode(), 0
             self.offset = self.boundary = int.from_bytes(data[_HEADER_BYTES : _HEADER_BYTES + 8], "little")
         elif event_type == _FORMAT_DESCRIPTION:
-            self.file_created_at, self._checksum_bytes = timestamp, 4 * (data[-5] == 1)
+            # 0 would mean "not read yet", but a Galera node's first file has that timestamp.
+            self.file_created_at, self._checksum_bytes = max(timestamp, 1), 4 * (data[-5] == 1)
         elif event_type == _COMPRESSED:
             transaction, self._compressed = self._compressed, None
             if transaction is None or not transaction.can_be_skipped:
