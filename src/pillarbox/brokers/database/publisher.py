@@ -67,6 +67,7 @@ class DatabasePublisher:
         self._database.create_file()
         self._database.read(self._check_server)
         if self._restores:
+            self._restores.broker_name = str(self._identity)  # It now includes the schema.
             with suppress(BrokerUnavailableError):  # The outbox may be unavailable. Each batch repeats the check.
                 self._restores.check()
         self._is_checked = True

@@ -28,7 +28,7 @@ class RestoreDetector:
 
     def __init__(self, broker: BrokerDatabase, broker_name: str, outbox: BrokerDatabase, relay_id: str) -> None:
         self.outbox = outbox
-        self._broker, self._broker_name, self._relay_id = broker, broker_name, relay_id
+        self._broker, self.broker_name, self._relay_id = broker, broker_name, relay_id
         self._expected: int | None = None
         self._store_at = 0.0
 
@@ -40,11 +40,11 @@ class RestoreDetector:
         # Get the expected number first. Another relay or thread may be raising both numbers.
         if (expected := self._expected) is None:
             rows = self.outbox.read(partial(incidents.newest, kind=incidents.BROKER_COUNT))
-            expected = next((row.last_id for row in rows if row.body == self._broker_name), 0)
+            expected = next((row.last_id for row in rows if row.body == self.broker_name), 0)
         published = int(self._broker.query("SELECT SUM(next_offset) FROM outbox_broker_partition")[0][0] or 0)
         if published < expected:
             lost = counted(expected - published, "message")
-            change = f"found that {self._broker_name} has lost at least {lost}"
+            change = f"found that {self.broker_name} has lost at least {lost}"
             self.outbox.write(partial(self._store, count=published, change=change))
             _log.warning("the relay %s; see `pillarbox runbook broker-changed`", change)
         self._expected = published
@@ -62,6 +62,6 @@ class RestoreDetector:
 
     def _store(self, connection: Connection, count: int, change: str = "") -> None:
         kind = incidents.BROKER_COUNT
-        incidents.write(connection, kind, by=self._relay_id, body=self._broker_name, ids=(0, count), incident_id=kind)
+        incidents.write(connection, kind, by=self._relay_id, body=self.broker_name, ids=(0, count), incident_id=kind)
         if change:
             incidents.write(connection, incidents.BROKER_CHANGED, by=self._relay_id, body=change)
