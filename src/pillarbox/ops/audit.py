@@ -88,7 +88,7 @@ def finish_action(connection: Connection, action_id: str, count: int, outcome: s
 
 
 def get_entry(connection: Connection, action_id: str) -> AuditEntry | None:
-    row = _read_last_action(connection, action_id) if re.fullmatch("[0-9a-f]{40}", action_id) else None
+    row = _read_last_action(connection, action_id) if _is_dashboard_id(action_id) else None
     return _to_entry(row) if row else None
 
 
@@ -130,12 +130,16 @@ def merge_entries(entries: Iterable[AuditEntry]) -> list[AuditEntry]:
     A dashboard action is recorded twice: by the dashboard, and by the operation that it runs, such as a replay.
     """
     newest_first = sorted(entries, key=lambda entry: entry.at, reverse=True)
-    dashboard_actions = [entry for entry in newest_first if entry.id]
+    dashboard_actions = [entry for entry in newest_first if _is_dashboard_id(entry.id)]
     return [
         entry
         for entry in newest_first
-        if entry.id or not any(_is_duplicate(entry, other) for other in dashboard_actions)
+        if _is_dashboard_id(entry.id) or not any(_is_duplicate(entry, other) for other in dashboard_actions)
     ][:MAX_ENTRIES]
+
+
+def _is_dashboard_id(action_id: str) -> bool:
+    return bool(re.fullmatch("[0-9a-f]{40}", action_id))
 
 
 def _is_duplicate(entry: AuditEntry, dashboard_action: AuditEntry) -> bool:

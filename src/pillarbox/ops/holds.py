@@ -5,7 +5,7 @@ head. A hold can also block all events of a failing destination.
 
 The functions work on the relay's holds. With the argument `consumer`, they work on that consumer's holds instead.
 `destination` is then a topic or queue that the consumer reads, and the database must be that of its inbox. Every
-action on a consumer's hold needs `by` and `reason`, for the audit log.
+action needs `by` and `reason`, for the audit log.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.db import incidents
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.transactions import Transactions
 from pillarbox.inbox import parking
@@ -62,10 +63,10 @@ def release_key(
     key: str,
     destination: str | None,
     *,
+    by: str,
+    reason: str,
     expected: ExpectedHold | None = None,
     consumer: str | None = None,
-    by: str = "",
-    reason: str = "",
 ) -> int:
     """Release the holds on a key and return their number.
 
@@ -73,19 +74,19 @@ def release_key(
     """
     if consumer is not None:
         return _act_on_heads(transactions, consumer, destination, key, _RELEASE, parking.Operator(by, reason), expected)
-    return transactions.write(
-        lambda connection: _release(connection, _find_holds(connection, key, destination, expected))
-    )
+    action = _audit_action("release", key, by, reason)
+    return transactions.write(lambda conn: _release(conn, _find_holds(conn, key, destination, expected), action))
 
 
 def release_destination(
-    transactions: Transactions, destination: str, *, consumer: str | None = None, by: str = "", reason: str = ""
+    transactions: Transactions, destination: str, *, by: str, reason: str, consumer: str | None = None
 ) -> int:
     """Release the holds on a destination and on all its keys, and return their number."""
     if consumer is not None:
         return _act_on_heads(transactions, consumer, destination, None, _RELEASE, parking.Operator(by, reason))
     keys = transactions.read(partial(holds.find_by_destination, destination=destination))
-    return sum(transactions.write(partial(_release, keys=batch)) for batch in chunked(keys, _HOLDS_PER_TRANSACTION))
+    release = partial(_release, action=_audit_action("release", destination, by, reason))
+    return sum(transactions.write(partial(release, keys=batch)) for batch in chunked(keys, _HOLDS_PER_TRANSACTION))
 
 
 def retry(
@@ -93,17 +94,19 @@ def retry(
     key: str | None,
     destination: str | None,
     *,
+    by: str,
+    reason: str,
     consumer: str | None = None,
-    by: str = "",
-    reason: str = "",
 ) -> int:
     """Make the retries of a key (None: of all keys) due now, and return their number. Dead letters are unchanged."""
     if consumer is not None:
         return _act_on_heads(transactions, consumer, destination, key, _RETRY, parking.Operator(by, reason))
+    action = _audit_action("retry", key or destination or "", by, reason)
 
     def release_retrying(connection: Connection, keys: Sequence[OrderingKey]) -> int:
         holds.lock(connection, keys)  # Check again under the lock, because a head may have become a dead letter.
-        return holds.release(connection, {*holds.find_retrying(connection, destination, key, among=keys)} & {*keys})
+        retrying = {*holds.find_retrying(connection, destination, key, among=keys)} & {*keys}
+        return _release(connection, sorted(retrying), action)
 
     found = transactions.read(partial(holds.find_retrying, destination=destination, key=key))
     batches = chunked(found, _HOLDS_PER_TRANSACTION)
@@ -140,9 +143,16 @@ def _find_holds(
     return keys if current == [expected] else []
 
 
-def _release(connection: Connection, keys: Sequence[OrderingKey]) -> int:
+def _audit_action(name: str, subject: str, by: str, reason: str) -> incidents.Action:
+    check_operator_name(by)
+    return incidents.Action(name, subject, by, reason)
+
+
+def _release(connection: Connection, keys: Sequence[OrderingKey], action: incidents.Action) -> int:
     # `lock` also returns the holds on the keys' whole destinations. Release only the holds that are listed in `keys`.
-    return holds.release(connection, holds.lock(connection, keys).keys() & keys)
+    if count := holds.release(connection, holds.lock(connection, keys).keys() & keys):
+        action.record(connection, count)
+    return count
 
 
 def _act_on_heads(

@@ -65,9 +65,8 @@ def test_skip_and_release_show_their_consequences_and_a_stale_form_does_nothing(
     overview = stale_form.send(number="1").assert_text("Nothing was done")
     overview.click("Skip…").assert_text("4 events that waited").send(number="1").assert_text("Skipped")
     dashboard.relay(100).run(until_empty=True)
-    overview.click("Release…").assert_text("stays a dead letter").send().go("log").assert_text(
-        "Released 1 key", "by command"
-    )
+    log = overview.click("Release…").assert_text("stays a dead letter").send().go("log").assert_text("by command")
+    assert log.text.count("Released 1 key") == 1
     dashboard.relay(100).run(until_empty=True)
     assert dashboard.states() == {"DISCARDED": 2, "DEAD": 1, "SENT": 3}
 

@@ -15,6 +15,7 @@ from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.ops import holds as ops
+from pillarbox.ops.audit import read_outbox_entries
 from pillarbox.ops.sql import holds
 from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 from pillarbox.ops.sql.facts import count_deliveries
@@ -197,12 +198,18 @@ def test_holds_are_listed_with_their_reason(outbox: SqlOutbox) -> None:
     assert json.dumps(by_key[None]._asdict(), default=str)
 
 
+def audit_log(outbox: SqlOutbox) -> list[tuple[str, str, str, str, int]]:
+    entries = Transactions(outbox.engine).read(read_outbox_entries)
+    return [(entry.action, entry.subject, entry.by, entry.reason, entry.count) for entry in entries]
+
+
 def test_releasing_a_key_unblocks_its_events_and_keeps_the_dead_letter(outbox: SqlOutbox) -> None:
     held, transactions = hold_key(outbox, "a"), Transactions(outbox.engine)
     hold_key(outbox, "b")
-    assert ops.release_key(transactions, "a", "elsewhere") == 0
-    assert ops.release_key(transactions, "nobody", None) == 0
-    assert ops.release_key(transactions, "a", "things") == 1
+    assert ops.release_key(transactions, "a", "elsewhere", by="ada", reason="fixed") == 0
+    assert ops.release_key(transactions, "nobody", None, by="ada", reason="fixed") == 0
+    assert ops.release_key(transactions, "a", "things", by="ada", reason="fixed") == 1
+    assert audit_log(outbox) == [("release", "a", "ada", "fixed", 1)]
     assert modes(outbox) == {hash_of("a"): "drain", hash_of("b"): "dead"}
     assert parked(outbox)[held.head][0] == "DEAD"
 
@@ -216,7 +223,8 @@ def test_releasing_a_destination_unblocks_only_its_own_keys(outbox: SqlOutbox) -
         "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
         f" VALUES (3, {EVERY_KEY}, {hash_of('things')}, 'outage', 0, '2026-02-01', 'things', '')",
     )
-    assert ops.release_destination(transactions, "things") == 3
+    assert ops.release_destination(transactions, "things", by="ada", reason="fixed") == 3
+    assert audit_log(outbox) == [("release", "things", "ada", "fixed", 3)]
     assert modes(outbox) == {hash_of("a"): "drain", hash_of("b"): "drain", EVERY_KEY: "drain", hash_of("c"): "dead"}
 
 
@@ -283,5 +291,6 @@ def test_retrying_all_keys_leaves_the_holds_of_dead_letters(outbox: SqlOutbox) -
     for key in "bc":
         hold_key(outbox, key, mode="backoff", state="RETRY")
     transactions = Transactions(outbox.engine)
-    assert [ops.retry(transactions, key, None) for key in ("a", "b", None)] == [0, 1, 1]
+    assert [ops.retry(transactions, key, None, by="ada", reason="fixed") for key in ("a", "b", None)] == [0, 1, 1]
+    assert sorted(audit_log(outbox)) == [("retry", "", "ada", "fixed", 1), ("retry", "b", "ada", "fixed", 1)]
     assert modes(outbox) == {hash_of("a"): "dead", hash_of("b"): "drain", hash_of("c"): "drain"}
