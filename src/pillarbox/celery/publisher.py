@@ -25,6 +25,7 @@ from pillarbox.brokers.publishing import (
     Confirmed,
     IdentifiablePublisher,
     Outcome,
+    Publisher,
     PublisherCapabilities,
     Rejected,
     Unavailable,
@@ -180,9 +181,12 @@ class CeleryPublisher:
         """Connect to Celery's broker, or raise BrokerUnavailableError (PB-005).
 
         If ``events`` names a second broker, this does nothing, and each broker is connected when it is first used.
+        The exception is a PostgreSQL database, which must report its schema before the relay can check the broker.
         """
         if self.event_publisher is None:
             self._connect()
+        elif str(self.events).lower().startswith("database+postgres"):
+            self._open_event_publisher(self.event_publisher)
 
     def identity(self) -> BrokerIdentity:
         """Identify the broker by its address. Celery reports no cluster ID, so a new address counts as a new broker.
@@ -190,17 +194,20 @@ class CeleryPublisher:
         Returns:
             The identity that the relay compares with the one recorded in the outbox.
         """
-        return self._identity
+        if not isinstance(self.event_publisher, IdentifiablePublisher):
+            return self._celery_identity
+        events = self.event_publisher.identity()
+        # The namespace of `events` comes last, because connecting may extend it.
+        parts = (self._celery_identity.namespace, f"events to {BrokerIdentity(events.type, events.addresses)}")
+        return self._celery_identity._replace(namespace=", ".join(filter(None, (*parts, events.namespace))))
 
     @cached_property
-    def _identity(self) -> BrokerIdentity:
+    def _celery_identity(self) -> BrokerIdentity:
         with self._app.connection_for_write() as connection:  # does not connect
             info = connection.info()
         # If Celery has several failover URLs, they count as one broker, which the first URL identifies.
         address = f"{info['hostname']}:{info['port']}".rpartition("@")[2].lower()
         namespace = f"{info['transport']} virtual host {info['virtual_host']}"
-        if isinstance(self.event_publisher, IdentifiablePublisher):
-            namespace += f", events to {self.event_publisher.identity()._replace(cluster_id='', version='')}"
         return BrokerIdentity("celery", (address,), namespace)
 
     def close(self) -> None:
@@ -240,13 +247,16 @@ class CeleryPublisher:
 
     def _publish_events(self, messages: Sequence[Message], unordered: Collection[int]) -> list[Outcome]:
         assert self.event_publisher is not None
-        if not self._event_publisher_is_open:
-            try:
-                self.event_publisher.open()
-            except BrokerUnavailableError as error:
-                return [Unavailable(error.message)] * len(messages)
-            self._event_publisher_is_open = True
+        try:
+            self._open_event_publisher(self.event_publisher)
+        except BrokerUnavailableError as error:
+            return [Unavailable(error.message)] * len(messages)
         return self.event_publisher.publish(messages, unordered)
+
+    def _open_event_publisher(self, publisher: Publisher) -> None:
+        if not self._event_publisher_is_open:
+            publisher.open()
+            self._event_publisher_is_open = True
 
     def _connect(self) -> None:
         if self._connection is not None:

@@ -210,14 +210,23 @@ def test_celery_is_identified_by_its_broker_url(harness: CdcHarness, rabbitmq_ur
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
-def test_a_database_broker_in_another_schema_is_refused(harness: CdcHarness, database_url: str) -> None:
+@pytest.mark.parametrize("beside_celery", [False, True])
+def test_a_database_broker_in_another_schema_is_refused(
+    harness: CdcHarness, database_url: str, beside_celery: bool
+) -> None:
+    def publisher(options: str = "") -> str | Publisher:
+        url = f"database+{database_url}{options}"
+        return CeleryPublisher(Celery(broker="memory://", set_as_current=False), events=url) if beside_celery else url
+
     with open_cdc_harness(database_url, log=False) as broker:
         broker.sql("CREATE SCHEMA staging")
         install(database_url, ["outbox"], schema="staging")
-        drain(harness, f"database+{database_url}")
-        drain(harness, f"database+{database_url}?options=-csearch_path%3Dempty,public")
+        harness.add(3)
+        drain(harness, publisher())
+        drain(harness, publisher("?options=-csearch_path%3Dempty,public"))
         with pytest.raises(BrokerMismatchError, match=r"schema public.*schema staging"):
-            drain(harness, f"database+{database_url}?options=-csearch_path%3Dstaging")
+            drain(harness, publisher("?options=-csearch_path%3Dstaging"))
         broker.sql(f"ALTER DATABASE {broker.app.url.database} SET search_path = staging")
         with pytest.raises(BrokerMismatchError, match=r"schema public.*schema staging"):
-            drain(harness, f"database+{database_url}")
+            drain(harness, publisher())
+    assert "broker-changed" not in findings(harness)  # The other schema has fewer messages, but none were lost.
