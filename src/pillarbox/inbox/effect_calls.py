@@ -22,6 +22,7 @@ from uuid import UUID, uuid5
 from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
+from pillarbox.db import clock
 from pillarbox.db.credentials import Database
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.engines import relay_engine
@@ -247,6 +248,9 @@ class EffectCaller:
         result = in_doubt.find(effect.id)
         if result is not None:
             return self._complete(effect, answer=encode(result, event_type=effect.step).decode())
+        if previous.age < -clock.TOLERANCE:  # The true age is unknown, so wait for the whole period again.
+            self._write(partial(effects_sql.reset_start_time, effect_id=effect.id))
+            previous = previous._replace(age=0.0)
         if previous.age < in_doubt.wait:
             raise EffectPendingError(
                 f"The step {effect.step!r} of event {effect.event_id} started {previous.age:.1f} s ago, and the lookup "

@@ -121,6 +121,13 @@ def restart_effect(connection: Connection, effect_id: str, previous_claim: str, 
     return record is not None and record.claim == claim and record.state == "started"
 
 
+def reset_start_time(connection: Connection, effect_id: str) -> None:
+    """Replace a start time that is in the future, because the clock was set back, with the current time."""
+    is_in_future = text(clock.is_in_future(connection, "started_at"))
+    query = update(inbox_effect).where(_columns.effect_id == effect_id, is_in_future)
+    connection.execute(query.values(started_at=_now_sql(connection)))
+
+
 def complete_effect(
     connection: Connection, effect_id: str, *, answer: str | None = None, refusal: str | None = None
 ) -> EffectRecord:
@@ -192,7 +199,8 @@ def in_doubt(
 
     An effect in the state "started" may still be running.
     """
-    query = select(inbox_effect).where(text(f"started_at <= {_seconds_ago_sql(connection, older_than)}"))
+    is_old = f"started_at <= {_seconds_ago_sql(connection, older_than)}"
+    query = select(inbox_effect).where(text(f"({is_old} OR {clock.is_in_future(connection, 'started_at')})"))
     if consumer is not None:
         query = query.where(_columns.consumer == consumer)
     effects: list[Effect] = []

@@ -10,6 +10,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Event, Inbox, Outbox, faultpoints, sqlite_engine
+from pillarbox.db import clock
 from pillarbox.errors import ConfigError, EffectNotFoundError, InvalidEventError, SerializationError
 from pillarbox.inbox import (
     SAME_KEY,
@@ -18,6 +19,7 @@ from pillarbox.inbox import (
     EffectRefusedError,
     Effects,
     Lookup,
+    effects_sql,
     idempotency_key,
 )
 from pillarbox.inbox.effects_sql import delete_expired_effects
@@ -105,6 +107,23 @@ def test_ambiguous_error_leaves_the_effect_in_doubt(effects: Effects) -> None:
     assert len(provider.keys) == 1
     assert effects.call(event, "charge", provider, in_doubt=SAME_KEY) == {"id": 8}
     assert provider.keys == [idempotency_key("billing", event, "charge")] * 2
+
+
+@on_drivers("sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql")
+def test_an_effect_in_doubt_does_not_wait_for_a_clock_that_was_set_back(effects: Effects, engine: Engine) -> None:
+    event, provider = unique_order_name(), Provider(TimeoutError("no answer"), {"id": 8})
+    with pytest.raises(TimeoutError):
+        effects.call(event, "charge", provider)
+    with engine.begin() as connection:
+        started_at = clock.after(connection, "3600")
+        connection.execute(text(f"UPDATE inbox_effect SET started_at = {started_at} WHERE event_id = '{event}'"))
+        assert event in [effect.event_id for effect in effects_sql.in_doubt(connection, limit=1_000)]
+    with pytest.raises(EffectInDoubtError, match=r"started 0\.0 s ago"):
+        effects.call(event, "charge", provider, in_doubt=Lookup(lambda key: None, wait=60.0))
+    with engine.connect() as connection:
+        record = effects_sql.find_effect(connection, idempotency_key("billing", event, "charge"))
+    assert record is not None
+    assert record.age > -clock.TOLERANCE
 
 
 @on_all_databases
