@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -11,7 +12,19 @@ from typing import Final
 PROGRAM: Final = ContextVar("program", default="pillarbox")
 """The words that start a command with the current application's settings, such as `python manage.py pillarbox`."""
 
-_COMMAND_START: Final = re.compile(r"(?:^|(?<=`)|(?<=: ))pillarbox(?= [a-z])")
+OPTIONS: Final[ContextVar[tuple[tuple[str, str], ...]]] = ContextVar("options", default=())
+"""The options, with their values, that selected the configuration file and the outbox for the current command."""
+
+_COMMAND: Final = re.compile(
+    r"(?:^|(?<=`)|(?<=: ))pillarbox ((?:(?:cdc|config|dead-letters|effects|holds) )?[a-z][a-z-]*)([^`\n]*)"
+)
+_OUTBOX_OPTIONS: Final = ("--database", "--outbox", "--table-prefix")
+# The commands that do not accept all of `OPTIONS`, with the options that they do accept.
+_ACCEPTED_OPTIONS: Final = {
+    **dict.fromkeys(("runbook", "demo", "lab", "cdc plugin"), ()),
+    **dict.fromkeys(("run", "consume"), ("--config",)),
+    **dict.fromkeys(("config", "effects"), ("--config", "--database")),
+}
 
 
 @contextmanager
@@ -25,13 +38,21 @@ def running_as(program: str) -> Iterator[None]:
 
 
 def adapt_commands(text: str) -> str:
-    """Start the commands in a hint with `PROGRAM`, so that they work when pasted.
+    """Add `PROGRAM` and `OPTIONS` to the commands in a hint, so that they work when pasted.
 
     >>> with running_as("pillarbox --app shop:app"):
     ...     adapt_commands("Run `pillarbox status`.")
     'Run `pillarbox --app shop:app status`.'
     """
-    return _COMMAND_START.sub(lambda _: PROGRAM.get(), text)
+    return _COMMAND.sub(lambda match: _adapt_command(*match.groups()), text)
+
+
+def _adapt_command(name: str, rest: str) -> str:
+    accepted = _ACCEPTED_OPTIONS.get(name, _ACCEPTED_OPTIONS.get(name.split()[0], ("--config", *_OUTBOX_OPTIONS)))
+    if any(option in rest for option in _OUTBOX_OPTIONS):  # The command selects its own outbox.
+        accepted = tuple(option for option in accepted if option not in _OUTBOX_OPTIONS)
+    options = "".join(f" {option} {shlex.quote(value)}" for option, value in OPTIONS.get() if option in accepted)
+    return f"{PROGRAM.get()} {name}{options}{rest}"
 
 
 def counted(number: int, singular: str, plural: str = "") -> str:

@@ -28,3 +28,11 @@ def test_suggested_commands_keep_the_application(cli: Cli, tmp_path: Path) -> No
     assert "KeyError: 'total'" in paste(no_letters, "--consumer stock")
     status = cli.run("--app", "shop:pillarbox", "status").out
     assert "1 of 1 dead letter will be processed again" in paste(status, "dead-letters replay", "--yes")
+
+
+def test_suggested_commands_keep_the_database(cli: Cli, tmp_path: Path) -> None:
+    database = f"sqlite:///{tmp_path / 'my shop.db'}"
+    Shop.create(database, "database").park(parked_event("e-1", "a", "KeyError: 'total'"))
+    status = cli.run("status", "--database", database).out
+    _, *arguments = shlex.split(next(line for line in status.splitlines() if "dead-letters replay" in line))
+    assert "1 of 1 dead letter will be processed again" in cli.run(*arguments, "--yes").out

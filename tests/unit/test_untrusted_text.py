@@ -33,6 +33,7 @@ from pillarbox.logs import get_logger
 from pillarbox.masking import MAX_TEXT, mask_text, mask_whole_url, printable_json
 from pillarbox.ops.dead_letters import reason_id
 from pillarbox.schemas import protobuf
+from pillarbox.wording import adapt_commands
 from pillarbox_lab.report.rendering import translate_text
 
 SIZE = 2_000_000
@@ -73,6 +74,7 @@ CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
         ("a",),
     ),
     "Protobuf schema": (protobuf._PROTO_TOKEN.findall, ("/*a", '"\\', "'\\")),
+    "suggested command": (adapt_commands, (": pillarbox a", "`pillarbox holds ", "a")),
     "grant pattern": (lambda text: _matches_like_pattern("%a" * 30 + "b", text[:64]), ("a",)),
 }
 

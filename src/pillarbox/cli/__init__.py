@@ -30,11 +30,11 @@ def main(
     from pillarbox.cli.exit_codes import ExitCode, report_error
     from pillarbox.cli.output import discard_stdout, is_disk_full_on_stdout, prepare_streams
     from pillarbox.errors import PillarboxError
-    from pillarbox.wording import PROGRAM
+    from pillarbox.wording import OPTIONS, PROGRAM
 
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     prepare_streams()
-    program = PROGRAM.set(name or "pillarbox")
+    program, options = PROGRAM.set(name or "pillarbox"), OPTIONS.set(())
     if sys.argv[1:2] == ["status"]:
         # Health probes run `status` often. Garbage collection during imports would take a quarter of its run time.
         gc.set_threshold(300_000)
@@ -69,3 +69,4 @@ def main(
         sys.exit(ExitCode.FAILED)
     finally:
         PROGRAM.reset(program)
+        OPTIONS.reset(options)

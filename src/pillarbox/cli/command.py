@@ -17,6 +17,8 @@ from pillarbox.cli import options
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.output import print_json, print_lines
 from pillarbox.logs import get_logger
+from pillarbox.masking import mask_whole_url
+from pillarbox.wording import OPTIONS
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
@@ -203,6 +205,7 @@ def command(
         @functools.wraps(function)
         def run(**values: Any) -> None:
             context = CommandContext({name: values.pop(name) for name in names}, values.pop("_context").obj)
+            OPTIONS.set(_options_to_repeat(context.values))
             result = function(context, **values)  # type: ignore[call-arg]
             if result is not None:
                 _print_and_exit(result, as_json=context.json)
@@ -213,6 +216,15 @@ def command(
         return run
 
     return decorate
+
+
+def _options_to_repeat(values: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
+    """Return the options that a suggested command needs to act on the same outbox. Passwords are masked."""
+    return tuple(
+        (f"--{name.replace('_', '-')}", mask_whole_url(value) if name == "database" else str(value))
+        for name in ("config", *OUTBOX_OPTIONS)
+        if (value := values.get(name)) is not None
+    )
 
 
 def _print_and_exit(result: Result, *, as_json: bool) -> None:

@@ -17,6 +17,7 @@ from pillarbox.cli.outboxes import combine, map_outboxes, without_errors
 from pillarbox.cli.output import console
 from pillarbox.errors import PillarboxError
 from pillarbox.masking import printable
+from pillarbox.wording import adapt_commands
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -98,7 +99,7 @@ def doctor(
     }
     if len(outboxes) > 1:
         hint = "To see all checks of one outbox, run `pillarbox doctor --outbox NAME`."
-        return combine(results)._replace(note=hint)
+        return combine(results)._replace(note=adapt_commands(hint))
     (report,) = without_errors(reports).values()
     if not context.json:
         # Disable wrapping, so that the suggested commands can be copied.
@@ -167,7 +168,7 @@ def _render_report(report: Report) -> Iterator[Text]:
         yield Text()
         yield _labeled_line("ERROR", text, "bold red")
         yield _labeled_line("not checked", ", ".join(affected))
-        yield _labeled_line("fix", error.how_to_fix)
+        yield _labeled_line("fix", adapt_commands(error.how_to_fix))
     yield Text()
     counts = {verdict: len(report.with_verdict(verdict)) for verdict in Verdict}
     totals = [
@@ -192,7 +193,7 @@ def _render_result(result: CheckResult, evidence: list[Evidence]) -> Iterator[Te
                 "found" if is_problem else "ok" if item.verdict in _SUCCESS_VERDICTS else "not checked", item.text
             )
         for index, fix in enumerate(item.fix.splitlines()):
-            yield _labeled_line("" if index else "fix" if is_problem else "to check", fix)
+            yield _labeled_line("" if index else "fix" if is_problem else "to check", adapt_commands(fix))
     if verdict in _PROBLEM_VERDICTS:
         yield _labeled_line("why", result.why)
 

@@ -159,7 +159,7 @@ def _render_report(report: Report, out: Path | None) -> list[str]:
         lines += [f"  {example.event_id}  {example.where}  {example.evidence}" for example in examples]
         lines.append(
             "  next: "
-            + adapt_commands(next_step).format(file=shlex.quote(str(out or "FILE")), event=examples[0].event_id)
+            + adapt_commands(next_step.format(file=shlex.quote(str(out or "FILE")), event=examples[0].event_id))
         )
     if report.found:
         lines += ["", f"The full list is in {out}." if out else "Run again with --out FILE to get the full list."]

@@ -104,7 +104,7 @@ def runbook(
 
     if name is not None:
         text = diagnose.runbook(name)
-        return Result({"name": name, "text": text}, text.rstrip().splitlines)
+        return Result({"name": name, "text": text}, adapt_commands(text).rstrip().splitlines)
     titles = {name: diagnose.runbook(name).partition("\n")[0].removeprefix("# ") for name in diagnose.runbooks()}
     return Result({"runbooks": titles}, lambda: [f"{name:<24}{title}" for name, title in titles.items()])
 
