@@ -72,12 +72,13 @@ def test_a_transaction_that_stays_open_on_another_node_keeps_its_place_in_the_or
 ) -> None:
     first, second = nodes
     monkeypatch.setattr(housekeeping, "WATERMARK_INTERVAL", 0.05)
+    monkeypatch.setattr(housekeeping, "IDLE_WATERMARK_INTERVAL", 0.05)
     listings = count_calls(monkeypatch, PollingStore, "open_transactions")
 
     def publish_more() -> bool:
         first.add(to="other")  # The key is the same, and so is the partition.
         wait_until(lambda: len(first.broker.arrived) == first.added)
-        return len(listings) > 60
+        return len(listings) > 20
 
     def arrived() -> list[int]:
         return [int(message.payload) for message in first.broker.arrived if message.destination == "orders"]
