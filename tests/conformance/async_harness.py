@@ -1,5 +1,6 @@
 """Runs the consumer conformance suites with async handlers, by wrapping each synchronous handler in a coroutine."""
 
+import asyncio
 import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -17,13 +18,16 @@ H = TypeVar("H", bound=Callable[..., object])
 
 
 class AsyncWrappingConsumer(Consumer):
-    """A consumer that wraps each synchronous handler in an async handler, which calls it through `run_sync`."""
+    """A consumer that wraps each synchronous handler in an async handler with the same parameters."""
 
-    def on(self, event_type: type | str) -> Callable[[H], H]:
-        return self._wrapping(super().on(event_type))
+    def on(self, event_type: type | str, *, atomic: bool | None = None) -> Callable[[H], H]:
+        return self._wrapping(super().on(event_type, atomic=atomic))
 
-    def on_batch(self, event_type: type | str) -> Callable[[H], H]:
-        return self._wrapping(super().on_batch(event_type))
+    def on_batch(self, event_type: type | str, *, atomic: bool | None = None) -> Callable[[H], H]:
+        return self._wrapping(super().on_batch(event_type, atomic=atomic))
+
+    def on_dead_letter(self, function: H) -> H:
+        return self._wrapping(super().on_dead_letter)(function)
 
     def _wrapping(self, register: Callable[[Any], Any]) -> Callable[[H], H]:
         def wrap(function: H) -> H:
@@ -45,9 +49,13 @@ def make_async_handler(function: Callable[..., object]) -> Callable[..., object]
 
         await session.run_sync(run)
 
-    wrapped.__annotations__ = {"event": hints[event_parameter], "session": AsyncSession}
-    wrapped.__qualname__ = function.__qualname__
-    return wrapped
+    async def wrapped_without_session(event: Any) -> None:
+        await asyncio.to_thread(function, event)  # The function may block until the test lets it continue.
+
+    handler: Callable[..., object] = wrapped if len(names) > 1 else wrapped_without_session
+    handler.__annotations__["event"] = hints[event_parameter]
+    handler.__qualname__ = function.__qualname__
+    return handler
 
 
 @dataclass(slots=True)

@@ -16,12 +16,13 @@ from pillarbox_lab.conformance.consumer import DeliveryConformance, TransactionC
 from pillarbox_lab.conformance.consumer_batches import BatchConformance, BatchTransactionConformance
 from pillarbox_lab.conformance.consumer_control import HandlerClock
 from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, effect, to_consumer_arguments
+from pillarbox_lab.conformance.consumer_parking import ParkingConformance
 from pillarbox_lab.conformance.consumer_policies import PolicyConformance
+from pillarbox_lab.conformance.consumer_without_transaction import WithoutTransactionConformance
 from tests.conformance.async_harness import AsyncConsumerHarness
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
-from tests.conformance.test_consumer_nats import NatsBroker
-from tests.conformance.test_consumer_parallel import InMemoryBroker, KafkaBroker, RabbitBroker
+from tests.conformance.test_consumer_parallel import InMemoryBroker
 
 DRIVERS = {
     "postgres+asyncpg": "postgresql+asyncpg",
@@ -60,19 +61,8 @@ def async_engine(database: Engine, drivername: str) -> AsyncEngine:
     return consumer_async_engine(url.render_as_string(hide_password=False), connections=8)
 
 
-class TestDeliveriesInMemory(InMemoryBroker, OnAsyncpg, DeliveryConformance): ...
-
-
-class TestDeliveriesKafka(KafkaBroker, OnAsyncpg, DeliveryConformance): ...
-
-
-class TestDeliveriesRabbitMQ(RabbitBroker, OnAsyncpg, DeliveryConformance):
-    # Consumers of one queue compete for its messages.
-    test_each_consumer_name_applies_every_event = None  # type: ignore[assignment]
-
-
-@pytest.mark.long
-class TestDeliveriesNats(NatsBroker, OnAsyncpg, DeliveryConformance): ...
+class TestDeliveries(InMemoryBroker, OnAsyncpg, DeliveryConformance):
+    """One broker is enough, because the broker client runs in a thread of its own with either kind of handler."""
 
 
 class TestBatches(InMemoryBroker, OnAsyncpg, BatchConformance): ...
@@ -81,7 +71,7 @@ class TestBatches(InMemoryBroker, OnAsyncpg, BatchConformance): ...
 class TestPolicies(InMemoryBroker, OnAsyncpg, PolicyConformance): ...
 
 
-class TestTransactions(InMemoryBroker, TransactionConformance, BatchTransactionConformance):
+class OnEveryDriver:
     @pytest.fixture(scope="class", params=DRIVER_PARAMS)
     @classmethod
     def driver(cls, request: pytest.FixtureRequest) -> str:
@@ -98,6 +88,13 @@ class TestTransactions(InMemoryBroker, TransactionConformance, BatchTransactionC
     @pytest.fixture
     def harness(self, under_test: InMemory, database: Engine, driver: str) -> AsyncConsumerHarness:
         return AsyncConsumerHarness(under_test, database, async_engine(database, DRIVERS[driver]))
+
+
+class TestTransactions(InMemoryBroker, OnEveryDriver, TransactionConformance, BatchTransactionConformance): ...
+
+
+@pytest.mark.matrix("each_case")
+class TestParking(InMemoryBroker, OnEveryDriver, ParkingConformance, WithoutTransactionConformance): ...
 
 
 class TestEventLoop(InMemoryBroker, OnAsyncpg):
@@ -140,7 +137,7 @@ class TestEventLoop(InMemoryBroker, OnAsyncpg):
 
         harness.send(*[harness.message(n, key=f"k{n % 4}") for n in range(60)])
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 60, WAIT)
+            harness.wait_until_finished(running, consumer, 60)
         for k in range(4):
             assert [n for key, n in seen if key == f"k{k}"] == list(range(k, 60, 4))
 
@@ -163,7 +160,7 @@ class TestEventLoop(InMemoryBroker, OnAsyncpg):
 
         harness.send(harness.message())
         with caplog.at_level(logging.ERROR, "pillarbox.consumer"), consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+            harness.wait_until_finished(running, consumer, 1)
         assert (len(attempts), len(harness.effects()), consumer.stats.timeouts) == (2, 1, 1)
         report = next(record.getMessage() for record in caplog.records if "timed out" in record.getMessage())
         assert "in wait_forever" in report

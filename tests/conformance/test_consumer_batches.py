@@ -5,7 +5,11 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox_lab.conformance.consumer_batches import BatchConformance, BatchTransactionConformance
+from pillarbox_lab.conformance.consumer_batches import (
+    BatchConformance,
+    BatchDeliveryConformance,
+    BatchTransactionConformance,
+)
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_nats import NatsBroker
 from tests.conformance.test_consumer_parallel import InMemoryBroker, KafkaBroker, RabbitBroker
@@ -30,13 +34,13 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 class TestBatchesInMemory(InMemoryBroker, BatchConformance): ...
 
 
-class TestBatchesKafka(KafkaBroker, BatchConformance): ...
+class TestBatchesKafka(KafkaBroker, BatchDeliveryConformance): ...
 
 
-class TestBatchesRabbitMQ(RabbitBroker, BatchConformance): ...
+class TestBatchesRabbitMQ(RabbitBroker, BatchDeliveryConformance): ...
 
 
-class TestBatchesNats(NatsBroker, BatchConformance): ...
+class TestBatchesNats(NatsBroker, BatchDeliveryConformance): ...
 
 
 class TestBatchesOnDatabases(InMemoryBroker, BatchTransactionConformance):

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox_lab.conformance.consumer_control import ControlConformance
+from pillarbox_lab.conformance.consumer_control import ControlConformance, TimeoutConformance
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_nats import NatsBroker
 from tests.conformance.test_consumer_parallel import InMemoryBroker, KafkaBroker, RabbitBroker
@@ -19,7 +19,7 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         yield engine
 
 
-class TestControlInMemory(InMemoryBroker, ControlConformance): ...
+class TestControlInMemory(InMemoryBroker, TimeoutConformance): ...
 
 
 class TestControlKafka(KafkaBroker, ControlConformance): ...

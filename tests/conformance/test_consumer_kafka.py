@@ -12,6 +12,7 @@ from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeliveryConformance
+from pillarbox_lab.conformance.consumer_parking import HoldConformance
 from tests.conformance.shared_database import shared_database
 from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic
@@ -62,5 +63,5 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         yield engine
 
 
-class TestKafka(DeliveryConformance):
+class TestKafka(DeliveryConformance, HoldConformance):
     """Each test gets a new topic."""

@@ -10,6 +10,7 @@ from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeliveryConformance
+from pillarbox_lab.conformance.consumer_parking import HoldConformance
 from tests.conformance.shared_database import shared_database
 from tests.nats_server import Streams
 
@@ -52,5 +53,5 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         yield engine
 
 
-class TestNats(NatsBroker, DeliveryConformance):
+class TestNats(NatsBroker, DeliveryConformance, HoldConformance):
     """Each test gets a new stream."""

@@ -6,7 +6,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine
 
-from pillarbox_lab.conformance.consumer_parallel import ParallelConformance
+from pillarbox_lab.conformance.consumer_parallel import ParallelConformance, ParallelDeliveryConformance
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.conformance.test_consumer_kafka import Kafka
@@ -46,13 +46,13 @@ class RabbitBroker:
 class TestParallelInMemory(InMemoryBroker, ParallelConformance): ...
 
 
-class TestParallelKafka(KafkaBroker, ParallelConformance): ...
+class TestParallelKafka(KafkaBroker, ParallelDeliveryConformance): ...
 
 
-class TestParallelRabbitMQ(RabbitBroker, ParallelConformance): ...
+class TestParallelRabbitMQ(RabbitBroker, ParallelDeliveryConformance): ...
 
 
-class TestParallelNats(NatsBroker, ParallelConformance): ...
+class TestParallelNats(NatsBroker, ParallelDeliveryConformance): ...
 
 
 class TestParallelMySQL(InMemoryBroker, ParallelConformance):

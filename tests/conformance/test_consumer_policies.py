@@ -1,4 +1,4 @@
-"""Runs the failure policy conformance suite against every broker."""
+"""Runs the failure policy conformance suite. The policies do not depend on the broker."""
 
 from collections.abc import Iterator
 
@@ -7,8 +7,7 @@ from sqlalchemy import Engine
 
 from pillarbox_lab.conformance.consumer_policies import PolicyConformance
 from tests.conformance.shared_database import shared_database
-from tests.conformance.test_consumer_nats import NatsBroker
-from tests.conformance.test_consumer_parallel import InMemoryBroker, KafkaBroker, RabbitBroker
+from tests.conformance.test_consumer_parallel import InMemoryBroker
 
 pytestmark = pytest.mark.services
 
@@ -19,13 +18,4 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         yield engine
 
 
-class TestPoliciesInMemory(InMemoryBroker, PolicyConformance): ...
-
-
-class TestPoliciesKafka(KafkaBroker, PolicyConformance): ...
-
-
-class TestPoliciesRabbitMQ(RabbitBroker, PolicyConformance): ...
-
-
-class TestPoliciesNats(NatsBroker, PolicyConformance): ...
+class TestPolicies(InMemoryBroker, PolicyConformance): ...

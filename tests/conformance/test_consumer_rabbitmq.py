@@ -12,6 +12,7 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeliveryConformance
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
+from pillarbox_lab.conformance.consumer_parking import HoldConformance
 from tests.conformance.shared_database import shared_database
 
 
@@ -56,7 +57,7 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         yield engine
 
 
-class TestRabbitMQ(DeliveryConformance):
+class TestRabbitMQ(DeliveryConformance, HoldConformance):
     def test_each_consumer_name_applies_every_event(self, harness: ConsumerHarness, under_test: Rabbit) -> None:
         """On RabbitMQ, each consumer needs its own queue, bound to the same exchange."""
         first, second = harness.recording_consumer(), harness.recording_consumer(sources=[f"{harness.source}-2"])

@@ -15,12 +15,13 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeliveryConformance
-from pillarbox_lab.conformance.consumer_batches import BatchConformance
+from pillarbox_lab.conformance.consumer_batches import BatchDeliveryConformance
 from pillarbox_lab.conformance.consumer_control import ControlConformance
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
-from pillarbox_lab.conformance.consumer_parallel import ParallelConformance
-from pillarbox_lab.conformance.consumer_policies import PolicyConformance
+from pillarbox_lab.conformance.consumer_parallel import ParallelDeliveryConformance
+from pillarbox_lab.conformance.consumer_parking import HoldConformance
 from pillarbox_lab.conformance.consumer_positions import PositionConformance
+from pillarbox_lab.conformance.consumer_without_transaction import SlowHandlerConformance
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from tests.servers import fresh_database, unique
@@ -113,7 +114,7 @@ class TestSource(OnDatabaseBroker, PositionConformance): ...
 
 
 @pytest.mark.matrix("each_case")
-class TestDeliveries(OnDatabaseBroker, DeliveryConformance):
+class TestDeliveries(OnDatabaseBroker, DeliveryConformance, HoldConformance):
     def test_missing_source_is_reported_at_startup(self, harness: ConsumerHarness) -> None:
         """The database broker differs from other brokers: it creates a missing topic instead of reporting it."""
         topic = unique("missing")
@@ -124,7 +125,7 @@ class TestDeliveries(OnDatabaseBroker, DeliveryConformance):
 
 
 @pytest.mark.long
-class TestParallel(OnDatabaseBroker, ParallelConformance):
+class TestParallel(OnDatabaseBroker, ParallelDeliveryConformance):
     @pytest.fixture
     def database(self, postgres_url: str) -> Iterator[Engine]:
         """On SQLite, handlers cannot run at the same time."""
@@ -135,7 +136,7 @@ class TestParallel(OnDatabaseBroker, ParallelConformance):
 
 
 @pytest.mark.long
-class TestBatches(OnDatabaseBroker, BatchConformance): ...
+class TestBatches(OnDatabaseBroker, BatchDeliveryConformance): ...
 
 
 @pytest.mark.long
@@ -143,4 +144,4 @@ class TestControl(OnDatabaseBroker, ControlConformance): ...
 
 
 @pytest.mark.long
-class TestPolicies(OnDatabaseBroker, PolicyConformance): ...
+class TestSlowHandlers(OnDatabaseBroker, SlowHandlerConformance): ...

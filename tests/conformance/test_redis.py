@@ -11,11 +11,12 @@ from pillarbox.brokers.registry import make_publisher, open_publisher
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeliveryConformance
-from pillarbox_lab.conformance.consumer_batches import BatchConformance
+from pillarbox_lab.conformance.consumer_batches import BatchDeliveryConformance
 from pillarbox_lab.conformance.consumer_control import ControlConformance
-from pillarbox_lab.conformance.consumer_parallel import ParallelConformance
-from pillarbox_lab.conformance.consumer_policies import PolicyConformance
+from pillarbox_lab.conformance.consumer_parallel import ParallelDeliveryConformance
+from pillarbox_lab.conformance.consumer_parking import HoldConformance
 from pillarbox_lab.conformance.consumer_positions import PositionConformance
+from pillarbox_lab.conformance.consumer_without_transaction import SlowHandlerConformance
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from services.redis import OLDEST_REDIS, VALKEY
@@ -88,16 +89,16 @@ class TestPublisher(RedisBroker, PublisherConformance): ...
 class TestSource(RedisBroker, PositionConformance): ...
 
 
-class TestDelivery(RedisBroker, DeliveryConformance): ...
+class TestDelivery(RedisBroker, DeliveryConformance, HoldConformance): ...
 
 
 @pytest.mark.long
 class TestConsumerFeatures(
     RedisBroker,
-    ParallelConformance,
-    BatchConformance,
+    ParallelDeliveryConformance,
+    BatchDeliveryConformance,
     ControlConformance,
-    PolicyConformance,
+    SlowHandlerConformance,
 ): ...
 
 

@@ -13,11 +13,12 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeliveryConformance
-from pillarbox_lab.conformance.consumer_batches import BatchConformance
+from pillarbox_lab.conformance.consumer_batches import BatchDeliveryConformance
 from pillarbox_lab.conformance.consumer_control import ControlConformance
-from pillarbox_lab.conformance.consumer_parallel import ParallelConformance
-from pillarbox_lab.conformance.consumer_policies import PolicyConformance
+from pillarbox_lab.conformance.consumer_parallel import ParallelDeliveryConformance
+from pillarbox_lab.conformance.consumer_parking import HoldConformance
 from pillarbox_lab.conformance.consumer_positions import PositionConformance
+from pillarbox_lab.conformance.consumer_without_transaction import SlowHandlerConformance
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.conformance.publisher_outages import Proxied
@@ -109,7 +110,7 @@ class TestFifoPublisher(SqsBroker, PublisherConformance):
         super().test_threads_may_share_a_publisher(harness)
 
 
-class TestFifoDelivery(SqsBroker, DeliveryConformance): ...
+class TestFifoDelivery(SqsBroker, DeliveryConformance, HoldConformance): ...
 
 
 @pytest.mark.long
@@ -117,4 +118,6 @@ class TestFifoSource(SqsBroker, PositionConformance): ...
 
 
 @pytest.mark.long
-class TestFifoConsumer(SqsBroker, ParallelConformance, BatchConformance, ControlConformance, PolicyConformance): ...
+class TestFifoConsumer(
+    SqsBroker, ParallelDeliveryConformance, BatchDeliveryConformance, ControlConformance, SlowHandlerConformance
+): ...

@@ -27,7 +27,7 @@ from pillarbox_lab.conformance.consumer_harness import (
 )
 
 
-class BatchConformance:
+class BatchDeliveryConformance:
     """Batch tests that depend on the broker. Requires the `under_test` and `database` fixtures."""
 
     @pytest.fixture
@@ -53,6 +53,22 @@ class BatchConformance:
             applied = [int(note) for note in harness.notes() if int(note) % 7 == key_number]
             assert applied == list(range(key_number, 100, 7))
 
+    @pytest.mark.parametrize("point", ["consumer.after-handler", "consumer.after-commit"])
+    def test_batch_is_applied_atomically_and_once_despite_a_crash(self, harness: ConsumerHarness, point: str) -> None:
+        consumer = harness.recording_consumer(batch=10)
+        harness.send(*[harness.message(n) for n in range(5)])
+        with crash_at(point), pytest.raises(Crash), consumer.start() as running:
+            running.wait_until(lambda: False, WAIT)
+        assert len(harness.effects()) == harness.inbox_count(consumer)
+        with consumer.start() as running:
+            running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
+        harness.assert_all_acknowledged(consumer)
+        assert sorted(harness.notes()) == [str(n) for n in range(5)]
+
+
+class BatchConformance(BatchDeliveryConformance):
+    """Adds the batch tests that depend on neither the broker nor the database."""
+
     def test_single_event_handlers_share_the_transaction_of_their_batch(self, harness: ConsumerHarness) -> None:
         consumer, sessions = harness.consumer(batch=20), list[Session]()
 
@@ -70,7 +86,7 @@ class BatchConformance:
     def test_failing_event_fails_its_batch_once_and_is_then_retried_individually(
         self, harness: ConsumerHarness
     ) -> None:
-        consumer, calls = harness.consumer(batch=20), Counter[int]()
+        consumer, calls = harness.consumer(batch=20, workers=1), Counter[int]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -81,11 +97,11 @@ class BatchConformance:
 
         harness.send(*[harness.message(n, key=f"k{n}") for n in range(10)])
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 10, WAIT)
+            harness.wait_until_finished(running, consumer, 10)
         harness.assert_all_acknowledged(consumer)
         assert sorted(harness.notes()) == [str(n) for n in range(10) if n != 5]
         (dead,) = harness.dead_letters(consumer)
-        assert dead.headers[dead_letters.ATTEMPTS] == "3"
+        assert dead.attempts == 3
         assert harness.inbox_count(consumer) == consumer.stats.applied == 9
         assert consumer.stats.batches_split <= 1
         # Event 5 is attempted three times alone. If it first failed in a batch, the handler was called once more.
@@ -104,7 +120,7 @@ class BatchConformance:
 
         harness.send(*[harness.message(n, key="odd" if n % 2 else "even") for n in range(10)])
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 10, WAIT)
+            harness.wait_until_finished(running, consumer, 10)
         by_key = defaultdict[str, list[str]](list)
         for note in harness.notes():
             by_key[note.split()[0]].append(note.split()[1])
@@ -153,18 +169,6 @@ class BatchConformance:
         assert sorted(harness.notes()) == ["1", "4"]
         assert (consumer.stats.dead, consumer.stats.unhandled, consumer.stats.batches_split) == (1, 1, 0)
 
-    @pytest.mark.parametrize("point", ["consumer.after-handler", "consumer.after-commit"])
-    def test_batch_is_applied_atomically_and_once_despite_a_crash(self, harness: ConsumerHarness, point: str) -> None:
-        consumer = harness.recording_consumer(batch=10)
-        harness.send(*[harness.message(n) for n in range(5)])
-        with crash_at(point), pytest.raises(Crash), consumer.start() as running:
-            running.wait_until(lambda: False, WAIT)
-        assert len(harness.effects()) == harness.inbox_count(consumer)
-        with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
-        harness.assert_all_acknowledged(consumer)
-        assert sorted(harness.notes()) == [str(n) for n in range(5)]
-
 
 class BatchTransactionConformance:
     """Batch tests that depend on the database. Requires the `under_test` and `database` fixtures."""
@@ -186,7 +190,7 @@ class BatchTransactionConformance:
         repeated = harness.message(0)
         harness.send(repeated, *[harness.message(n, key=f"k{n}") for n in range(1, 8)], repeated)
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 9, WAIT)
+            harness.wait_until_finished(running, consumer, 9)
         assert sorted(harness.notes()) == list("0124567")
         assert (harness.inbox_count(consumer), consumer.stats.dead, consumer.stats.duplicates) == (7, 1, 1)
 
@@ -204,9 +208,9 @@ class BatchTransactionConformance:
 
         harness.send(*[harness.message(n, key=f"k{n}") for n in range(5)])
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
+            harness.wait_until_finished(running, consumer, 5)
         (dead,) = harness.dead_letters(consumer)
-        assert "HandlerEndedTransactionError: [PB-043]" in dead.headers[dead_letters.REASON]
+        assert "HandlerEndedTransactionError: [PB-043]" in dead.error
         assert sorted(harness.notes()) == list("0134")
         assert harness.inbox_count(consumer) == 4
 
@@ -223,7 +227,7 @@ class BatchTransactionConformance:
 
         harness.send(*[harness.message(n, key=f"k{n}") for n in range(5)])
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
+            harness.wait_until_finished(running, consumer, 5)
         # If the database aborts the transaction, event 2 becomes a dead letter. Otherwise all events are applied.
         assert (consumer.stats.applied, consumer.stats.dead) in {(5, 0), (4, 1)}
         assert len(harness.effects()) == harness.inbox_count(consumer) == consumer.stats.applied

@@ -39,59 +39,11 @@ class HandlerClock:
 
 
 class ControlConformance:
-    """Timeout, pause and shutdown tests. Requires the `under_test` and `database` fixtures."""
+    """Pause and shutdown tests. Requires the `under_test` and `database` fixtures."""
 
     @pytest.fixture
     def harness(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerHarness:
         return ConsumerHarness(under_test, database)
-
-    @pytest.mark.parametrize("workers", [1, 2])
-    def test_hanging_handler_is_logged_with_its_stack_then_interrupted_and_retried(
-        self, harness: ConsumerHarness, workers: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        consumer, attempts = harness.consumer(workers=workers, handler_timeout=0.3), list[int]()
-        clock = HandlerClock(monkeypatch)
-
-        @consumer.on("thing.happened")
-        def handle_and_hang(event: Received[Thing], session: Session) -> None:
-            write_effect(session, event.id, str(event.payload.n))
-            attempts.append(event.payload.n)
-            deadline = time.monotonic() + WAIT
-            if attempts == [1]:
-                with clock:
-                    while time.monotonic() < deadline:
-                        time.sleep(0.001)
-
-        harness.send(harness.message(1), harness.message(2))
-        with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
-        harness.assert_all_acknowledged(consumer)
-        assert (attempts, harness.notes()) == ([1, 1, 2], ["1", "2"])
-        assert (consumer.stats.timeouts, consumer.stats.retried) == (1, 1)
-        (report,) = [record.getMessage() for record in caplog.records if "timed out" in record.getMessage()]
-        assert "in handle_and_hang" in report
-        assert "time.sleep(0.001)" in report
-
-    def test_event_is_dead_lettered_if_its_handler_always_hangs(
-        self, harness: ConsumerHarness, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        consumer, clock = harness.consumer(handler_timeout=0.2), HandlerClock(monkeypatch)
-
-        @consumer.on("thing.happened")
-        def handle(event: Received[Thing], session: Session) -> None:
-            write_effect(session, event.id, str(event.payload.n))
-            deadline = time.monotonic() + WAIT
-            if event.payload.n == 1:
-                with clock:
-                    while time.monotonic() < deadline:
-                        time.sleep(0.001)
-
-        harness.send(harness.message(1), harness.message(2))
-        with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
-        (dead,) = harness.dead_letters(consumer)
-        assert "HandlerTimeoutError: [PB-049]" in dead.headers[dead_letters.REASON]
-        assert (harness.notes(), consumer.stats.timeouts) == (["2"], 3)
 
     def test_paused_consumer_starts_no_handler_and_resumes_where_it_stopped(self, harness: ConsumerHarness) -> None:
         consumer, entered, proceed = harness.consumer(), threading.Event(), threading.Event()
@@ -158,3 +110,55 @@ class ControlConformance:
         with consumer.start() as restarted:
             restarted.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
         assert len(harness.effects()) == 1
+
+
+class TimeoutConformance(ControlConformance):
+    """Adds the tests of handler timeouts, which do not depend on the broker."""
+
+    @pytest.mark.parametrize("workers", [1, 2])
+    def test_hanging_handler_is_logged_with_its_stack_then_interrupted_and_retried(
+        self, harness: ConsumerHarness, workers: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        consumer, attempts = harness.consumer(workers=workers, handler_timeout=0.3), list[int]()
+        clock = HandlerClock(monkeypatch)
+
+        @consumer.on("thing.happened")
+        def handle_and_hang(event: Received[Thing], session: Session) -> None:
+            write_effect(session, event.id, str(event.payload.n))
+            attempts.append(event.payload.n)
+            deadline = time.monotonic() + WAIT
+            if attempts == [1]:
+                with clock:
+                    while time.monotonic() < deadline:
+                        time.sleep(0.001)
+
+        harness.send(harness.message(1), harness.message(2))
+        with consumer.start() as running:
+            harness.wait_until_finished(running, consumer, 2)
+        harness.assert_all_acknowledged(consumer)
+        assert (attempts, harness.notes()) == ([1, 1, 2], ["1", "2"])
+        assert (consumer.stats.timeouts, consumer.stats.retried) == (1, 1)
+        (report,) = [record.getMessage() for record in caplog.records if "timed out" in record.getMessage()]
+        assert "in handle_and_hang" in report
+        assert "time.sleep(0.001)" in report
+
+    def test_event_is_dead_lettered_if_its_handler_always_hangs(
+        self, harness: ConsumerHarness, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        consumer, clock = harness.consumer(workers=1, handler_timeout=0.2), HandlerClock(monkeypatch)
+
+        @consumer.on("thing.happened")
+        def handle(event: Received[Thing], session: Session) -> None:
+            write_effect(session, event.id, str(event.payload.n))
+            deadline = time.monotonic() + WAIT
+            if event.payload.n == 1:
+                with clock:
+                    while time.monotonic() < deadline:
+                        time.sleep(0.001)
+
+        harness.send(harness.message(1), harness.message(2, key="other"))
+        with consumer.start() as running:
+            harness.wait_until_finished(running, consumer, 2)
+        (dead,) = harness.dead_letters(consumer)
+        assert "HandlerTimeoutError: [PB-049]" in dead.error
+        assert (harness.notes(), consumer.stats.timeouts) == (["2"], 3)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from collections import defaultdict
 from datetime import UTC, datetime
@@ -65,7 +66,7 @@ class DeliveryConformance:
             harness.message(payload=body, content_type="application/octet-stream"), harness.message(payload=b"")
         )
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
+            harness.wait_until_finished(running, consumer, 2)
         assert sorted(seen) == [b"", body]
 
     def test_redelivered_event_is_not_applied_again(self, harness: ConsumerHarness) -> None:
@@ -91,21 +92,21 @@ class DeliveryConformance:
         consumer, applied = harness.consumer(), defaultdict[str | None, list[int]](list)
 
         @consumer.on("thing.happened")
-        def handle(event: Received[Thing]) -> None:
+        def handle(event: Received[Thing], session: Session) -> None:
             applied[event.key].append(event.payload.n)
             if event.payload.n == 3 and applied[event.key].count(3) == 1:
                 raise ConnectionError("a transient failure must not reorder the events of a key")
 
         harness.send(*[harness.message(n, key=f"k{n % 3}") for n in range(30)])
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 30, WAIT)
+            harness.wait_until_finished(running, consumer, 30)
         assert applied["k0"].count(3) == 2, "event 3 must fail once"
         assert applied == {key: sorted(seen) for key, seen in applied.items()}
         assert sum(len(set(seen)) for seen in applied.values()) == 30
 
     # Dead-lettering
 
-    def test_poison_message_is_dead_lettered_with_its_reason_and_later_events_are_applied(
+    def test_failing_event_is_dead_lettered_with_its_error_and_other_keys_continue(
         self, harness: ConsumerHarness
     ) -> None:
         consumer = harness.consumer()
@@ -117,40 +118,33 @@ class DeliveryConformance:
                 raise ValueError("no such\norder ☃")
 
         poison = harness.message(2, headers='{"trace":"t-1"}')
-        harness.send(harness.message(1), poison, harness.message(3))
+        harness.send(harness.message(1), poison, harness.message(3, key="other"))
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 3, WAIT)
+            harness.wait_until_finished(running, consumer, 3)
         harness.assert_all_acknowledged(consumer)
-        assert harness.notes() == ["1", "3"]
+        assert sorted(harness.notes()) == ["1", "3"]
         (dead,) = harness.dead_letters(consumer)
-        assert (dead.body, dead.key) == (poison.payload, poison.key)
-        assert (dead.headers["id"], dead.headers["eventType"]) == (poison.event_id, poison.event_type)
-        assert dead.headers["trace"] == "t-1"
-        assert dead.headers[dead_letters.REASON] == "ValueError: no such order ☃"
-        assert dead.headers[dead_letters.ATTEMPTS] == "3"
-        assert dead.headers[dead_letters.SOURCE] == harness.source
-        assert dead.headers[dead_letters.CONSUMER] == consumer.name
-        assert dead.headers[dead_letters.POSITION]
-        assert datetime.fromisoformat(dead.headers[dead_letters.AT]).utcoffset() is not None
+        assert (dead.payload, json.loads(dead.message_key)) == (poison.payload, poison.key)
+        assert (dead.event_id, dead.event_type, dead.source) == (poison.event_id, poison.event_type, harness.source)
+        assert json.loads(dead.headers)["trace"] == "t-1"
+        assert (dead.error, dead.attempts) == ("ValueError: no such order ☃", 3)
         assert (consumer.stats.applied, consumer.stats.dead, consumer.stats.retried) == (2, 1, 2)
 
-    def test_undecodable_message_is_dead_lettered_without_retries(self, harness: ConsumerHarness) -> None:
+    def test_malformed_message_is_dead_lettered_without_retries(self, harness: ConsumerHarness) -> None:
         consumer = harness.recording_consumer()
         harness.under_test.send_raw(harness.source, b"\x00\xffhello")
         harness.send(
-            harness.message(payload=b'{"n":"many"}'),
             harness.message(payload=b"{"),
-            harness.message(payload=b"[]"),
+            harness.message(content_type="text/csv"),
             harness.message(7),
         )
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
+            running.wait_until(lambda: consumer.stats.acknowledged == 4, WAIT)
         harness.assert_all_acknowledged(consumer)
-        dead = harness.dead_letters(consumer, at_least=4)
-        assert len(dead) == 4
-        assert {letter.headers[dead_letters.ATTEMPTS] for letter in dead} == {"1"}
-        assert all("PB-016" in letter.headers[dead_letters.REASON] for letter in dead)
-        assert b"\x00\xffhello" in {letter.body for letter in dead}
+        dead = harness.dead_letters(consumer)
+        assert [letter.attempts for letter in dead] == [1, 1, 1]
+        assert all("PB-016" in letter.error for letter in dead)
+        assert b"\x00\xffhello" in {letter.payload for letter in dead}
         assert harness.notes() == ["7"]
         assert consumer.stats.retried == 0
 

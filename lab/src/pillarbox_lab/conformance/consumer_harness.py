@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session
 from pillarbox import faultpoints
 from pillarbox.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy, Received
 from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.lifecycle import RunningConsumer
 from pillarbox.db.schema import inbox_event, inbox_hold, inbox_parked
 from pillarbox.events.codec import JSON
 from pillarbox.events.message import Message
@@ -182,6 +183,14 @@ class ConsumerHarness:
         """Skip the test if the broker lacks the named field of `ConsumerCapabilities`."""
         if not getattr(self.under_test.capabilities, capability):
             pytest.skip(f"{self.under_test.capabilities.scheme} lacks the capability {capability!r}")
+
+    def wait_until_finished(self, running: RunningConsumer, consumer: Consumer, messages: int) -> None:
+        """Wait until this many messages are acknowledged, and only dead letters and the events behind them are parked.
+
+        An acknowledgment alone is not enough: a parked event is acknowledged before it is finished. Read
+        `consumer.stats` after the consumer has stopped, because the counters change after the commit.
+        """
+        running.wait_until(lambda: consumer.stats.acknowledged == messages and not self.hold_due_at(consumer), WAIT)
 
     def assert_all_acknowledged(self, consumer: Consumer, timeout: float = 10.0) -> None:
         """Assert that the stopped consumer has acknowledged every message, if the broker can report that."""

@@ -14,7 +14,6 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from pillarbox.consumer import Received
-from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.consumer_harness import (
     WAIT,
     BrokerUnderTest,
@@ -24,14 +23,13 @@ from pillarbox_lab.conformance.consumer_harness import (
     crash_at,
     write_effect,
 )
+from pillarbox_lab.conformance.consumer_parking import AN_HOUR, failing_consumer
 
-SLOW_RETRY = RetryPolicy(base=1.0, cap=1.0, max_attempts=3, jitter=False)
 
+class ParallelDeliveryConformance:
+    """Tests for concurrent handlers that depend on the broker. Requires the `under_test` and `database` fixtures.
 
-class ParallelConformance:
-    """Tests for concurrent handlers. Requires the `under_test` and `database` fixtures.
-
-    The database must support concurrent writers, and the engine's pool must allow eight connections.
+    The database must support concurrent writers.
     """
 
     @pytest.fixture
@@ -51,53 +49,6 @@ class ParallelConformance:
             running.wait_until(lambda: consumer.stats.acknowledged == 3, WAIT)
         harness.assert_all_acknowledged(consumer)
         assert sorted(harness.notes()) == ["0", "1", "2"]
-
-    def test_events_of_one_key_keep_their_order_and_are_handled_one_at_a_time(self, harness: ConsumerHarness) -> None:
-        consumer = harness.consumer(workers=4)
-        seen = defaultdict[str | None, list[int]](list)
-        active_keys = set[str | None]()
-        overlapping_keys = list[str | None]()
-
-        @consumer.on("thing.happened")
-        def handle(event: Received[Thing], session: Session) -> None:
-            if event.key in active_keys:
-                overlapping_keys.append(event.key)
-            active_keys.add(event.key)
-            is_first_attempt = event.payload.n not in seen[event.key]
-            seen[event.key].append(event.payload.n)
-            write_effect(session, event.id, str(event.payload.n))
-            active_keys.discard(event.key)
-            if event.payload.n % 10 == 5 and is_first_attempt:
-                raise ConnectionError("a transient failure must not reorder the events of a key")
-
-        harness.send(*[harness.message(n, key=f"k{n % 5}") for n in range(60)])
-        with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 60, WAIT)
-        harness.assert_all_acknowledged(consumer)
-        assert overlapping_keys == []
-        first_attempts = {key: list(dict.fromkeys(numbers)) for key, numbers in seen.items()}
-        assert first_attempts == {f"k{k}": list(range(k, 60, 5)) for k in range(5)}
-        assert (consumer.stats.applied, consumer.stats.retried) == (60, 6)
-        assert sorted(map(int, harness.notes())) == list(range(60))
-
-    @pytest.mark.parametrize("workers", [1, 3])
-    def test_failing_event_blocks_its_own_key_but_not_other_keys(self, harness: ConsumerHarness, workers: int) -> None:
-        consumer, failed = harness.consumer(workers=workers, retry=SLOW_RETRY), threading.Event()
-
-        @consumer.on("thing.happened")
-        def handle(event: Received[Thing], session: Session) -> None:
-            if event.payload.n == 0 and not failed.is_set():
-                failed.set()
-                raise ConnectionError("once")
-            write_effect(session, event.id, str(event.payload.n))
-
-        harness.send(*[harness.message(n, key="stuck" if n < 3 else f"k{n}") for n in range(8)])
-        with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 8, WAIT)
-        notes = harness.notes()
-        assert [note for note in notes if note in "012"] == ["0", "1", "2"]
-        assert set(notes[:5]) == {"3", "4", "5", "6", "7"}
-        assert (consumer.stats.applied, consumer.stats.retried) == (8, 1)
 
     def test_a_stop_finishes_all_handlers_in_progress_and_acknowledges_nothing_else(
         self, harness: ConsumerHarness
@@ -131,8 +82,40 @@ class ParallelConformance:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
         assert (harness.effects(), consumer.stats.duplicates) == ([message.event_id], 1)
 
+
+class ParallelConformance(ParallelDeliveryConformance):
+    """Adds the tests that do not depend on the broker."""
+
+    def test_events_of_one_key_keep_their_order_and_are_handled_one_at_a_time(self, harness: ConsumerHarness) -> None:
+        consumer = harness.consumer(workers=4)
+        seen = defaultdict[str | None, list[int]](list)
+        active_keys = set[str | None]()
+        overlapping_keys = list[str | None]()
+
+        @consumer.on("thing.happened")
+        def handle(event: Received[Thing], session: Session) -> None:
+            if event.key in active_keys:
+                overlapping_keys.append(event.key)
+            active_keys.add(event.key)
+            is_first_attempt = event.payload.n not in seen[event.key]
+            seen[event.key].append(event.payload.n)
+            write_effect(session, event.id, str(event.payload.n))
+            active_keys.discard(event.key)
+            if event.payload.n % 10 == 5 and is_first_attempt:
+                raise ConnectionError("a transient failure must not reorder the events of a key")
+
+        harness.send(*[harness.message(n, key=f"k{n % 5}") for n in range(60)])
+        with consumer.start() as running:
+            harness.wait_until_finished(running, consumer, 60)
+        harness.assert_all_acknowledged(consumer)
+        assert overlapping_keys == []
+        first_attempts = {key: list(dict.fromkeys(numbers)) for key, numbers in seen.items()}
+        assert first_attempts == {f"k{k}": list(range(k, 60, 5)) for k in range(5)}
+        assert (consumer.stats.applied, consumer.stats.retried) == (60, 6)
+        assert sorted(map(int, harness.notes())) == list(range(60))
+
     def test_failing_events_are_dead_lettered_while_others_are_applied(self, harness: ConsumerHarness) -> None:
-        consumer = harness.consumer(workers=3)
+        consumer = harness.consumer(workers=3, on_failure="skip")
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -142,7 +125,22 @@ class ParallelConformance:
 
         harness.send(*[harness.message(n, key=f"k{n % 3}") for n in range(12)])
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 12, WAIT)
+            harness.wait_until_finished(running, consumer, 12)
         harness.assert_all_acknowledged(consumer)
-        assert len(harness.dead_letters(consumer, at_least=3)) == consumer.stats.dead == 3
+        assert len(harness.dead_letters(consumer)) == consumer.stats.dead == 3
         assert sorted(map(int, harness.notes())) == [n for n in range(12) if n % 4]
+
+    @pytest.mark.parametrize("workers", [1, 3])
+    def test_failing_event_blocks_its_own_key_but_not_other_keys(self, harness: ConsumerHarness, workers: int) -> None:
+        failing = {0}
+        consumer = failing_consumer(harness, failing, workers=workers, retry=AN_HOUR)
+        messages = [harness.message(n, key="stuck" if n < 3 else f"k{n}") for n in range(8)]
+        harness.send(*messages)
+        with consumer.start() as running:
+            running.wait_until(lambda: consumer.stats.acknowledged == 8, WAIT)
+            assert sorted(harness.notes()) == ["3", "4", "5", "6", "7"]
+            failing.clear()
+            harness.act(consumer, "retry", messages[0].event_id)
+            harness.wait_until_finished(running, consumer, 8)
+        assert harness.notes()[5:] == ["0", "1", "2"]
+        assert (consumer.stats.applied, consumer.stats.retried) == (8, 1)

@@ -224,10 +224,11 @@ class ParkingConformance(HoldConformance):
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 4, WAIT)
             assert any("fetching has stopped" in problem for problem in consumer.health().problems)
-            harness.send(harness.message(9))
             harness.act(consumer, "retry", failed[0].event_id)
             running.wait_until(lambda: consumer.stats.retried == 5, WAIT)  # Retries continue.
-            assert consumer.stats.received == 4
+            harness.send(harness.message(9))  # By now, a poll that began before the limit was reached has ended.
+            with pytest.raises(TimeoutError):
+                running.wait_until(lambda: consumer.stats.received > 4, 0.3)
             harness.act(consumer, "discard", *(message.event_id for message in failed))
             running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
             assert consumer.health().ready

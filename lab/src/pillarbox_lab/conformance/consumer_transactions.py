@@ -40,7 +40,7 @@ class TransactionConformance:
         message = harness.message()
         harness.send(message)
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+            harness.wait_until_finished(running, consumer, 1)
         assert inbox_counts == [0, 0, 0]
         assert (consumer.stats.retried, consumer.stats.applied) == (2, 1)
         assert harness.effects() == [message.event_id]
@@ -57,7 +57,7 @@ class TransactionConformance:
 
         harness.send(harness.message())
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+            harness.wait_until_finished(running, consumer, 1)
         # The event becomes a dead letter if the database aborts the transaction. Otherwise, it is applied.
         assert (consumer.stats.applied, consumer.stats.dead) in {(1, 0), (0, 1)}
         assert len(harness.effects()) == harness.inbox_count(consumer) == consumer.stats.applied
@@ -92,7 +92,7 @@ class TransactionConformance:
 
         harness.send(harness.message())
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+            harness.wait_until_finished(running, consumer, 1)
         assert harness.notes() == ["first"]
         assert harness.inbox_count(consumer) == 1
 
@@ -107,11 +107,11 @@ class TransactionConformance:
         first, second = harness.message(1), harness.message(2)
         harness.send(first, second)
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
+            harness.wait_until_finished(running, consumer, 2)
         (dead,) = harness.dead_letters(consumer)
-        assert "IntegrityError" in dead.headers[dead_letters.REASON]
+        assert "IntegrityError" in dead.error
         assert len(harness.effects()) == harness.inbox_count(consumer) == 1
-        assert {*harness.effects(), dead.headers["id"]} == {first.event_id, second.event_id}
+        assert {*harness.effects(), dead.event_id} == {first.event_id, second.event_id}
         assert consumer.stats.duplicates == 0
 
     @pytest.mark.parametrize("ending", ["commit", "rollback", "close", "swallowed commit", "connection commit"])
@@ -132,9 +132,9 @@ class TransactionConformance:
 
         harness.send(harness.message())
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+            harness.wait_until_finished(running, consumer, 1)
         (dead,) = harness.dead_letters(consumer)
-        assert "HandlerEndedTransactionError: [PB-043]" in dead.headers[dead_letters.REASON]
+        assert "HandlerEndedTransactionError: [PB-043]" in dead.error
         assert harness.effects() == []
         assert harness.inbox_count(consumer) == 0
 

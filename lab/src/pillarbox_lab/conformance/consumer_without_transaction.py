@@ -30,8 +30,8 @@ class BlockingHandler:
         return consumer
 
 
-class WithoutTransactionConformance:
-    """Requires the `under_test` and `database` fixtures."""
+class SlowHandlerConformance:
+    """The tests that depend on the broker. Requires the `under_test` and `database` fixtures."""
 
     @pytest.fixture
     def harness(self, under_test: BrokerUnderTest, database: Engine) -> ConsumerHarness:
@@ -62,6 +62,28 @@ class WithoutTransactionConformance:
                 handler.proceed.set()
                 running.wait_until(lambda: harness.inbox_count(first) == 2 and not harness.hold_count(first), WAIT)
         assert handler.started == [0, 1]
+
+    @pytest.mark.parametrize("atomic", [False, True])
+    def test_slow_event_delays_only_its_key_even_if_that_key_fills_the_buffer(
+        self, harness: ConsumerHarness, handler: BlockingHandler, atomic: bool
+    ) -> None:
+        if atomic and harness.database.dialect.name == "sqlite":
+            pytest.skip("SQLite has only one writer")
+        consumer = handler.register(harness.consumer(workers=2, prefetch=10), atomic=atomic)
+        harness.send(*(harness.message(n) for n in range(30)))
+        with consumer.start() as running:
+            running.wait_until(lambda: handler.started and consumer.stats.received >= 10, WAIT)
+            harness.send(harness.message(99, key="other"))
+            running.wait_until(lambda: 99 in handler.started, WAIT)
+            assert handler.started == [0, 99]
+            handler.proceed.set()
+            running.wait_until(lambda: consumer.stats.applied == 31 and not harness.hold_count(consumer), WAIT)
+        harness.assert_all_acknowledged(consumer)
+        assert handler.started == [0, 99, *range(1, 30)]
+
+
+class WithoutTransactionConformance(SlowHandlerConformance):
+    """Adds the tests that do not depend on the broker."""
 
     def test_events_of_a_key_stay_in_order_across_failures(self, harness: ConsumerHarness) -> None:
         consumer, handled = harness.consumer(workers=4), list[int]()
@@ -126,22 +148,6 @@ class WithoutTransactionConformance:
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
         assert parked == [0]
-
-    @pytest.mark.parametrize("atomic", [False, True])
-    def test_slow_event_delays_only_its_key_even_if_that_key_fills_the_buffer(
-        self, harness: ConsumerHarness, handler: BlockingHandler, atomic: bool
-    ) -> None:
-        if atomic and harness.database.dialect.name == "sqlite":
-            pytest.skip("SQLite has only one writer")
-        consumer = handler.register(harness.consumer(workers=2, prefetch=10), atomic=atomic)
-        harness.send(*(harness.message(n) for n in range(30)), harness.message(99, key="other"))
-        with consumer.start() as running:
-            running.wait_until(lambda: 99 in handler.started, WAIT)
-            assert handler.started == [0, 99]
-            handler.proceed.set()
-            running.wait_until(lambda: consumer.stats.applied == 31 and not harness.hold_count(consumer), WAIT)
-        harness.assert_all_acknowledged(consumer)
-        assert handler.started == [0, 99, *range(1, 30)]
 
     def test_idle_process_takes_unordered_events_that_wait_behind_a_slow_one(
         self, harness: ConsumerHarness, handler: BlockingHandler
