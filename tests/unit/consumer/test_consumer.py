@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy.orm import Session
 
-from pillarbox import Received, RetryPolicy
-from pillarbox.consumer import keep_alive
+from pillarbox import FailurePolicy, Received, RetryPolicy
 from pillarbox.consumer.handlers import HandlerRegistry
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
@@ -110,15 +109,16 @@ def test_a_stop_does_not_wait_for_a_retry_that_is_due_later(harness: ConsumerHar
     harness.send(harness.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.retried == 1, WAIT)
-    assert (consumer.stats.acknowledged, consumer.stats.dead, harness.effects()) == (0, 0, [])
+    assert (consumer.stats.acknowledged, consumer.stats.dead, harness.effects()) == (1, 0, [])
+    assert [row.state for row in harness.parked(consumer)] == ["RETRY"]
 
 
 def test_an_unknown_event_type_is_logged_once(harness: ConsumerHarness, caplog: pytest.LogCaptureFixture) -> None:
-    consumer = harness.recording_consumer()
+    consumer = harness.recording_consumer(unknown_type_wait=0)
     harness.send(*[harness.message(event_type="something.else") for _ in range(5)])
     with caplog.at_level(logging.INFO, "pillarbox.consumer"), consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 5, WAIT)
-    (warning,) = [record for record in caplog.records if "something.else" in record.getMessage()]
+    (warning,) = [record for record in caplog.records if "wait up to" in record.getMessage()]
     assert warning.levelno == logging.WARNING
     assert "on_unknown_type='skip'" in warning.getMessage()
 
@@ -135,16 +135,18 @@ def test_log_identifies_the_malformed_event(
     assert f"event {broken.event_id} (thing.happened) of '{harness.source}'" in caplog.text
 
 
-def test_message_stays_unacknowledged_if_its_dead_letter_cannot_be_written(
-    harness: ConsumerHarness, under_test: InMemory
-) -> None:
+def test_message_stays_unacknowledged_if_its_dead_letter_cannot_be_written(harness: ConsumerHarness) -> None:
     consumer = harness.recording_consumer()
-    under_test.broker.dead_letters_unavailable = True
+    with harness.database.begin() as connection:
+        connection.exec_driver_sql(
+            "CREATE TRIGGER reject BEFORE INSERT ON inbox_parked BEGIN SELECT RAISE(ABORT, 'rejected'); END"
+        )
     harness.send(harness.message(payload=b"{"), harness.message(2))
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.broker_errors >= 3, WAIT)
+        running.wait_until(lambda: any("rejected" in problem for problem in consumer.health().problems), WAIT)
     assert (consumer.stats.dead, consumer.stats.acknowledged) == (0, 0)
-    under_test.broker.dead_letters_unavailable = False
+    with harness.database.begin() as connection:
+        connection.exec_driver_sql("DROP TRIGGER reject")
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
     assert (consumer.stats.dead, harness.notes()) == (1, ["2"])
@@ -214,19 +216,16 @@ def test_unknown_type_log_line_matches_the_raise_policy(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with caplog.at_level(logging.INFO, "pillarbox.consumer"):
-        HandlerRegistry().log_unknown_type("order.moved", "stock", "raise")
+        HandlerRegistry().log_unknown_type("order.moved", "stock", FailurePolicy(on_unknown_type="raise"))
     assert "dead-lettered" not in caplog.text
     assert "the consumer stops" in caplog.text
 
 
-def test_finished_events_are_acknowledged_while_the_single_worker_runs_a_slow_handler(
-    harness: ConsumerHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(keep_alive, "KEEP_ALIVE_SECONDS", 0.01)
-    consumer, proceed = harness.consumer(), threading.Event()
+def test_finished_events_are_acknowledged_while_the_single_worker_runs_a_slow_handler(harness: ConsumerHarness) -> None:
+    consumer, proceed = harness.consumer(workers=1), threading.Event()
 
     @consumer.on("thing.happened")
-    def handle(event: Received[Thing]) -> None:
+    def handle(event: Received[Thing], session: Session) -> None:
         if event.payload.n == 2:
             proceed.wait(FOREVER)
 

@@ -11,12 +11,11 @@ from pillarbox.brokers.kafka.reader import readable_headers
 from pillarbox.brokers.rabbitmq.encoding import text_headers
 from pillarbox.consumer.failure_handling import (
     MAX_REASON_LENGTH,
-    MoveToDeadLetters,
-    RetryLater,
     decide_after_failure,
     format_reason,
 )
 from pillarbox.consumer.handlers import DecodedEvent, HandlerRegistry, Unhandled, decode_message
+from pillarbox.consumer.settings import FailurePolicy
 from pillarbox.errors import DeserializationError
 from pillarbox.retry import RetryPolicy
 
@@ -32,16 +31,14 @@ def test_every_exported_testing_name_exists() -> None:
 
 
 def test_failure_is_retried_until_the_attempts_are_exhausted() -> None:
-    policy = RetryPolicy(base=1, cap=8, max_attempts=3, jitter=False)
-    error = ValueError("no such order")
-    assert decide_after_failure(error, 1, policy, 0.5) == RetryLater(1.0, 1)
-    assert decide_after_failure(error, 2, policy, 0.5) == RetryLater(2.0, 2)
-    assert decide_after_failure(error, 3, policy, 0.5) == MoveToDeadLetters("ValueError: no such order", 3)
-    assert decide_after_failure(error, 1, policy, 0.5, final=True) == MoveToDeadLetters("ValueError: no such order", 1)
+    policy = FailurePolicy(retry=RetryPolicy(base=1, cap=8, max_attempts=3, jitter=False))
+    failures = [decide_after_failure(ValueError("no such order"), attempts, policy) for attempts in (1, 2, 3)]
+    assert [(failure.attempts, failure.delay) for failure in failures] == [(1, 1.0), (2, 2.0), (3, None)]
+    assert {failure.error for failure in failures} == {"ValueError: no such order"}
 
 
 @given(st.text())
-def test_a_reason_is_one_line_that_fits_a_header(text: str) -> None:
+def test_a_reason_is_one_line_that_can_be_stored(text: str) -> None:
     reason = format_reason(ValueError(text))
     assert 0 < len(reason) <= MAX_REASON_LENGTH
     assert reason.isprintable() or not {"\n", "\r", "\0"} & set(reason)

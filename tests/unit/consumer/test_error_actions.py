@@ -5,11 +5,8 @@ from typing import Any
 
 import pytest
 
-from pillarbox import Consumer, RetryPolicy
+from pillarbox import Consumer, FailurePolicy, RetryPolicy
 from pillarbox.consumer.failure_handling import (
-    Drop,
-    MoveToDeadLetters,
-    RetryLater,
     choose_error_action,
     decide_after_failure,
 )
@@ -22,7 +19,7 @@ from pillarbox.errors import (
 )
 from pillarbox_lab.conformance.consumer_harness import to_consumer_arguments
 
-RETRY_ONCE = RetryPolicy(base=1, cap=1, max_attempts=2, jitter=False)
+RETRY_ONCE = FailurePolicy(retry=RetryPolicy(base=1, cap=1, max_attempts=2, jitter=False))
 
 
 def test_nearest_listed_base_class_decides_and_the_default_is_retry() -> None:
@@ -49,20 +46,14 @@ def test_permanent_effect_errors_are_dead_lettered_by_default() -> None:
 
 
 def test_pending_effect_is_retried_after_its_wait() -> None:
-    assert decide_after_failure(EffectPendingError("?", seconds=40.0), 1, RETRY_ONCE, 0.5) == RetryLater(40.0, 1)
-    assert decide_after_failure(EffectPendingError("?"), 1, RETRY_ONCE, 0.5) == RetryLater(1.0, 1)
+    assert decide_after_failure(EffectPendingError("?", seconds=40.0), 1, RETRY_ONCE).delay == 40.0
+    assert decide_after_failure(EffectPendingError("?"), 1, RETRY_ONCE).delay == 1.0
 
 
-def test_each_action_leads_to_its_next_step() -> None:
-    error = ValueError("x")
-    assert decide_after_failure(error, 1, RETRY_ONCE, 0.5, action="retry") == RetryLater(1.0, 1)
-    assert decide_after_failure(error, 1, RETRY_ONCE, 0.5, action="dead_letter") == MoveToDeadLetters(
-        "ValueError: x", 1
-    )
-    assert decide_after_failure(error, 1, RETRY_ONCE, 0.5, action="drop") == Drop("ValueError: x")
-    assert decide_after_failure(error, 1, RETRY_ONCE, 0.5, action="drop", final=True) == MoveToDeadLetters(
-        "ValueError: x", 1
-    )
+def test_failure_without_a_retry_is_a_dead_letter_that_holds_its_key_unless_it_was_refused() -> None:
+    failed = decide_after_failure(ValueError("x"), 1, RETRY_ONCE, retry=False)
+    refused = decide_after_failure(EffectRefusedError("no"), 1, RETRY_ONCE, retry=False)
+    assert (failed.state, failed.holds_key, refused.state, refused.holds_key) == ("DEAD", True, "DEAD", False)
 
 
 @pytest.mark.parametrize(

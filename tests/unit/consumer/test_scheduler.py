@@ -2,6 +2,7 @@
 
 import itertools
 from collections import defaultdict
+from math import inf
 
 import pytest
 from hypothesis import given
@@ -9,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.scheduler import OVERHEAD_BYTES, Job, Scheduler
+from pillarbox.consumer.scheduler import OVERHEAD_BYTES, Job, Scheduler, Step
 
 MAX_MESSAGES, MAX_BYTES = 1_000, 1 << 30
 
@@ -43,20 +44,22 @@ def test_events_without_a_key_never_wait() -> None:
     assert [scheduler.take(0, 1)[0] for _ in jobs] == jobs
 
 
-def test_event_waiting_for_a_retry_blocks_only_its_own_key() -> None:
+def test_postponed_event_blocks_only_its_own_key() -> None:
     scheduler, (first, second, other) = scheduler_of("a", "a", "b")
     scheduler.requeue(*scheduler.take(0, 1), 10.0)
     assert scheduler.take(5, 1) == [other]
     scheduler.finish(other)
-    assert (scheduler.take(9.9, 1), scheduler.seconds_until_due(5.0)) == ([], 5.0)
+    assert (scheduler.take(9.9, 1), scheduler.next_due()) == ([], 10.0)
     assert scheduler.take(10.0, 1) == [first]
     scheduler.finish(first)
     assert scheduler.take(10.0, 1) == [second]
 
 
-def test_attempts_from_a_retry_topic_are_carried_over() -> None:
-    scheduler = Scheduler(MAX_MESSAGES, MAX_BYTES)
-    assert scheduler.add(message("a")._replace(attempts=3)).failures == 3
+@pytest.mark.parametrize("headers", [{"ordered": "false"}, {"packedHeaders": '{"ordered":"false"}'}])
+def test_unordered_events_never_wait_although_they_have_a_key(headers: dict[str, str]) -> None:
+    scheduler, (ordered,) = scheduler_of("a")
+    unordered = [scheduler.add(message("a")._replace(headers=headers)) for _ in range(2)]
+    assert [scheduler.take(0, 1)[0] for _ in range(3)] == [ordered, *unordered]
 
 
 def test_capacity_is_limited_by_count_and_by_size_and_is_freed_on_finish() -> None:
@@ -117,10 +120,10 @@ def test_revoked_messages_are_removed_unless_they_are_in_progress() -> None:
     scheduler.requeue(waiting, 100.0)
     assert scheduler.remove_revoked(lambda incoming: incoming.position == 4) == 3
     assert scheduler.take(0, 1) == [jobs[4]]
-    assert (scheduler.take(1_000, 1), scheduler.in_progress, len(scheduler)) == ([], 2, 2)
+    assert (scheduler.take(1_000, 1), len(scheduler)) == ([], 2)
     scheduler.finish(running)
     scheduler.finish(jobs[4])
-    assert (len(scheduler), scheduler.in_progress, scheduler.seconds_until_due(0)) == (0, 0, None)
+    assert (len(scheduler), scheduler.next_due()) == (0, inf)
 
 
 def test_key_is_unblocked_when_its_waiting_event_is_revoked() -> None:
@@ -207,10 +210,12 @@ class SchedulerStateMachine(RuleBasedStateMachine):
     @invariant()
     def counts_match_the_model(self) -> None:
         assert len(self.scheduler) == sum(map(len, self.queued.values()))
-        assert self.scheduler.in_progress == sum(map(len, self.in_progress))
+        assert sum(job.in_progress for job in self.scheduler) == sum(map(len, self.in_progress))
         ready = [self._due(key) for key in self.queued if self.queued[key] and not self._is_in_progress(key)]
-        expected = max(0.0, min(ready) - self.now) if ready else None
-        assert self.scheduler.seconds_until_due(self.now) == (pytest.approx(expected) if expected is not None else None)
+        if self.scheduler.is_ready(self.now, Step.APPLY_NEW):
+            assert min(ready) <= self.now
+        else:
+            assert self.now < self.scheduler.next_due() == min(ready, default=inf)
 
     def _key_of(self, job: Job) -> object:
         return job.incoming.position if job.incoming.key is None else job.incoming.key

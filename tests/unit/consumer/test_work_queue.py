@@ -1,168 +1,182 @@
 """The queue between the polling thread and the workers: acknowledgments, capacity and dispatch order."""
 
-from typing import Any
+import itertools
 
 import pytest
 from sqlalchemy import create_engine
 
-from pillarbox import Consumer, ConsumerSettings, Received
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.memory.source import MemoryBroker
-from pillarbox.clock import SystemClock
-from pillarbox.consumer.failure_handling import (
-    Acknowledge,
-    Drop,
-    MoveToDeadLetters,
-    MoveToRetryQueue,
-    NextStep,
-    NotAttempted,
-    RetryLater,
-    Revoked,
-    WaitForDatabase,
-)
+from pillarbox.clock import FakeClock
+from pillarbox.consumer.failure_handling import Finished, NextStep, NotAttempted, Park, Postpone, WaitForDatabase
 from pillarbox.consumer.lifecycle import Flag
+from pillarbox.consumer.limits import Limits, choose_limits
 from pillarbox.consumer.monitoring import ConsumerStats
-from pillarbox.consumer.scheduler import Scheduler
+from pillarbox.consumer.scheduler import Job, Scheduler
 from pillarbox.consumer.work_queue import WorkQueue
-from pillarbox.db.consumer_engine import consumer_engine
-from pillarbox.errors import InvalidConsumerError
+from pillarbox.inbox.claims import ClaimedHold, ParkedEvent
+from pillarbox.inbox.parking import Failure
+
+DEAD_LETTER = Park(Failure("bad", 3, None))
 
 
 class QueueHarness:
-    """A work queue together with its stats and its stop and pause flags."""
+    """A work queue together with its stats, its clock, and its stop and pause flags."""
 
-    def __init__(self, *, capacity: int = 8, batch: int = 1) -> None:
-        self.stats, self.stop, self.pause = ConsumerStats(), Flag(), Flag()
-        scheduler = Scheduler(capacity, 1 << 20)
+    def __init__(self, *, capacity: int = 8, batch: int = 1, limits: Limits | None = None) -> None:
+        self.stats, self.clock, self.stop, self.pause = ConsumerStats(), FakeClock(), Flag(), Flag()
+        scheduler, limits = Scheduler(capacity, 1 << 20), limits or Limits(8, 8)
         self.queue = WorkQueue(
-            scheduler, self.stats, SystemClock(), self.stop, self.pause, batch=batch, ack_batch=capacity
+            scheduler, limits, self.stats, self.clock, self.stop, self.pause, batch=batch, ack_batch=capacity
         )
+        self._hashes = itertools.count()
 
     def put(self, *keys: str | None) -> None:
         self.queue.put([IncomingMessage("orders", {}, b"", key, n, redelivered=False) for n, key in enumerate(keys)])
 
+    def add_retries(self, count: int) -> None:
+        event = ParkedEvent("id", "orders", "", None, {}, b"", "RETRY", 1, 0.0, is_recorded=False)
+        self.queue.add_retries([ClaimedHold(next(self._hashes), 0, [event]) for _ in range(count)], 0.0)
+
+    def take(self) -> list[Job]:
+        return self.queue.take(lambda: None)
+
+    def take_all(self) -> list[Job]:
+        return [job for jobs in iter(self.take, []) for job in jobs]
+
     def settle(self, step: NextStep) -> None:
-        (job,) = self.queue.take()
+        (job,) = self.take()
         self.queue.settle([(job, step)])
 
     def finished(self) -> list[object]:
         return [incoming.position for incoming in self.queue.take_finished()]
 
 
-@pytest.mark.parametrize("step", [Acknowledge(), Drop("no matter")])
-def test_finished_message_is_acknowledged_once(step: NextStep) -> None:
+def test_finished_message_is_acknowledged_once() -> None:
     harness = QueueHarness()
     harness.put("a", "a")
-    harness.settle(step)
+    harness.settle(Finished())
     assert (harness.finished(), harness.finished()) == ([0], [])
 
 
-def test_message_revoked_during_handling_is_never_acknowledged() -> None:
+@pytest.mark.parametrize("step", [Finished(), DEAD_LETTER])
+def test_message_of_a_closed_source_is_never_acknowledged(step: NextStep) -> None:
     harness = QueueHarness()
     harness.put("a", "a", "b")
-    harness.settle(Revoked())
-    harness.queue.remove_revoked(lambda incoming: incoming.key == "b")
-    assert (harness.stats.revoked, harness.finished()) == (2, [])
-    assert harness.queue.take()[0].incoming.key == "b"
+    (job,) = harness.take()
+    harness.queue.revoke_all()
+    harness.queue.settle([(job, step)])
+    harness.queue.complete_writes(harness.queue.take_writes(), {})
+    assert (harness.stats.revoked, harness.finished(), harness.take()) == (2, [], [])
 
 
-def test_message_is_not_acknowledged_and_blocks_its_key_until_it_is_forwarded() -> None:
+def test_failed_message_and_the_rest_of_its_key_are_acknowledged_only_once_they_are_parked() -> None:
     harness = QueueHarness()
     harness.put("a", "a")
-    harness.settle(MoveToDeadLetters("bad", 3))
-    (forward,) = harness.queue.take_due_forwards()
-    assert (harness.queue.take(), harness.finished(), harness.queue.take_due_forwards()) == ([], [], [])
-    harness.queue.postpone_forward(forward, 60.0)
-    assert (harness.queue.take_due_forwards(), harness.queue.take()) == ([], [])
-    harness.queue.complete_forward(forward)
-    assert (harness.finished(), harness.stats.dead) == ([0], 1)
-    assert len(harness.queue.take()) == 1
+    harness.settle(DEAD_LETTER)
+    writes = harness.queue.take_writes()
+    assert (harness.take(), harness.finished(), harness.queue.take_writes()) == ([], [], [])
+    harness.queue.postpone_writes(writes, 60.0)
+    assert (harness.take(), harness.finished(), harness.queue.take_writes()) == ([], [], [])
+    harness.clock.advance(60)
+    harness.queue.complete_writes(harness.queue.take_writes(), {})
+    assert (harness.finished(), harness.take()) == ([0, 1], [])
 
 
-def test_event_moved_to_the_retry_queue_is_acknowledged_and_counted_as_a_retry() -> None:
+def test_database_outage_blocks_all_keys_but_a_postponed_event_blocks_only_its_own() -> None:
     harness = QueueHarness()
-    harness.put("a")
-    harness.settle(MoveToRetryQueue(5.0, "later", 1))
-    (forward,) = harness.queue.take_due_forwards()
-    harness.queue.complete_forward(forward)
-    assert (harness.finished(), harness.stats.retried, harness.stats.dead) == ([0], 1, 0)
-
-
-def test_message_revoked_before_it_is_forwarded_is_dropped() -> None:
-    harness = QueueHarness()
-    harness.put("a")
-    harness.settle(MoveToDeadLetters("bad", 3))
-    (forward,) = harness.queue.take_due_forwards()
-    harness.queue.complete_forward(forward, revoked=True)
-    assert (harness.finished(), harness.stats.revoked, harness.stats.dead) == ([], 1, 0)
-
-
-def test_database_outage_blocks_all_keys_but_a_locked_inbox_record_blocks_only_its_own() -> None:
+    harness.put("a", "a", "b")
+    harness.settle(Postpone(60.0))
+    assert [job.incoming.key for job in harness.take_all()] == ["b"]
     harness = QueueHarness()
     harness.put("a", "b")
-    harness.settle(WaitForDatabase(60.0, blocks_all=False))
-    assert [job.incoming.key for job in harness.queue.take()] == ["b"]
-    harness = QueueHarness()
-    harness.put("a", "b")
-    harness.settle(WaitForDatabase(60.0, blocks_all=True))
-    assert harness.queue.take() == []
+    harness.settle(WaitForDatabase(60.0))
+    assert harness.take() == []
+
+
+def test_unattempted_events_are_dispatched_again_immediately() -> None:
+    harness = QueueHarness(batch=5)
+    harness.put("a", "a", "b")
+    jobs = harness.take()
+    harness.queue.settle([(jobs[0], DEAD_LETTER), (jobs[1], NotAttempted()), (jobs[2], NotAttempted())])
+    assert [job.incoming.key for job in harness.take()] == ["b"]
 
 
 def test_no_job_is_dispatched_after_a_stop_or_during_a_pause() -> None:
     harness = QueueHarness()
     harness.put("a")
     harness.pause.set()
-    assert (harness.queue.take(), harness.queue.free_slots) == ([], 0)
+    assert (harness.take(), harness.queue.free_slots) == ([], 0)
     harness.pause.clear()
     assert harness.queue.free_slots > 0
     harness.stop.set()
-    assert (harness.queue.take(), harness.queue.closed) == ([], True)
+    assert (harness.take(), harness.queue.closed) == ([], True)
 
 
 def test_nearly_full_queue_requests_more_only_when_no_job_is_waiting() -> None:
     harness = QueueHarness(capacity=8)
     harness.put(*"abcdefg")
     assert harness.queue.free_slots == 0  # one slot is free, but enough jobs are waiting
-    while harness.queue.take():
+    while harness.take():
         pass
     assert harness.queue.free_slots == 1
-
-
-def test_unattempted_events_are_dispatched_again_immediately() -> None:
-    harness = QueueHarness(batch=5)
-    harness.put("a", "a", "b")
-    jobs = harness.queue.take()
-    harness.queue.settle([(jobs[0], RetryLater(60.0, 1)), (jobs[1], NotAttempted()), (jobs[2], NotAttempted())])
-    assert [job.incoming.key for job in harness.queue.take()] == ["b"]
-    assert jobs[0].failures == harness.stats.retried == 1
 
 
 def test_an_error_of_a_worker_reaches_the_polling_thread() -> None:
     harness = QueueHarness()
     harness.put("a")
     harness.queue.report_worker_error(ZeroDivisionError())
-    assert harness.queue.take() == []
+    assert harness.take() == []
     with pytest.raises(ZeroDivisionError):
         harness.queue.raise_worker_error()
 
 
-def test_pool_too_small_for_the_workers_is_rejected_at_startup(postgres_url: str) -> None:
-    broker = MemoryBroker()
-    broker.declare("orders")
-    engine = create_engine(postgres_url, pool_size=2, max_overflow=1)
-    consumer = Consumer(
-        "stock", database=engine, broker=broker, sources=["orders"], settings=ConsumerSettings(workers=4)
-    )
-    consumer.on("order.created")(_ignore)
-    with pytest.raises(
-        InvalidConsumerError, match=r"PB-041.*4 workers need a connection each; the connection pool has 3"
-    ):
-        consumer.run()
-    engine.dispose()
+# The share of retries
 
 
-def test_an_engine_from_a_url_has_a_connection_for_each_worker() -> None:
-    assert consumer_engine("postgresql://nowhere/x", connections=5).pool.size() == 5  # type: ignore[attr-defined]
+def test_slow_retries_get_half_of_the_time_while_new_events_wait() -> None:
+    harness, seconds = QueueHarness(capacity=500, limits=Limits(1, 1)), {"retry": 0, "new": 0}
+    harness.put(*[None] * 500)
+    harness.add_retries(100)
+    while seconds["new"] < 200:
+        (job,) = harness.take()
+        kind, duration = ("retry", 10) if job.parked else ("new", 1)
+        harness.clock.advance(duration)
+        harness.queue.settle([(job, Finished())])
+        seconds[kind] += duration
+        assert abs(seconds["retry"] - seconds["new"]) <= 10
 
 
-def _ignore(event: Received[Any]) -> None: ...
+@pytest.mark.parametrize(("new_events", "retries"), [(8, 4), (0, 8)])
+def test_retries_get_more_than_half_of_the_workers_only_if_no_new_event_waits(new_events: int, retries: int) -> None:
+    harness = QueueHarness()
+    harness.add_retries(8)
+    harness.put(*[None] * new_events)
+    jobs = harness.take_all()
+    assert (len(jobs), sum(job.parked is not None for job in jobs)) == (8, retries)
+
+
+# Default limits
+
+
+def make_busy_queue(url: str, workers: int | None = None) -> QueueHarness:
+    harness = QueueHarness(capacity=20, limits=choose_limits(workers, create_engine(url), all_atomic=True))
+    harness.put(*[None] * 20)
+    return harness
+
+
+def test_consumers_of_one_database_share_five_workers_but_each_can_run_one() -> None:
+    first, second = make_busy_queue("postgresql+psycopg://db/shared"), make_busy_queue("postgresql+psycopg://db/shared")
+    jobs = first.take_all()
+    assert (len(jobs), len(second.take_all())) == (5, 1)
+    assert len(make_busy_queue("postgresql+psycopg://db/other").take_all()) == 5
+    assert len(make_busy_queue("postgresql+psycopg://db/shared", workers=7).take_all()) == 7
+    for job in jobs:
+        first.queue.settle([(job, Finished())])
+    assert len(second.take_all()) == 4
+
+
+@pytest.mark.parametrize("workers", [None, 4])
+def test_sqlite_runs_one_transaction_at_a_time(workers: int | None) -> None:
+    harness = make_busy_queue("sqlite://", workers)
+    harness.queue.begin_claiming()  # The first look for due holds comes before any handler.
+    assert len(harness.take_all()) == 1

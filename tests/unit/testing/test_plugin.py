@@ -161,6 +161,27 @@ def test_events_are_delivered_once_through_the_real_inbox(
     assert reserved(engine) == 3
 
 
+def test_handlers_without_a_transaction_run_in_order_and_raise_their_exceptions(
+    engine: Engine, pillarbox_outbox: OutboxRecorder
+) -> None:
+    consumer, calls = Consumer("mail", database=engine, broker="kafka://nowhere", sources=["orders"]), list[str]()
+
+    @consumer.on(OrderCreated)
+    def send_mail(event: Received[OrderCreated]) -> None:
+        calls.append(str(event.payload.total))
+        with engine.begin() as connection:  # On SQLite, this would block if the consumer had a transaction.
+            connection.execute(insert(stock).values(order_id=len(calls)))
+        if len(calls) == 2:
+            raise ConnectionError("once")
+
+    for number in (1, 2, 3):
+        create_order(engine, number, total=str(number))
+    with pytest.raises(ConnectionError, match="once"):
+        pillarbox_outbox.deliver_to(consumer)
+    stats = pillarbox_outbox.deliver_to(consumer, again=True)
+    assert (calls, stats.duplicates, stats.applied, reserved(engine)) == (["1", "2", "2", "3"], 1, 2, 4)
+
+
 def test_events_for_other_topics_do_not_reach_the_consumer(
     engine: Engine, consumer: Consumer, pillarbox_outbox: OutboxRecorder
 ) -> None:
