@@ -1,16 +1,14 @@
 """Interrupt handlers that exceed their timeout, and log their stack.
 
-Python can interrupt a thread between two bytecodes, and a database can cancel a running statement. In the main thread,
-a signal also ends a blocking system call, such as ``time.sleep`` or a socket read without a timeout. Nothing can end
-such a call in another thread. Until it returns, the handler's transaction stays open, its inbox record blocks
-duplicates of the event, and the timeout is logged again.
+Python can interrupt a thread between two bytecodes, and a database can cancel a running statement. Nothing can end a
+blocking system call in a worker's thread, such as ``time.sleep`` or a socket read without a timeout. Until it returns,
+the handler's transaction stays open, its inbox record blocks duplicates of the event, and the timeout is logged again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ctypes
-import signal
 import sys
 import threading
 import time
@@ -29,10 +27,6 @@ _log = get_logger("pillarbox.consumer")
 
 MIN_REPORT_INTERVAL_SECONDS: Final = 10.0
 """The minimum time between two log entries about the same handler call."""
-
-WAKE_SIGNAL: Final[int | None] = getattr(signal, "SIGURG", None)
-"""Ends a blocking system call in the main thread while ``Consumer.run()`` handles signals. At other times, processes
-ignore this signal. Windows does not have it."""
 
 _CANCEL_TIMEOUT_SECONDS: Final = 5.0
 _NO_STACK: Final = "(the handler has finished)"
@@ -75,8 +69,6 @@ class ThreadInterrupter:
     def interrupt(self) -> None:
         raise_in_thread(self._thread_id, HandlerInterrupted)
         self._cancel_statement()
-        if WAKE_SIGNAL is not None and self._thread_id == threading.main_thread().ident:
-            signal.pthread_kill(self._thread_id, WAKE_SIGNAL)  # the pending exception is raised in the signal handler
 
     def cancel_pending(self) -> None:
         raise_in_thread(self._thread_id, None)

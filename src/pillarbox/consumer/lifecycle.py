@@ -7,12 +7,11 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from queue import Empty, SimpleQueue
+from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Final
 
-from pillarbox.consumer.handler_timeout import WAKE_SIGNAL, ShutdownInterrupted, raise_in_thread
+from pillarbox.consumer.handler_timeout import ShutdownInterrupted
 from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
@@ -20,6 +19,9 @@ from pillarbox.logs import get_logger
 _log = get_logger("pillarbox.consumer")
 
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+
+CLEANUP_SECONDS: Final = 5.0
+"""After the shutdown timeout, a consumer gets this long to return its claims. Otherwise they would count as crashes."""
 
 
 class Flag:
@@ -142,7 +144,7 @@ class RunningConsumer:
     def _stop_and_join(self) -> None:
         if self._thread.is_alive():
             self._stop.set()
-            self._thread.join(self._shutdown_timeout)
+            self._thread.join(self._shutdown_timeout + CLEANUP_SECONDS)
 
     def _main(self, run: Callable[[Callable[[], None]], None]) -> None:
         try:
@@ -166,13 +168,13 @@ class RunningConsumer:
 
 @contextmanager
 def shutdown_on_signals(stop: Callable[[], None], timeout: float) -> Iterator[None]:
-    """Call ``stop`` on the first SIGTERM or SIGINT.
+    """Call ``stop`` on the first SIGTERM or SIGINT, and raise ShutdownInterrupted on the second.
 
-    If the block is still running ``timeout`` seconds later, or if a second signal arrives, raise ShutdownInterrupted.
+    The consumer itself enforces ``timeout``, its shutdown timeout, on handlers. If the block is still running somewhat
+    later, for example because it is connecting to a server that does not answer, it is interrupted too.
 
     The previous signal handlers are restored on exit, and in forked processes. Outside the main thread, where Python
-    does not allow signal handlers, this does nothing. Python handles a signal that arrives just before a blocking call
-    after that call.
+    does not allow signal handlers, this does nothing.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -186,64 +188,35 @@ def shutdown_on_signals(stop: Callable[[], None], timeout: float) -> Iterator[No
 
 
 class _SignalShutdown:
-    """Queues SIGTERM and SIGINT for a thread that stops the consumer.
-
-    The signal handler is a C function. In a Python function, the pending exception of a handler timeout would be raised
-    before the first statement, and the signal would be lost.
-    """
-
     def __init__(self, stop: Callable[[], None], timeout: float) -> None:
         self._stop = stop
-        self._timeout = timeout
-        self._signals: SimpleQueue[int | None] = SimpleQueue()  # None ends the thread
-        self._thread = threading.Thread(target=self._watch, name="pillarbox-signals", daemon=True)
+        self._is_stopping = False
+        self._second_signal = threading.Timer(timeout + CLEANUP_SECONDS, os.kill, (os.getpid(), signal.SIGTERM))
+        self._second_signal.daemon = True
         self._previous_handlers: dict[int, Any] = {}
-        self._must_interrupt = False
-        self._finished = threading.Event()
         self._forking_thread = threading.local()
 
     def install(self) -> None:
-        self._thread.start()
-        # Python passes the current frame as the second argument, `block`, which SimpleQueue ignores.
-        handlers: dict[int, Any] = dict.fromkeys(_STOP_SIGNALS, self._signals.put)
-        if WAKE_SIGNAL is not None:
-            handlers[WAKE_SIGNAL] = self._on_wake
+        if hasattr(os, "register_at_fork"):  # Windows cannot fork.
             os.register_at_fork(before=self._block, after_in_parent=self._unblock, after_in_child=self._reset_child)
-        for number, handler in handlers.items():
-            self._previous_handlers[number] = signal.signal(number, handler)
+        for number in _STOP_SIGNALS:
+            self._previous_handlers[number] = signal.signal(number, self._on_signal)
 
     def uninstall(self) -> None:
-        self._finished.set()
-        self._signals.put(None)
+        self._second_signal.cancel()
         self._restore_handlers()
-        self._thread.join()
 
     def _restore_handlers(self) -> None:
         while self._previous_handlers:
             number, previous = self._previous_handlers.popitem()
             signal.signal(number, previous if previous is not None else signal.SIG_DFL)
 
-    def _watch(self) -> None:
-        if self._signals.get() is None:
-            return
-        self._stop()
-        with suppress(Empty):
-            if self._signals.get(timeout=self._timeout) is None:
-                return
-        main_thread_id = threading.main_thread().ident or 0
-        if WAKE_SIGNAL is None:
-            raise_in_thread(main_thread_id, ShutdownInterrupted)
-            return
-        self._must_interrupt = True
-        # Repeat the signal, because it has no effect just before a system call, or together with a handler timeout.
-        while self._must_interrupt and not self._finished.is_set():
-            signal.pthread_kill(main_thread_id, WAKE_SIGNAL)
-            self._finished.wait(0.1)
-
-    def _on_wake(self, _number: int, _frame: FrameType | None) -> None:
-        if self._must_interrupt and not self._finished.is_set():
-            self._must_interrupt = False
+    def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
+        if self._is_stopping:
             raise ShutdownInterrupted
+        self._is_stopping = True
+        self._stop()
+        self._second_signal.start()
 
     # A process that a handler forks must not inherit these signal handlers, or it would ignore terminate(). Signals are
     # blocked during the fork, so that one that arrives immediately waits until the child has reset its handlers.

@@ -163,6 +163,9 @@ class ConsumerLoop:
                         self._queue.raise_worker_error()
                         self._use_broker()
                     self._finish_running_handlers()
+                except ShutdownInterrupted:
+                    self._watchdog.interrupt_all()
+                    raise
                 finally:
                     self._workers.stop()
                     self._acknowledge_all()
@@ -281,18 +284,13 @@ class ConsumerLoop:
         """Wait for the handlers in progress. Raise ShutdownInterrupted if they exceed the shutdown timeout."""
         self._queue.close()
         deadline = self._monotonic() + self._shutdown_timeout
-        try:
-            while self._queue.in_progress:
-                self._queue.raise_worker_error()
-                if self._monotonic() >= deadline:
-                    message = f"A handler of the consumer {self._name!r} exceeded the shutdown timeout."
-                    raise ShutdownInterrupted(message)
-                self._queue.wait_for_workers(BUSY_POLL_SECONDS)
-                self._acknowledge_if_due()
-                self._keep_alive()
-        except ShutdownInterrupted:
-            self._watchdog.interrupt_all()
-            raise
+        while self._queue.in_progress:
+            self._queue.raise_worker_error()
+            if self._monotonic() >= deadline:
+                raise ShutdownInterrupted(f"A handler of the consumer {self._name!r} exceeded the shutdown timeout.")
+            self._queue.wait_for_workers(BUSY_POLL_SECONDS)
+            self._acknowledge_if_due()
+            self._keep_alive()
         self._queue.raise_worker_error()
 
     def state(self) -> LoopState:
