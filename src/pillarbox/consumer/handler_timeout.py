@@ -121,7 +121,7 @@ class _HandlerCall:
         self.name = name
         self.deadline = None if timeout is None else time.monotonic() + timeout
         self.interrupter = interrupter
-        self.reported = False
+        self.timed_out_at: float | None = None
         self._error: BaseException | None = None
         self._lock = threading.Lock()
         self._running = True
@@ -192,6 +192,11 @@ class HandlerWatchdog:
         if interruption is not None:
             raise interruption
 
+    def seconds_overdue(self) -> float:
+        """Return the longest time for which a handler has kept running after its timeout. Any thread may call this."""
+        now = time.monotonic()
+        return max((now - call.timed_out_at for call in list(self._calls.values()) if call.timed_out_at), default=0.0)
+
     def interrupt_all(self) -> None:
         """Interrupt every running handler, because the shutdown timeout has expired."""
         for call in list(self._calls.values()):
@@ -206,7 +211,8 @@ class HandlerWatchdog:
                     self._report_and_interrupt(call, timeout)
 
     def _report_and_interrupt(self, call: _HandlerCall, timeout: float) -> None:
-        already_reported, call.reported = call.reported, True
+        already_reported = call.timed_out_at is not None
+        call.timed_out_at = call.timed_out_at or time.monotonic()
         status = "was interrupted but is still running" if already_reported else "timed out and is being interrupted"
         stack = call.interrupter.format_stack()
         _log.error("consumer %s: the handler %s %s:\n%s", self._consumer, call.name, status, stack)

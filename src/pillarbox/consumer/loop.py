@@ -302,4 +302,5 @@ class ConsumerLoop:
             self._queue.find_problem(),
             self._claimer.problem,
         ]
-        return LoopState(self._monotonic() - self._polled_at, errors, self._queue.buffered(), self._queue.running())
+        buffered, running, overdue = self._queue.buffered(), self._queue.running(), self._watchdog.seconds_overdue()
+        return LoopState(self._monotonic() - self._polled_at, errors, buffered, running, overdue)

@@ -29,7 +29,7 @@ from pillarbox.relay.health import Health
 from pillarbox.telemetry.metrics import ConsumerCollector
 from pillarbox.telemetry.server import ListenAddress, consumer_routes, serve
 
-# How long the consumer may go without polling the broker before it is reported as not ready or not live.
+# How long the consumer's loop, or a handler that has timed out, may be stuck before it is not ready or not live.
 NOT_READY_AFTER_SECONDS: Final = 60.0
 NOT_LIVE_AFTER_SECONDS: Final = 300.0
 
@@ -137,31 +137,33 @@ class LoopState(NamedTuple):
         errors: The current errors of the database, the broker and the schema registry. Empty strings are ignored.
         buffered: The messages that are fetched but not finished.
         running: The messages that are in a handler. The key is different for each attempt.
+        seconds_overdue: The longest time for which a handler has kept running although it was interrupted.
     """
 
     seconds_since_poll: float | None
     errors: Sequence[str]
     buffered: Sequence[IncomingMessage] = ()
     running: Mapping[object, IncomingMessage] = MappingProxyType({})
+    seconds_overdue: float = 0.0
 
 
-def evaluate_health(
-    state: LoopState, now: datetime, *, running: bool, paused: bool, handler_timeout: float | None
-) -> Health:
+def evaluate_health(state: LoopState, now: datetime, *, running: bool, paused: bool) -> Health:
     """Return liveness and readiness. An outage affects only readiness, and a pause affects neither.
 
-    >>> evaluate_health(LoopState(301.0, []), datetime.now(), running=True, paused=False, handler_timeout=None)[:3]
+    >>> evaluate_health(LoopState(301.0, []), datetime.now(), running=True, paused=False)[:3]
     (False, False, ('the consumer has not polled for 301 s',))
     """
-    seconds_since_poll, max_handler_seconds = state.seconds_since_poll or 0.0, 2 * (handler_timeout or 0.0)
+    seconds_since_poll = state.seconds_since_poll or 0.0
     problems = [error for error in state.errors if error]
     if not running:
         problems = ["the consumer is not running"]
     elif state.seconds_since_poll is None and not problems:
         problems = ["the consumer is starting"]
-    elif seconds_since_poll > max(NOT_READY_AFTER_SECONDS, max_handler_seconds):
+    elif seconds_since_poll > NOT_READY_AFTER_SECONDS:
         problems.append(f"the consumer has not polled for {seconds_since_poll:.0f} s")
-    live = running and seconds_since_poll <= max(NOT_LIVE_AFTER_SECONDS, max_handler_seconds)
+    if state.seconds_overdue > NOT_READY_AFTER_SECONDS:
+        problems.append(f"a handler is still running {state.seconds_overdue:.0f} s after it was interrupted")
+    live = running and max(seconds_since_poll, state.seconds_overdue) <= NOT_LIVE_AFTER_SECONDS
     lag = max([0.0, *(event_age(incoming, now) for incoming in state.buffered)])
     details = {"paused": paused, "buffered": len(state.buffered), "lag_seconds": lag}
     return Health(live, not problems, tuple(problems), details)

@@ -223,7 +223,6 @@ class ConsumerRuntime:
             self.settings.clock.now(),
             running=self._run_lock.locked(),
             paused=self.pause_flag.is_set(),
-            handler_timeout=self.settings.handler_timeout,
         )
 
     # Delivery without a broker, for pillarbox.testing
