@@ -41,6 +41,7 @@ class SampledRuntime(MonitoredRuntime, Protocol):
     """The parts of ``ConsumerRuntime`` that a heartbeat describes."""
 
     sources: tuple[str, ...]
+    stop_flag: Flag
     settings: ConsumerSettings
     failures: FailurePolicy
     handlers: HandlerRegistry
@@ -77,6 +78,7 @@ class _Sampler:
 
     def __init__(self, runtime: SampledRuntime, now: float) -> None:
         self._runtime = runtime
+        self._stop_flag = runtime.stop_flag
         self._started_at = self._empty_at = self._healthy_at = now
         self._state = LoopState(None, [])
         self._running_since: dict[object, float] = {}
@@ -125,7 +127,7 @@ class _Sampler:
             event_types=[*runtime.handlers],
             may_skip=_may_skip(runtime.failures),
             uptime=now - self._started_at,
-            stopped=stopped,
+            stopped=stopped and self._stop_flag.is_set(),  # Otherwise an exception ended the run, which is a crash.
             paused=runtime.pause_flag.is_set(),
             problem=sanitize_error(problem),
             problem_seconds=now - self._healthy_at,
