@@ -58,7 +58,7 @@ def async_engine(database: Engine, drivername: str) -> AsyncEngine:
     if url.get_backend_name() == "postgresql":
         # An application's engine. The heartbeat would call the async connection hook of Pillarbox's own from a thread.
         return create_async_engine(url, pool_size=8)
-    return consumer_async_engine(url.render_as_string(hide_password=False), connections=8)
+    return consumer_async_engine(url.render_as_string(hide_password=False))
 
 
 class TestDeliveries(InMemoryBroker, OnAsyncpg, DeliveryConformance):

@@ -129,7 +129,7 @@ class TestParallel(OnDatabaseBroker, ParallelDeliveryConformance):
     @pytest.fixture
     def database(self, postgres_url: str) -> Iterator[Engine]:
         """On SQLite, handlers cannot run at the same time."""
-        engine = consumer_engine(postgres_url, connections=10)
+        engine = consumer_engine(postgres_url)
         install(engine, ["inbox"])
         yield engine
         engine.dispose()

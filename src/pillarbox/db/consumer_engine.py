@@ -7,6 +7,7 @@ query plans. The consumer adds the timeouts of ``network_timeouts``, as it does 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from sqlalchemy import URL, Engine, create_engine
@@ -37,24 +38,19 @@ _CONNECT_ARGS: Final[Mapping[str, Mapping[str, Any]]] = {
 }
 
 
-def consumer_engine(url: str, *, connections: int = 1) -> Engine:
+def consumer_engine(url: str) -> Engine:
     """Create an engine without connecting.
 
-    The pool keeps ``connections`` connections. It allows one more, in case a handler opens its own connection.
     A URL without a driver uses PyMySQL or psycopg.
 
     Raises:
         InvalidUrlError: The URL is invalid (PB-002).
         MissingDependencyError: The driver is not installed (PB-003).
     """
-
-    def create_sqlite(parsed_url: URL) -> Engine:
-        return sqlite_engine(parsed_url, pool_size=max(4, connections + 1))
-
-    return _create(url, create_sqlite, create_engine, connections)
+    return _create(url, partial(sqlite_engine, pool_size=4), create_engine)
 
 
-def consumer_async_engine(url: str, *, connections: int = 1) -> AsyncEngine:
+def consumer_async_engine(url: str) -> AsyncEngine:
     """Create the async equivalent of ``consumer_engine``."""
 
     def create_sqlite(parsed_url: URL) -> AsyncEngine:
@@ -62,19 +58,17 @@ def consumer_async_engine(url: str, *, connections: int = 1) -> AsyncEngine:
         use_explicit_begin(engine.sync_engine)
         return engine
 
-    return _create(url, create_sqlite, create_async_engine, connections)
+    return _create(url, create_sqlite, create_async_engine)
 
 
-def _create(url: str, create_sqlite: Callable[[URL], E], create: Callable[..., E], connections: int) -> E:
+def _create(url: str, create_sqlite: Callable[[URL], E], create: Callable[..., E]) -> E:
     parsed = with_default_driver(url)
     try:
         if parsed.get_backend_name() == "sqlite":
             return create_sqlite(parsed)
         defaults = _CONNECT_ARGS.get(parsed.get_driver_name(), {})
         connect_args = {name: value for name, value in defaults.items() if name not in parsed.query}
-        engine = create(
-            parsed, connect_args=connect_args, pool_size=connections, max_overflow=1, pool_timeout=10, pool_recycle=280
-        )
+        engine = create(parsed, connect_args=connect_args)
     except (ArgumentError, ImportError) as error:
         raise translate_error(error, url) from error
     sync_engine = engine if isinstance(engine, Engine) else engine.sync_engine

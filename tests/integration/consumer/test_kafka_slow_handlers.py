@@ -68,7 +68,7 @@ print(json.dumps(consumer.stats.as_dict()))
 def harness(
     kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic, postgres_url: str
 ) -> Iterator[ConsumerHarness]:
-    engine = consumer_engine(postgres_url, connections=4)
+    engine = consumer_engine(postgres_url)
     install(engine, ["inbox"])
     under_test = Kafka(kafka_url, kafka_admin, make_topic)
     yield ConsumerHarness(under_test, engine)

@@ -28,7 +28,7 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 @pytest.fixture
 def harness(database: Engine) -> AsyncConsumerHarness:
     url = database.url.set(drivername="postgresql+asyncpg").render_as_string(hide_password=False)
-    return AsyncConsumerHarness(InMemory(), database, consumer_async_engine(url, connections=2))
+    return AsyncConsumerHarness(InMemory(), database, consumer_async_engine(url))
 
 
 def make_consumer(harness: AsyncConsumerHarness, shutdown_timeout: float = 10.0) -> Consumer:

@@ -26,7 +26,7 @@ def under_test(request: pytest.FixtureRequest) -> Iterator[Rabbit | Nats]:
 
 
 def test_prefetch_follows_the_batch_size(under_test: Rabbit | Nats, postgres_url: str) -> None:
-    engine = consumer_engine(postgres_url, connections=3)
+    engine = consumer_engine(postgres_url)
     install(engine, ["inbox"])
     harness, proceed = ConsumerHarness(under_test, engine), threading.Event()
     consumer = harness.consumer(batch=500, workers=2)
