@@ -13,7 +13,7 @@ from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
 from sqlalchemy import make_url, text
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, ConsumerSettings, Received
+from pillarbox import Consumer, ConsumerSettings, FailurePolicy, Received, RetryPolicy
 from pillarbox.ops.diagnose import runbook
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
@@ -60,6 +60,16 @@ class Deployment:
         missing = until_applied - len(self.applied_by_key())
         with consumer.start() as running:
             running.wait_until(lambda: running.stats.applied >= missing, 40)
+
+    def park(self, count: int) -> None:
+        """Acknowledge this many messages with a handler that always fails."""
+        failures = FailurePolicy(retry=RetryPolicy(base=0.5, cap=0.5, max_attempts=1_000))
+        consumer = Consumer(
+            self.name, database=self.shop.database, broker=self.shop.broker, sources=[self.source], failures=failures
+        )
+        consumer.on("order.created", atomic=True)(lambda event: 1 / 0)
+        with consumer.start() as running:
+            running.wait_until(lambda: running.stats.acknowledged >= count, 40)
 
     def applied_by_key(self) -> list[object]:
         return [event_id for (event_id,) in self.shop.rows("SELECT event_id FROM applied ORDER BY n, seq")]
@@ -111,6 +121,27 @@ def test_after_a_restore_the_acknowledged_events_are_applied_in_order(deployment
     deployment.copy_database(restore=True)
     deployment.requeue_as_in("restore")
     added += deployment.add(1)
+    deployment.publish()
+    deployment.consume(len(added))
+    assert deployment.applied_by_key() == by_key(added)
+
+
+@pytest.mark.parametrize("deployment", ["redis"], indirect=True)
+def test_after_a_restore_the_lost_parked_events_follow_the_restored_ones(deployment: Deployment) -> None:
+    added = deployment.add(1)
+    deployment.publish()
+    deployment.consume(KEYS)
+    added += deployment.add(1)  # parked at the time of the backup
+    deployment.publish()
+    deployment.park(KEYS)
+    added += deployment.add(1)  # parked after the backup
+    deployment.publish()
+    deployment.copy_database(restore=False)
+    deployment.park(KEYS)
+
+    deployment.copy_database(restore=True)
+    assert deployment.shop.rows("SELECT COUNT(*) FROM inbox_parked") == [(KEYS,)]
+    deployment.requeue_as_in("restore")
     deployment.publish()
     deployment.consume(len(added))
     assert deployment.applied_by_key() == by_key(added)

@@ -56,6 +56,7 @@ def assert_recovers_after_kill(
     """
     with harness.database.begin() as connection:
         connection.execute(text("DELETE FROM inbox_event"))
+        connection.execute(text("DELETE FROM inbox_consumer"))  # Earlier tests' kills would look like a crash loop.
     sent = [harness.message(n, key=f"k{n % 7}") for n in range(EVENTS)]
     harness.send(*sent)
     script.run_until_killed_at(point)

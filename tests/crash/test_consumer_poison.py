@@ -5,16 +5,17 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 from confluent_kafka.admin import AdminClient
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine
 
-from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
+from pillarbox.consumer.poison_detection import RESTARTS_BEFORE_DETECTION, is_crash_loop
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Crash, crash_at
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import Rabbit
@@ -40,17 +41,26 @@ def harness(engine: Engine, rabbitmq_url: str) -> Iterator[ConsumerHarness]:
 
 @contextmanager
 def supervised(
-    harness: ConsumerHarness, log: Path, poison: list[str], lifetime: float = 0, **options: Any
+    harness: ConsumerHarness,
+    log: Path,
+    *,
+    poison: Sequence[str] = (),
+    slow: Sequence[str] = (),
+    lifetimes: Sequence[float] = (0,),
+    atomic: bool = True,
+    **options: Any,
 ) -> Iterator[None]:
+    """Keep restarting a consumer. Its processes take their ``lifetimes`` in turn, and 0 is unlimited."""
     database = harness.database.url.render_as_string(hide_password=False)
-    arguments = {
-        "name": "stock",
-        "database": database,
-        "broker": harness.under_test.broker,
-        "sources": [harness.source],
+    arguments = {"database": database, "broker": harness.under_test.broker, "sources": [harness.source], "lease": 0.5}
+    config = {
+        "arguments": arguments | options,
+        "poison": poison,
+        "slow": slow,
+        "lifetimes": lifetimes,
+        "atomic": atomic,
     }
-    config = json.dumps({"arguments": arguments | options, "poison": poison, "lifetime": lifetime})
-    command = [sys.executable, "-m", "tests.crash.poisoned_consumer", config]
+    command = [sys.executable, "-m", "tests.crash.poisoned_consumer", json.dumps(config)]
     with log.open("w") as out, subprocess.Popen(command, stdout=out, stderr=out, process_group=0) as process:
         try:
             yield
@@ -59,30 +69,44 @@ def supervised(
             print(log.read_text())
 
 
-def dead_letter_ids(harness: ConsumerHarness) -> set[str]:
-    with harness.database.connect() as connection:
-        return set(connection.scalars(text("SELECT event_id FROM inbox_effect WHERE state = 'dead'")))
-
-
 def assert_only_poison_events_are_dead_lettered(
-    harness: ConsumerHarness, folder: Path, indexes: list[int], **options: Any
+    harness: ConsumerHarness, folder: Path, indexes: list[int], *, atomic: bool = True, **options: Any
 ) -> None:
+    """The dead letters hold their keys. After they are discarded, all other events are applied in order."""
     sent = [harness.message(n, key=f"k{n % 4}") for n in range(30)]
-    poison, name = [sent[index].event_id for index in indexes], unique("stock")
+    poison, consumer = [sent[index].event_id for index in indexes], harness.consumer(unique("stock"))
+    held = {message.event_id for index in indexes for message in sent[index + 4 :: 4]}
     harness.send(*sent)
-    with supervised(harness, folder / "log", poison, name=name, **options):
-        wait_until(lambda: len(harness.effects()) + len(poison) >= len(sent), 300)
-    assert sorted(harness.effects() + poison) == sorted(message.event_id for message in sent)
-    assert dead_letter_ids(harness) == set(poison)
-    letters = harness.under_test.dead_letters(f"{harness.source}.{name}.dead", len(poison))
-    assert len(letters) >= len(poison)
-    assert all("crash-loop" in str(message.headers) for message in letters)
+
+    def is_idle() -> bool:
+        stored = harness.inbox_count(consumer) + len(harness.parked(consumer))
+        return stored == len(sent) and not harness.hold_due_at(consumer)
+
+    with supervised(harness, folder / "log", poison=poison, atomic=atomic, name=consumer.name, **options):
+        wait_until(lambda: harness.dead_letters(consumer) and is_idle(), 300)
+        letters = harness.dead_letters(consumer)
+        assert {letter.event_id for letter in letters} == set(poison)
+        assert all("crash-loop" in letter.error for letter in letters)
+        assert {row.event_id for row in harness.parked(consumer, "HELD")} == held
+        harness.act(consumer, "discard", *poison)
+        wait_until(lambda: not harness.parked(consumer))
+    effects = harness.effects() if atomic else list(dict.fromkeys(harness.effects()))
+    keys = {message.event_id: str(message.key) for message in sent if message.event_id not in poison}
+    assert sorted(effects, key=keys.__getitem__) == sorted(keys, key=keys.__getitem__)
 
 
 def test_poison_event_is_isolated_among_batches_and_workers_and_other_events_are_applied(
     harness: ConsumerHarness, tmp_path: Path
 ) -> None:
     assert_only_poison_events_are_dead_lettered(harness, tmp_path, [9], batch=5, workers=3)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("atomic", [True, False], ids=["in a transaction", "without a transaction"])
+def test_only_the_poison_event_is_blamed_if_processes_also_crash_for_other_reasons(
+    harness: ConsumerHarness, tmp_path: Path, atomic: bool
+) -> None:
+    assert_only_poison_events_are_dead_lettered(harness, tmp_path, [9], atomic=atomic, lifetimes=[0.1, 0.7, 0])
 
 
 @pytest.mark.long
@@ -101,14 +125,30 @@ def test_poison_event_is_isolated_on_kafka_which_has_no_redelivery_flag(
     assert_only_poison_events_are_dead_lettered(ConsumerHarness(kafka, engine), tmp_path, [9], broker_options=options)
 
 
-def test_slow_event_is_not_blamed_for_external_kills(harness: ConsumerHarness, tmp_path: Path) -> None:
-    slow, log = harness.message(1), tmp_path / "log"
+@pytest.mark.long
+@pytest.mark.parametrize("atomic", [True, False], ids=["in a transaction", "without a transaction"])
+def test_slow_event_is_not_blamed_for_external_kills(harness: ConsumerHarness, tmp_path: Path, atomic: bool) -> None:
+    """No process runs for the four leases that are required before the event's last run."""
+    slow, log, consumer = harness.message(1), tmp_path / "log", harness.consumer(unique("stock"))
     harness.send(slow)
-    with supervised(harness, log, [slow.event_id], lifetime=0.7):
-        wait_until(
-            lambda: log.read_text().count("trying it in isolation") >= 2 and log.read_text().count("ended with") > 10,
-            300,
-        )
-    with supervised(harness, log, []):
-        wait_until(lambda: harness.effects() == [slow.event_id])
-    assert not dead_letter_ids(harness)
+    with supervised(harness, log, slow=[slow.event_id], lifetimes=[1.5], atomic=atomic, name=consumer.name, lease=1):
+        wait_until(lambda: log.read_text().partition("trying it in isolation")[2].count("ended with") > 7, 300)
+    with supervised(harness, log, name=consumer.name):
+        wait_until(lambda: harness.effects() or harness.dead_letters(consumer))
+    assert harness.effects() == [slow.event_id]
+
+
+def test_runs_that_end_with_an_exception_count_as_a_crash_loop(harness: ConsumerHarness) -> None:
+    """A supervisor restarts a process that has raised MemoryError, as it does one that was killed."""
+    consumer = harness.recording_consumer(unique("stock"))
+    for _ in range(RESTARTS_BEFORE_DETECTION + 1):
+        with consumer.start():
+            pass
+    with harness.database.connect() as connection:
+        assert not is_crash_loop(connection, consumer.name)
+    harness.send(harness.message())
+    for _ in range(RESTARTS_BEFORE_DETECTION + 1):
+        with crash_at("consumer.received"), pytest.raises(Crash):
+            consumer.run()
+    with harness.database.connect() as connection:
+        assert is_crash_loop(connection, consumer.name)

@@ -1,6 +1,7 @@
 """Consumers during database failures.
 
-An outage does not count as an attempt, no event is applied twice, and the consumer recovers without a restart.
+A run that does not commit counts as an attempt, unless an outage, a shutdown or another event was the cause. No event
+is applied twice, and the consumer recovers without a restart.
 """
 
 import threading
@@ -26,6 +27,8 @@ from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, crash_at, write_effect
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
+from tests.deadlines import FOREVER
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.matrix("each_case")
 
@@ -73,6 +76,14 @@ def write_and_swallow(session: Session, event_id: str, note: str) -> None:
         write_effect(session, event_id, note)
 
 
+def end_connection(direct: Engine, session: Session) -> None:
+    """Make the server end one session, as it does after an idle timeout. The database stays available."""
+    is_mysql = direct.dialect.name == "mysql"
+    session_id = session.scalar(text("SELECT CONNECTION_ID()" if is_mysql else "SELECT pg_backend_pid()"))
+    with direct.connect() as admin:
+        admin.execute(text(f"KILL {session_id}" if is_mysql else f"SELECT pg_terminate_backend({session_id}, 30000)"))
+
+
 @pytest.fixture(autouse=True)
 def _short_outage_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pillarbox.retry.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31))
@@ -85,46 +96,57 @@ def test_outage_between_events_does_not_count_as_an_attempt(proxied: ProxiedData
         running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
         proxied.proxy.refuse()
         proxied.harness.send(proxied.harness.message(2), proxied.harness.message(3))
-        running.wait_until(lambda: consumer.stats.database_unavailable > 3, WAIT)
+        running.wait_until(lambda: consumer.stats.database_unavailable > 1, WAIT)
         proxied.proxy.heal()
-        running.wait_until(lambda: consumer.stats.acknowledged == 3, WAIT)
+        proxied.harness.wait_until_finished(running, consumer, 3)
     assert proxied.harness.notes() == ["1", "2", "3"]
     assert (consumer.stats.retried, consumer.stats.dead) == (0, 0)
 
 
-def test_connection_lost_during_a_handler_does_not_count_as_an_attempt(proxied: ProxiedDatabase) -> None:
+@pytest.mark.parametrize("atomic", [True, False], ids=["in a transaction", "without a transaction"])
+def test_outage_during_a_handler_does_not_count_as_an_attempt(proxied: ProxiedDatabase, atomic: bool) -> None:
     consumer = proxied.harness.consumer(database=proxied.engine, retry=RetryPolicy(max_attempts=1))
     attempts = list[int]()
 
-    @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         attempts.append(1)
         if len(attempts) == 1:
-            proxied.proxy.cut()
-        write_effect(session, event.id)
-
-    proxied.harness.send(proxied.harness.message())
-    with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-    assert (len(attempts), len(proxied.harness.effects()), consumer.stats.dead) == (2, 1, 0)
-    assert consumer.stats.database_unavailable >= 1
-
-
-def test_the_reported_outage_does_not_quote_the_values_that_a_handler_wrote(proxied: ProxiedDatabase) -> None:
-    consumer, reports = proxied.harness.consumer(database=proxied.engine), list[str]()
-
-    @consumer.on("thing.happened")
-    def handle(event: Received[Thing], session: Session) -> None:
-        reports.append(str(consumer.health()))
-        if len(reports) == 1:
-            proxied.proxy.cut()
+            proxied.proxy.refuse()
         write_effect(session, event.id, "ann@example.org")
 
+    def handle_with_own_session(event: Received[Thing]) -> None:
+        with Session(proxied.engine) as session, session.begin():
+            handle(event, session)
+
+    consumer.on("thing.happened")(handle if atomic else handle_with_own_session)
     proxied.harness.send(proxied.harness.message())
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-    assert "Error" in reports[1]
-    assert "ann@example.org" not in reports[1]
+        running.wait_until(lambda: attempts and consumer.health().problems, WAIT)
+        assert "ann@example.org" not in str(consumer.health()), "health checks must not quote a handler's values"
+        proxied.proxy.heal()
+        proxied.harness.wait_until_finished(running, consumer, 1)
+    assert (len(attempts), len(proxied.harness.effects())) == (2, 1)
+    assert (consumer.stats.retried, consumer.stats.dead) == (0, 0)
+
+
+@pytest.mark.parametrize("atomic", [True, False], ids=["in a transaction", "without a transaction"])
+def test_interruption_by_a_shutdown_does_not_count_as_an_attempt(direct: Engine, atomic: bool) -> None:
+    harness, entered = ConsumerHarness(InMemory(), direct), threading.Event()
+    stopping = harness.consumer(shutdown_timeout=0.1, lease=FOREVER, retry=RetryPolicy(max_attempts=1))
+
+    @stopping.on("thing.happened", atomic=atomic)
+    def hang(event: Received[Thing]) -> None:
+        entered.set()
+        wait_until(lambda: False, FOREVER)
+
+    harness.send(harness.message())
+    with stopping.start() as running:
+        assert entered.wait(WAIT)
+        with pytest.raises(TimeoutError):
+            running.stop()
+    assert [row.attempts for row in harness.parked(stopping)] == ([] if atomic else [0])
+    with harness.recording_consumer(stopping.name).start() as running:
+        running.wait_until(lambda: running.stats.applied == 1, WAIT)
 
 
 @pytest.mark.parametrize(("mysql", "postgres"), [(1290, "25006"), (1114, "53100")], ids=["read-only", "full"])
@@ -148,44 +170,45 @@ def test_server_that_rejects_writes_during_a_handler_does_not_count_as_an_attemp
 
     proxied.harness.send(proxied.harness.message())
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+        proxied.harness.wait_until_finished(running, consumer, 1)
     assert (len(attempts), len(proxied.harness.effects()), consumer.stats.dead) == (2, 1, 0)
 
 
 @pytest.mark.parametrize("write", [write_effect, write_and_swallow])
-def test_event_is_dead_lettered_if_its_handler_always_loses_the_connection(
-    proxied: ProxiedDatabase, write: Callable[[Session, str, str], None]
+@pytest.mark.parametrize("batch", [1, 3])
+def test_connection_that_ends_before_the_commit_counts_as_an_attempt_of_only_that_event(
+    direct: Engine, write: Callable[[Session, str, str], None], batch: int
 ) -> None:
-    """For example, a statement above the server's packet limit closes the connection every time.
-
-    Such an event must not block later events forever.
-    """
-    consumer = proxied.harness.consumer(database=proxied.engine)
+    """For example, a handler that is idle for too long loses its connection every time. It must not repeat forever."""
+    harness, attempts = ConsumerHarness(InMemory(), direct), list[tuple[int, int]]()
+    consumer = harness.consumer(batch=batch)
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
+        attempts.append((event.payload.n, event.attempt))
         if event.payload.n == 1:
-            proxied.proxy.cut()
+            end_connection(direct, session)
         write(session, event.id, str(event.payload.n))
 
-    proxied.harness.send(proxied.harness.message(1), proxied.harness.message(2))
+    harness.send(*[harness.message(n, key=f"k{n}") for n in range(3)])
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
-    assert proxied.harness.notes() == ["2"]
-    assert (consumer.stats.dead, consumer.stats.retried) == (1, 0)
-    # The count is higher if the server keeps the inbox record locked for a moment after the connection is cut.
-    assert consumer.stats.database_unavailable >= 9
+        harness.wait_until_finished(running, consumer, 3)
+    assert sorted(harness.notes()) == ["0", "2"]
+    assert [dead.attempts for dead in harness.dead_letters(consumer)] == [3]
+    # A failed batch does not show which event was the cause, so that run is not counted.
+    assert [attempt for n, attempt in attempts if n == 1] == ([1, 2, 3] if batch == 1 else [1, 1, 2, 3])
+    assert {attempt for n, attempt in attempts if n != 1} == {1}
 
 
 @pytest.mark.parametrize("write", [write_effect, write_and_swallow])
-def test_postgresql_connection_stuck_in_a_statement_does_not_count_as_an_attempt(
+def test_postgresql_connection_stuck_in_a_statement_is_replaced(
     postgres_url: str, write: Callable[[Session, str, str], None]
 ) -> None:
     """If a connection breaks while psycopg sends a statement, libpq can go on reporting it as busy, not as closed."""
     engine = consumer_engine(postgres_url)
     install(engine, ["inbox"])
     harness = ConsumerHarness(InMemory(), engine)
-    consumer, attempts = harness.consumer(retry=RetryPolicy(max_attempts=1)), list[int]()
+    consumer, attempts = harness.consumer(retry=RetryPolicy(base=0.01, max_attempts=2)), list[int]()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -196,7 +219,7 @@ def test_postgresql_connection_stuck_in_a_statement_does_not_count_as_an_attempt
 
     harness.send(harness.message())
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+        harness.wait_until_finished(running, consumer, 1)
     assert (harness.notes(), consumer.stats.dead) == (["written"], 0)
     engine.dispose()
 
@@ -225,7 +248,7 @@ def test_transaction_rolled_back_by_the_server_is_never_counted_as_applied(
 
     proxied.harness.send(proxied.harness.message())
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+        proxied.harness.wait_until_finished(running, consumer, 1)
     assert proxied.harness.notes() == ["first", "second"]
     assert proxied.harness.inbox_count(consumer) == consumer.stats.applied == 1
 
@@ -240,8 +263,8 @@ def test_commit_with_a_lost_reply_is_detected_through_the_inbox_record(proxied: 
         return False
 
     with crash_at("consumer.after-handler", when=drop_commit_reply), consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-    assert (consumer.stats.applied, consumer.stats.duplicates, consumer.stats.database_unavailable) == (0, 1, 1)
+        proxied.harness.wait_until_finished(running, consumer, 1)
+    assert (consumer.stats.applied, consumer.stats.duplicates, consumer.stats.dead) == (0, 1, 0)
     assert len(proxied.harness.effects()) == 1
 
 
@@ -273,8 +296,9 @@ def test_two_copies_of_one_event_never_run_their_handlers_at_the_same_time(proxi
     with first.start() as running, second.start():
         proxied.harness.send(message, message)
         running.wait_until(lambda: first.stats.acknowledged + second.stats.acknowledged == 2, WAIT)
+        running.wait_until(lambda: not proxied.harness.parked(first), WAIT)
     assert mails == proxied.harness.effects() == [message.event_id]
-    assert first.stats.duplicates + second.stats.duplicates == 1
+    assert first.stats.applied + second.stats.applied == 1
 
 
 def test_a_duplicate_leaves_the_connection_usable(proxied: ProxiedDatabase) -> None:
@@ -283,24 +307,24 @@ def test_a_duplicate_leaves_the_connection_usable(proxied: ProxiedDatabase) -> N
     message = proxied.harness.message(1)
     proxied.harness.send(message, message, proxied.harness.message(2))
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 3, WAIT)
+        proxied.harness.wait_until_finished(running, consumer, 3)
     assert proxied.harness.notes() == ["1", "2"]
     assert (consumer.stats.database_unavailable, consumer.stats.dead) == (0, 0)
 
 
 @pytest.mark.matrix("each_case_and_database")
-def test_deadlock_is_retried(proxied: ProxiedDatabase) -> None:
+def test_deadlock_is_retried_without_counting_an_attempt(proxied: ProxiedDatabase) -> None:
     """The server rolls back the deadlock victim, and its next attempt succeeds."""
     harness = proxied.harness
-    message, other = harness.message(1), harness.message(2)
     with harness.database.begin() as connection:
         insert_effect_row(connection, "row-a")
         insert_effect_row(connection, "row-b")
     consumers, barrier = [harness.consumer("a"), harness.consumer("b")], threading.Barrier(2)
-    first_try = {"a": True, "b": True}
+    first_try, runs = {"a": True, "b": True}, list[str]()
 
     def update_both(name: str, order: tuple[str, str]) -> Any:
         def handle(event: Received[Thing], session: Session) -> None:
+            runs.append(name)
             session.connection().exec_driver_sql(
                 f"UPDATE conformance_effect SET note = '{name}' WHERE event_id = '{order[0]}'"
             )
@@ -316,10 +340,10 @@ def test_deadlock_is_retried(proxied: ProxiedDatabase) -> None:
     consumers[0].on("thing.happened")(update_both("a", ("row-a", "row-b")))
     consumers[1].on("thing.happened")(update_both("b", ("row-b", "row-a")))
     with consumers[0].start() as running, consumers[1].start():
-        harness.send(message, other._replace(event_id=message.event_id))
+        harness.send(harness.message())
         running.wait_until(lambda: sum(consumer.stats.applied for consumer in consumers) >= 2, 20)
-    assert sum(consumer.stats.retried for consumer in consumers) >= 1
-    assert sum(consumer.stats.dead for consumer in consumers) == 0
+    assert len(runs) > 2
+    assert sum(consumer.stats.retried + consumer.stats.dead for consumer in consumers) == 0
 
 
 def insert_effect_row(connection: Any, name: str) -> None:
@@ -371,9 +395,9 @@ def test_handler_that_ends_the_transaction_does_not_affect_the_rest_of_its_batch
         elif event.payload.n == 1:
             session.execute(text(statement))
 
-    harness.send(*[harness.message(n) for n in range(3)])
+    harness.send(*[harness.message(n, key=f"k{n}") for n in range(3)])
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 3, WAIT)
+        harness.wait_until_finished(running, consumer, 3)
     assert (sorted(harness.notes()), harness.inbox_count(consumer), len(harness.dead_letters(consumer))) == (
         ["0", "2"],
         2,
@@ -394,11 +418,11 @@ def test_commit_that_cannot_be_intercepted_is_detected(direct: Engine) -> None:
 
     harness.send(harness.message())
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+        harness.wait_until_finished(running, consumer, 1)
     (dead,) = harness.dead_letters(consumer)
-    assert "PB-043" in dead.headers["deadLetterReason"]
-    assert "may have been committed" in dead.headers["deadLetterReason"]
-    assert (dead.headers["deadLetterAttempts"], harness.notes(), harness.inbox_count(consumer)) == ("1", ["before"], 0)
+    assert "PB-043" in dead.error
+    assert "may have been committed" in dead.error
+    assert (dead.attempts, harness.notes(), harness.inbox_count(consumer)) == (1, ["before"], 0)
 
 
 def test_autocommit_engine_is_used_transactionally_or_rejected(direct: Engine, sqlite_url: str) -> None:
@@ -427,23 +451,26 @@ def _ignore(event: Received[Thing]) -> None: ...
 
 
 @pytest.mark.parametrize("batch", [1, 8])
-def test_event_locked_by_a_frozen_process_blocks_no_other_event(
+def test_event_locked_by_a_frozen_process_delays_only_its_key(
     proxied: ProxiedDatabase, direct: Engine, batch: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The frozen transaction locks an inbox record. The healthy consumer's only worker must not wait for it."""
     if batch > 1 and direct.dialect.name == "mysql":
         pytest.skip("on MySQL, a batch waits until innodb_lock_wait_timeout expires")
-    consumer = proxied.harness.recording_consumer(workers=1, batch=batch)
+    consumer = proxied.harness.recording_consumer(workers=1, batch=batch, retry=RetryPolicy(max_attempts=1))
     messages = [proxied.harness.message(n, key=str(n)) for n in range(1, 9)]
+    messages.append(proxied.harness.message(9, key="3"))
     with direct.connect() as frozen:
         insert_record(frozen, consumer.name, messages[2].event_id)
         proxied.harness.send(*messages)
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.applied == 7, WAIT)
-            running.wait_until(lambda: "is delayed because its inbox record is locked by" in caplog.text, WAIT)
+            running.wait_until(lambda: consumer.stats.acknowledged == 9, WAIT)
+            assert "Its inbox record is locked by" in caplog.text
+            assert sorted(proxied.harness.notes()) == [*"1245678"]
             frozen.rollback()
-            running.wait_until(lambda: consumer.stats.acknowledged == 8, WAIT)
-    assert (consumer.stats.applied, consumer.stats.dead, consumer.stats.retried) == (8, 0, 0)
+            proxied.harness.wait_until_finished(running, consumer, 9)
+    assert proxied.harness.notes()[7:] == ["3", "9"]
+    assert (consumer.stats.applied, consumer.stats.dead, consumer.stats.retried) == (9, 0, 0)
 
 
 def test_the_server_ends_the_transaction_of_a_frozen_consumer(direct: Engine, monkeypatch: pytest.MonkeyPatch) -> None:

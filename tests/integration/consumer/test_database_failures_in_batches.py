@@ -20,13 +20,15 @@ proxied = test_database_trouble.proxied
 _short_outage_backoff = test_database_trouble._short_outage_backoff
 
 
-def test_pooled_connection_that_broke_before_its_first_use_is_treated_as_an_outage(proxied: ProxiedDatabase) -> None:
+def test_connection_that_broke_while_it_was_idle_counts_no_attempt(proxied: ProxiedDatabase) -> None:
     consumer = proxied.consumer(retry=RetryPolicy(max_attempts=1))
     with consumer.start() as running:
-        proxied.proxy.cut()  # breaks the pooled connection that checked the tables at startup
         proxied.harness.send(proxied.harness.message(1))
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
-    assert (proxied.harness.notes(), consumer.stats.dead) == (["1"], 0)
+        proxied.harness.wait_until_finished(running, consumer, 1)
+        proxied.proxy.cut()
+        proxied.harness.send(proxied.harness.message(2))
+        proxied.harness.wait_until_finished(running, consumer, 2)
+    assert (proxied.harness.notes(), consumer.stats.dead) == (["1", "2"], 0)
 
 
 def test_outage_during_a_batch_counts_no_attempt_and_applies_each_event_once(proxied: ProxiedDatabase) -> None:
@@ -44,9 +46,25 @@ def test_outage_during_a_batch_counts_no_attempt_and_applies_each_event_once(pro
 
     proxied.harness.send(*[proxied.harness.message(n, key=f"k{n % 3}") for n in range(12)])
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 12, 20)
+        proxied.harness.wait_until_finished(running, consumer, 12)
     assert sorted(map(int, proxied.harness.notes())) == list(range(12))
     assert (proxied.harness.inbox_count(consumer), consumer.stats.dead, consumer.stats.applied) == (12, 0, 12)
+
+
+def test_failure_of_another_event_in_the_batch_does_not_count_as_an_attempt(proxied: ProxiedDatabase) -> None:
+    harness = proxied.harness
+    consumer = harness.consumer(batch=5, retry=RetryPolicy(max_attempts=1))
+
+    @consumer.on("thing.happened")
+    def handle(event: Received[Thing], session: Session) -> None:
+        write_effect(session, event.id, str(event.payload.n))
+        if event.payload.n == 2:
+            session.execute(text("SELECT nothing FROM no_such_table"))
+
+    harness.send(*[harness.message(n, key=f"k{n}") for n in range(5)])
+    with consumer.start() as running:
+        harness.wait_until_finished(running, consumer, 5)
+    assert (sorted(harness.notes()), consumer.stats.batches_split, consumer.stats.dead) == ([*"0134"], 1, 1)
 
 
 def test_batch_commit_with_a_lost_reply_is_detected_through_the_inbox_records(proxied: ProxiedDatabase) -> None:
@@ -59,8 +77,8 @@ def test_batch_commit_with_a_lost_reply_is_detected_through_the_inbox_records(pr
         return False
 
     with crash_at("consumer.after-handler", when=drop_commit_reply), consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 6, 20)
-    assert (consumer.stats.applied, consumer.stats.duplicates, consumer.stats.database_unavailable) == (0, 6, 1)
+        proxied.harness.wait_until_finished(running, consumer, 6)
+    assert (consumer.stats.applied, consumer.stats.duplicates, consumer.stats.dead) == (0, 6, 0)
     assert proxied.harness.notes() == [str(n) for n in range(6)]
 
 
@@ -71,9 +89,9 @@ def test_hundred_deliveries_of_one_event_have_one_effect(proxied: ProxiedDatabas
     proxied.harness.send(*[message] * 100)
     with members[0].start() as running, members[1].start():
         running.wait_until(lambda: sum(member.stats.acknowledged for member in members) == 100, 60)
+        running.wait_until(lambda: not proxied.harness.parked(members[0]), WAIT)
     assert proxied.harness.effects() == [message.event_id]
     assert sum(member.stats.applied for member in members) == 1
-    assert sum(member.stats.duplicates for member in members) == 99
     assert sum(member.stats.dead for member in members) == 0
 
 
@@ -97,7 +115,7 @@ def test_consumers_with_one_name_and_different_databases_split_the_events(
 @pytest.mark.parametrize("batch", [1, 10])
 @pytest.mark.matrix("each_case_and_database")
 def test_deadlock_between_workers_retries_the_whole_transaction(proxied: ProxiedDatabase, batch: int) -> None:
-    harness = proxied.harness
+    harness, runs = proxied.harness, list[str]()
     consumer, barrier, first_try = (
         harness.consumer(workers=2, batch=batch),
         threading.Barrier(2),
@@ -109,7 +127,7 @@ def test_deadlock_between_workers_retries_the_whole_transaction(proxied: Proxied
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
-        key = str(event.key)
+        runs.append(key := str(event.key))
         order = ["row-a", "row-b"] if key == "a" else ["row-b", "row-a"]
         write_effect(session, event.id, key)
         update = text("UPDATE conformance_effect SET note = :key WHERE event_id = :row")
@@ -123,8 +141,8 @@ def test_deadlock_between_workers_retries_the_whole_transaction(proxied: Proxied
         harness.send(harness.message(1, key="a"))
         running.wait_until(lambda: not first_try["a"], WAIT)
         harness.send(harness.message(2, key="b"))
-        running.wait_until(lambda: consumer.stats.acknowledged == 2, 30)
+        proxied.harness.wait_until_finished(running, consumer, 2)
     assert sorted(note for note in harness.notes() if note in ("a", "b")) != []
     assert (len(harness.effects()), harness.inbox_count(consumer)) == (4, 2)
-    assert consumer.stats.retried >= 1
-    assert consumer.stats.dead == 0
+    assert len(runs) > 2
+    assert (consumer.stats.retried, consumer.stats.dead) == (0, 0)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
+from typing import Any
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import Engine, Row, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
@@ -13,10 +14,16 @@ from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.inbox import EffectInDoubtError, EffectPendingError, EffectRefusedError, Effects, Lookup, idempotency_key
+from pillarbox.inbox.parking import Operator, act
 from pillarbox.ops.effects import Decision, resolve
 
 WAIT = 30.0
 HEADERS = {"id": "e-1", "eventType": "order.placed", "occurredAt": "2026-01-01T00:00:00Z"}
+
+
+def read_dead_letter(engine: Engine) -> Row[Any]:
+    with engine.connect() as connection:
+        return connection.execute(text("SELECT error, attempts FROM inbox_parked WHERE state = 'DEAD'")).one()
 
 
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
@@ -43,13 +50,13 @@ def test_effect_in_doubt_is_dead_lettered_and_its_replay_uses_the_recorded_resol
     broker.publish("orders", b"{}", HEADERS)
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 1, WAIT)
-        (letter,) = broker.records("orders.billing.dead")
-        assert "PB-044" in letter.headers["deadLetterReason"]
-        assert letter.headers["deadLetterAttempts"] == "2", "one call that timed out, and one attempt that made no call"
+        letter = read_dead_letter(engine)
+        assert "PB-044" in letter.error
+        assert letter.attempts == 2, "one call that timed out, and one attempt that made no call"
         key = idempotency_key("billing", "e-1", "charge")
         with engine.begin() as connection:
             resolve(connection, key, Decision("done", "anna", "the provider has the charge", '{"id": 7}'))
-        broker.publish("orders", letter.body, HEADERS)
+            act(connection, "billing", ["e-1"], "replay", Operator("anna", ""))
         running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
     assert called == [key]
     with engine.connect() as connection:
@@ -74,9 +81,9 @@ def test_refused_effect_is_dead_lettered_without_retries(database_url: str) -> N
     broker.publish("orders", b"{}", HEADERS)
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 1, WAIT)
-    (letter,) = broker.records("orders.billing.dead")
-    assert letter.headers["deadLetterAttempts"] == "1"
-    assert "card declined" in letter.headers["deadLetterReason"]
+    letter = read_dead_letter(engine)
+    assert letter.attempts == 1
+    assert "card declined" in letter.error
     engine.dispose()
 
 

@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Received
-from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 
@@ -56,7 +56,7 @@ def test_handler_receives_the_session_class_of_its_annotation(database: Engine) 
 
     harness.send(harness.message())
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+        harness.wait_until_finished(running, consumer, 1)
     assert (consumer.stats.applied, len(harness.effects()), harness.inbox_count(consumer)) == (1, 1, 1)
 
 
@@ -71,7 +71,7 @@ def test_async_handler_receives_the_session_class_of_its_annotation(database: En
 
     harness.send(harness.message())
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+        harness.wait_until_finished(running, consumer, 1)
     assert (consumer.stats.applied, len(harness.effects())) == (1, 1)
 
 
@@ -89,6 +89,6 @@ def test_commits_inside_a_savepoint_session_take_effect_only_if_the_handler_succ
 
     harness.send(harness.message())
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+        harness.wait_until_finished(running, consumer, 1)
     assert harness.notes() == ([] if fails else ["first", "second"])
     assert (consumer.stats.applied, consumer.stats.dead) == ((0, 1) if fails else (1, 0))

@@ -36,11 +36,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> HandlerClock:
     return HandlerClock(monkeypatch)
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-def test_slow_statement_is_canceled_and_the_event_is_retried(
-    harness: ConsumerHarness, clock: HandlerClock, workers: int
-) -> None:
-    consumer, attempts = harness.consumer(workers=workers, handler_timeout=0.3), list[float]()
+def test_slow_statement_is_canceled_and_the_event_is_retried(harness: ConsumerHarness, clock: HandlerClock) -> None:
+    consumer, attempts = harness.consumer(handler_timeout=0.3), list[float]()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -52,7 +49,7 @@ def test_slow_statement_is_canceled_and_the_event_is_retried(
 
     harness.send(harness.message())
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
+        harness.wait_until_finished(running, consumer, 1)
     assert attempts[1] - attempts[0] < 10
     assert (len(harness.effects()), harness.inbox_count(consumer)) == (1, 1)
     assert (consumer.stats.timeouts, consumer.stats.retried, consumer.stats.database_unavailable) == (1, 1, 0)
@@ -72,7 +69,7 @@ def test_lock_wait_ends_at_the_handler_timeout(harness: ConsumerHarness) -> None
         other.execute(text("SELECT name FROM conformance_only_once FOR UPDATE"))
         harness.send(message)
         with consumer.start() as running:
-            running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
+            harness.wait_until_finished(running, consumer, 1)
     assert (consumer.stats.dead, consumer.stats.timeouts, harness.effects()) == (1, 3, [])
 
 
@@ -101,7 +98,7 @@ def test_event_is_not_retried_while_its_uninterruptible_handler_still_runs(
     message = harness.message(key=None)
     harness.send(message, message, message)
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 3, 20)
+        harness.wait_until_finished(running, consumer, 3)
     assert (max_active[0], len(harness.effects()), harness.inbox_count(consumer)) == (1, 1, 1)
     assert consumer.stats.timeouts == 1
 
@@ -121,7 +118,7 @@ def test_handler_that_swallows_its_interruption_still_fails(harness: ConsumerHar
 
     harness.send(harness.message())
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
+        harness.wait_until_finished(running, consumer, 1)
     assert (harness.notes(), consumer.stats.timeouts) == (["second"], 1)
 
 
@@ -148,5 +145,5 @@ def test_interruption_is_repeated_if_python_discards_it_in_a_finalizer(
 
     harness.send(harness.message())
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 1, 15)
+        harness.wait_until_finished(running, consumer, 1)
     assert "HandlerInterrupted" in dropped

@@ -101,7 +101,7 @@ def test_a_new_member_continues_after_the_last_acknowledged_message(harness: Con
 
 
 def test_neither_a_retry_wait_nor_a_slow_handler_loses_the_partitions(harness: ConsumerHarness) -> None:
-    """Both consumers exceed max.poll.interval.ms, each with the default single worker."""
+    """The retry delay of one consumer and the handler of the other exceed max.poll.interval.ms."""
     waiting = harness.consumer(broker_options=QUICK_GROUP, retry=RetryPolicy(base=7.5, cap=7.5, jitter=False))
     slow = harness.consumer(broker_options=QUICK_GROUP)
     attempt_times, runs = list[float](), list[int]()
@@ -122,7 +122,7 @@ def test_neither_a_retry_wait_nor_a_slow_handler_loses_the_partitions(harness: C
 
     harness.send(harness.message(1), harness.message(2))
     with waiting.start() as running, slow.start():
-        running.wait_until(lambda: waiting.stats.acknowledged == 2 and slow.stats.applied == 2, 40)
+        running.wait_until(lambda: waiting.stats.applied == slow.stats.applied == 2, 40)
         harness.send(harness.message(3))  # a member that lost its partitions would receive duplicates before this
         running.wait_until(lambda: waiting.stats.applied == slow.stats.applied == 3, 40)
     assert attempt_times[1] - attempt_times[0] >= 7.5

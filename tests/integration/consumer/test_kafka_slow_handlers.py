@@ -22,14 +22,14 @@ CONSUMERS = {
     "sync": """
 consumer = pillarbox.Consumer(name, database=database, **options)
 
-@consumer.on("thing.happened")
+@consumer.on("thing.happened", atomic=True)
 def handle(event):
     time.sleep(seconds_for(event))
 """,
     "async": """
 consumer = pillarbox.Consumer(name, database=database.replace("+psycopg", "+asyncpg"), **options)
 
-@consumer.on("thing.happened")
+@consumer.on("thing.happened", atomic=True)
 async def handle(event):
     await asyncio.sleep(seconds_for(event))
 """,
@@ -94,7 +94,7 @@ def test_new_member_receives_partitions_while_a_handler_of_another_member_runs(h
     busy, joining = harness.consumer("shared"), harness.recording_consumer("shared")
     started, proceed = threading.Event(), threading.Event()
 
-    @busy.on("thing.happened")
+    @busy.on("thing.happened", atomic=True)
     def handle(event: Received[Thing]) -> None:
         started.set()
         proceed.wait(FOREVER)

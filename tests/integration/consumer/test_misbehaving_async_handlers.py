@@ -17,6 +17,7 @@ from tests.conformance.async_harness import AsyncConsumerHarness
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.deadlines import FOREVER
+from tests.servers import unique
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +35,7 @@ def harness(database: Engine) -> AsyncConsumerHarness:
 def make_consumer(harness: AsyncConsumerHarness, shutdown_timeout: float = 10.0) -> Consumer:
     broker = harness.under_test.broker
     return Consumer(
-        "gone-wrong",
+        unique("stock"),
         database=harness.engine,
         broker=broker,
         sources=[harness.source],
@@ -43,9 +44,7 @@ def make_consumer(harness: AsyncConsumerHarness, shutdown_timeout: float = 10.0)
     )
 
 
-def test_system_exit_in_a_handler_stops_the_consumer_and_is_logged(
-    harness: AsyncConsumerHarness, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_system_exit_in_a_handler_counts_as_an_attempt(harness: AsyncConsumerHarness) -> None:
     consumer = make_consumer(harness)
 
     @consumer.on("thing.happened")
@@ -53,11 +52,10 @@ def test_system_exit_in_a_handler_stops_the_consumer_and_is_logged(
         sys.exit(3)
 
     harness.send(harness.message())
-    running = consumer.start()
-    with pytest.raises(SystemExit):
-        running.wait_until(lambda: False, WAIT)
-    assert consumer.stats.acknowledged == 0
-    assert "consumer gone-wrong has ended" in caplog.text
+    with consumer.start() as running:
+        harness.wait_until_finished(running, consumer, 1)
+    (dead,) = harness.dead_letters(consumer)
+    assert (dead.attempts, "SystemExit" in dead.error + dead.traceback) == (3, True)
 
 
 def test_system_exit_in_a_background_task_does_not_stop_the_event_loop(
@@ -75,7 +73,7 @@ def test_system_exit_in_a_background_task_does_not_stop_the_event_loop(
 
     harness.send(harness.message(1), harness.message(2))
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
+        harness.wait_until_finished(running, consumer, 2)
     assert "SystemExit(3)" in caplog.text
     assert all(isinstance(task.exception(), SystemExit) for task in background_tasks)
 
@@ -93,9 +91,9 @@ def test_cancellation_inside_a_handler_fails_the_event_but_not_the_consumer(
             await inner
         await session.execute(insert(effect).values(event_id=event.id, note=""))
 
-    harness.send(harness.message(1), harness.message(2))
+    harness.send(harness.message(1), harness.message(2, key="other"))
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
+        harness.wait_until_finished(running, consumer, 2)
     assert (consumer.stats.dead, consumer.stats.applied) == (1, 1)
 
 
@@ -145,6 +143,6 @@ def test_background_task_cannot_write_into_the_transaction_of_the_next_event(har
 
     harness.send(harness.message(1), harness.message(2))
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
+        harness.wait_until_finished(running, consumer, 2)
     assert errors[0] is not None
     assert "late" not in harness.effects()

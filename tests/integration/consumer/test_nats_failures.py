@@ -202,7 +202,7 @@ def test_one_consumer_reads_wildcards_and_several_subjects_of_a_stream(nats: Nat
     nats.send([make_message(f"{name}.orders.{kind}", n) for n, kind in enumerate(["created", "paid", "sent"])])
     nats.send([make_message(plain, 3), make_message(f"{name}.other", 4)])
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.acknowledged == 4, WAIT)
+        running.wait_until(lambda: consumer.stats.applied == 4, WAIT)
     assert set(seen) == {f"{pattern} 0", f"{pattern} 1", f"{pattern} 2", f"{plain} 3"}
 
 

@@ -31,7 +31,7 @@ def test_prefetch_follows_the_batch_size(under_test: Rabbit | Nats, postgres_url
     harness, proceed = ConsumerHarness(under_test, engine), threading.Event()
     consumer = harness.consumer(batch=500, workers=2)
 
-    @consumer.on_batch("thing.happened")
+    @consumer.on_batch("thing.happened", atomic=True)
     def handle(events: list[Received[Thing]]) -> None:
         proceed.wait(FOREVER)
 

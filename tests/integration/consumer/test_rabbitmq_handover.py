@@ -38,7 +38,7 @@ def test_the_successor_of_a_stopped_consumer_keeps_the_order_of_each_key(
     def make_consumer(name: str) -> Consumer:
         consumer = harness.consumer("stock", sources=["things"])
 
-        @consumer.on("thing.happened")
+        @consumer.on("thing.happened", atomic=True)
         def handle(event: Received[Thing]) -> None:
             sent.wait(30)
             applied.append((event.payload.n, name))

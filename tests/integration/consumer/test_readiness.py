@@ -10,7 +10,7 @@ import httpx
 import pika
 import pytest
 
-from pillarbox import Consumer, Received, relay_for
+from pillarbox import Consumer, ConsumerSettings, Received, relay_for
 from pillarbox.consumer import monitoring
 from pillarbox.consumer.consumer import runtime_of
 from pillarbox.telemetry.server import ListenAddress
@@ -76,24 +76,38 @@ def test_not_ready_while_kafka_is_unavailable(sqlite_url: str, proxied_kafka: Ka
     assert_not_ready_during_outage(proxied_kafka.proxy, sqlite_url, proxied_kafka.url, proxied_kafka.topic(unique("t")))
 
 
-def test_hanging_handler_shows_as_lag_and_then_fails_the_liveness_check(
-    sqlite_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("handler_timeout", [None, 0.1])
+def test_hanging_handler_shows_as_lag_and_fails_the_liveness_check_only_after_its_timeout(
+    sqlite_url: str, handler_timeout: float | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop, proceed = Shop.create(sqlite_url, f"database+sqlite:///{tmp_path / 'log.db'}"), threading.Event()
+    entered = threading.Event()
     shop.add_events(1)
     shop.execute("UPDATE outbox_event SET occurred_at = '2020-01-01 00:00:00.000000'")
     relay_for(shop.database, shop.broker).run(until_empty=True)
-    consumer = Consumer("stock", database=shop.database, broker=shop.broker, sources=["orders"])
+    consumer = Consumer(
+        "stock",
+        database=shop.database,
+        broker=shop.broker,
+        sources=["orders"],
+        settings=ConsumerSettings(handler_timeout=handler_timeout),
+    )
 
     @consumer.on("order.created")
     def reserve(event: Received) -> None:
+        entered.set()
         proceed.wait(60)
 
     with consumer.start() as running:
         running.wait_until(lambda: consumer.health().details["lag_seconds"] > 86_400, 30)
         assert consumer.health().live
-        monkeypatch.setattr(monitoring, "NOT_LIVE_AFTER_SECONDS", 0.2)
-        running.wait_until(lambda: not consumer.health().live, 30)
+        assert entered.wait(30)
+        monkeypatch.setattr(monitoring, "NOT_LIVE_AFTER_SECONDS", 1.0)
+        state = runtime_of(consumer).loop_state
+        if handler_timeout:
+            running.wait_until(lambda: state().seconds_overdue > 1 and not consumer.health().live, 30)
+        else:
+            assert state().seconds_overdue == 0, "a handler without a timeout may run for hours"
         proceed.set()
         running.wait_until(lambda: consumer.health().live and not consumer.health().details["lag_seconds"], 30)
     assert consumer.health().problems == ("the consumer is not running",)

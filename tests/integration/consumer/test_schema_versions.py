@@ -17,7 +17,7 @@ from pillarbox.consumer.settings import MessageAction
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import NewerSchemaVersionError
-from pillarbox_lab.conformance.consumer_harness import to_consumer_arguments
+from pillarbox_lab.conformance.consumer_harness import QUICK_RETRY, to_consumer_arguments
 from tests.services_fixtures import MakeTopic
 from tests.waiting import wait_until
 
@@ -113,11 +113,15 @@ def make_consumer(sqlite_url: str) -> Callable[..., tuple[Consumer, MemoryBroker
         broker, seen = MemoryBroker(), list[Any]()
         broker.publish("orders", *newer_version_message(1))
         consumer = Consumer(
-            "stock", database=sqlite_url, broker=broker, sources=["orders"], **to_consumer_arguments(choices)
+            "stock",
+            database=sqlite_url,
+            broker=broker,
+            sources=["orders"],
+            **to_consumer_arguments({"retry": QUICK_RETRY, **choices}),
         )
 
         @consumer.on(OrderCreated)
-        def reserve(event: Received[OrderCreated]) -> None:
+        def reserve(event: Received[OrderCreated], session: Session) -> None:
             seen.append(event)
 
         return consumer, broker, seen
@@ -125,26 +129,29 @@ def make_consumer(sqlite_url: str) -> Callable[..., tuple[Consumer, MemoryBroker
     return make
 
 
-def test_newer_version_is_dead_lettered_with_a_clear_reason(
+def test_newer_version_is_retried_and_then_dead_lettered_with_a_clear_reason(
+    sqlite_url: str,
     make_consumer: Callable[..., tuple[Consumer, MemoryBroker, list[Any]]],
 ) -> None:
-    consumer, broker, seen = make_consumer()
+    consumer, _, seen = make_consumer()
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 1, WAIT)
-    (letter,) = broker.records("orders.stock.dead")
-    reason = letter.headers["deadLetterReason"]
+    engine = relay_engine(sqlite_url)
+    with engine.connect() as connection:
+        reason, body, attempts = connection.exec_driver_sql("SELECT error, payload, attempts FROM inbox_parked").one()
+    engine.dispose()
     assert "PB-017" in reason
     assert "has version 4 of 'order.created', but this consumer supports up to 3" in reason
-    assert (letter.body, letter.headers["schemaVersion"], seen) == (newer_version_message(1)[0], "4", [])
+    assert (body, attempts, seen) == (newer_version_message(1)[0], 3, [])
 
 
 def test_skip_policy_skips_and_counts_a_newer_version(
     make_consumer: Callable[..., tuple[Consumer, MemoryBroker, list[Any]]], caplog: pytest.LogCaptureFixture
 ) -> None:
-    consumer, broker, seen = make_consumer(on_newer_version="skip")
+    consumer, _, seen = make_consumer(on_newer_version="skip")
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.skipped == 1, WAIT)
-    assert (seen, broker.records("orders.stock.dead")) == ([], [])
+    assert (seen, consumer.stats.retried, consumer.stats.dead) == ([], 0, 0)
     assert "PB-017" in caplog.text
 
 
@@ -154,4 +161,4 @@ def test_raise_policy_stops_the_consumer_at_a_newer_version_without_acknowledgin
     consumer, broker, seen = make_consumer(on_newer_version="raise")
     with pytest.raises(NewerSchemaVersionError):
         consumer.run()
-    assert (seen, consumer.stats.acknowledged, broker.records("orders.stock.dead")) == ([], 0, [])
+    assert (seen, consumer.stats.dead, broker.unacknowledged("orders", consumer="stock")) == ([], 0, 1)

@@ -1,36 +1,21 @@
-"""Consumers that share a SQLite engine must fit into its connection pool together."""
+"""Consumers that share a SQLite engine also share its connection pool."""
 
-from pathlib import Path
-
-import pytest
 from sqlalchemy import create_engine
 
-from pillarbox import Consumer, ConsumerSettings, install
-from pillarbox.errors import InvalidConsumerError
+from pillarbox import install
+from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness
+from tests.conformance.test_consumer_in_memory import InMemory
+from tests.deadlines import FOREVER
 
 
-def test_consumer_is_rejected_while_another_uses_the_rest_of_the_pool(sqlite_url: str, tmp_path: Path) -> None:
-    engine = create_engine(sqlite_url, pool_size=3, max_overflow=0)
+def test_consumers_with_more_workers_than_the_pool_has_connections_all_make_progress(sqlite_url: str) -> None:
+    engine = create_engine(sqlite_url, pool_size=2, max_overflow=0, pool_timeout=FOREVER)
     install(engine)
-    stock, mail = (
-        Consumer(
-            name,
-            database=engine,
-            broker=f"database+sqlite:///{tmp_path}/log.db",
-            sources=["orders"],
-            settings=ConsumerSettings(workers=2),
-        )
-        for name in ("stock", "mail")
-    )
-    for consumer in (stock, mail):
-        consumer.on("order.placed")(lambda event: None)
-
-    with (
-        stock.start(),
-        pytest.raises(InvalidConsumerError, match=r"4 workers.*other consumers.*pool_size=4"),
-        mail.start(),
-    ):
-        pass
-    with mail.start():
-        pass
+    harness = ConsumerHarness(InMemory(), engine)
+    stock, mail = (harness.recording_consumer(name, workers=2) for name in ("stock", "mail"))
+    with stock.start() as running, mail.start():
+        for total in (10, 20):
+            harness.send(*[harness.message(n, key=f"k{n}") for n in range(10)])
+            running.wait_until(lambda total=total: stock.stats.applied == mail.stats.applied == total, WAIT)
+        assert len(harness.effects()) == 40, "idle workers must leave a connection for the application"
     engine.dispose()

@@ -32,8 +32,6 @@ SCRIPT = """
     def handle(event: Received, session: Session) -> None:
         session.execute(text("INSERT INTO conformance_effect (event_id, note) VALUES ('x', 'y')"))
         print("working", flush=True)
-        # Python notices a signal that arrives just before a system call only after that call. The test sends its signal
-        # at exactly that moment, so wait for it in short calls.
         while not runtime_of(consumer).stop_flag.is_set():
             time.sleep(0.01)
         print("stopping", flush=True)
@@ -86,7 +84,7 @@ def test_signal_lets_the_handler_finish_and_acknowledges_its_event(
     assert len(harness.effects()) == 1
 
 
-def test_handler_exceeding_the_shutdown_timeout_is_interrupted_in_a_system_call_and_rolled_back(
+def test_handler_exceeding_the_shutdown_timeout_in_a_system_call_is_abandoned_and_rolled_back(
     harness: ConsumerHarness, tmp_path: Path
 ) -> None:
     process = start(harness, tmp_path, then=f"time.sleep({FOREVER})", shutdown_timeout=0.5)
@@ -99,8 +97,13 @@ def test_handler_exceeding_the_shutdown_timeout_is_interrupted_in_a_system_call_
         assert connection.scalar(text("SELECT count(*) FROM inbox_event")) == 0
 
 
-def test_second_signal_interrupts_the_handler_immediately(harness: ConsumerHarness, tmp_path: Path) -> None:
-    process = start(harness, tmp_path, then="while True: time.sleep(0.01)", shutdown_timeout=FOREVER)
+@pytest.mark.parametrize(
+    "then", ["while True: time.sleep(0.01)", f"time.sleep({FOREVER})"], ids=["loop", "system call"]
+)
+def test_second_signal_ends_the_process_without_waiting_for_the_handler(
+    harness: ConsumerHarness, tmp_path: Path, then: str
+) -> None:
+    process = start(harness, tmp_path, then=then, shutdown_timeout=FOREVER)
     process.send_signal(signal.SIGINT)
     assert process.stdout is not None
     assert process.stdout.readline() == "stopping\n"  # Signals that are sent together would be merged into one.
@@ -111,9 +114,8 @@ def test_second_signal_interrupts_the_handler_immediately(harness: ConsumerHarne
 
 
 HANDLER_SCRIPT = """
-    import multiprocessing, os, signal, socket, sys, threading, time
+    import multiprocessing, os, signal, sys, time
     from pillarbox import Consumer, ConsumerSettings, Received
-    from pillarbox.consumer.handler_timeout import HandlerInterrupted, raise_in_thread
 
     consumer = Consumer(
         "stock", database=sys.argv[1], broker=sys.argv[2], sources=[sys.argv[3]], settings=ConsumerSettings({settings})
@@ -127,7 +129,7 @@ HANDLER_SCRIPT = """
 
 
 def run_handler(harness: ConsumerHarness, body: str, settings: str = "") -> str:
-    """Run a consumer with this handler in the main thread of a new process, until it stops. Return its output."""
+    """Run a consumer with this handler in a new process, until it stops. Return its output."""
     script = HANDLER_SCRIPT.format(settings=settings, body=textwrap.indent(textwrap.dedent(body), " " * 8))
     harness.send(harness.message())
     arguments = [str(harness.database.url), str(harness.under_test.broker), harness.source]
@@ -138,37 +140,16 @@ def run_handler(harness: ConsumerHarness, body: str, settings: str = "") -> str:
     return result.stdout
 
 
-def test_handler_timeout_interrupts_a_system_call_in_the_main_thread(harness: ConsumerHarness) -> None:
+def test_sigterm_is_not_lost_after_a_handler_timeout(harness: ConsumerHarness) -> None:
     body = """
-        ours, silent_peer = socket.socketpair()
         try:
-            ours.recv(1)
+            while True:
+                time.sleep(0.01)
         finally:
             print(sys.exc_info()[0].__name__)
-            consumer.stop()
+            os.kill(os.getpid(), signal.SIGTERM)
     """
-    assert run_handler(harness, body, "handler_timeout=0.2") == "HandlerInterrupted\n"
-
-
-def test_sigterm_is_not_lost_while_the_exception_of_a_handler_timeout_is_pending(harness: ConsumerHarness) -> None:
-    body = """
-        ours, peer = socket.socketpair()
-
-        def time_out_and_terminate():
-            peer.recv(1)  # The handler is now inside sendall(), and stays there until all data is read.
-            raise_in_thread(threading.main_thread().ident, HandlerInterrupted)
-            signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
-            while peer.recv(65_536):
-                pass
-
-        threading.Thread(target=time_out_and_terminate, daemon=True).start()
-        try:
-            ours.sendall(bytes(10_000_000))
-            time.sleep(0)
-        except HandlerInterrupted:
-            print("interrupted")
-    """
-    assert run_handler(harness, body) == "interrupted\n"
+    assert run_handler(harness, body, "handler_timeout=0.2").startswith("HandlerInterrupted\n")
 
 
 def test_a_process_that_a_handler_forks_can_be_terminated_immediately(harness: ConsumerHarness) -> None:

@@ -124,8 +124,8 @@ def test_distinct_events_are_each_applied_once(broker: Any, database: Engine) ->
     consumer = harness.recording_consumer()
     stats = consumer.stats
     with consumer.start() as running:
-        running.wait_until(lambda: stats.applied + stats.duplicates + stats.dead == 2 * len(events), WAIT)
-    assert (len(set(harness.effects())), stats.applied, stats.duplicates) == (len(events),) * 3
+        running.wait_until(lambda: stats.acknowledged == 2 * len(events) and not harness.parked(consumer), WAIT)
+    assert (len(set(harness.effects())), len(harness.effects()), stats.applied) == (len(events),) * 3
 
 
 def random_headers(rng: random.Random, broker: Any) -> Headers:

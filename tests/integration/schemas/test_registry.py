@@ -4,7 +4,6 @@ import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -12,7 +11,6 @@ from uuid import uuid4
 
 import confluent_kafka
 import pytest
-from confluent_kafka.admin import AdminClient
 from confluent_kafka.schema_registry import Schema, SchemaReference, SchemaRegistryClient, record_subject_name_strategy
 from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
@@ -34,10 +32,9 @@ from pillarbox import (
     event_type,
     relay_for,
 )
-from pillarbox.brokers.dead_letters import DeadLetterFilter, ReplayRequest, replay
-from pillarbox.brokers.registry import open_dead_letters
 from pillarbox.config import load
-from pillarbox.db.engines import relay_engine
+from pillarbox.db.engines import relay_engine, sqlite_engine
+from pillarbox.inbox.parking import Operator, act
 from pillarbox.relay_factory import build_relay
 from pillarbox.schemas.payloads import add_schema_id, read_record_name
 from pillarbox.schemas.registry import SchemaRegistry
@@ -94,10 +91,10 @@ def create_consumer(shop: Shop, broker: Any, url: str, topic: str = "orders") ->
         sources=[topic],
         broker=broker,
         settings=ConsumerSettings(batch=10),
-        failures=FailurePolicy(retry=ONE_ATTEMPT, on_malformed="skip"),
+        failures=FailurePolicy(retry=ONE_ATTEMPT, on_malformed="skip", unknown_type_wait=0),
     )
-    consumer.on_batch(OrderCreatedV2)(lambda events: received.extend(events))
-    consumer.on(OrderShipped)(lambda event: received.append(event))
+    consumer.on_batch(OrderCreatedV2, atomic=True)(lambda events: received.extend(events))
+    consumer.on(OrderShipped, atomic=True)(lambda event: received.append(event))
     return consumer, received
 
 
@@ -270,12 +267,12 @@ def test_unknown_schema_ids_and_invalid_values_become_dead_letters_and_are_never
     shop: Shop, registry_url: str
 ) -> None:
     broker, valid = MemoryBroker(), publish_form(OrderCreated(1), registry_url, key="a")
-    for body in (b"\0\x7f\xff\xff\xff\2", valid.payload[:5] + b"\xff" * 20, valid.payload):
-        broker.send(valid._replace(event_id=str(uuid4()), payload=body))
+    for key, body in enumerate((b"\0\x7f\xff\xff\xff\2", valid.payload[:5] + b"\xff" * 20, valid.payload)):
+        broker.send(valid._replace(event_id=str(uuid4()), key=str(key), payload=body))
     consumer, _ = create_consumer(shop, broker, registry_url)
     with consumer.start():
         wait_until(lambda: (consumer.stats.dead, consumer.stats.applied) == (2, 1))
-    unknown, invalid = (dead.headers["deadLetterReason"] for dead in broker.records(f"orders.{consumer.name}.dead"))
+    unknown, invalid = (error for (error,) in shop.rows("SELECT error FROM inbox_parked ORDER BY message_key"))
     assert "does not know the schema ID 2147483647" in unknown
     assert "oversized integer" in invalid
 
@@ -314,18 +311,11 @@ def test_a_plain_client_reads_our_records_and_would_write_the_same_bytes(
         assert bodies == [serializer(value, context)] * 2
 
 
-@contextmanager
-def deleting_topics(admin: AdminClient, prefix: str) -> Iterator[None]:
-    try:
-        yield
-    finally:
-        if topics := [name for name in admin.list_topics(timeout=30).topics if name.startswith(prefix)]:
-            for deleted in admin.delete_topics(topics).values():
-                deleted.result(30)
-
-
 def test_we_read_the_records_of_a_plain_client_and_a_replay_keeps_their_id(
-    shop: Shop, registry_url: str, kafka_url: str, make_topic: MakeTopic, kafka_admin: AdminClient
+    shop: Shop,
+    registry_url: str,
+    kafka_url: str,
+    make_topic: MakeTopic,
 ) -> None:
     topic, producer = make_topic(1), confluent_kafka.Producer({"bootstrap.servers": bootstrap_of(kafka_url)})
     context = SerializationContext(topic, MessageField.VALUE)
@@ -344,10 +334,12 @@ def test_we_read_the_records_of_a_plain_client_and_a_replay_keeps_their_id(
         if not consumer.stats.dead:
             raise ValueError("not yet")
 
-    with deleting_topics(kafka_admin, f"{topic}."), consumer.start(60):
+    with consumer.start(60):
         wait_until(lambda: consumer.stats.dead == 1, what=lambda: str(consumer.stats))
-        with open_dead_letters(kafka_url, consumer.name, topic) as queue:
-            replay(queue, DeadLetterFilter(frozenset({refunds[0].id})), ReplayRequest("ana", "", datetime.now(UTC)))
+        engine = sqlite_engine(shop.database)
+        with engine.begin() as connection:
+            act(connection, consumer.name, [refunds[0].id], "replay", Operator("ana", ""))
+        engine.dispose()
         wait_until(lambda: (consumer.stats.applied, consumer.stats.duplicates) == (4, 1))
     assert len({event.id for event in received}) == 3
     assert all((event.type, event.payload) == ("order.created", OrderCreatedV2(1, "EUR")) for event in received)

@@ -160,7 +160,7 @@ def test_consumer_batch_starts_a_new_trace_with_128_links(spans: Spans, shop: Sh
         "stock", database=shop.database, broker=shop.broker, sources=["orders"], settings=ConsumerSettings(batch=200)
     )
 
-    @consumer.on("order.created")
+    @consumer.on("order.created", atomic=True)
     def reserve(event: Received) -> None: ...
 
     with span("POST /orders"):
