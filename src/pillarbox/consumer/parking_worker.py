@@ -247,9 +247,10 @@ class ParkingWorker:
     def _count(self, plan: _Plan, result: ParkResult, failed_ids: set[str]) -> None:
         """Update the statistics, log the dead letters, and schedule the next look for due holds."""
         for job, event_id, failure in plan.list_failures():
-            if event_id in failed_ids:
-                self._queue.increment("dead" if failure.delay is None else "retried")
-            if event_id in failed_ids and failure.delay is None:
+            if event_id in failed_ids and failure.delay is not None:
+                self._queue.increment("retried", failure.attempts > job.attempts)  # A wait is not a failed attempt.
+            elif event_id in failed_ids:
+                self._queue.increment("dead")
                 _log.error("consumer %s: %s was dead-lettered: %s", self._name, job.incoming, failure.error)
         self._queue.increment("applied", sum(len(release.unrecorded) for _, release in plan.releases))
 
