@@ -91,7 +91,7 @@ class HoldClaimer:
                 self._queue.wait_for_database(self._outage.record_failure(error))
             self._queue.claim_after(0.0)
             return
-        if self._queue.is_empty:  # Otherwise the buffered events show whether the outage has ended.
+        if not self._queue.needs_database():  # Otherwise the buffered events show whether the outage has ended.
             self._outage.record_success()
         if holds:
             faultpoints.reach("consumer.after-claim")

@@ -310,6 +310,13 @@ class WorkQueue:
         with self._lock:
             self._database_retry_at = self._clock.monotonic() + seconds
 
+    def needs_database(self) -> bool:
+        """Return whether a job uses the database or is about to. A handler without a transaction does not."""
+        with self._lock:
+            now, steps = self._clock.monotonic(), (Step.APPLY_NEW, Step.APPLY_CLAIMED)
+            is_ready = not self._pause.is_set() and any(self._scheduler.is_ready(now, step) for step in steps)
+            return is_ready or self._slots.transactions > 0 or any(not write.problem for write in self._writes)
+
     def claim_after(self, seconds: float) -> None:
         """Make the parking worker look for due holds after ``seconds`` at the latest."""
         with self._lock:
