@@ -43,7 +43,7 @@ class ErrorKind(Enum):
 
 
 _MYSQL_CODES: Final = {
-    **dict.fromkeys((1205, 1213, 1020, 1614, 3101, 3572), ErrorKind.LOCK_CONFLICT),
+    **dict.fromkeys((1205, 1614, 3572), ErrorKind.LOCK_CONFLICT),
     **dict.fromkeys((1290, 1792, 1836), ErrorKind.READ_ONLY),
     **dict.fromkeys(
         (1044, 1045, 1130, 1142, 1143, 1227, 1251, 1698, 1820, 1862, 2059, 3118, 4151), ErrorKind.ACCESS_DENIED
@@ -62,7 +62,11 @@ _MYSQL_CODES: Final = {
     **dict.fromkeys((2002, 2003, 2005, 2006, 2013, 2014, 2026, 2045, 2055), ErrorKind.UNAVAILABLE),
     **dict.fromkeys((9001, 9002, 9006), ErrorKind.UNAVAILABLE),  # ProxySQL could not reach a backend server.
 }
-_DEADLOCK_CODES: Final = ("40001", "40P01", 1020, 1213, 3101)
+_POSTGRES_ROLLBACK_ERRORS: Final = ("40001", "40P01")  # A serialization failure and a deadlock.
+_MYSQL_ROLLBACK_ERRORS: Final = (1213, 1020, 3101)
+"""A deadlock, MariaDB's write conflict under snapshot isolation, and a write conflict in Group Replication."""
+_MYSQL_ERROR_DURING_COMMIT: Final = 1180
+_MYSQL_ENGINE_DEADLOCK: Final = re.compile(r"\b149\b")  # HA_ERR_LOCK_DEADLOCK, which error 1180 quotes
 _MYSQL_CLIENT_ERRORS: Final = range(2000, 3000)
 _MYSQL_DISK_FULL: Final = (3, 1021, 1114, 3019, 3675)
 _MYSQL_FILE_ERRORS: Final = (14, 1026, 1030, 1180)
@@ -132,14 +136,22 @@ def sqlstate_of(driver_error: BaseException | None) -> str | None:
 def is_deadlock(error: BaseException) -> bool:
     """Return True if the error, or one that led to it, is a deadlock or a serialization failure."""
     cause: BaseException | None = error
-    for _ in range(5):
+    for _ in range(_MAX_CAUSES):
         if cause is None:
             break
-        code = cause.args[0] if cause.args and isinstance(cause.args[0], int) else sqlstate_of(cause)
-        if code in _DEADLOCK_CODES and not isinstance(cause, LookupError | ValueError):
+        is_from_driver = type(cause).__name__ in ("OperationalError", "InternalError")  # KeyError(1213) is no deadlock.
+        if sqlstate_of(cause) in _POSTGRES_ROLLBACK_ERRORS or (is_from_driver and is_mysql_rollback_error(cause)):
             return True
         cause = cause.__cause__ or cause.__context__
     return False
+
+
+def is_mysql_rollback_error(error: BaseException) -> bool:
+    """Return True if a conflict has rolled back a MySQL transaction. The next statement silently starts another."""
+    code, message, *_ = *error.args, None, None
+    if code == _MYSQL_ERROR_DURING_COMMIT:  # A cluster also reports a conflict this way, and not only for a COMMIT.
+        return _MYSQL_ENGINE_DEADLOCK.search(str(message)) is not None
+    return code in _MYSQL_ROLLBACK_ERRORS
 
 
 def rejects_all_writes(error: BaseException) -> bool:
@@ -167,6 +179,8 @@ def _is_disk_full(error: BaseException) -> bool:
 
 def _classify_driver_error(error: BaseException) -> ErrorKind:
     if error.args and isinstance(error.args[0], int):  # MySQL's error number is more specific than its SQLSTATE.
+        if is_mysql_rollback_error(error):
+            return ErrorKind.LOCK_CONFLICT
         return _MYSQL_CODES.get(error.args[0], ErrorKind.UNKNOWN)
     sqlstate = sqlstate_of(error)
     if isinstance(sqlstate, str):
