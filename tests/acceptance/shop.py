@@ -12,8 +12,27 @@ from sqlalchemy import text
 from pillarbox import Event, Outbox, install
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.db.engines import relay_engine
+from pillarbox.inbox import parking
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_harness import ManualRelay, park
+
+
+def parked_event(
+    event_id: str,
+    key: str | None,
+    error: str = "",
+    *,
+    delay: float | None = None,
+    event_type: str = "order.created",
+    source: str = "orders",
+    body: bytes = b'{"n": 1}',
+) -> parking.NewEvent:
+    """Return a dead letter. With ``delay`` it waits for a retry instead, and without ``error`` it is only held."""
+    key_hash = parking.hash_event_id(event_id) if key is None else parking.hash_key(source, key)
+    failure = parking.Failure(error, 3, delay, f'File "shop.py", line 7\n{error}') if error else None
+    return parking.NewEvent(
+        key_hash, event_id, source, "0/1", key, {"id": event_id, "eventType": event_type}, body, failure
+    )
 
 
 @dataclass(frozen=True)
@@ -55,6 +74,13 @@ class Shop:
             ]
         engine.dispose()
         return [str(event.id) for event in queued]
+
+    def park(self, *events: parking.NewEvent, consumer: str = "stock") -> None:
+        """Park events as a consumer does. See `parked_event`."""
+        engine = relay_engine(self.database)
+        with engine.begin() as connection:
+            parking.park(connection, consumer, events)
+        engine.dispose()
 
     def dead_letter_all(self, reason: str = "unroutable: no queue is bound") -> None:
         """Turn every ready event into a dead letter."""

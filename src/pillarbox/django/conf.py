@@ -19,6 +19,9 @@ from pillarbox.outbox.drafts import Drafter
 from pillarbox.outbox.guards import Limits
 from pillarbox.outbox.outbox import MAX_BYTES, MAX_EVENTS
 
+PROGRAM: Final = "python manage.py pillarbox"
+"""How a Django project runs the commands that Pillarbox suggests."""
+
 Using = str | Model | type[Model] | None
 """A database alias, a model class or a model instance. For the last two, Django's routers choose the database."""
 

@@ -14,6 +14,7 @@ from pillarbox.cli.options import ErrorText, EventType, Inboxes, Key, Limit, Sin
 from pillarbox.cli.outboxes import map_outboxes
 from pillarbox.cli.output import table
 from pillarbox.errors import DatabaseUnavailableError, PillarboxError
+from pillarbox.wording import adapt_commands
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -151,7 +152,7 @@ def _render_trace(result: Trace) -> list[Table | str]:
 
     parts: list[Table | str] = [result.verdict.summary]
     if result.verdict.command:
-        parts.append(f"  next: {result.verdict.command}")
+        parts.append(f"  next: {adapt_commands(result.verdict.command)}")
     if result.timeline:
         rows = [
             (f"{step.at:%Y-%m-%d %H:%M:%S.%f}"[:-3] if step.at else "now", step.system, step.description, step.detail)
