@@ -127,9 +127,10 @@ class Processor:
             event = decode_message(job.incoming, self._handlers, job.attempts + 1)
         except MalformedMessageError as error:
             failure = Failure(format_reason(error), job.attempts + 1, None, holds_key=False)
-            return self._skip_or_raise(job, self._policy.on_malformed, error) or Park(failure)
+            return _FINISHED if self._skip_or_raise(job, self._policy.on_malformed, error) else Park(failure)
         except NewerSchemaVersionError as error:
-            return self._skip_or_raise(job, self._policy.on_newer_version, error) or self._park_failed(job, error)
+            is_skipped = self._skip_or_raise(job, self._policy.on_newer_version, error)
+            return _FINISHED if is_skipped else self._park_failed(job, error)
         except (SchemaRegistryUnavailableError, MissingDependencyError) as error:
             job.waits += 1
             return Postpone(retry.OUTAGE_RETRY.delay(job.waits, self._policy.rng()), str(error))
@@ -145,14 +146,14 @@ class Processor:
             event.hold_hashes = (own_hash, hash_key(*ordering_key) if ordering_key else own_hash)
         return event
 
-    def _skip_or_raise(self, job: Job, action: str, error: PillarboxError) -> Finished | None:
+    def _skip_or_raise(self, job: Job, action: str, error: PillarboxError) -> bool:
         if action == "raise":
             raise error
         if action != "skip":
-            return None
+            return False
         self._queue.increment("skipped")
         _log.warning("consumer %s: skipped %s: %s", self._name, job.incoming, error)
-        return _FINISHED
+        return True
 
     def _wait_for_handler(self, job: Job, name: str, error: UnknownEventTypeError) -> NextStep:
         """Choose the next step for an unknown event type or task. A rolling deployment may be about to add it."""
