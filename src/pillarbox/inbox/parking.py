@@ -190,6 +190,7 @@ def _insert_events(
     connection: Connection, consumer: str, events: Sequence[tuple[NewEvent, int]], ascii_only: bool
 ) -> None:
     now, rows = dialect_of(connection).now, []
+    as_hex = connection.dialect.driver == "aiomysql"  # aiomysql 0.3 with PyMySQL 1.2 does not accept bytes.
     for event, position in events:
         plain_headers, headers = to_plain(event.headers), json.dumps(event.headers, separators=(",", ":"))
         names = (event.origin, *map(plain_headers.get, (TYPE, AGGREGATE_TYPE, AGGREGATE_ID)))
@@ -199,9 +200,10 @@ def _insert_events(
         parameters = (
             *(consumer, event.event_id, event.source),
             *(name and _escape(sanitize_text(name), ascii_only)[:_MAX_NAME_LENGTH] for name in names),
-            *(*errors, json.dumps(event.key), headers, event.body),
+            *(*errors, json.dumps(event.key), headers, event.body.hex() if as_hex else event.body),
         )
-        values = f"({event.key_hash:d}, {position:d}, {size:d}, {now}, {outcome}, {placeholders(parameters)})"
+        markers = f"{placeholders(parameters[:-1])}, {'UNHEX(?)' if as_hex else '?'}"
+        values = f"({event.key_hash:d}, {position:d}, {size:d}, {now}, {outcome}, {markers})"
         rows.append((values, parameters, size + sum(map(len, errors))))
     for chunk in chunked_by_weight(rows, _EVENTS_PER_INSERT, lambda row: row[2], STATEMENT_BYTES):
         sql = (
