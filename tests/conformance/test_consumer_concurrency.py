@@ -1,19 +1,24 @@
-"""Concurrent handlers on real databases: the default limits, deadlocks and lost leases."""
+"""Concurrent handlers on real databases: the default limits, deadlocks, unordered events and lost leases."""
 
 import asyncio
+import json
 import threading
 from collections.abc import Iterator
+from unittest.mock import patch
 
 import pytest
+from opentelemetry.sdk.trace import TracerProvider
 from sqlalchemy import Engine, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, Received
+from pillarbox import Consumer, Event, Outbox, Received, install, relay_for
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.consumer.claiming import LeaseRenewer
 from pillarbox.consumer.processor import MAX_DEADLOCKS
+from pillarbox.events.message import PACKED
 from pillarbox.inbox import MANUAL, Effects
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, unique_names, write_effect
-from pillarbox_lab.conformance.consumer_parking import AN_HOUR
+from pillarbox_lab.conformance.consumer_parking import AN_HOUR, failing_consumer
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 
@@ -153,3 +158,28 @@ def test_copies_that_overlap_after_a_lost_lease_do_not_repeat_a_manual_effect(
             harness.act(first, "replay" if parked.state == "DEAD" else "retry", parked.event_id)
             running.wait_until(lambda: not harness.hold_count(first), WAIT)
     assert len(charges) == 1
+
+
+@pytest.mark.matrix("each_case")
+@pytest.mark.parametrize("variant", ["plain", "traced", "packed"])
+def test_event_added_as_unordered_does_not_wait_for_its_key(harness: ConsumerHarness, variant: str) -> None:
+    install(harness.database, ["outbox"])
+    consumer = failing_consumer(harness, {1}, retry=AN_HOUR)
+    span = TracerProvider(shutdown_on_exit=False).get_tracer("shop").start_as_current_span("request")
+    with (
+        patch("pillarbox.tracing.is_enabled", lambda: variant == "traced"),
+        span,
+        Session(harness.database) as session,
+        session.begin(),
+    ):
+        for n in (1, 2, 3):
+            Outbox().add(session, Event({"n": n}, type="thing.happened", key="a", ordered=n != 3), to=harness.source)
+    publisher = MemoryPublisher()
+    relay_for(harness.database, publisher).run(until_empty=True)
+    assert ["traceparent" in (message.headers or "") for message in publisher.arrived] == [variant == "traced"] * 3
+    for message in publisher.arrived:
+        packed = json.dumps({PACKED: message.headers or "{}"})  # as Debezium sends them without Pillarbox's plugin
+        harness.send(message._replace(headers=packed) if variant == "packed" else message)
+    with consumer.start() as running:
+        running.wait_until(lambda: consumer.stats.acknowledged == 3, WAIT)
+    assert harness.notes() == ["3"]
