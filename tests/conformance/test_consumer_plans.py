@@ -1,4 +1,4 @@
-"""The hold check and the parking statements read only the rows they need, however many events are parked."""
+"""The hold check and the parking statements read only the rows they need, even without current statistics."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -6,6 +6,7 @@ from contextlib import contextmanager
 import pytest
 from sqlalchemy import Connection
 
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import chunked
 from pillarbox.inbox import parking
 from pillarbox.inbox.claims import PAGE_SIZE, Claimant, Release
@@ -40,7 +41,7 @@ def connection(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPath
 
 
 @contextmanager
-def reads_at_most(connection: Connection, limit: int) -> Iterator[None]:
+def reads_at_most(connection: Connection, limit: int, *, writes: bool = True) -> Iterator[None]:
     """Assert on the server's count of the rows that the block reads, and roll the block back."""
 
     def count_rows() -> int:
@@ -50,6 +51,8 @@ def reads_at_most(connection: Connection, limit: int) -> Iterator[None]:
         return int(connection.exec_driver_sql(sql).scalar_one())
 
     try:
+        if writes:  # as InboxConnection.write() does
+            connection.exec_driver_sql(dialect_of(connection).limit_transaction(lock_wait=5, idle=600).apply)
         before = count_rows()
         yield
         assert 0 < count_rows() - before <= limit
@@ -58,9 +61,14 @@ def reads_at_most(connection: Connection, limit: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("key_hash", [LONG_KEY, 5_000, EVENTS + 1])
-def test_checking_for_a_hold_and_parking_behind_it_do_not_scan(connection: Connection, key_hash: int) -> None:
+def test_parking_does_not_scan(connection: Connection, key_hash: int) -> None:
     with reads_at_most(connection, 50):
-        parking.park(connection, "stock", [new_event(key_hash, "new")])
+        assert parking.park(connection, "stock", [new_event(key_hash, "new")]).stored == {"new"}
+
+
+@pytest.mark.parametrize("key_hash", [LONG_KEY, 5_000])
+def test_hold_check_does_not_scan(connection: Connection, key_hash: int) -> None:
+    with reads_at_most(connection, 50, writes=False):
         hashes = [parking.hash_event_id("a"), key_hash]
         assert not insert_records_nowait(connection, "stock", ["a"], 600, unless_held=hashes)
         assert not insert_records_nowait(connection, "stock", ["a", "b"], 600, unless_held=hashes * 2)
@@ -68,7 +76,7 @@ def test_checking_for_a_hold_and_parking_behind_it_do_not_scan(connection: Conne
 
 
 def test_finding_due_holds_does_not_scan(connection: Connection) -> None:
-    with reads_at_most(connection, 50):
+    with reads_at_most(connection, 50, writes=False):
         assert CLAIMANT.find_next(connection, 5, excluded=[1, 2])[0][0] == LONG_KEY
 
 

@@ -98,6 +98,7 @@ class Claimant:
     def find_next(self, connection: Connection, limit: int, excluded: Collection[int]) -> list[tuple[int, float]]:
         """Return the hashes of the holds that are due first, each with the seconds until then (negative if overdue)."""
         dialect = dialect_of(connection)
+        dialect.prefer_indexes(connection)
         others = f" AND NOT {dialect.id_in(excluded, 'key_hash')}" if excluded else ""
         columns = f"key_hash, {dialect.seconds_since('due_at')}"
         rows = self._select_scheduled(connection, columns, f"{others} ORDER BY due_at LIMIT {limit:d}")

@@ -218,8 +218,16 @@ class Dialect(ABC):
         """Return the SQL that limits a transaction's lock waits and idle time, in seconds, or None if there is none.
 
         MySQL can limit the idle time only for a whole session. See ``network_timeouts.set_server_timeouts``.
+        The SQL includes `prefer_indexes`, which saves a round trip.
         """
         return None
+
+    def prefer_indexes(self, connection: Connection) -> None:
+        """Make the rest of the transaction use ordered index scans, on a database that has no `force_index`.
+
+        Statistics are unreliable for tables that are empty most of the time, and then fill within seconds.
+        """
+        return
 
     def describe_lock_holder(self, connection: Connection, table: str) -> str:
         """Describe, for a log message, the session that has been idle longest while it holds row locks.

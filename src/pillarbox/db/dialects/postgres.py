@@ -24,6 +24,11 @@ from pillarbox.db.dialects.base import (
 from pillarbox.db.naming import Naming
 from pillarbox.db.raw_sql import fetch
 
+# Without JIT, because the cost that PostgreSQL assigns to a disabled plan type would trigger it.
+_PREFER_INDEXES = ", ".join(
+    f"set_config('{name}', 'off', true)" for name in ("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit")
+)
+
 
 class PostgresDialect(Dialect):
     """PostgreSQL 12 and later."""
@@ -79,8 +84,12 @@ class PostgresDialect(Dialect):
         name = "idle_in_transaction_session_timeout"  # If the session has its own value, that value is kept.
         return TimeoutStatements(
             f"SELECT set_config('lock_timeout', '{lock_wait:d}s', true),"
-            f" set_config('{name}', coalesce(nullif(current_setting('{name}'), '0'), '{idle:.0f}s'), true)"
+            f" set_config('{name}', coalesce(nullif(current_setting('{name}'), '0'), '{idle:.0f}s'), true),"
+            f" {_PREFER_INDEXES}"
         )
+
+    def prefer_indexes(self, connection: Connection) -> None:
+        connection.exec_driver_sql(f"SELECT {_PREFER_INDEXES}")
 
     def idle_lock_holder_query(self, table: str) -> str:
         return (
