@@ -13,7 +13,7 @@ Subclass `ConsumerConformance` in a test module and define two fixtures:
 
 The suite creates the tables `conformance_effect` and `conformance_only_once` in the database.
 
-To test only a new broker, subclass `DeliveryConformance`. To test only a new database, subclass
+To test only a new broker, subclass `DeliveryConformance` and `HoldConformance`. To test only a new database, subclass
 `TransactionConformance`. The other `consumer_*` modules contain further suites that take the same fixtures.
 """
 
@@ -21,11 +21,12 @@ from __future__ import annotations
 
 from pillarbox_lab.conformance.consumer_deliveries import DeliveryConformance
 from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest, ConsumerCapabilities
+from pillarbox_lab.conformance.consumer_parking import HoldConformance
 from pillarbox_lab.conformance.consumer_transactions import TransactionConformance
 
 
-class ConsumerConformance(DeliveryConformance, TransactionConformance):
-    """All delivery and transaction tests, run against one broker and one database."""
+class ConsumerConformance(DeliveryConformance, HoldConformance, TransactionConformance):
+    """All delivery, hold and transaction tests, run against one broker and one database."""
 
 
 __all__ = [
@@ -33,5 +34,6 @@ __all__ = [
     "ConsumerCapabilities",
     "ConsumerConformance",
     "DeliveryConformance",
+    "HoldConformance",
     "TransactionConformance",
 ]
