@@ -140,10 +140,12 @@ class ThreadWorkers(Workers):
             while not self._queue.closed:
                 if jobs := self._queue.take(has_work.set):
                     self._run_jobs(jobs, connection)
-                elif not has_work.wait(IDLE_EXIT_SECONDS) and self._queue.retire(has_work.set):
+                    continue
+                if not connection.dialect.has_server:
+                    connection.close()  # On SQLite, the application and other consumers share its pool.
+                if not has_work.wait(IDLE_EXIT_SECONDS) and self._queue.retire(has_work.set):
                     return
-                else:
-                    has_work.clear()
+                has_work.clear()
         except BaseException as error:  # noqa: BLE001 - raised again in the polling thread
             self._queue.report_worker_error(error)
         finally:

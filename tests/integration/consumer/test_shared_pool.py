@@ -1,5 +1,6 @@
 """Consumers that share a SQLite engine also share its connection pool."""
 
+import pytest
 from sqlalchemy import create_engine
 
 from pillarbox import install
@@ -8,7 +9,10 @@ from tests.conformance.test_consumer_in_memory import InMemory
 from tests.deadlines import FOREVER
 
 
-def test_consumers_with_more_workers_than_the_pool_has_connections_all_make_progress(sqlite_url: str) -> None:
+def test_consumers_with_more_workers_than_the_pool_has_connections_all_make_progress(
+    sqlite_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.consumer.workers.IDLE_EXIT_SECONDS", FOREVER)
     engine = create_engine(sqlite_url, pool_size=2, max_overflow=0, pool_timeout=FOREVER)
     install(engine)
     harness = ConsumerHarness(InMemory(), engine)
