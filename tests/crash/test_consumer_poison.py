@@ -52,7 +52,7 @@ def supervised(
 ) -> Iterator[None]:
     """Keep restarting a consumer. Its processes take their ``lifetimes`` in turn, and 0 is unlimited."""
     database = harness.database.url.render_as_string(hide_password=False)
-    arguments = {"database": database, "broker": harness.under_test.broker, "sources": [harness.source], "lease": 0.5}
+    arguments = {"database": database, "broker": harness.under_test.broker, "sources": [harness.source], "lease": 0.25}
     config = {
         "arguments": arguments | options,
         "poison": poison,
@@ -106,7 +106,7 @@ def test_poison_event_is_isolated_among_batches_and_workers_and_other_events_are
 def test_only_the_poison_event_is_blamed_if_processes_also_crash_for_other_reasons(
     harness: ConsumerHarness, tmp_path: Path, atomic: bool
 ) -> None:
-    assert_only_poison_events_are_dead_lettered(harness, tmp_path, [9], atomic=atomic, lifetimes=[0.1, 0.7, 0])
+    assert_only_poison_events_are_dead_lettered(harness, tmp_path, [9], atomic=atomic, lifetimes=[0.1, 0.4, 0])
 
 
 @pytest.mark.long

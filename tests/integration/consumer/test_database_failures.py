@@ -140,10 +140,8 @@ def test_interruption_by_a_shutdown_does_not_count_as_an_attempt(direct: Engine,
         wait_until(lambda: False, FOREVER)
 
     harness.send(harness.message())
-    with stopping.start() as running:
+    with pytest.raises(TimeoutError, match="still running"), stopping.start():
         assert entered.wait(WAIT)
-        with pytest.raises(TimeoutError):
-            running.stop()
     assert [row.attempts for row in harness.parked(stopping)] == ([] if atomic else [0])
     with harness.recording_consumer(stopping.name).start() as running:
         running.wait_until(lambda: running.stats.applied == 1, WAIT)

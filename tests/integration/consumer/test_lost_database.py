@@ -33,7 +33,7 @@ def test_process_gives_up_its_partitions_and_rejoins_while_a_handler_without_a_t
     with open_broker(request, broker) as under_test, FaultProxy(url.host or "", url.port or 0) as proxy:
         harness = ConsumerHarness(under_test, engine)
         affected = harness.recording_consumer(database=proxy.through(postgres_url), lease=FOREVER)
-        healthy = harness.recording_consumer(affected.name)
+        healthy = harness.recording_consumer(affected.name, lease=FOREVER)
         for consumer in (affected, healthy):
             consumer.on("export.requested")(export)
 

@@ -97,6 +97,7 @@ def test_cancellation_inside_a_handler_fails_the_event_but_not_the_consumer(
     assert (consumer.stats.dead, consumer.stats.applied) == (1, 1)
 
 
+@pytest.mark.long
 def test_handler_that_blocks_the_event_loop_does_not_prevent_shutdown(
     harness: AsyncConsumerHarness,
 ) -> None:
