@@ -45,8 +45,8 @@ class ConsumerSettings:
         shutdown_timeout: The number of seconds that running handlers get to finish when the consumer is stopped.
             Defaults to 10.
         lease: For how many seconds a process claims a parked event. It renews the claim while the handler runs. After
-            a crash, another process takes the event over when the lease has expired. Defaults to 30. Reduce it by at most
-            half in one deployment, because a process also takes over claims that last more than twice its own lease.
+            a crash, another process takes the event over when the lease has expired. Defaults to 30. Reduce it by at
+            most half in one deployment, because a process takes over claims that last more than twice its own lease.
         clock: The source of time, for tests. Defaults to the system clock.
 
     Raises:
