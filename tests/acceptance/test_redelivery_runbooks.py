@@ -126,6 +126,7 @@ def test_after_a_restore_the_acknowledged_events_are_applied_in_order(deployment
     assert deployment.applied_by_key() == by_key(added)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("deployment", ["redis"], indirect=True)
 def test_after_a_restore_the_lost_parked_events_follow_the_restored_ones(deployment: Deployment) -> None:
     added = deployment.add(1)

@@ -51,7 +51,7 @@ def test_very_long_handler_completes_once_on_each_broker(
     postgres_url: str, rabbitmq_url: str, request: pytest.FixtureRequest
 ) -> None:
     engine, rabbit = consumer_engine(postgres_url), Rabbit(rabbitmq_url)
-    install(engine, ["inbox"])
+    install(engine)
     with ExitStack() as stack:
         stack.callback(engine.dispose)
         brokers: dict[str, BrokerUnderTest] = {
