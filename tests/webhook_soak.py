@@ -10,7 +10,7 @@ from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.inbox import WebhookReceiver
 from pillarbox.logs import get_logger
 from pillarbox_lab.processes.child import LabConnection, Task
-from pillarbox_lab.soak.roles import apply_event
+from pillarbox_lab.soak.handlers import apply_event
 
 
 class SharedPortServer(ThreadingHTTPServer):

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import fcntl
 import socket
 import struct
+import sys
 import termios
 import threading
 from collections.abc import Callable
@@ -21,6 +23,8 @@ _CONNECT_TIMEOUT = 5.0  # Seconds to connect to the server.
 _DELIVERY_TIMEOUT = 1.0  # Seconds for the peer to acknowledge sent data before `cut_after` resets the connection.
 _LINGER_RESET = struct.pack("ii", 1, 0)  # With SO_LINGER on and a timeout of 0, close() sends RST.
 _LINGER_OFF = struct.pack("ii", 0, 0)
+_SO_ATTACH_FILTER, _SO_DETACH_FILTER = 26, 27  # Linux's options for a socket's packet filter.
+_DROP_EVERYTHING = struct.pack("HBBI", 0x06, 0, 0, 0)  # The BPF instruction "return 0".
 
 
 class FaultProxy:
@@ -69,6 +73,7 @@ class FaultProxy:
         self._freeze_at: int | None = None  # The value of `sent` at which `freeze_after` takes effect.
         self._listening = True
         self._backlog_fillers: list[socket.socket] = []  # The sockets with which `blackhole` fills the accept queue.
+        self._filtered: set[Endpoint] = set()  # The endpoints whose packets `drop_packets` discards.
         self._ready = threading.Event()
         name = f"fault-proxy-{self.port}"
         self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), name=name, daemon=True)
@@ -158,6 +163,14 @@ class FaultProxy:
         after its first attempt.
         """
         self._apply(self._start_blackhole)
+
+    def drop_packets(self) -> None:
+        """Silently drop all packets in both directions, as a network partition does.
+
+        Unlike with `freeze`, data and keepalive probes are not acknowledged, so TCP timeouts expire. After `heal`, the
+        remaining connections continue with their next retransmission. Outside Linux, this is `freeze` and `blackhole`.
+        """
+        self._apply(self._drop_packets)
 
     def refuse(self) -> None:
         """Reset every open connection, and reset each new connection immediately."""
@@ -343,6 +356,15 @@ class FaultProxy:
             if proxied.client is not None:
                 proxied.client.writer.write(data)
 
+    def _drop_packets(self) -> None:
+        self._flowing.clear()
+        self._start_blackhole()
+        if sys.platform == "linux":
+            program = ctypes.create_string_buffer(_DROP_EVERYTHING)
+            self._filtered |= {side for each in self._connections for side in (each.client, each.server) if side}
+            for endpoint in self._filtered:
+                endpoint.set_option(_SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(program)))
+
     def _start_blackhole(self) -> None:
         """Stop accepting and fill the accept queue, so that Linux drops new attempts (see tcp(7) and listen(2))."""
         if self._backlog_fillers or not self._listening:
@@ -377,6 +399,8 @@ class FaultProxy:
         self._loop.add_reader(self._listener, self._accept)
 
     def _heal(self) -> None:
+        while self._filtered:
+            self._filtered.pop().set_option(_SO_DETACH_FILTER, struct.pack("i", 0))
         for proxied in list(self._connections):
             if proxied.lost_data:
                 proxied.cut()
@@ -415,6 +439,11 @@ class Endpoint:
             if struct.unpack("i", unacknowledged) == (0,):
                 return
             await asyncio.sleep(0.001)
+
+    def set_option(self, option: int, value: bytes) -> None:
+        """Set a socket option, unless the socket is closed."""
+        if (connection := self.writer.get_extra_info("socket")).fileno() >= 0:
+            connection.setsockopt(socket.SOL_SOCKET, option, value)
 
     def reset(self) -> None:
         reset_on_close(self.writer.get_extra_info("socket"))

@@ -72,6 +72,9 @@ def soak(
         str | None, option("--receiver FUNCTION", "Run this module:function instead of each consumer.")
     ] = None,
     unordered: Annotated[bool, option("--unordered", "Allow consumers to apply a key's events in any order.")] = False,
+    no_transaction: Annotated[
+        bool, option("--no-transaction", "Use a handler without a transaction, which a fault may repeat.")
+    ] = False,
 ) -> Result:
     """Kill writers, relays and consumers and break their connections for minutes, then verify every event.
 
@@ -106,6 +109,7 @@ def soak(
         consumer_options=_parse_consumer_options(consumer_options),
         receiver=receiver,
         unordered=unordered,
+        atomic=not no_transaction,
     )
     for disturbance in options.disturb:  # reject a malformed command before starting
         split_command(disturbance)

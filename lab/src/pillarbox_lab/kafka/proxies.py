@@ -94,6 +94,7 @@ class KafkaProxies:
 
     cut = _for_all_proxies(FaultProxy.cut)
     drop_responses = _for_all_proxies(FaultProxy.drop_responses)
+    drop_packets = _for_all_proxies(FaultProxy.drop_packets)
     freeze = _for_all_proxies(FaultProxy.freeze)
     thaw = _for_all_proxies(FaultProxy.thaw)
     refuse = _for_all_proxies(FaultProxy.refuse)

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from sqlalchemy import Connection, Engine, text
+from sqlalchemy import Connection, Engine, inspect, text
 from sqlalchemy.exc import SQLAlchemyError
 
 from pillarbox.db.engines import BEGIN_OPTION, Timeouts, relay_engine
@@ -21,7 +21,7 @@ from pillarbox.db.ranges import estimate_log_backlog
 from pillarbox.db.status_view import range_column
 from pillarbox_lab.model import Model, NotVisible, Record
 from pillarbox_lab.soak.roles import KEY_HEADER, SEQUENCE_NUMBER_HEADER
-from pillarbox_lab.soak.verification import KeyRecord, ServerRows
+from pillarbox_lab.soak.verification import Call, KeyRecord, ServerRows
 
 _BUSINESS_SQL = "SELECT event_id, device FROM lab_alarm"
 _OUTBOX_SQL = "SELECT event_id, id FROM outbox_event"
@@ -35,11 +35,15 @@ _SENT_SQL = (
 )
 _INBOX_SQL = "SELECT event_id FROM inbox_event WHERE consumer = :consumer"
 _APPLIED_SQL = "SELECT event_id FROM lab_notification WHERE consumer = :consumer ORDER BY id"
+_CALLS_SQL = "SELECT event_id, process, called_at FROM soak_call ORDER BY id"
+_CONSUMER_PARKED_SQL = "SELECT event_id, state FROM inbox_parked"
+_REPLAYS_SQL = "SELECT COUNT(*) FROM inbox_replay"
 
 
 def read_rows(shop_url: str, consumers_url: str, consumer: str, records: Sequence[Record] | NotVisible) -> ServerRows:
     """Read the rows that the verification needs, or raise DatabaseUnavailableError (PB-004)."""
     with _connect(shop_url) as shop, _connect(consumers_url) as consumers:
+        has_calls = inspect(consumers).has_table("soak_call")
         return ServerRows(
             business=dict(_fetch_rows(shop, _BUSINESS_SQL)),
             outbox={event_id: int(row_id) for event_id, row_id in _fetch_rows(shop, _OUTBOX_SQL)},
@@ -48,6 +52,9 @@ def read_rows(shop_url: str, consumers_url: str, consumer: str, records: Sequenc
             records=None if isinstance(records, NotVisible) else [_to_key_record(record) for record in records],
             inbox=[event_id for (event_id,) in _fetch_rows(consumers, _INBOX_SQL, consumer=consumer)],
             applied=[event_id for (event_id,) in _fetch_rows(consumers, _APPLIED_SQL, consumer=consumer)],
+            calls=[Call(*row) for row in _fetch_rows(consumers, _CALLS_SQL)] if has_calls else [],
+            parked=dict(_fetch_rows(consumers, _CONSUMER_PARKED_SQL)),
+            replays=consumers.execute(text(_REPLAYS_SQL)).scalar_one(),
         )
 
 
@@ -122,12 +129,14 @@ class ProgressMonitor:
         self._consumers.dispose()
 
     def is_drained(self) -> bool:
-        """Return whether the backlog is empty and every committed event is applied. False if a database is down."""
+        """Return whether every committed event is applied, and no event or hold waits. False if a database is down."""
         with suppress(SQLAlchemyError):
             # Count the notifications first, so that an event committed between the queries makes the result False.
             applied = _fetch_int(self._consumers, "SELECT COUNT(DISTINCT event_id) FROM lab_notification")
             return (
-                applied >= _fetch_int(self._shop, "SELECT COUNT(*) FROM lab_alarm") and _count_waiting(self._shop) == 0
+                applied >= _fetch_int(self._shop, "SELECT COUNT(*) FROM lab_alarm")
+                and _count_waiting(self._shop) == 0
+                and _fetch_int(self._consumers, "SELECT COUNT(*) FROM inbox_hold") == 0
             )
         return False
 

@@ -55,6 +55,8 @@ def summary_figures(result: SoakResult) -> Iterator[tuple[str, Any]]:
         yield "events sent more than once", verification.repeated
         yield "most copies of one event", verification.max_copies
     yield "applied", verification.applied
+    yield "dead letters replayed", verification.replays
+    yield "handlers repeated without a transaction", verification.repeated_calls
     yield "ghosts", verification.count("ghost")  # published, although the transaction did not commit
     yield "losses", verification.count("loss")
     yield "not applied", verification.count("not applied")
@@ -73,7 +75,8 @@ def summarize_result(result: SoakResult) -> str:
         return f"Some events were not published and applied within {result.options['drain']:g} s of the last fault."
     if result.passed:
         events = f"{result.verification.business:,} events"
-        return f"{result.kills:,} kills, {events}: no losses, no ghost messages, and no event applied twice."
+        twice = "applied twice without a fault" if result.verification.repeated_calls else "applied twice"
+        return f"{result.kills:,} kills, {events}: no losses, no ghost messages, and no event {twice}."
     return f"{len(result.verification.findings):,} findings: a guarantee was violated."
 
 

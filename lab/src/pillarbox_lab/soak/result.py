@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
-from typing import Any, Literal
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final, Literal
 
 from pillarbox_lab.model import Facts, Model, Verdict
 from pillarbox_lab.soak.queries import Sample
-from pillarbox_lab.soak.verification import Finding, Verification
+from pillarbox_lab.soak.schedule import CONSUMER_LEASE_SECONDS
+from pillarbox_lab.soak.verification import Disruption, Finding, Verification
 
 EntryKind = Literal["kill", "freeze", "link", "disturb", "unexpected exit", "skipped", "stage"]
 
@@ -36,6 +37,25 @@ class TimelineEntry(Model, frozen=True):
     def role(self) -> str:
         """The role of the target process, such as ``relay`` for ``relay-2``."""
         return self.target.partition("-")[0]
+
+
+_MARGIN_SECONDS: Final = CONSUMER_LEASE_SECONDS
+"""How long a process may need to record a handler's success, or to notice that it has lost its lease."""
+
+
+def find_disruptions(timeline: Iterable[TimelineEntry]) -> Iterator[Disruption]:
+    """Yield the periods in which a consumer process was killed or frozen, or may have been without its database."""
+    for entry in timeline:
+        start, end = entry.at - _MARGIN_SECONDS, entry.at + (entry.seconds or 0.0) + _MARGIN_SECONDS
+        if entry.kind in ("kill", "unexpected exit"):
+            yield Disruption(entry.target, start, entry.at)
+        elif entry.kind == "freeze":
+            yield Disruption(entry.target, start, end)
+        elif entry.kind == "link" and entry.target == "consumers":
+            # TCP doubles the delay between retransmissions, so a connection can stay silent for twice as long.
+            yield Disruption(None, start, end + (entry.seconds or 0.0) * (entry.detail == "drop_packets"))
+        elif entry.kind == "disturb":  # A command is recorded when it ends.
+            yield Disruption(None, start - (entry.seconds or 0.0), entry.at + _MARGIN_SECONDS)
 
 
 class Evidence(Model, frozen=True):

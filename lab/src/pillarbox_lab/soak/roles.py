@@ -9,7 +9,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from pkgutil import resolve_name
 from random import Random
 from typing import Any, Final
@@ -18,23 +17,23 @@ from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String,
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from pillarbox.consumer import Consumer, ConsumerSettings, FailurePolicy, Received
+from pillarbox.consumer import Consumer, ConsumerSettings, FailurePolicy
 from pillarbox.db.engines import Timeouts, relay_engine, sqlite_engine
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event
 from pillarbox.events.ids import EventIdGenerator
-from pillarbox.events.types import event_type
 from pillarbox.events.webhooks import DESTINATION_PREFIX, is_webhook
 from pillarbox.logs import get_logger
 from pillarbox.outbox import Outbox
 from pillarbox.relay import RelaySettings
 from pillarbox.relay_factory import relay_for
 from pillarbox.retry import RetryPolicy
-from pillarbox_lab.alarms import lab_alarm, lab_notification
+from pillarbox_lab.alarms import lab_alarm
 from pillarbox_lab.processes.child import LabConnection, Role, Task
 from pillarbox_lab.soak.broker import SoakBroker
-from pillarbox_lab.soak.schedule import LinkName, RoleName, SoakOptions
+from pillarbox_lab.soak.handlers import HANDLER_RETRY, NumberedAlarm, make_atomic_handler, make_non_atomic_handler
+from pillarbox_lab.soak.schedule import CONSUMER_LEASE_SECONDS, LinkName, RoleName, SoakOptions
 
 KEY_HEADER: Final = "soak-key"
 SEQUENCE_NUMBER_HEADER: Final = "soak-number"
@@ -49,15 +48,6 @@ soak_device = Table(
     Column("number", BigInteger, nullable=False),  # the sequence number of the device's latest alarm
 )
 """One row per device. A writer locks the row to put the device's events in order."""
-
-
-@event_type("soak.alarm-raised", version=1)
-@dataclass(frozen=True, slots=True)
-class NumberedAlarm:
-    """The payload of the soak test's events."""
-
-    device: str
-    number: int
 
 
 class IntentionalRollbackError(Exception):
@@ -135,11 +125,11 @@ def _increment_sequence_numbers(connection: Connection, devices: Sequence[str]) 
     return {device: int(value) for device, value in connection.execute(select(name, number).where(name.in_(devices)))}
 
 
-def create_application_engine(url: str) -> Engine:
+def create_application_engine(url: str, connections: int = 1) -> Engine:
     """Create an engine like an application's, with READ COMMITTED isolation and timeouts."""
     if url.startswith("sqlite"):
         return sqlite_engine(url)
-    return relay_engine(url, pool_size=1, timeouts=Timeouts(statement=10))
+    return relay_engine(url, pool_size=connections, timeouts=Timeouts(statement=10))
 
 
 def run_relay(task: Task, lab: LabConnection) -> None:
@@ -159,11 +149,6 @@ def run_relay(task: Task, lab: LabConnection) -> None:
     instance.run()
 
 
-def apply_event(connection: Connection | Session, consumer: str, event_id: str) -> None:
-    """Write the row that shows that the consumer has applied the event."""
-    connection.execute(insert(lab_notification), [{"consumer": consumer, "event_id": event_id}])
-
-
 def run_consumer(task: Task, lab: LabConnection) -> None:
     """Run a Pillarbox consumer with an inbox, or the function that ``--receiver`` names."""
     if task["receiver"]:
@@ -175,16 +160,15 @@ def run_consumer(task: Task, lab: LabConnection) -> None:
         database=task["consumers_url"],
         broker=task["broker_url"],
         sources=[task["source"]],
-        # Handlers only fail because of injected database faults, which must not dead-letter an event.
-        failures=FailurePolicy(retry=RetryPolicy(cap=5.0, max_attempts=1000)),
+        failures=FailurePolicy(retry=HANDLER_RETRY, on_failure=task["on_failure"]),
         broker_options=task["options"],
-        settings=ConsumerSettings(prefetch=50, shutdown_timeout=5.0),
+        settings=ConsumerSettings(prefetch=50, shutdown_timeout=5.0, lease=CONSUMER_LEASE_SECONDS),
     )
-
-    @instance.on(NumberedAlarm)
-    def notify(event: Received[NumberedAlarm], connection: Connection) -> None:
-        apply_event(connection, name, event.id)
-
+    if task["atomic"]:
+        handler = make_atomic_handler(name)
+    else:
+        handler = make_non_atomic_handler(name, task["process"], create_application_engine(task["calls_url"], 8))
+    instance.on(NumberedAlarm)(handler)
     lab.on_stop_request(instance.stop)
     instance.run()
 
@@ -193,9 +177,12 @@ ROLES: Final[Mapping[str, Role]] = {"writer": run_writer, "relay": run_relay, "c
 
 
 def make_task_factory(
-    options: SoakOptions, broker: SoakBroker, urls: Mapping[LinkName, str], consumer: str
+    options: SoakOptions, broker: SoakBroker, urls: Mapping[LinkName, str], consumer: str, calls_url: str
 ) -> Callable[[RoleName, int, int], Task]:
-    """Return a function that builds a task from a process's role, index in that role and number of earlier starts."""
+    """Return a function that builds a task from a process's role, index in that role and number of earlier starts.
+
+    ``calls_url`` is the consumers' database without a proxy. Handlers without a transaction record their calls there.
+    """
     source = broker.source(consumer)
     common: dict[str, Any] = {
         "shop_url": urls["shop"],
@@ -204,6 +191,9 @@ def make_task_factory(
         "destination": list(broker.destination),
         "consumer": consumer,
         "source": source,
+        "calls_url": calls_url,
+        "atomic": options.atomic,
+        "on_failure": options.on_failure,
         "receiver": options.receiver,
         "keys": options.keys,
         "rate": options.rate / options.writers,
@@ -211,7 +201,7 @@ def make_task_factory(
     }
 
     def make_task(role: RoleName, index: int, earlier_starts: int) -> Task:
-        seed = {"seed": f"{options.seed} {role} {index} {earlier_starts}"}
-        return common | seed | {"options": {**broker.source_options(f"{consumer}-{index}"), **options.consumer_options}}
+        own = {"process": f"{role}-{index}", "seed": f"{options.seed} {role} {index} {earlier_starts}"}
+        return common | own | {"options": {**broker.source_options(f"{consumer}-{index}"), **options.consumer_options}}
 
     return make_task

@@ -24,13 +24,15 @@ from pillarbox_lab.sandboxes import DatabaseSandbox, check_name_conflicts, datab
 from pillarbox_lab.sandboxes.reservations import temporary_folder
 from pillarbox_lab.soak.broker import SoakBroker, open_broker
 from pillarbox_lab.soak.drain import drain, drain_final_events
+from pillarbox_lab.soak.handlers import soak_call
 from pillarbox_lab.soak.injector import CommandRunner, FaultInjector, NetworkLinks, open_links
 from pillarbox_lab.soak.queries import ProgressMonitor, read_rows
-from pillarbox_lab.soak.result import Evidence, SoakResult, TimelineEntry
+from pillarbox_lab.soak.replaying import replaying_dead_letters
+from pillarbox_lab.soak.result import Evidence, SoakResult, TimelineEntry, find_disruptions
 from pillarbox_lab.soak.roles import create_devices, make_task_factory
-from pillarbox_lab.soak.schedule import SoakOptions, build_schedule
+from pillarbox_lab.soak.schedule import CONSUMER_LEASE_SECONDS, SoakOptions, build_schedule
 from pillarbox_lab.soak.supervisor import Supervisor
-from pillarbox_lab.soak.verification import Finding, verify
+from pillarbox_lab.soak.verification import Disruption, Finding, verify
 from pillarbox_lab.verdict import judge
 from pillarbox_lab.versions import collect_versions
 
@@ -66,6 +68,7 @@ class _SoakState:
     folder: Path
     on_progress: ProgressCallback
     timeline: list[TimelineEntry] = field(default_factory=list)
+    final_kill: list[Disruption] = field(default_factory=list)
     complete: bool = True
     drained: bool = False
     drain_seconds: float = 0.0
@@ -126,20 +129,25 @@ def run_soak(options: SoakOptions, on_progress: ProgressCallback = lambda _: Non
         if options.source == "log":
             use_log(shop_engine)
         shop_engine.dispose()
+        consumers_engine = relay_engine(database.consumers_url, pool_size=1)
+        soak_call.create(consumers_engine)
+        consumers_engine.dispose()
         servers = {"database": dict(database.settings()), "broker": dict(broker.settings()) | dict(broker.state())}
         with (
             open_links(database, broker, soak.record, kafka_via=options.kafka_via) as links,
             ProgressMonitor(database.shop_url, database.consumers_url) as monitor,
+            replaying_dead_letters(database.consumers_url, consumer),
             Launcher("pillarbox_lab.soak.roles", modules_to_preload(options.database, options.broker)) as launcher,
         ):
-            make_task = make_task_factory(options, broker, links.urls, consumer)
+            make_task = make_task_factory(options, broker, links.urls, consumer, database.consumers_url)
             supervisor = Supervisor(launcher, options.process_counts, make_task, folder, soak.record, seed=options.seed)
             _run_stages(soak, supervisor, links, monitor)
         on_progress(SoakProgress("verification"))
         records = broker.records()
         # RabbitMQ gives the messages of one queue to all of its consumers in turn, whatever their keys.
         ordered = not options.unordered and broker.name != "rabbitmq"
-        verification = verify(read_rows(database.shop_url, database.consumers_url, consumer, records), ordered=ordered)
+        rows = read_rows(database.shop_url, database.consumers_url, consumer, records)
+        verification = verify(rows, ordered=ordered, disruptions=[*find_disruptions(soak.timeline), *soak.final_kill])
         return SoakResult(
             command=command,
             started_at=started_at,
@@ -180,7 +188,9 @@ def _run_stages(soak: _SoakState, supervisor: Supervisor, links: NetworkLinks, m
         soak.record_stage("fault injection ended")
         injector.stop()
     # Kill all processes once more, so that draining is like a restart after a power failure.
+    killed_at = time.time()
     supervisor.stop(kill=True)
+    soak.final_kill.append(Disruption(None, killed_at - CONSUMER_LEASE_SECONDS, time.time()))
     soak.record_stage("killed all processes; restarting the relays and consumers")
     supervisor.start(("relay", "consumer"))
     soak.drained, soak.drain_seconds, soak.suspects = drain(

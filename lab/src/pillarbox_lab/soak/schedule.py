@@ -20,6 +20,9 @@ RoleName = Literal["relay", "consumer", "writer"]
 MAX_EVENTS = 2_000_000
 """The limit on events per test. The verification keeps all of them in memory."""
 
+CONSUMER_LEASE_SECONDS: Final = 3.0
+"""The lease on parked events. It is short, so that another process takes over within seconds of a kill."""
+
 
 @dataclass(frozen=True, slots=True)
 class SoakOptions:
@@ -50,8 +53,10 @@ class SoakOptions:
         destination: An existing topic or queue to publish to and to consume from. Defaults to a new name.
         consumer_options: The consumers' `broker_options`.
         receiver: A `module:function` to run instead of a `Consumer`, for a destination that pushes its events. It has
-            the arguments of `roles.run_consumer`, and must call `roles.apply_event` in the inbox's transaction.
+            the arguments of `roles.run_consumer`, and must call `handlers.apply_event` in the inbox's transaction.
         unordered: Whether consumers may apply the events of one key in any order.
+        atomic: Whether the handler runs in the consumer's transaction. Otherwise it may be repeated after a fault.
+        on_failure: The consumers' `FailurePolicy.on_failure`. With `"skip"`, the test must find events out of order.
 
     >>> SoakOptions(seconds=600, kill_every=0.5).kills
     1200
@@ -79,6 +84,8 @@ class SoakOptions:
     consumer_options: Mapping[str, Any] = field(default_factory=dict)
     receiver: str | None = None
     unordered: bool = False
+    atomic: bool = True
+    on_failure: Literal["hold", "skip"] = "hold"
 
     def __post_init__(self) -> None:
         if not 1 <= self.seconds <= 24 * 3600 or not 0.1 <= self.kill_every <= 3600:
@@ -117,12 +124,15 @@ class SoakOptions:
 
 
 LinkName = Literal["shop", "consumers", "broker"]  # the application's database, the consumers' database, the broker
-NetworkFaultKind = Literal["cut", "freeze", "drop_responses", "half_open", "refuse"]
+NetworkFaultKind = Literal["cut", "freeze", "drop_responses", "drop_packets", "half_open", "refuse"]
 """The names of the ``FaultProxy`` methods that inject the faults."""
 
 POINTS: Final[dict[RoleName, tuple[str, ...]]] = {
     "relay": ("relay.after-claim", "relay.after-confirm", "relay.after-settle"),
-    "consumer": ("consumer.received", "consumer.after-handler", "consumer.after-commit", "consumer.after-ack"),
+    "consumer": (
+        *("consumer.received", "consumer.after-handler", "consumer.after-commit", "consumer.after-ack"),
+        *("consumer.before-park-commit", "consumer.after-park", "consumer.after-claim"),
+    ),
     "writer": ("outbox.before-commit", "outbox.after-commit"),
 }
 """The named steps in Pillarbox's code (fault points) at which a process of each role can be killed or frozen."""
@@ -136,6 +146,8 @@ _NETWORK_FAULTS: Final[Sequence[NetworkFaultKind]] = (
     "freeze",
     "drop_responses",
     "drop_responses",  # listed twice, so that it is chosen twice as often
+    "drop_packets",
+    "drop_packets",
     "half_open",
     "refuse",
 )
@@ -228,9 +240,10 @@ def _schedule_process_faults(
 
 
 def _schedule_network_faults(options: SoakOptions, rng: Random) -> Iterator[ScheduledFault]:
-    max_fault_seconds = min(3.0, options.seconds / 6)
+    """Yield network faults. Packets are dropped for longer, so that the clients' timeouts also expire."""
     for at in _random_times(options.seconds, max(3.0, options.kill_every * 6), rng):
         kind = rng.choice(_NETWORK_FAULTS)
+        max_fault_seconds = min(LONG_FREEZE_SECONDS if kind == "drop_packets" else 3.0, options.seconds / 6)
         seconds = 0.0 if kind == "cut" else round(rng.uniform(0.2, max_fault_seconds), 3)
         yield ScheduledFault(at, NetworkFault(rng.choice(LINKS), kind, seconds))
 

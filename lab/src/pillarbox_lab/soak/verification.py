@@ -29,6 +29,25 @@ class KeyRecord(NamedTuple):
     position: str
 
 
+class Call(NamedTuple):
+    """A successful call of a handler without a transaction, by a process such as ``consumer-1`` at a Unix time."""
+
+    event_id: str
+    process: str
+    at: float
+
+
+class Disruption(NamedTuple):
+    """A period in which a fault may repeat the handler calls of one process, or of all if ``process`` is None."""
+
+    process: str | None
+    start: float
+    end: float
+
+    def affects(self, call: Call) -> bool:
+        return self.process in (None, call.process) and self.start <= call.at <= self.end
+
+
 class ServerRows(Model, frozen=True):
     """The data that the databases and the broker hold. Each sequence has one item per row, so IDs can repeat.
 
@@ -41,6 +60,9 @@ class ServerRows(Model, frozen=True):
             read the broker.
         inbox: The event ID of each inbox record.
         applied: The event ID of each row that the consumer's handler wrote, in the order of writing.
+        calls: The calls of a handler without a transaction, in the order of writing.
+        parked: The state of each event that the consumer has parked, by event ID.
+        replays: The number of times that a dead letter of the consumer was replayed.
     """
 
     business: Mapping[str, str]
@@ -50,6 +72,9 @@ class ServerRows(Model, frozen=True):
     records: Sequence[KeyRecord] | None
     inbox: Sequence[str]
     applied: Sequence[str]
+    calls: Sequence[Call] = ()
+    parked: Mapping[str, str] = {}
+    replays: int = 0
 
 
 class Finding(Model, frozen=True):
@@ -74,6 +99,8 @@ class Verification(Model, frozen=True):
         applied: The number of rows that the consumer's handler wrote.
         keys: The number of distinct ordering keys.
         findings: The violated guarantees.
+        replays: The number of times that a dead letter of the consumer was replayed.
+        repeated_calls: The number of calls of a handler without a transaction beyond the first of each event.
     """
 
     business: int
@@ -86,6 +113,8 @@ class Verification(Model, frozen=True):
     applied: int
     keys: int
     findings: tuple[Finding, ...] = ()
+    replays: int = 0
+    repeated_calls: int = 0
 
     @property
     def passed(self) -> bool:
@@ -96,10 +125,11 @@ class Verification(Model, frozen=True):
         return sum(finding.kind == kind for finding in self.findings)
 
 
-def verify(rows: ServerRows, *, ordered: bool = True) -> Verification:
+def verify(rows: ServerRows, *, ordered: bool = True, disruptions: Sequence[Disruption] = ()) -> Verification:
     """Check for ghost messages, losses, repeated effects, inconsistent tables and events out of order.
 
-    With ``ordered=False``, the consumer may apply the events of one key in any order.
+    With ``ordered=False``, the consumer may apply the events of one key in any order. A handler without a
+    transaction may be repeated only because of one of the ``disruptions``.
 
     >>> records = [KeyRecord("a", "k", 1, "t[0]@0"), KeyRecord("a", "k", 1, "t[0]@1")]
     >>> verification = verify(ServerRows({"a": "k"}, {"a": 1}, {}, ["a"], records, ["a"], ["a"]))
@@ -112,6 +142,7 @@ def verify(rows: ServerRows, *, ordered: bool = True) -> Verification:
         *_find_ghosts(rows, record_counts),
         *_find_losses(rows, set(rows.applied) if rows.records is None else record_counts.keys()),
         *_check_effects(rows, record_counts),
+        *_check_repeats(rows, disruptions, ordered=ordered),
         *_check_tables(rows),
         *_check_order(records),
         *(_check_applied_order(rows) if ordered else ()),
@@ -127,6 +158,8 @@ def verify(rows: ServerRows, *, ordered: bool = True) -> Verification:
         applied=len(rows.applied),
         keys=len(set(rows.business.values())),
         findings=findings,
+        replays=rows.replays,
+        repeated_calls=len(rows.calls) - len({call.event_id for call in rows.calls}),
     )
 
 
@@ -140,7 +173,7 @@ def _find_ghosts(rows: ServerRows, record_counts: Mapping[str, int]) -> Iterator
 def _find_losses(rows: ServerRows, delivered: Set[str]) -> Iterator[Finding]:
     for event_id in rows.business:
         # An event that is still pending or dead-lettered is not lost. It is reported as unfinished instead.
-        if event_id not in delivered and event_id not in rows.pending:
+        if event_id not in delivered and event_id not in rows.pending and event_id not in rows.parked:
             yield Finding("loss", event_id, "The business row is committed, but its event was lost.")
 
 
@@ -150,8 +183,28 @@ def _check_effects(rows: ServerRows, record_counts: Mapping[str, int]) -> Iterat
         if event_id in record_counts and event_id not in effects:
             yield Finding("not applied", event_id, "The broker has the event, but the consumer never applied it.")
     for event_id, count in effects.items():
-        if count > 1:
+        if count > 1 and not rows.calls:
             yield Finding("applied twice", event_id, f"The consumer applied the event {count} times.")
+
+
+def _check_repeats(rows: ServerRows, disruptions: Sequence[Disruption], *, ordered: bool) -> Iterator[Finding]:
+    """Check that a fault explains each repeated call of a handler without a transaction.
+
+    Either the previous call's process failed before it recorded the event, or this call's process had lost its lease.
+    Only the second case allows a repeat after a later event of the key.
+    """
+    previous: dict[str, Call] = {}
+    newest: dict[str | None, str] = {}  # by key, the event whose first call was last
+    for call in rows.calls:
+        event_id, key = call.event_id, rows.business.get(call.event_id)
+        if event_id not in previous:
+            newest[key] = event_id
+        elif not any(disruption.affects(call) for disruption in disruptions):
+            if not any(disruption.affects(previous[event_id]) for disruption in disruptions):
+                yield Finding("applied twice", event_id, f"{call.process} repeated the handler without a fault.")
+            elif ordered and newest[key] != event_id:
+                yield Finding("order", event_id, f"The handler was repeated after the later event {newest[key]}.")
+        previous[event_id] = call
 
 
 def _check_tables(rows: ServerRows) -> Iterator[Finding]:
@@ -160,6 +213,8 @@ def _check_tables(rows: ServerRows) -> Iterator[Finding]:
     yield from _find_unpaired(set(rows.applied), set(rows.inbox), "an effect", "an inbox record")
     for event_id, state in rows.pending.items():
         yield Finding("unfinished", event_id, f"The event is still {state} in the outbox at the end of the test.")
+    for event_id, state in rows.parked.items():
+        yield Finding("unfinished", event_id, f"The event is still parked as {state} at the end of the test.")
     receipts = Counter(rows.sent)
     for event_id in rows.outbox:
         if event_id not in rows.pending and receipts[event_id] != 1:
