@@ -2,11 +2,9 @@
 
 from array import array
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
-from tests.unit.relay.model.state import State
-
-Step = tuple[str, State]
+State = TypeVar("State")
 
 
 class InvariantError(Exception):
@@ -25,7 +23,7 @@ class SearchResult(NamedTuple):
 
 def explore(
     start: State,
-    steps: Callable[[State], Iterable[Step]],
+    steps: Callable[[State], Iterable[tuple[str, State]]],
     check: Callable[[State], str],
     is_good_end: Callable[[State], bool],
     limit: int = 2_000_000,

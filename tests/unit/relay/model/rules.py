@@ -15,7 +15,7 @@ An idle relay may read at any step, or not for any number of steps. That covers 
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from tests.unit.relay.model.explore import InvariantError, Step
+from tests.unit.relay.model.explore import InvariantError
 from tests.unit.relay.model.settle import settled
 from tests.unit.relay.model.state import KEYS, Relay, State, bits, mask_of, mode_of, with_mode
 
