@@ -19,6 +19,8 @@ from tests.unit.relay.model.explore import InvariantError
 from tests.unit.relay.model.settle import settled
 from tests.unit.relay.model.state import KEYS, Relay, State, bits, mask_of, mode_of, with_mode
 
+Step = tuple[str, State]
+
 RECOVERY_BATCH_SIZES = (256, 64, 16, 4, 1)
 MAX_ISOLATED_CRASHES = 3
 
