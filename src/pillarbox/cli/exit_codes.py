@@ -10,6 +10,7 @@ from pillarbox import errors
 from pillarbox.cli.output import print_json
 from pillarbox.logs import get_logger
 from pillarbox.masking import printable
+from pillarbox.wording import adapt_commands
 
 
 class ExitCode(IntEnum):
@@ -77,5 +78,5 @@ def report_error(error: errors.PillarboxError, *, as_json: bool) -> ExitCode:
     else:
         print(f"error [{error.code}] {printable(error.message)}", file=sys.stderr)
         if error.how_to_fix:
-            print(f"  fix: {printable(error.how_to_fix)}", file=sys.stderr)
+            print(f"  fix: {printable(adapt_commands(error.how_to_fix))}", file=sys.stderr)
     return exit_code(error)
