@@ -142,12 +142,11 @@ class Claimant:
             delay = delay_of(hold._replace(crashes=hold.crashes + has_crashed))
             if delay is None:
                 continue
-            if has_crashed:
-                self._count_crash(connection, hold.key_hash)
-            if delay:
+            crashes = self._count_crash(connection, hold) if has_crashed else hold.crashes
+            if delay and crashes:
                 parking.schedule_holds(connection, self.consumer, [hold.key_hash], Schedule(delay), crashes="crashes")
             else:
-                crash_counts[hold.key_hash] = hold.crashes + has_crashed
+                crash_counts[hold.key_hash] = crashes
         heads = parking.read_first_events(connection, self.consumer, crash_counts, self._event_columns(connection))
         claimed = []
         for key_hash, row in heads.items():
@@ -161,15 +160,20 @@ class Claimant:
         parking.advance_holds(connection, self.consumer, crash_counts.keys() - claimed_hashes)
         return claimed
 
-    def _count_crash(self, connection: Connection, key_hash: int) -> None:
-        """Delete the events that the crashed process has finished, and count an attempt for the next event."""
+    def _count_crash(self, connection: Connection, hold: Hold) -> int:
+        """Delete the events that the crashed process has finished. Return the crashes of the next event."""
+        key_hash = hold.key_hash
         event_ids = [event_id for (event_id,) in self._select_events(connection, key_hash, "event_id", PAGE_SIZE + 1)]
         recorded = find_records(connection, self.consumer, event_ids)
         parking.delete_events(connection, self.consumer, [*recorded])
-        if unfinished := [event_id for event_id in event_ids if event_id not in recorded]:
+        unfinished = [event_id for event_id in event_ids if event_id not in recorded]
+        # After a crash, a claim has only one event. If that event is finished, the next one has not started.
+        crashes = 0 if not unfinished or (hold.crashes and event_ids[0] in recorded) else hold.crashes + 1
+        if crashes:
             sql = "UPDATE inbox_parked SET attempts = attempts + 1 WHERE event_id = ? AND consumer = ? AND attempts < ?"
             execute(connection, sql, unfinished[0], self.consumer, MAX_ATTEMPTS)
-        parking.schedule_holds(connection, self.consumer, [key_hash], Schedule(), crashes="crashes + 1")
+        parking.schedule_holds(connection, self.consumer, [key_hash], Schedule(), crashes=f"{crashes:d}")
+        return crashes
 
     def _read_page(self, connection: Connection, key_hash: int, page_size: int) -> list[ParkedEvent]:
         """Read the first events of a hold, up to the first one that has failed before."""
