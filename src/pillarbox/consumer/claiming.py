@@ -198,11 +198,9 @@ class LeaseRenewer:
         lease = self._claimant.lease
         while not self._stopped.wait(lease / 10):
             now, claims = self._monotonic(), self._queue.claims()
-            if not any(now - claim.renewed_at >= lease / 4 for claim in claims.values()):
+            if not any(now - claim.renewed_at >= lease / 4 for claim in claims.values() if not claim.is_lost):
                 continue
-            renew = partial(
-                self._claimant.renew, hashes=[key for key, claim in claims.items() if claim.renewed_at < inf]
-            )
+            renew = partial(self._claimant.renew, hashes=[key for key, claim in claims.items() if not claim.is_lost])
             try:
                 renewed, lost = self._with_connection(partial(InboxConnection.write, work=renew))
             except Exception as error:  # noqa: BLE001 - the workers report an outage, and this thread must try again
@@ -215,4 +213,4 @@ class LeaseRenewer:
                 template = "consumer %s: %d claims expired while their handlers ran, so the events may run twice"
                 _log.warning(template, self._claimant.consumer, len(lost))
             for key_hash in lost:
-                claims[key_hash].renewed_at = inf
+                claims[key_hash].is_lost = True

@@ -134,7 +134,7 @@ class ConsumerLoop:
             mode_of=handlers.mode_of,
         )
         self._database_outage = outage = DatabaseOutage(name, monotonic, policy.rng)
-        processor = Processor(name, handlers, policy, queue, runtime.instruments, outage, monotonic)
+        processor = Processor(name, handlers, policy, queue, runtime.instruments, outage, monotonic, settings.lease)
         self._poison_detector = PoisonDetector(
             name, processor.process, monotonic, crash_loop=crash_loop, holds_key=policy.on_failure == "hold"
         )
@@ -200,13 +200,14 @@ class ConsumerLoop:
         elif not messages:
             messages = self._poll(source, queue.seconds_until_due(timeout), free_slots)
         queue.put(messages, claim_first=self._poison_detector.must_claim(messages))
+        # The new messages must be queued by now. Otherwise they would overtake the revoked messages of their keys.
+        if self._polled_at - self._revocations_checked_at >= REVOCATION_CHECK_SECONDS:
+            self._revocations_checked_at = self._polled_at
+            queue.remove_revoked(source.owns)
 
     def _poll(self, source: Source, timeout: float, limit: int) -> list[IncomingMessage]:
         messages = source.poll(timeout, limit)
         self._polled_at = self._monotonic()
-        if self._polled_at - self._revocations_checked_at >= REVOCATION_CHECK_SECONDS:
-            self._revocations_checked_at = self._polled_at
-            self._queue.remove_revoked(source.owns)
         return messages
 
     def _keep_alive(self) -> None:

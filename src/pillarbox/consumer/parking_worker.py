@@ -156,7 +156,7 @@ class ParkingWorker:
             self._outage.record_success()
             self._count(plan, result, failed_ids)
             claimed = {write: event for write, event in plan.claims.items() if event.event_id in result.first}
-            claims = {write: Claim(event.key_hash, started_at) for write, event in claimed.items() if write.wants_claim}
+            claims = {write: Claim(event.key_hash, started_at) for write, event in claimed.items()}
             self._queue.complete_writes(writes, claims)
 
     def _plan(self, writes: Sequence[Write]) -> _Plan:

@@ -88,6 +88,7 @@ class Processor:
         instruments: Instruments,
         outage: DatabaseOutage,
         monotonic: Callable[[], float],
+        lease: float,
     ) -> None:
         self.unknown_types: dict[str, float] = {}
         self._name = name
@@ -97,6 +98,7 @@ class Processor:
         self._instruments = instruments
         self._outage = outage
         self._monotonic = monotonic
+        self._lease = lease
 
     def process(self, jobs: Sequence[Job], inbox: InboxConnection) -> list[JobOutcome]:
         """Return the next step for each job, in order. Interrupts such as KeyboardInterrupt roll back and propagate."""
@@ -140,9 +142,11 @@ class Processor:
         if isinstance(event, Unhandled):
             unknown = UnknownEventTypeError(f"The consumer {self._name!r} has no handler for {event.event_type!r}.")
             return self._wait_for_handler(job, event.event_type, unknown)
-        if job.claim is None:
+        if job.claim is None or job.claim.is_pending:
             own_hash, ordering_key = hash_event_id(event.event_id), job.queue.ordering_key
             event.hold_hashes = (own_hash, hash_key(*ordering_key) if ordering_key else own_hash)
+        elif job.claim.is_lost or (not job.atomic and self._monotonic() - job.claim.renewed_at >= self._lease):
+            return Park()  # Release the claim unused. Another process may be running this event, or an earlier one.
         return event
 
     def _skip_or_raise(self, job: Job, action: str, error: PillarboxError) -> Finished | None:

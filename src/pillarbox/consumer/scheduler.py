@@ -63,6 +63,7 @@ class Claim(msgspec.Struct, eq=False):
         is_retry: False if the event came straight from the broker, and was claimed when it was parked.
         crashes: The number of processes that crashed while they had claimed the first event.
         is_pending: True until the claim is stored. Only the claim on an event that is already running can be pending.
+        is_lost: True if another process has taken the hold over, or if a pending claim did not get the hold.
         finished: The IDs of the events that are finished, but still have their parked row.
     """
 
@@ -71,6 +72,7 @@ class Claim(msgspec.Struct, eq=False):
     is_retry: bool = False
     crashes: int = 0
     is_pending: bool = False
+    is_lost: bool = False
     finished: list[str] = []
 
 
@@ -250,9 +252,10 @@ class Scheduler:
 
     def remove_revoked(self, is_assigned: Callable[[IncomingMessage], bool]) -> int:
         """Remove the waiting messages that the broker has taken back, as in a rebalance. Return their number."""
+        # A lease can expire during this check. In order of arrival, no job then remains behind a removed one.
         revoked = [
             job
-            for job in self._jobs
+            for job in sorted(self._jobs, key=attrgetter("sequence"))
             if not (job.in_progress or job.claim or (job.needs_ack and is_assigned(job.incoming)))
         ]
         if not revoked:

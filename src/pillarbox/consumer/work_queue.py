@@ -264,7 +264,7 @@ class WorkQueue:
             for write in due:
                 queue, step = write.jobs[0].queue, write.step
                 holds_key = isinstance(step, Park) and (step.failure is None or step.failure.holds_key)
-                if holds_key and not (write.claim or write.wants_claim or write.errors):
+                if holds_key and not (queue.jobs[0].claim or write.wants_claim or write.errors):
                     write.jobs += self._scheduler.take_waiting(queue, STATEMENT_BYTES)
             for _ in range(self._free_claims(now) - sum(write.wants_claim for write in due)):
                 if not (jobs := self._scheduler.take(now, 1, Step.CLAIM)):
@@ -273,7 +273,7 @@ class WorkQueue:
             return due
 
     def complete_writes(self, writes: Iterable[Write], claims: dict[Write, Claim]) -> None:
-        """Finish the jobs of stored writes. The first job of a write in ``claims`` is queued to run instead."""
+        """Finish the jobs of stored writes. A first job that wanted a claim and got one is queued to run instead."""
         with self._lock:
             now = self._clock.monotonic()
             was_full = self._free_slots(now) == 0
@@ -281,6 +281,7 @@ class WorkQueue:
                 first = write.jobs[0]
                 if write.running and write.running.claim:
                     self._acknowledge(write.running)
+                    write.running.claim.is_lost = write not in claims
                     write.running.set_claim(write.running.claim)
                     write.running.claim.is_pending = False
                 if write.claim is not None:
@@ -288,7 +289,7 @@ class WorkQueue:
                     self._releasing -= 1
                     if first.parked:  # Forget the rest of the claim's events. They are read again with the next claim.
                         write.jobs += self._scheduler.take_waiting(first.queue, max_size=0)
-                if claim := claims.get(write):
+                if claim := claims.get(write) if write.wants_claim else None:
                     self._acknowledge(first)
                     first.set_claim(claim)
                     self._claims[claim.key_hash] = claim
