@@ -33,7 +33,7 @@ def failure_report(result: SoakResult) -> str:
 def assert_passed(result: SoakResult) -> None:
     assert result.passed, failure_report(result)
     assert result.verification.business > 50, failure_report(result)
-    assert result.verification.applied == result.verification.business
+    assert result.verification.applied - result.verification.repeated_calls == result.verification.business
 
 
 def test_short_soak_without_servers_finds_no_losses_ghosts_or_repeated_effects(tmp_path: Path) -> None:
@@ -64,6 +64,23 @@ def test_short_soak_on_postgresql_and_rabbitmq_with_network_faults(postgres_url:
     assert result.count("link") > 0, failure_report(result)
     assert result.count("freeze") > 0, failure_report(result)
     assert result.unavailable_links == {}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(240)
+def test_handlers_without_a_transaction_are_repeated_only_after_a_fault(postgres_url: str) -> None:
+    options = SoakOptions(30, 1.0, postgres_url, "database", rate=80, consumer_options={"lease": 3}, atomic=False)
+    result = run_soak(options)
+    assert_passed(result)
+    assert result.verification.replays > 0, failure_report(result)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(240)
+def test_soak_finds_events_out_of_order_if_failed_events_do_not_hold_their_keys(postgres_url: str) -> None:
+    options = SoakOptions(10, 5.0, postgres_url, "database", keys=5, consumer_options={"lease": 3}, on_failure="skip")
+    result = run_soak(options)
+    assert {finding.kind for finding in result.verification.findings} == {"order"}, failure_report(result)
 
 
 @pytest.mark.long

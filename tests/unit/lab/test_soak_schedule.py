@@ -86,7 +86,7 @@ def test_each_link_gets_each_kind_of_network_fault() -> None:
         for scheduled in build_schedule(SoakOptions(seconds=3600))
         if isinstance(scheduled.fault, NetworkFault)
     ]
-    assert len({(fault.link, fault.kind) for fault in links}) == 3 * 5
+    assert len({(fault.link, fault.kind) for fault in links}) == 3 * 6
 
 
 @pytest.mark.parametrize("kind", get_args(NetworkFaultKind))

@@ -3,7 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from pillarbox_lab.soak.verification import Finding, KeyRecord, ServerRows, verify
+from pillarbox_lab.soak.result import TimelineEntry, find_disruptions
+from pillarbox_lab.soak.verification import Call, Finding, KeyRecord, ServerRows, verify
 
 GOOD = ServerRows(
     business={"a": "k", "b": "k", "c": "l"},
@@ -63,6 +64,34 @@ def test_dead_letter_is_unfinished_rather_than_lost() -> None:
     (finding,) = verify(rows).findings
     assert (finding.kind, finding.event_id) == ("unfinished", "c")
     assert "DEAD" in finding.message
+
+
+def test_event_that_the_consumer_still_has_parked_is_unfinished() -> None:
+    assert findings(replace(GOOD, parked={"c": "HELD"})) == [("unfinished", "c")]
+
+
+@pytest.mark.parametrize(
+    ("order", "fault", "expected"),
+    [
+        ("aab", TimelineEntry(101, "kill", "consumer-0", "anywhere"), []),
+        ("aab", TimelineEntry(99, "link", "consumers", "refuse", 2), []),
+        ("aab", TimelineEntry(110, "disturb", "restart", "status 0", 10), []),
+        ("aba", TimelineEntry(150, "freeze", "consumer-1", "anywhere", 50), []),
+        ("aab", TimelineEntry(99, "kill", "consumer-0", "anywhere"), ["applied twice"]),
+        ("aab", TimelineEntry(150, "kill", "consumer-0", "anywhere"), ["applied twice"]),
+        ("aab", TimelineEntry(101, "kill", "consumer-1", "anywhere"), ["applied twice"]),
+        ("aab", TimelineEntry(99, "link", "broker", "refuse", 2), ["applied twice"]),
+        ("aba", TimelineEntry(101, "kill", "consumer-0", "anywhere"), ["order"]),
+    ],
+)
+def test_handler_without_a_transaction_may_be_repeated_only_after_a_fault_of_its_process(
+    order: str, fault: TimelineEntry, expected: list[str]
+) -> None:
+    calls = [Call("a", "consumer-0", 100), *(Call(event_id, "consumer-1", 200) for event_id in (*order[1:], "c"))]
+    rows = replace(GOOD, applied=[call.event_id for call in calls], calls=calls)
+    verification = verify(rows, disruptions=[*find_disruptions([fault])])
+    assert [finding.kind for finding in verification.findings] == expected
+    assert verification.repeated_calls == 1
 
 
 def test_event_published_but_not_applied_is_found() -> None:

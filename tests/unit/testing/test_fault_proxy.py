@@ -1,8 +1,10 @@
 """Each fault of ``FaultProxy``, and recovery from it, tested against a real server on the loopback interface."""
 
 import asyncio
+import errno
 import gc
 import socket
+import sys
 import threading
 import time
 import warnings
@@ -192,6 +194,22 @@ def test_with_dropped_responses_the_request_arrives_and_the_client_keeps_waiting
     with pytest.raises(ConnectionResetError):  # bytes are missing from its stream
         client.recv(1)
     assert round_trip(connect(), b"again") == b"again"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a packet filter")
+def test_dropped_packets_let_tcp_timeouts_expire_and_other_connections_continue_after_healing(
+    client: socket.socket, proxy: FaultProxy, connect: Callable[..., socket.socket]
+) -> None:
+    impatient = connect()
+    assert round_trip(impatient, b"hello") == b"hello"
+    impatient.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 300)
+    proxy.drop_packets()
+    client.sendall(b"order")
+    with pytest.raises(TimeoutError) as raised:
+        round_trip(impatient, b"lost")
+    assert raised.value.errno == errno.ETIMEDOUT
+    proxy.heal()
+    assert receive(client, 5) == b"order"
 
 
 def test_healing_keeps_a_connection_that_lost_no_data(client: socket.socket, proxy: FaultProxy) -> None:

@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.consumer import Consumer, FailurePolicy, Received
 from pillarbox.db.engines import sqlite_engine
+from pillarbox.db.schema import inbox_parked
 from pillarbox.errors import LabError
 from pillarbox.relay import RelaySettings
 from pillarbox.relay_factory import relay_for
@@ -88,6 +89,7 @@ class Harness(ExitStack):
         consumer.on(AlarmRaised)(handler)
         with consumer.start():
             _wait_until(lambda: self.broker.consumer_position(_CONSUMER_NAME)["lag"] == 0, "consumed")
+            _wait_until(lambda: _count_rows(self.consumer_engine, inbox_parked) == 0, "retried")
         rows, notified = _count_rows(self.shop, lab_alarm), _count_rows(self.consumer_engine, lab_notification)
         figures = {
             "requests": len(self.alarms),
