@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -96,7 +96,6 @@ class RabbitSource(ThreadedSource):
         self._prefetch = prefetch
         self._prefetch_bytes = cap_to_memory_limit(prefetch_bytes)
         self._queues = list(dict.fromkeys(sources))
-        self._checked_delivery_limits: Mapping[str, str] = {}  # by queue, as last returned by `refuse_delivery_limits`
         self._generation = 0  # incremented for each channel, because delivery tags are only valid on their own channel
         self._tags = DeliveryTags()
         self._connection: Connection | None = None
@@ -131,9 +130,7 @@ class RabbitSource(ThreadedSource):
         if self._generation == 0:  # the first connection
             await self._connect_and_check_queues()
         self._connection = self._connection or await self._connect()
-        self._checked_delivery_limits = await refuse_delivery_limits(
-            self._connection, self._url, self._queues, accepted=self._checked_delivery_limits
-        )
+        await refuse_delivery_limits(self._connection, self._url, self._queues)
         self._channel = channel = await self._connection.channel()
         self._generation += 1
         self._tags = DeliveryTags()
