@@ -66,6 +66,7 @@ class HoldClaimer:
         self._has_warned = False
         self._awaited_handlers: list[str] = []  # the types that other processes have parked and this one handles
         self._skipped_until: dict[int, float] = {}  # the due holds that could not be claimed, such as locked ones
+        self._missed: set[int] = set()  # the due holds that the previous round could not claim
         self._has_suspect = False
 
     def claim_due_holds(self, inbox: InboxConnection, limit: int) -> None:
@@ -95,8 +96,10 @@ class HoldClaimer:
             self._outage.record_success()
         if holds:
             faultpoints.reach("consumer.after-claim")
-        skipped = set(hashes).difference(hold.key_hash for hold in holds)
-        self._skipped_until |= dict.fromkeys(skipped, started_at + POLL_SECONDS)
+        # One miss usually means that another process was faster. If both then skipped the hold, its key would wait.
+        missed = set(hashes).difference(hold.key_hash for hold in holds)
+        self._skipped_until |= dict.fromkeys(missed & self._missed, started_at + POLL_SECONDS)
+        self._missed = missed
         self._queue.add_retries(holds, started_at)
         self._queue.claim_after(min(next_due, POLL_SECONDS))
 
