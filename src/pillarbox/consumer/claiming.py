@@ -66,6 +66,7 @@ class HoldClaimer:
         self._has_warned = False
         self._awaited_handlers: list[str] = []  # the types that other processes have parked and this one handles
         self._skipped_until: dict[int, float] = {}  # the due holds that could not be claimed, such as locked ones
+        self._missed: set[int] = set()  # the due holds that the previous round could not claim
         self._has_suspect = False
 
     def claim_due_holds(self, inbox: InboxConnection, limit: int) -> None:
@@ -95,8 +96,10 @@ class HoldClaimer:
             self._outage.record_success()
         if holds:
             faultpoints.reach("consumer.after-claim")
-        skipped = set(hashes).difference(hold.key_hash for hold in holds)
-        self._skipped_until |= dict.fromkeys(skipped, started_at + POLL_SECONDS)
+        # One miss usually means that another process was faster. If both then skipped the hold, its key would wait.
+        missed = set(hashes).difference(hold.key_hash for hold in holds)
+        self._skipped_until |= dict.fromkeys(missed & self._missed, started_at + POLL_SECONDS)
+        self._missed = missed
         self._queue.add_retries(holds, started_at)
         self._queue.claim_after(min(next_due, POLL_SECONDS))
 
@@ -198,11 +201,9 @@ class LeaseRenewer:
         lease = self._claimant.lease
         while not self._stopped.wait(lease / 10):
             now, claims = self._monotonic(), self._queue.claims()
-            if not any(now - claim.renewed_at >= lease / 4 for claim in claims.values()):
+            if not any(now - claim.renewed_at >= lease / 4 for claim in claims.values() if not claim.is_lost):
                 continue
-            renew = partial(
-                self._claimant.renew, hashes=[key for key, claim in claims.items() if claim.renewed_at < inf]
-            )
+            renew = partial(self._claimant.renew, hashes=[key for key, claim in claims.items() if not claim.is_lost])
             try:
                 renewed, lost = self._with_connection(partial(InboxConnection.write, work=renew))
             except Exception as error:  # noqa: BLE001 - the workers report an outage, and this thread must try again
@@ -215,4 +216,4 @@ class LeaseRenewer:
                 template = "consumer %s: %d claims expired while their handlers ran, so the events may run twice"
                 _log.warning(template, self._claimant.consumer, len(lost))
             for key_hash in lost:
-                claims[key_hash].renewed_at = inf
+                claims[key_hash].is_lost = True
