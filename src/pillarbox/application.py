@@ -6,7 +6,7 @@ import asyncio
 import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import asdict
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, overload
@@ -20,6 +20,7 @@ from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy
 from pillarbox.consumer.background import BackgroundConsumers
+from pillarbox.consumer.consumer import runtime_of
 from pillarbox.consumer.starting import StartAt
 from pillarbox.db.borrowing import is_borrowing
 from pillarbox.db.consumer_engine import is_async_url
@@ -30,6 +31,7 @@ from pillarbox.errors import ConfigError, InvalidConsumerError
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event
 from pillarbox.events.limits import DEFAULT_RETENTION
+from pillarbox.flask import FlaskMiddleware
 from pillarbox.logs import get_logger
 from pillarbox.outbox import AsyncOutbox, CancelResult, Queued
 from pillarbox.outbox.drafts import Routes
@@ -119,6 +121,7 @@ class Pillarbox:
         self.consumers: dict[str, Consumer] = {}
         self._background_consumers = BackgroundConsumers(self.consumers.values())
         self._database = database if callable(database) else _validate_database(database)
+        self._flask: FlaskMiddleware | None = None
         self._relay_settings = relay_settings
         self._retention = retention
         self._options = options
@@ -295,7 +298,26 @@ class Pillarbox:
             broker_options=broker_options,
             schema_registry=schema_registry or self._schema_registry,
         )
+        if self._flask is not None:
+            self.consumers[name].add_middleware(self._flask)
         return self.consumers[name]
+
+    def init_app(self, app: Any) -> None:
+        """Run the ``database`` function and all handlers in a Flask application's context.
+
+        With Flask-SQLAlchemy, you can then pass ``lambda: db.engine`` as the database. In a handler that runs in a
+        transaction, ``db.session`` is the session of that transaction. This method does not start a relay.
+
+        Args:
+            app: The Flask application. It replaces the application of an earlier call.
+        """
+        if self._flask is None:
+            self._flask = FlaskMiddleware(app)
+            for consumer in self.consumers.values():
+                runtime_of(consumer).handlers.middleware.insert(
+                    0, self._flask
+                )  # Other middleware may need it.
+        self._flask.app = app
 
     # Tables ------------------------------------------------------------------------------------------------------
 
@@ -455,7 +477,10 @@ class Pillarbox:
     # Choosing the database ---------------------------------------------------------------------------------------
 
     def _configured_database(self) -> Database:
-        return _validate_database(self._database()) if callable(self._database) else self._database
+        if not callable(self._database):
+            return self._database
+        with self._flask.app.app_context() if self._flask else nullcontext():
+            return _validate_database(self._database())
 
     def _consumer_database(self) -> Database:
         """Return the database for consumers.

@@ -1,4 +1,4 @@
-"""Claim the holds that are due, keep the leases of the claims alive, and enforce the limits on parked events."""
+"""Claim the holds that are due, renew the leases of the claims, and enforce the limits on parked events."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from pillarbox.logs import get_logger
 _log = get_logger("pillarbox.consumer")
 
 REVIEW_SECONDS: Final = 5.0
-"""How often a process counts the parked events, and looks for event types that only it can handle."""
+"""How often a process counts the parked events, and looks for events that other processes had no handler for."""
 
 _MAX_CLAIMS_PER_TRANSACTION: Final = 100
 

@@ -56,9 +56,11 @@ class HandlerDecorator(Protocol[Decoded, Raw]):
 class Consumer:
     """Read events from a broker and apply each one to a database exactly once.
 
-    A handler that takes a session runs in the transaction that also records the event in the inbox table. If the
-    broker delivers the event again, the inbox record identifies it as a duplicate. Other handlers run at least once.
-    Events with the same key are handled in order, and different keys at the same time, so handlers must be thread-safe.
+    A handler that takes a session or a connection runs in the transaction that also records the event in the inbox
+    table. If the broker delivers the event again, the inbox record identifies it as a duplicate. A handler that takes
+    neither runs without a transaction, and at least once.
+
+    Events with the same key are handled in order. Different keys run concurrently, so handlers must be thread-safe.
     Creating a consumer neither opens a connection nor imports a broker client.
 
     Args:
@@ -198,8 +200,8 @@ class Consumer:
         """Enter a context manager around each call of a handler, for example for an application or log context.
 
         The context manager runs in the handler's thread or task, and inside its transaction if it has one. The first
-        middleware that was added is the outermost. It sees the handler's exception, but cannot suppress it. An
-        exception in a middleware fails the event.
+        middleware that was added is the outermost. A middleware sees the handler's exception, but cannot suppress it.
+        If a middleware raises an exception, that counts as a failed attempt.
 
         Args:
             middleware: Takes a `HandlerCall` and returns a context manager. With an async database, it may also return
@@ -209,7 +211,7 @@ class Consumer:
             ``middleware``, so that this method also works as a decorator.
 
         Example:
-            consumer.add_middleware(lambda call: flask_app.app_context())
+            consumer.add_middleware(lambda call: structlog.contextvars.bound_contextvars(event_id=call.event.id))
         """
         self._runtime.handlers.middleware.append(middleware)
         return middleware
@@ -219,7 +221,7 @@ class Consumer:
 
         The function takes a `FailedEvent`, and optionally a session or connection as a handler does. Its writes commit
         together with the dead letter. If it raises an exception, its writes are rolled back, the error is logged, and
-        the dead letter is still stored. It should be quick, because other failed events wait for it.
+        the dead letter is still stored. Keep the function fast, because the consumer parks no other event meanwhile.
 
         Events that the function adds to an outbox get the header ``deadLetterOf``. If such an event becomes a dead
         letter itself, no callback is called for it.
@@ -245,7 +247,8 @@ class Consumer:
                 fix="Call both functions from one callback.",
             )
         local_names = sys._getframe(1).f_locals
-        handlers.dead_letter_callback = make_dead_letter_callback(function, local_names, asynchronous=self.asynchronous)
+        asynchronous = self._runtime.must_be_async(function)
+        handlers.dead_letter_callback = make_dead_letter_callback(function, local_names, asynchronous=asynchronous)
         return function
 
     def _register(
@@ -257,11 +260,11 @@ class Consumer:
                 f"A handler is registered for {event_type!r}, which is neither an @event_type class nor a name.",
                 fix=f"Write @consumer.{'on_batch' if batched else 'on'}(EventType).",
             )
-        kind = HandlerKind(self.asynchronous, batched)
         if atomic is None and self._runtime.atomic_by_default:
             atomic = True
 
         def register(function: H) -> H:
+            kind = HandlerKind(self._runtime.must_be_async(function), batched)
             self._runtime.handlers.add(make_handler(event_type, function, local_names, kind, atomic=atomic))
             return function
 

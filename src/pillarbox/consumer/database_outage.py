@@ -1,4 +1,4 @@
-"""Whether a consumer can use its database, as its workers and its parking worker have found."""
+"""Track outages of a consumer's database. The workers and the parking worker report their failures and successes."""
 
 from __future__ import annotations
 

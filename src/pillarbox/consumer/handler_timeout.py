@@ -43,7 +43,7 @@ class HandlerInterrupted(BaseException):
 
 
 class ShutdownInterrupted(BaseException):
-    """A handler exceeded the shutdown timeout. Its transaction is rolled back, and the broker redelivers the event.
+    """A handler exceeded the shutdown timeout. Its transaction is rolled back, and the event runs again later.
 
     Like KeyboardInterrupt, this is not an Exception, so that ``except Exception`` in a handler does not catch it.
     """

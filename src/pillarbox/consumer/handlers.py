@@ -145,7 +145,7 @@ class Handler(NamedTuple):
 
     def _call_in_middleware(self, call: Callable[[], Any], events: Sequence[Any], session: Any) -> object:
         handler_call = HandlerCall(self.name, events, session)
-        if _is_async(self.function):
+        if is_async_function(self.function):
             return run_async_in_middleware(self.middleware, handler_call, call)
         return run_in_middleware(self.middleware, handler_call, call)
 
@@ -206,7 +206,7 @@ class HandlerRegistry:
         self.all_atomic = all(mode.atomic for mode in self._modes.values())
 
     def mode_of(self, incoming: IncomingMessage) -> Mode:
-        """Return how a message's handlers run, judging only by its headers."""
+        """Return how a message's handlers run. This reads only the message's headers."""
         if self.all_atomic:
             return _ATOMIC
         event_type = incoming.headers.get(TYPE) or to_plain(incoming.headers).get(TYPE)
@@ -290,7 +290,7 @@ def _routine_of(function: Callable[..., object]) -> object:
     return function if inspect.isroutine(function) else getattr(function, "__call__", function)  # noqa: B004
 
 
-def _is_async(function: Callable[..., object]) -> bool:
+def is_async_function(function: Callable[..., object]) -> bool:
     return inspect.iscoroutinefunction(_routine_of(function))
 
 

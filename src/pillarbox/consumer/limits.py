@@ -42,8 +42,8 @@ class Limits:
     """The concurrency of one consumer.
 
     Attributes:
-        workers: The most handlers that run at the same time.
-        transactions: The most handlers among them that run in a transaction.
+        workers: The maximum number of handlers that run at the same time.
+        transactions: How many of those handlers may run in a transaction.
         single_writer: True on SQLite, where parking must wait for the handler's transaction.
         shared_transactions: The limit that handlers in a transaction share with other consumers, if any.
         shared_others: The same for handlers without a transaction.
@@ -89,7 +89,7 @@ class Slots:
         self._shared = {True: limits.shared_transactions, False: limits.shared_others}
         self._busy = {True: 0, False: 0}  # by whether the handlers run in a transaction
         self._retries = 0
-        self._retry_debt = 0.0  # the seconds that retries have run for longer than new events, while new events waited
+        self._retry_debt = 0.0  # retries' run time minus that of new events, counted while new events wait
 
     @property
     def transactions(self) -> int:
@@ -128,5 +128,5 @@ class Slots:
 
     @property
     def retry_share(self) -> int:
-        """How many more retries may start while new events wait. Retries get half of the workers and of their time."""
+        """How many more retries may start while new events wait. Retries get half the workers and half the time."""
         return 0 if self._retry_debt > 0 else max(1, self._limits.workers // 2) - self._retries

@@ -38,7 +38,7 @@ from pillarbox.logs import get_logger
 _log = get_logger("pillarbox.consumer")
 
 _CALLBACK_TRIES: Final = 3
-"""How often a dead letter is written together with its callback, if the database fails each time."""
+"""How many times to try storing a dead letter together with its callback, if the database keeps failing."""
 
 _ERASER: Final = Operator("pillarbox", "The event was erased while the consumer was handling it.")
 

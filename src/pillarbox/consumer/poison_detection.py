@@ -71,7 +71,7 @@ def required_uptime(crashes: int, lease: float) -> float:
 
 
 def is_crash_loop(connection: Connection, consumer: str) -> bool:
-    """Return whether several processes of the consumer appear to have crashed recently, judging by their heartbeats.
+    """Return whether several processes of the consumer have recently stopped sending heartbeats.
 
     A process that died soon after its start looks like one that has just started, as this process has. Both count.
     """

@@ -19,7 +19,7 @@ from pillarbox.brokers.consuming import IncomingMessage, PrefetchingSource, Sour
 from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.registry import Broker, make_source, may_reach, scheme_of
 from pillarbox.consumer.failure_handling import Succeeded
-from pillarbox.consumer.handlers import HandlerRegistry, Unhandled, decode_message
+from pillarbox.consumer.handlers import HandlerRegistry, Unhandled, decode_message, is_async_function
 from pillarbox.consumer.heartbeat import send_heartbeats
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
@@ -37,7 +37,7 @@ from pillarbox.db.engines import is_in_memory
 from pillarbox.db.errors import translate_error
 from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.outages import OutageTracker, is_transient
-from pillarbox.errors import InvalidConsumerError, PillarboxError
+from pillarbox.errors import InvalidConsumerError, InvalidHandlerError, PillarboxError
 from pillarbox.events.message import Message, to_headers
 from pillarbox.inbox.claims import Claimant
 from pillarbox.inbox.deduplication_sql import find_records, insert_records
@@ -78,6 +78,7 @@ class ConsumerRuntime:
         self.stop_flag = Flag()
         self.pause_flag = Flag()
         self._database = database
+        self._unchecked_handlers: list[Callable[..., object]] = []  # registered before the database was known
         self._broker = broker
         self.sources = sources
         self._start_at = start_at
@@ -187,6 +188,7 @@ class ConsumerRuntime:
         return source
 
     def _create_workers(self) -> Workers:
+        self._check_early_handlers()
         engine = self.resolve_database()
         owns_engine = isinstance(engine, str)
         if isinstance(engine, str):
@@ -211,6 +213,28 @@ class ConsumerRuntime:
     def is_async(self) -> bool:
         database = self.resolve_database()
         return is_async_url(database) if isinstance(database, str) else isinstance(database, AsyncEngine)
+
+    def must_be_async(self, function: Callable[..., object]) -> bool:
+        """Return whether a new handler must be ``async def``.
+
+        The ``database`` function may not work yet, for example before a web application exists. In that case, accept
+        the handler as it is. The consumer calls that function again when it starts, and then reports either problem.
+        """
+        try:
+            return self.is_async()
+        except PillarboxError:
+            raise
+        except Exception:  # noqa: BLE001 - the application's function can raise anything
+            self._unchecked_handlers.append(function)
+            return is_async_function(function)
+
+    def _check_early_handlers(self) -> None:
+        for function in self._unchecked_handlers:
+            if is_async_function(function) != self.is_async():
+                raise InvalidHandlerError(
+                    f"Either the handler {function!r} or the consumer's engine is async, but not both.",
+                    fix="Write `async def` for an AsyncEngine, and `def` for an Engine.",
+                )
 
     def loop_state(self) -> LoopState:
         loop = self._loop

@@ -22,7 +22,7 @@ KeyAction = Literal["hold", "skip"]
 """Whether a failed event blocks the later events of its key."""
 
 DEFAULT_RETRY: Final = RetryPolicy(base=2.0, cap=3600.0, max_attempts=25)
-"""7 hours on average and 14 at most. Job queues such as Sidekiq retry for weeks, but their jobs block no others."""
+"""7 hours on average and 14 at most. Job queues retry for weeks, but a failed job does not block other jobs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,10 +30,10 @@ class ConsumerSettings:
     """The concurrency, buffer sizes and timeouts of a consumer.
 
     Args:
-        workers: The most handlers that run at the same time. Events with the same key are still handled in order.
-            With 1, handlers run one after the other. By default, the consumers of one database in a process share
-            5 workers, and 100 for async handlers without a transaction; each consumer can always use one. On SQLite,
-            the default for threads is 1, and only one handler at a time runs in a transaction.
+        workers: The maximum number of handlers that run at the same time. Events with the same key are still handled
+            in order. With 1, handlers run one after the other. By default, all consumers that use the same database in
+            a process share two limits: 100 async handlers without a transaction, and 5 other handlers. Each consumer
+            can always run one handler. On SQLite, the second limit is 1, and transactions never run concurrently.
         batch: The maximum number of events in one transaction, or in one call of a batch handler. Defaults to 1.
         prefetch: The maximum number of messages that are fetched but not yet finished. Defaults to 100.
             A value below ``2 * workers * batch`` is increased to that number. RabbitMQ and NATS deliver this many
@@ -44,8 +44,8 @@ class ConsumerSettings:
             as a failed attempt. Defaults to no timeout.
         shutdown_timeout: The number of seconds that running handlers get to finish when the consumer is stopped.
             Defaults to 10.
-        lease: For how many seconds a process claims a parked event. It renews the claim while the handler runs. After
-            a crash, another process takes the event over when the lease has expired. Defaults to 30.
+        lease: The duration in seconds of a process's claim on a parked event. The process renews the claim while the
+            handler runs. After a crash, another process takes over when the claim has expired. Defaults to 30.
         clock: The source of time, for tests. Defaults to the system clock.
 
     Raises:
@@ -113,15 +113,15 @@ class FailurePolicy:
         retry: The backoff and the number of attempts before an event is dead-lettered. Defaults to 25 attempts, with
             delays that double from 2 seconds to an hour. With jitter, that is 7 hours on average and 14 at most.
         on_failure: With ``"hold"`` (the default), later events with the same key from the same topic or queue wait
-            for a failed event, even after it has become a dead letter. With ``"skip"``, they overtake it.
+            for a failed event, even after it has become a dead letter. With ``"skip"``, they do not wait.
         on_error: Maps exception classes to ``"retry"``, ``"dead_letter"`` (without a retry) or ``"drop"``
             (acknowledge and log). The most specific class wins. By default, exceptions are retried.
         on_malformed: The action for a message that is not a Pillarbox event: it has no ID or type, an unexpected
             content type, or invalid JSON. Such a dead letter is created immediately, and holds no key.
         on_unknown_type: The action for an event whose type has no handler. Use ``"skip"`` if the consumer
             needs only some of the event types in its topics or queues.
-        unknown_type_wait: For how many seconds an unknown event type or task waits for a process that handles it, as
-            in a rolling deployment. Afterwards, its events become dead letters that hold no key. Defaults to 900.
+        unknown_type_wait: The number of seconds that events of an unknown type or task wait for a process that has a
+            handler, as in a rolling deployment. They then become dead letters that hold no key. Defaults to 900.
         on_newer_version: The action for an event with a higher schema version than the handler's payload class has.
             With ``"dead_letter"``, the event is first retried like any failed event.
         max_parked: Stop fetching from the broker when this many events are parked. Retries continue.

@@ -2,8 +2,8 @@
 
 * The *polling thread* talks to the broker. It adds each fetched message as a *job*, and acknowledges finished messages.
 * *Workers* take jobs, run their handlers, and record the outcomes with `WorkQueue.settle`.
-* The *parking worker* (``parking_worker.py``) stores the outcomes that are not complete until they are in the
-  database, and adds the parked events that it has claimed as jobs.
+* The *parking worker* (``parking_worker.py``) writes outcomes such as failures to the database. It also claims
+  parked events that are due, and adds them as jobs.
 
 The queue's lock is never held while a handler runs or during network I/O.
 """
@@ -54,10 +54,10 @@ STALL_SECONDS: Final = 1.0
 """Workers count as stalled if all of them are busy and none has finished for this long."""
 
 MAX_FRACTION_FOR_SLOW_HANDLERS: Final = 0.25
-"""Events that only wait for a slow handler are parked until this fraction of the limits on parked events is used."""
+"""Events that wait behind a slow handler are parked only while parked events use less than this part of the limits."""
 
 MAX_EVENTS_FOR_OTHER_PROCESSES: Final = 1_000
-"""A process with stalled workers parks unordered events for other processes until this many events are parked."""
+"""A process with stalled workers parks unordered events, so that other processes can run them, up to this number."""
 
 
 class Write(msgspec.Struct, eq=False):
@@ -240,7 +240,7 @@ class WorkQueue:
     # Called by the parking worker
 
     def begin_parking(self) -> float:
-        """Return how long the parking worker may sleep unless it is woken. With 0, it works and calls `end_parking`."""
+        """Return the seconds that the parking worker may sleep. After a result of 0, it must call `end_parking`."""
         with self._lock:
             now = self._clock.monotonic()
             self._parking_worker_wakes_at = due = self._parking_due(now)
@@ -473,7 +473,7 @@ class WorkQueue:
             self._finished.append(job.incoming)
 
     def _park_behind_slow_handlers(self, now: float) -> None:
-        """Park the events that only wait for slow handlers, if that lets other keys or other processes continue."""
+        """Park the events that wait behind slow handlers, if that lets other keys or other processes continue."""
         if self.parked_fraction >= MAX_FRACTION_FOR_SLOW_HANDLERS or self._is_writer_busy():
             return
         if now - self._progress_at > STALL_SECONDS and self.parked_events < MAX_EVENTS_FOR_OTHER_PROCESSES:

@@ -220,8 +220,8 @@ def record_failure(
     An event that no longer holds its key moves to a hold of its own. The caller must then advance the old hold.
     """
     new_hash = key_hash if failure.holds_key else hash_event_id(event_id)
-    found = execute(connection, f"SELECT source FROM inbox_parked WHERE {_ONE_EVENT} LIMIT 1", event_id, consumer)
-    if (source := found.scalar()) is None:
+    rows = execute(connection, f"SELECT source FROM inbox_parked WHERE {_ONE_EVENT} LIMIT 1", event_id, consumer)
+    if (source := rows.scalar()) is None:
         return False
     if new_hash != key_hash:
         _insert_holds(connection, consumer, {new_hash: (source, Schedule.after(failure))})

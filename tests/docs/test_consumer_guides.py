@@ -1,0 +1,105 @@
+"""The recipes for dead letters, middleware, Flask, Sentry and periodic events work with a real relay and consumer."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.docs.quickstart import Reader
+from tests.docs.test_documentation import blocks
+from tests.docs.test_guides import run_python
+from tests.paths import ROOT, python_path
+
+DOCS = ROOT / "docs"
+
+SETUP = """
+from sqlalchemy import text
+from pillarbox import Event
+from tests.waiting import wait_until
+
+pillarbox.install()
+pillarbox.run_relay = pillarbox.run_consumers = True
+
+def add(event):
+    with pillarbox.database.begin() as connection:
+        return str(pillarbox.add(connection, event, to="orders").id)
+
+def query(sql):
+    with pillarbox.database.connect() as connection:
+        return connection.scalars(text(sql)).all()
+"""
+
+
+@pytest.fixture(autouse=True)
+def _import_tests_in_children(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", python_path(ROOT))
+
+
+def run_after_page(page: str, script: str, folder: Path) -> None:
+    """Run the page's examples, and then the script."""
+    examples = [code for directive, code in blocks(DOCS / page) if not directive]
+    (folder / "example.py").write_text("\n".join([*examples, SETUP, script]))
+    run_python(folder, "example.py")
+
+
+def test_the_dead_letter_recipe_publishes_to_a_topic_and_the_dead_letter_holds_its_key(tmp_path: Path) -> None:
+    script = """
+reports = []
+support = pillarbox.consumer("support", sources=["dead-letters"])
+support.on("billing.failed")(lambda event: reports.append(event.payload))
+send_invoice = lambda order: order["status"]
+refused = add(Event({"status": 403}, type="order.created", key="1"))
+add(Event({"status": 200}, type="order.created", key="1"))
+add(Event({"status": 429}, type="order.created", key="2"))
+states = "SELECT state FROM inbox_parked WHERE consumer = 'billing' AND (attempts = 1 OR state = 'HELD') ORDER BY 1"
+with pillarbox.running():
+    wait_until(lambda: reports and query(states) == ["DEAD", "HELD", "RETRY"], what=lambda: str(query(states)))
+assert reports == [{"id": refused, "type": "order.created", "error": "PermissionError: The account is closed."}]
+"""
+    run_after_page("guides/failures.md", script, tmp_path)
+
+
+def test_the_tenant_middleware_sets_its_variable_for_the_handler(tmp_path: Path) -> None:
+    script = """
+tenants = []
+stock.on("tenant.checked")(lambda event: tenants.append(tenant.get()))
+add(Event({}, type="tenant.checked", headers={"tenant": "acme"}))
+with pillarbox.running():
+    wait_until(lambda: tenants)
+assert tenants == ["acme"]
+"""
+    run_after_page("guides/consumers.md", script, tmp_path)
+
+
+def test_sentry_receives_a_failed_attempt_and_a_dead_letter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTRY_DSN", "http://key@127.0.0.1:9/1")
+    script = """
+reports = []
+sentry_sdk.get_client().transport.capture_envelope = lambda envelope: reports.append(envelope.get_event() or {})
+stock.on("order.created")(lambda event: 1 / 0)
+failing = add(Event({}, type="order.created"))
+malformed = add(Event(b"{", type="order.created", content_type="application/json"))
+first_attempt = lambda: [report for report in reports if str(report.get("tags", {}).get("attempt")) == "1"]
+with pillarbox.running():
+    wait_until(lambda: first_attempt() and any(malformed in str(report.get("logentry")) for report in reports), 20)
+(report,) = first_attempt()
+assert (report["tags"]["event_id"], report["exception"]["values"][0]["type"]) == (failing, "ZeroDivisionError")
+"""
+    run_after_page("operations/sentry.md", script, tmp_path)
+
+
+def test_the_flask_guide_reserves_its_order_once(tmp_path: Path) -> None:
+    with Reader(tmp_path, Path(sys.executable).parent) as reader:
+        reader.follow((DOCS / "guides" / "flask.md").read_text(encoding="utf-8"))
+        reader.stop()
+    count = "from shop import *; app.app_context().push(); print([row.order_id for row in Reservation.query])"
+    assert run_python(tmp_path, "-c", count) == "[1]\n"
+
+
+def test_the_periodic_event_recipe_reaches_the_readme_application(tmp_path: Path) -> None:
+    for page in (ROOT / "README.md", DOCS / "internals" / "alternatives.md"):
+        for directive, code in blocks(page):
+            (tmp_path / directive.removeprefix("file: ")).write_text(code)
+    run_python(tmp_path, "-c", "import runpy, shop; shop.pillarbox.install(); runpy.run_path('nightly.py')")
+    query = "import sqlite3; print(*sqlite3.connect('shop.db').execute('SELECT event_type FROM outbox_event'))"
+    assert run_python(tmp_path, "-c", query) == "('report.due',)\n"

@@ -1,0 +1,85 @@
+"""`Pillarbox.init_app`, and handlers that are registered before the application's engine exists."""
+
+from contextlib import nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from flask import Flask, current_app
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import Session
+
+from pillarbox import Event, Pillarbox, Received
+from pillarbox.errors import InvalidHandlerError
+from pillarbox.testing import OutboxRecorder
+
+
+def create_app(name: str, folder: Path, db: SQLAlchemy, pillarbox: Pillarbox) -> Flask:
+    app = Flask(name)
+    app.config["SQLALCHEMY_DATABASE_URI"] = f"sqlite:///{folder}/shop.db"
+    db.init_app(app)
+    pillarbox.init_app(app)
+    return app
+
+
+def test_writes_through_db_session_commit_and_roll_back_with_the_inbox_record(
+    tmp_path: Path, pillarbox_outbox: OutboxRecorder
+) -> None:
+    db = SQLAlchemy()
+    pillarbox = Pillarbox(lambda: db.engine, broker="database")
+    stock = pillarbox.consumer("stock", sources=["orders"])
+    errors = [ZeroDivisionError()]
+
+    @stock.on("order.placed")
+    def reserve(event: Received[object], session: Session) -> None:
+        db.session.execute(text("INSERT INTO reservations VALUES (1)"))
+        if errors:
+            raise errors.pop()
+
+    with create_app("shop", tmp_path, db, pillarbox).app_context():
+        pillarbox.install()
+        db.session.execute(text("CREATE TABLE reservations (id INTEGER)"))
+        pillarbox.add(db.session, Event({}, type="order.placed"), to="orders")
+        db.session.commit()
+        with pytest.raises(ZeroDivisionError):
+            pillarbox_outbox.deliver_to(stock)
+        assert pillarbox_outbox.deliver_to(stock, again=True).applied == 1
+        assert db.session.scalar(text("SELECT count(*) FROM reservations")) == 1
+        db.session.close()
+        db.engine.dispose()
+
+
+def test_handlers_and_middleware_use_the_latest_application(tmp_path: Path, pillarbox_outbox: OutboxRecorder) -> None:
+    db, names = SQLAlchemy(), list[str]()
+    pillarbox = Pillarbox(lambda: db.engine, broker="database")
+    early = pillarbox.consumer("early", sources=["orders"])
+
+    @early.add_middleware
+    def record_name(_: object) -> nullcontext[None]:
+        names.append(current_app.name)
+        return nullcontext()
+
+    create_app("first", tmp_path, db, pillarbox)
+    app = create_app("second", tmp_path, db, pillarbox)
+    late = pillarbox.consumer("late", sources=["orders"])
+    pillarbox.install()
+    with app.app_context():
+        engine = db.engine
+        pillarbox.add(db.session, Event({}, type="order.placed"), to="orders")
+        db.session.commit()
+    for consumer in (early, late):
+        consumer.on("order.placed")(lambda _: names.append(current_app.name))
+        pillarbox_outbox.deliver_to(consumer)
+    assert names == ["second"] * 3
+    engine.dispose()
+
+
+def test_a_handler_that_does_not_match_an_engine_created_later_is_refused_at_the_start() -> None:
+    state = SimpleNamespace()
+    stock = Pillarbox(lambda: state.engine, broker="database").consumer("stock", sources=["orders"])
+    stock.on("order.placed")(lambda _: None)
+    state.engine = create_async_engine("sqlite+aiosqlite://")
+    with pytest.raises(InvalidHandlerError, match="async, but not both"):
+        stock.run()
