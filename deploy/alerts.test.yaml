@@ -11,6 +11,16 @@ tests:
       - expr: &rang group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[30m]))
         eval_time: 30m
         exp_samples: []
+  - name: events wait for the next scheduled run
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 0x120}
+      - {series: 'pillarbox_outbox_oldest_seconds{outbox="shop"}', values: 200x120}
+      - {series: 'pillarbox_outbox_between_runs{outbox="shop"}', values: 1x120}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: []
   - name: the last relay crashes, and `pillarbox metrics` reports it
     interval: 15s
     input_series:

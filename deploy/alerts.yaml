@@ -5,7 +5,7 @@ groups:
   - name: pillarbox
     rules:
       - alert: OutboxLate
-        expr: max by (outbox) (pillarbox_outbox_oldest_seconds) > 5
+        expr: max by (outbox) (pillarbox_outbox_oldest_seconds) > 5 unless max by (outbox) (pillarbox_outbox_between_runs) == 1
         for: 2m
         labels: {severity: page}
         annotations:

@@ -8,9 +8,11 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from pillarbox.config.models import DEFAULT_OUTBOX, Config
+from pillarbox.db import incidents
 from pillarbox.db.credentials import url_of
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.event_rows import DEAD_STATES
@@ -235,6 +237,12 @@ class RelayGroup:
     def stop(self) -> None:
         for runner in self._runners:
             runner.stop()
+
+    def record_interval(self, seconds: float) -> None:
+        """Record in each outbox that a scheduled run has ended, and that the next one starts within `seconds`."""
+        for runner in self._runners:
+            with open_tables(runner.plan.config) as transactions:
+                transactions.write(partial(incidents.record_scheduled_run, by=runner.plan.relay_id, interval=seconds))
 
     def snapshots(self) -> Sequence[RelaySnapshot]:
         return [runner.snapshot() for runner in self._runners]

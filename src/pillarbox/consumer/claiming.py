@@ -139,6 +139,13 @@ class HoldClaimer:
             self._has_suspect = True
         return 0.0
 
+    def has_work(self, connection: Connection) -> bool:
+        """Return whether this process has parked events to run now. Any thread may call this method."""
+        # An event that has caused crashes counts too. It is postponed until a process has run for a while.
+        if self._claimant.has_work(connection, CRASHES_BEFORE_ISOLATION):
+            return True
+        return any(map(self._handlers.can_handle, self._claimant.find_missing_handlers(connection)))
+
     def add_usage(self, events: int, size: int) -> None:
         """Count newly parked events towards the limits, until the next review counts them in the database."""
         self._usage = Usage(self._usage.events + events, self._usage.size + size)

@@ -45,6 +45,7 @@ class SampledRuntime(MonitoredRuntime, Protocol):
     failures: FailurePolicy
     handlers: HandlerRegistry
     pause_flag: Flag
+    interval: float | None
 
     def loop_state(self) -> LoopState: ...
 
@@ -127,6 +128,7 @@ class _Sampler:
             may_skip=_may_skip(runtime.failures),
             uptime=now - self._started_at,
             stopped=stopped,
+            interval=runtime.interval,
             paused=runtime.pause_flag.is_set(),
             problem=sanitize_error(problem),
             problem_seconds=now - self._healthy_at,

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from functools import partial
 from typing import Final, Protocol
 
 from pillarbox import faultpoints
@@ -294,6 +295,11 @@ class ConsumerLoop:
             self._watchdog.interrupt_all()
             raise
         self._queue.raise_worker_error()
+
+    def is_idle(self) -> bool:
+        """Return whether no fetched or parked event is due. This is safe to call from any thread."""
+        has_work = partial(InboxConnection.read, work=self._claimer.has_work)
+        return self._queue.is_empty and not self._workers.with_independent_connection(has_work) and self._queue.is_empty
 
     def state(self) -> LoopState:
         """Return a snapshot for health checks. This is safe to call from any thread."""

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, nullcontext
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from sqlalchemy.engine import URL, Engine
 from sqlalchemy.exc import DBAPIError
@@ -17,7 +17,8 @@ from sqlalchemy.pool import SingletonThreadPool
 
 from pillarbox.brokers.consuming import IncomingMessage, PrefetchingSource, Source
 from pillarbox.brokers.database.connection import bind
-from pillarbox.brokers.registry import Broker, make_source, may_reach, scheme_of
+from pillarbox.brokers.registry import Broker, load_component, make_source, may_reach, scheme_of
+from pillarbox.consumer.database_outage import describe_database_error
 from pillarbox.consumer.failure_handling import Succeeded
 from pillarbox.consumer.handlers import HandlerRegistry, Unhandled, decode_message
 from pillarbox.consumer.heartbeat import send_heartbeats
@@ -37,7 +38,7 @@ from pillarbox.db.engines import is_in_memory
 from pillarbox.db.errors import translate_error
 from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.outages import OutageTracker, is_transient
-from pillarbox.errors import InvalidConsumerError, PillarboxError
+from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError, InvalidConsumerError, PillarboxError
 from pillarbox.events.message import Message, to_headers
 from pillarbox.inbox.claims import Claimant
 from pillarbox.inbox.deduplication_sql import find_records, insert_records
@@ -45,6 +46,8 @@ from pillarbox.logs import get_logger
 from pillarbox.relay.health import Health
 
 _log = get_logger("pillarbox.consumer")
+
+_LAG_TIMEOUT_SECONDS: Final = 10.0
 
 
 class ConsumerRuntime:
@@ -77,6 +80,7 @@ class ConsumerRuntime:
         self.instruments = Instruments(name, scheme_of(broker) if isinstance(broker, str) else "other")
         self.stop_flag = Flag()
         self.pause_flag = Flag()
+        self.interval: float | None = None  # The seconds between scheduled runs, for the last heartbeat.
         self._database = database
         self._broker = broker
         self.sources = sources
@@ -215,6 +219,35 @@ class ConsumerRuntime:
     def loop_state(self) -> LoopState:
         loop = self._loop
         return LoopState(None, [self.outage.reason]) if loop is None else loop.state()
+
+    def is_empty(self) -> bool:
+        """Return whether the running consumer has nothing to do now. Any thread may call this.
+
+        An empty poll is no evidence, because the consumer may still be joining its group. So this asks for the lag.
+
+        Raises:
+            BrokerUnavailableError: The broker did not report the consumer's lag (PB-005).
+            DatabaseUnavailableError: The parked events cannot be read (PB-004).
+        """
+        if not isinstance(self._broker, str):
+            raise InvalidConsumerError(
+                f"The consumer {self.name!r} cannot tell when its broker is empty.", fix="Give it a broker URL."
+            )
+        loop = self._loop
+        try:
+            # Events move from the broker to the consumer, so the consumer is checked again after the broker.
+            return loop is not None and loop.is_idle() and not self._read_lag(self._broker) and loop.is_idle()
+        except DBAPIError as error:
+            raise DatabaseUnavailableError(describe_database_error(error)) from error
+
+    def _read_lag(self, url: str) -> int:
+        url = bind(url, self.database_for_broker, self._broker_options.get("table_prefix", ""))
+        read = load_component(url, "subscriptions")
+        report = read(url, (), [(self.name, source) for source in self.sources], timeout=_LAG_TIMEOUT_SECONDS)
+        lags = {item.source: item.waiting for item in report.subscriptions if item.consumer in (self.name, "")}
+        if missing := [source for source in self.sources if source not in lags]:
+            raise BrokerUnavailableError(f"The broker does not report the lag of {missing}. {report.problem}".strip())
+        return sum(lags[source] for source in self.sources)
 
     def health(self) -> Health:
         """Return the current liveness and readiness, without any I/O."""

@@ -43,6 +43,8 @@ ACTION: Final = "action"
 """An entry in the audit log of operator actions."""
 RETENTION: Final = "retention"
 """The latest pruner's retention period in seconds (the subject), and its error if it fails (the body). One row."""
+SCHEDULED_RUN: Final = "scheduled-run"
+"""The end of the latest run with ``--until-empty --interval``. The subject is that interval in seconds. One row."""
 ACK: Final = "ack"
 """An operator has acknowledged a problem and is working on it. The subject identifies the problem's cause."""
 SETTLED: Final = "settled"
@@ -133,6 +135,13 @@ def newest_of_each(connection: Connection, kinds: Sequence[str], limit: int) -> 
 def remove(connection: Connection, incident_id: str) -> None:
     """Delete an incident that no longer applies."""
     connection.execute(delete(outbox_incident).where(outbox_incident.c.incident_id == incident_id))
+
+
+def record_scheduled_run(connection: Connection, *, by: str, interval: float) -> None:
+    """Set the `SCHEDULED_RUN` row to the current time."""
+    write(connection, SCHEDULED_RUN, by=by, subject=f"{interval:f}", incident_id=SCHEDULED_RUN)
+    is_row = outbox_incident.c.incident_id == SCHEDULED_RUN
+    connection.execute(update(outbox_incident).where(is_row).values(reported_at=text(clock.now(connection))))
 
 
 @dataclass(frozen=True, slots=True)

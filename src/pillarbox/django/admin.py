@@ -37,6 +37,9 @@ from pillarbox.wording import running_as
 if TYPE_CHECKING:
     from pillarbox.dashboard.outbox_list import OutboxList
     from pillarbox.dashboard.site import Site
+
+__all__ = ["register"]
+
 MAX_LISTED: Final = 10_000
 
 
@@ -86,7 +89,6 @@ class _ReadOnlyAdmin(admin.ModelAdmin):
     has_add_permission = has_change_permission = has_delete_permission = _deny
 
 
-@admin.register(OutboxEvent)
 class EventAdmin(_ReadOnlyAdmin):
     list_display = ("event_id", "event_type", "event_key", "destination", "status", "occurred_at")
     fields = (*list_display, "aggregate_type", "aggregate_id", "routing_key", "more_destinations", "contents")
@@ -146,7 +148,6 @@ class _EventReferenceAdmin(_ReadOnlyAdmin):
         return "(every key)" if getattr(row, "key_hash", None) == EVERY_KEY else row.event_key
 
 
-@admin.register(DeadLetter)
 class DeadLetterAdmin(_EventReferenceAdmin):
     list_display = ("event", "key", "attempts", "error", "error_at")
     search_fields = ("error",)
@@ -162,12 +163,10 @@ class DeadLetterAdmin(_EventReferenceAdmin):
         self.message_user(request, f"{count} of {len(event_ids)} dead letters will be published again.")
 
 
-@admin.register(HeldKey)
 class HeldKeyAdmin(_EventReferenceAdmin):
     list_display = ("key", "destination", "mode", "event", "since", "due_at", "reason")
 
 
-@admin.register(ParkedEvent)
 class ParkedEventAdmin(_ReadOnlyAdmin):
     list_display = ("id", "event_type", "key", "consumer", "source", "state", "attempts", "failed_at", "failure")
     fields = list_display
@@ -207,11 +206,32 @@ class ParkedEventAdmin(_ReadOnlyAdmin):
         self.message_user(request, f"{count} of {len(rows)} events were dead letters and will be processed again.")
 
 
-@admin.register(Overview)
 class OverviewAdmin(_ReadOnlyAdmin):
     def get_urls(self) -> list[URLPattern]:
         view = self.admin_site.admin_view(dashboard_view, cacheable=True)  # The dashboard sets its own cache headers.
         return [path("", view, name="pillarbox_overview_changelist"), path("<path:page>", view)]
+
+
+def register(site: admin.AdminSite) -> None:
+    """Add Pillarbox's pages to a custom admin site. The default site, ``admin.site``, already has them.
+
+    Args:
+        site: The site. Its own access check applies in addition to Pillarbox's permissions.
+
+    Example:
+        In ``admin.py``:
+
+            operations = AdminSite(name="operations")
+            register(operations)
+    """
+    site.register(OutboxEvent, EventAdmin)
+    site.register(DeadLetter, DeadLetterAdmin)
+    site.register(HeldKey, HeldKeyAdmin)
+    site.register(ParkedEvent, ParkedEventAdmin)
+    site.register(Overview, OverviewAdmin)
+
+
+register(admin.site)
 
 
 @csrf_exempt  # Each dashboard form has its own CSRF token, signed for its user.

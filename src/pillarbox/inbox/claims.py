@@ -103,6 +103,13 @@ class Claimant:
         rows = self._select_scheduled(connection, columns, f"{others} ORDER BY due_at LIMIT {limit:d}")
         return [(key_hash, -float(overdue)) for key_hash, overdue in rows]
 
+    def has_work(self, connection: Connection, min_crashes: int) -> bool:
+        """Return whether a hold is due, is claimed by this process, or has that many crashes and is due soon."""
+        dialect = dialect_of(connection)
+        now, soon = dialect.now_plus("0"), dialect.now_plus(f"{self.lease:.3f}")
+        condition = f"due_at <= {now} OR claim = ? OR (crashes >= {min_crashes:d} AND due_at <= {soon})"
+        return bool(self._select_scheduled(connection, "key_hash", f" AND ({condition}) LIMIT 1", self.token))
+
     def find_missing_handlers(self, connection: Connection) -> list[str]:
         """Return the event types and tasks for which events wait, because some process had no handler for them."""
         condition = f" AND missing_handler IS NOT NULL LIMIT {_MAX_MISSING_HANDLERS}"

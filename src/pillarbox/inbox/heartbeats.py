@@ -37,6 +37,7 @@ class Report(msgspec.Struct, frozen=True):
         event_types: The types that have a handler.
         may_skip: Whether the failure policy can acknowledge such an event without an inbox record or a dead letter.
         uptime: The time since the process started to consume.
+        interval: The time between scheduled runs. Only the last report of a run that emptied its sources has it.
         problem: Why the process cannot consume, or an empty string. It has had a problem for `problem_seconds`.
         rate: The messages finished per second, over the last two intervals.
         retried: The failed attempts since the start. `duplicates` also counts from the start.
@@ -53,6 +54,7 @@ class Report(msgspec.Struct, frozen=True):
     may_skip: bool = False
     uptime: float = 0.0
     stopped: bool = False
+    interval: float | None = None
     paused: bool = False
     problem: str = ""
     problem_seconds: float = 0.0

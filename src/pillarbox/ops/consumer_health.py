@@ -215,6 +215,11 @@ class ConsumerFacts:
         return crashed
 
 
+def is_overdue(age: float, interval: float) -> bool:
+    """Return True if a scheduled run is missing. The last one ended `age` seconds ago, and a run itself takes time."""
+    return age > 2 * interval
+
+
 def is_running(beat: Heartbeat) -> bool:
     return not beat.report.stopped and beat.age <= GRACE_SECONDS
 

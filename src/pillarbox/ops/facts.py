@@ -13,9 +13,9 @@ from typing import Final, Literal, NamedTuple
 
 from pillarbox.cdc.sources import LogFacts
 from pillarbox.db.backlog import DestinationBacklog, MinuteStats
-from pillarbox.db.incidents import Incident
+from pillarbox.db.incidents import SCHEDULED_RUN, Incident
 from pillarbox.db.orphans import Orphans
-from pillarbox.ops.consumer_health import ConsumerFacts, ParkedFacts
+from pillarbox.ops.consumer_health import ConsumerFacts, ParkedFacts, is_overdue
 
 LATE_SECONDS: Final = 5.0
 """An event that has waited this long is late. The status then includes a finding that explains the delay."""
@@ -185,6 +185,7 @@ class Backlog(NamedTuple):
         unowned: The number of partitions without an owner.
         estimated: The states whose counts are estimates.
         broker_seconds: The part of the query's duration that was spent on the broker.
+        between_runs: See `Facts.is_between_runs`.
     """
 
     states: Mapping[str, int]
@@ -198,6 +199,7 @@ class Backlog(NamedTuple):
     log: LogFacts | None = None
     consumers: Sequence[ConsumerFacts] = ()
     broker_seconds: float = 0.0
+    between_runs: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,6 +275,14 @@ class Facts:
     def active_relays(self) -> list[RelayFacts]:
         """Return the relays whose registration has not expired."""
         return [relay for relay in self.relays if relay.alive_until > self.now]
+
+    def last_scheduled_run(self) -> Incident | None:
+        return next((incident for incident in self.incidents if incident.kind == SCHEDULED_RUN), None)
+
+    def is_between_runs(self) -> bool:
+        """Return True if a scheduler starts the relay, and its next run is not overdue."""
+        run = self.last_scheduled_run()
+        return run is not None and not is_overdue(self.age(run.reported_at), float(run.subject))
 
     def closed_at(self, cause: str) -> datetime | None:
         """Return when an operator last closed the finding with this cause. A "settled" incident records that."""

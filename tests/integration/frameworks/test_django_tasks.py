@@ -7,8 +7,8 @@ import pytest
 
 from tests.docs.guides import write_files
 from tests.integration.frameworks.serving import count
-from tests.integration.frameworks.test_django import MANAGE, Project
-from tests.waiting import wait_until
+from tests.integration.frameworks.test_django import Project
+from tests.integration.frameworks.test_django_packages import run_script
 
 
 @pytest.mark.skipif(django.VERSION < (6, 0), reason="test_django.py runs the cases with the backport")
@@ -28,6 +28,9 @@ def test_the_tasks_in_the_guide_run_once(postgres_url: str, tmp_path: Path, kill
     (app := tmp_path / "guide").mkdir()
     write_files("django-tasks", app)
     (app / "__init__.py").touch()
+    if kill_at:  # Without a transaction, a task runs again after a crash.
+        consumers = (app / "consumers.py").read_text()
+        (app / "consumers.py").write_text(consumers.replace('"default"', '"default", atomic=True'))
     if django.VERSION < (6, 0):
         (app / "tasks.py").write_text((app / "tasks.py").read_text().replace("django.tasks", "django_tasks"))
     project = Project(tmp_path, postgres_url)
@@ -39,6 +42,34 @@ def test_the_tasks_in_the_guide_run_once(postgres_url: str, tmp_path: Path, kill
     project.manage("pillarbox", "--pythonpath=.", "relay", "--until-empty")
     if kill_at:
         project.killed_at(kill_at, *consume)
-    with project.running(MANAGE, *consume):
-        wait_until(lambda: count(postgres_url, "inbox_event") == 3, interval=0.1)
-    assert count(postgres_url, "shop_reservation") == 3
+    project.manage(*consume, "--until-empty")
+    assert count(postgres_url, "inbox_event") == count(postgres_url, "shop_reservation") == 3
+
+
+POOLED_TASK = """
+import threading
+from django.db import connection
+from cases.case_running_tasks import actions, call
+from pillarbox.django import TaskConsumer
+from shop.models import Order
+
+started, finish = threading.Semaphore(0), threading.Event()
+actions["slow"] = lambda context: (Order.objects.count(), started.release(), finish.wait(60))
+call_command("migrate")
+for _ in range(3):
+    call.enqueue("slow")
+call_command("pillarbox", "relay", "--until-empty")
+connection.close()
+with TaskConsumer().start():
+    assert all(started.acquire(timeout=30) for _ in range(3))
+    with connection.cursor() as cursor:  # This takes the pool's only connection.
+        cursor.execute("SET lock_timeout = '10s'; ALTER TABLE shop_order ADD COLUMN remark text")
+    finish.set()
+"""
+
+
+def test_slow_tasks_hold_neither_locks_nor_connections_of_the_pool(postgres_url: str, tmp_path: Path) -> None:
+    project = Project(tmp_path, postgres_url)
+    project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.django"], "MIDDLEWARE": []}
+    project.settings["DATABASES"]["default"]["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1, "timeout": 10}
+    run_script(project, POOLED_TASK)

@@ -18,6 +18,7 @@ from pillarbox.cli.command import Application, CommandContext, command
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import LOG_OPTIONS, option
 from pillarbox.cli.output import print_json
+from pillarbox.cli.until_empty import Drain, Interval, Timeout, check_options
 from pillarbox.errors import ObjectImportError
 from pillarbox.logs import get_logger
 from pillarbox.memory_limit import reduced_garbage_collection
@@ -44,6 +45,11 @@ def consume(
     http: Annotated[
         str | None, option("--http HOST:PORT", "Serve /health, /ready and /metrics on this address.")
     ] = None,
+    until_empty: Annotated[
+        bool, option("--until-empty", "Stop when no event is due. Exit with 1 if events were dead-lettered.")
+    ] = False,
+    timeout: Timeout = None,
+    interval: Interval = None,
 ) -> None:
     """Run a consumer, which processes each event once.
 
@@ -55,6 +61,7 @@ def consume(
     from pillarbox.consumer.monitoring import serve_endpoints
     from pillarbox.telemetry.server import ListenAddress
 
+    check_options(until_empty, timeout, interval)
     context.load()
     address = None if http is None else ListenAddress.parse(http)
     consumer = load_consumer(name, context.application)
@@ -63,8 +70,11 @@ def consume(
     existing_threads = set(threading.enumerate())
     try:
         with serve_endpoints(address, runtime_of(consumer)) if address else nullcontext(), reduced_garbage_collection():
-            consumer.run()
-    except ShutdownInterrupted:
+            if until_empty:
+                code = _run_until_empty(consumer, timeout, interval)
+            else:
+                consumer.run()
+    except (ShutdownInterrupted, TimeoutError):
         code = ExitCode.FAILED
         log.error(
             "consumer %s: a handler did not finish in time and was rolled back; its event will be redelivered",
@@ -76,6 +86,22 @@ def consume(
     exit_if_threads_remain(existing_threads, code)
     if code is not ExitCode.OK:
         raise typer.Exit(code)
+
+
+def _run_until_empty(consumer: Consumer, timeout: float | None, interval: float | None) -> ExitCode:
+    from pillarbox.cli.signals import run_until_signaled
+    from pillarbox.consumer.background import BackgroundConsumers
+    from pillarbox.consumer.consumer import runtime_of
+
+    runtime = runtime_of(consumer)
+    drain = Drain([runtime], None, timeout, interval)
+
+    def work() -> None:
+        with BackgroundConsumers([consumer], on_failure=drain.stop):
+            drain.run()
+
+    run_until_signaled(work, drain.stop, runtime.settings.shutdown_timeout + _THREAD_WAIT_SECONDS)
+    return drain.conclude()
 
 
 def report_stopped(consumer: Consumer) -> dict[str, object]:

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from collections.abc import Mapping
+from contextlib import nullcontext
 from functools import partial
-from typing import Annotated, Any, Final
-
-import typer
+from typing import Annotated, Any
 
 from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.cli.options import LOG_OPTIONS, RELAY_OPTIONS, option, positive_seconds
+from pillarbox.cli.options import LOG_OPTIONS, RELAY_OPTIONS, option
+from pillarbox.cli.until_empty import OUTAGE_TIMEOUT, Interval, Timeout, check_options, stop_after
 from pillarbox.wording import counted
-
-BROKER_TIMEOUT: Final = 60.0
-"""How many seconds `--until-empty` waits for an unavailable broker if `--timeout` is not given."""
 
 
 @command(*OUTBOX_OPTIONS, "broker", *RELAY_OPTIONS, *LOG_OPTIONS)
@@ -26,22 +21,15 @@ def relay(
         bool,
         option("--until-empty", "Stop when no events are ready. Exit with 1 if events remain or were dead-lettered."),
     ] = False,
-    timeout: Annotated[
-        float | None,
-        option(
-            "--timeout SECONDS",
-            "With --until-empty: exit with code 4 after this long (default: after a 60 s broker outage).",
-            callback=positive_seconds,
-        ),
-    ] = None,
+    timeout: Timeout = None,
+    interval: Interval = None,
 ) -> Result:
     """Publish committed events to the broker.
 
     While the broker is unavailable, events wait in the outbox, and the outage does not count as an attempt. Start more
     relays for more throughput. On SIGTERM or Ctrl-C, the relay finishes or releases the batch in flight and exits.
     """
-    if timeout is not None and not until_empty:
-        raise typer.BadParameter("requires --until-empty", param_hint="--timeout")
+    check_options(until_empty, timeout, interval)
     outboxes = context.settings_by_outbox()
     config = next(iter(outboxes.values()))  # The [relay] settings are the same for all outboxes.
     from pillarbox.cli.relay_runner import RelayGroup, plan_relays
@@ -50,36 +38,19 @@ def relay(
 
     address = ListenAddress.parse(config.relay.http) if config.relay.http else None
     relays = RelayGroup(plan_relays(outboxes))
-    broker_timeout = BROKER_TIMEOUT if until_empty and timeout is None else None
+    broker_timeout = OUTAGE_TIMEOUT if until_empty and timeout is None else None
     http_server = serve(address, relay_routes(relays)) if address else nullcontext()
-    with http_server, _stop_after(timeout, relays.stop) as timed_out:
+    with http_server, stop_after(timeout, relays.stop) as timed_out:
         work = partial(relays.run, until_empty=until_empty, broker_timeout=broker_timeout)
         run_until_signaled(work, relays.stop, config.relay.shutdown_timeout)
     report = relays.report(count_remaining=until_empty)
     if timed_out.is_set():
         return Result(report, None, ExitCode.UNAVAILABLE, _explain_not_empty(report))
+    if interval:
+        relays.record_interval(interval)
     if until_empty and (report["remaining"] or report.get("dead")):
         return Result(report, None, ExitCode.FAILED, _explain_not_empty(report))
     return Result(report, None)
-
-
-@contextmanager
-def _stop_after(seconds: float | None, stop: Callable[[], None]) -> Iterator[threading.Event]:
-    """Call `stop` after `seconds`, unless that is None. Yield a flag that is set when the time has expired."""
-    expired = threading.Event()
-
-    def expire() -> None:
-        expired.set()
-        stop()
-
-    timer = threading.Timer(seconds or 0.0, expire)
-    timer.daemon = True
-    if seconds is not None:
-        timer.start()
-    try:
-        yield expired
-    finally:
-        timer.cancel()
 
 
 def _explain_not_empty(report: Mapping[str, Any]) -> str:

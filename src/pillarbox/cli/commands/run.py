@@ -11,8 +11,9 @@ import typer
 from pillarbox.cli.command import Application, CommandContext, command
 from pillarbox.cli.commands.consume import exit_if_threads_remain, load_consumer, report_stopped
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.cli.options import LOG_OPTIONS, RELAY_OPTIONS
+from pillarbox.cli.options import LOG_OPTIONS, RELAY_OPTIONS, option
 from pillarbox.cli.output import print_json
+from pillarbox.cli.until_empty import Drain, Interval, Timeout, check_options
 from pillarbox.errors import ObjectImportError
 from pillarbox.logs import get_logger
 
@@ -29,6 +30,11 @@ def run(
         list[str] | None,
         typer.Argument(metavar="[CONSUMER]...", help="Names or import paths (default: the application's consumers)."),
     ] = None,
+    until_empty: Annotated[
+        bool, option("--until-empty", "Stop when no event is due. Exit with 1 if events were dead-lettered.")
+    ] = False,
+    timeout: Timeout = None,
+    interval: Interval = None,
 ) -> None:
     """Run the relay and the consumers in one process.
 
@@ -42,20 +48,25 @@ def run(
     from pillarbox.consumer.monitoring import monitor_consumer
     from pillarbox.telemetry.server import ListenAddress, relay_routes, serve
 
+    check_options(until_empty, timeout, interval)
     outboxes = context.settings_by_outbox()
     settings = next(iter(outboxes.values())).relay  # The [relay] settings are the same for all outboxes.
     consumers = _load_consumers(names or [], context.application)
     relays = RelayGroup(plan_relays(outboxes))
     runtimes = [runtime_of(consumer) for consumer in consumers]
+    drain = Drain(runtimes, relays, timeout, interval)
 
     def stop() -> None:
-        relays.stop()
+        drain.stop()
         for consumer in consumers:
             consumer.stop()
 
     def work() -> None:
         with BackgroundConsumers(consumers, on_failure=stop):
-            relays.run(until_empty=False)
+            if until_empty:
+                drain.run()
+            else:
+                relays.run(until_empty=False)
 
     code, existing_threads = ExitCode.OK, set(threading.enumerate())
     with ExitStack() as stack:
@@ -64,13 +75,15 @@ def run(
             stack.enter_context(serve(ListenAddress.parse(settings.http), relay_routes(relays, collectors)))
         for consumer in consumers:
             log.info("consumer %s: reading %s", consumer.name, ", ".join(consumer.sources))
-        timeout = max(settings.shutdown_timeout, *(runtime.settings.shutdown_timeout for runtime in runtimes))
+        shutdown_timeout = max(settings.shutdown_timeout, *(runtime.settings.shutdown_timeout for runtime in runtimes))
         try:
-            run_until_signaled(work, stop, timeout)
+            run_until_signaled(work, stop, shutdown_timeout)
         except TimeoutError as error:
             log.error("%s It is rolled back, and its event will be redelivered.", error)
             code = ExitCode.FAILED
     report = {**relays.report(count_remaining=False), "consumers": [report_stopped(consumer) for consumer in consumers]}
+    if until_empty:
+        code = code or drain.conclude(report.get("dead", 0))
     if context.json:
         print_json(report)
     exit_if_threads_remain(existing_threads, code)

@@ -12,7 +12,7 @@ from shlex import join
 from typing import Final
 
 from pillarbox.i18n import gettext
-from pillarbox.ops.consumer_health import GRACE_SECONDS, ConsumerFacts, is_running
+from pillarbox.ops.consumer_health import GRACE_SECONDS, ConsumerFacts, is_overdue, is_running
 from pillarbox.ops.facts import Facts, Finding, Severity
 from pillarbox.wording import age, counted
 
@@ -23,6 +23,8 @@ CRITICAL_SECONDS: Final = 300.0
 def check_consumer_health(facts: Facts) -> Iterator[Finding]:
     """Report the root cause for each consumer and source. For example, a stuck consumer is not also "behind"."""
     for consumer in facts.consumers:
+        if _is_between_runs(consumer):
+            continue
         checks = (
             _check_shared,
             _check_crashing,
@@ -96,6 +98,13 @@ def check_unconsumed(facts: Facts) -> Iterator[Finding]:
             )
 
 
+def _is_between_runs(consumer: ConsumerFacts) -> bool:
+    if consumer.running or not consumer.heartbeats:
+        return False
+    last = consumer.heartbeats[0]
+    return last.report.interval is not None and not is_overdue(last.age, last.report.interval)
+
+
 def _check_shared(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
     # The uptime excludes the short overlap while a consumer is renamed or moved to another database.
     established = (beat for beat in consumer.readers if is_running(beat) and beat.report.uptime > GRACE_SECONDS)
@@ -165,6 +174,8 @@ def _check_down(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
         evidence = [f"{last.instance} {event} {age(last.age)} ago"]
         if last.report.problem and last.report.uptime > 1:  # every first heartbeat says that it is connecting
             evidence.append(last.report.problem)
+        if last.report.interval:
+            evidence.append(f"a run is scheduled every {age(last.report.interval)}, so it is overdue")
         if last.report.handling and not last.report.stopped:
             evidence.append(f"it was handling {last.report.handling}")
         if consumer.members:
@@ -188,7 +199,8 @@ def _check_down(consumer: ConsumerFacts, facts: Facts) -> Finding | None:
     )
     if consumer.members:
         advice = gettext("Read the consumer's log and fix the error that it reports. If it is frozen, restart it.")
-    severity: Severity = "warning" if consumer.waiting == 0 else "critical"
+    is_scheduled = any(beat.report.interval for beat in consumer.heartbeats[:1])
+    severity: Severity = "warning" if consumer.waiting == 0 and not is_scheduled else "critical"
     return _build_finding("consumer-down", severity, title, advice, evidence, seconds or lag, consumer, facts)
 
 

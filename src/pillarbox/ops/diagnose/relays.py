@@ -13,7 +13,7 @@ from pillarbox.i18n import gettext
 from pillarbox.ops.diagnose.cdc import CDC_ERROR
 from pillarbox.ops.diagnose.database import ACCESS_DENIED
 from pillarbox.ops.facts import LATE_SECONDS, Facts, Finding, RelayFacts
-from pillarbox.wording import counted
+from pillarbox.wording import age, counted
 
 UNRESPONSIVE_SECONDS: Final = 7.0
 """A healthy relay with pending events records the outcome of a batch, or reports an error, within this time."""
@@ -104,7 +104,9 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
     # Database locks are reported as a separate finding. In "cdc" mode, Debezium publishes and no relay is expected.
     if facts.read_errors.keys() & {"relays", "partitions"} or facts.locks or facts.mode == "cdc":
         return
-    active = facts.active_relays()
+    active, last_run = facts.active_relays(), facts.last_scheduled_run()
+    if not active and facts.is_between_runs():
+        return
     unresponsive = [relay for relay in active if is_unresponsive(relay, facts)]
     late_partitions = [
         partition for partition in facts.partitions if facts.age(partition.oldest) > UNRESPONSIVE_SECONDS
@@ -121,9 +123,12 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
             f"the lease of relay {relay.relay_id} expired at {relay.alive_until:%F %T} UTC"
             for relay in facts.relays[:1]
         ]
+        if last_run and not active:
+            seconds, interval = facts.age(last_run.reported_at), float(last_run.subject)
+            evidence.append(f"a run is scheduled every {age(interval)}, but the last one ended {age(seconds)} ago")
         finding = Finding(
             "no-relay",
-            "critical" if late_partitions or facts.count("READY", "RETRY") else "warning",
+            "critical" if last_run or late_partitions or facts.count("READY", "RETRY") else "warning",
             gettext("No relay is running"),
             gettext("Start a relay. If one is already running, its log shows why it cannot reach this database."),
             commands=["pillarbox relay"],
@@ -199,7 +204,7 @@ def check_crash_loop(facts: Facts) -> Iterator[Finding]:
 def check_backlog(facts: Facts) -> Iterator[Finding]:
     """Report that events are late although nothing blocks the relays."""
     since = min((partition.oldest for partition in facts.partitions if partition.oldest), default=None)
-    if facts.age(since) <= LATE_SECONDS:
+    if facts.age(since) <= LATE_SECONDS or facts.is_between_runs():
         return
     relays = facts.active_relays()
     recent_stats = [stats for stats in facts.stats if facts.age(stats.at) <= 120]

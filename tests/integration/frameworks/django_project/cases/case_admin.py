@@ -16,7 +16,7 @@ from django.urls import path
 from pillarbox import Event, relay_for
 from pillarbox.brokers.publishing import Rejected, Withheld
 from pillarbox.django import clear_tables, conf, engines, outbox
-from pillarbox.django.admin import get_site
+from pillarbox.django.admin import get_site, register
 from pillarbox.django.models import DeadLetter, OutboxEvent
 from pillarbox.inbox import parking
 from pillarbox.relay_factory import config_for, open_tables
@@ -24,7 +24,15 @@ from pillarbox.testing import MemoryPublisher
 
 from .case_adding import column
 
-urlpatterns = [path("", admin.site.urls)]
+
+class OperationsSite(admin.AdminSite):
+    def has_permission(self, request):
+        return request.user.get_username() == "ada"
+
+
+operations = OperationsSite(name="operations")
+register(operations)
+urlpatterns = [path("operations/", operations.urls), path("", admin.site.urls)]
 
 
 class RejectingPublisher(MemoryPublisher):
@@ -34,6 +42,17 @@ class RejectingPublisher(MemoryPublisher):
 
 @override_settings(ROOT_URLCONF=__name__)
 class Admin(TransactionTestCase):
+    def test_a_custom_site_has_all_pages_behind_its_own_access_check(self):
+        self.addCleanup(clear_tables)
+        self.addCleanup(get_site.cache_clear)
+        self.client.force_login(User.objects.create(username="bob", is_staff=True, is_superuser=True))
+        assert self.client.get("/operations/pillarbox/overview/default/").url.startswith("/operations/login/")
+
+        self.client.force_login(User.objects.create(username="ada", is_superuser=True))
+        for page in ("outboxevent", "deadletter", "heldkey", "parkedevent", "overview"):
+            self.assertContains(self.client.get("/operations/"), f"/operations/pillarbox/{page}/")
+            assert self.client.get(f"/operations/pillarbox/{page}/", follow=True).status_code == 200
+
     def test_viewing_and_replaying_a_dead_letter_require_permissions(self):
         self.addCleanup(clear_tables)
         with atomic():

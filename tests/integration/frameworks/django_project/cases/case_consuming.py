@@ -2,6 +2,7 @@
 
 import logging
 import tempfile
+import threading
 import time
 from contextlib import closing, suppress
 from io import StringIO
@@ -13,8 +14,8 @@ from django.test import TransactionTestCase
 from shop.models import Reservation
 from shop.orders import OrderPlaced, place_order
 
-from pillarbox import ConsumerSettings, FailurePolicy, RetryPolicy
-from pillarbox.django import Consumer, clear_tables
+from pillarbox import ConsumerSettings, Event, FailurePolicy, RetryPolicy
+from pillarbox.django import Consumer, clear_tables, outbox
 
 from .case_adding import column, refused, with_settings
 
@@ -41,22 +42,25 @@ class Consuming(TransactionTestCase):
     def consume(self, *actions, orders=2, attempts=5, **settings):
         """Consume the orders, check that each is reserved exactly once, and return the log output.
 
-        The first handler calls each run one of ``actions`` after writing their reservation.
+        The first handler calls each run one of ``actions`` after writing their reservation, in this order.
         """
         placed, remaining = [place_order(1).pk for _ in range(orders)], list(actions)
+        lock = threading.Lock()
         call_command("pillarbox", "relay", "--until-empty", stderr=StringIO())
         consumer = Consumer(
             "stock",
             sources=["orders"],
-            settings=ConsumerSettings(**settings),
+            settings=ConsumerSettings(**{"workers": 1, **settings}),
             failures=FailurePolicy(retry=RetryPolicy(0.01, 0.01, attempts)),
         )
 
         @consumer.on(OrderPlaced)
         def reserve(event):
             Reservation.objects.create(order_id=event.aggregate[1])
-            if remaining:
-                remaining.pop(0)()
+            with lock:
+                action = remaining.pop(0) if remaining else None
+            if action:
+                action()
 
         with self.assertLogs("pillarbox", "DEBUG") as logs, consumer.start() as running:
             logging.getLogger("pillarbox").info("started")
@@ -172,3 +176,89 @@ class Consuming(TransactionTestCase):
         consumer.on(OrderPlaced)(lambda event: None)
         with transaction.atomic(), refused("PB-041"):
             consumer.run()
+
+
+def publish(*numbers, key="order-7"):
+    with transaction.atomic():
+        outbox.add_all([Event({"n": number}, type="order.placed", key=key) for number in numbers])
+    call_command("pillarbox", "relay", "--until-empty", stderr=StringIO())
+
+
+def reserved():
+    return list(Reservation.objects.order_by("pk").values_list("order_id", flat=True))
+
+
+def create_consumer(attempts=3, **arguments):
+    failures = FailurePolicy(retry=RetryPolicy(0.01, 0.01, attempts))
+    return Consumer("stock", sources=["orders"], failures=failures, **arguments)
+
+
+class Parking(TransactionTestCase):
+    available_apps = ("shop", "pillarbox.django")
+
+    def setUp(self):
+        self.addCleanup(clear_tables)
+
+    def test_a_handler_without_a_transaction_keeps_its_writes_and_the_order_of_its_key(self):
+        consumer = create_consumer()
+
+        @consumer.on("order.placed", atomic=False)
+        def reserve(event):
+            with transaction.atomic(durable=True):
+                Reservation.objects.create(order_id=event.payload["n"])
+            assert (event.payload["n"], event.attempt) != (1, 1)
+
+        publish(1, 2)
+        with consumer.start() as running:
+            running.wait_until(lambda: running.stats.applied == 2, 30)
+        assert reserved() == [1, 1, 2]
+        assert column("SELECT COUNT(*) FROM inbox_event") == [2]
+
+    def test_a_dead_letter_callback_adds_an_event_unless_it_fails(self):
+        consumer = create_consumer(attempts=1)
+        consumer.on("order.placed")(lambda event: 1 / 0)
+
+        @consumer.on_dead_letter
+        def report(event):
+            outbox.add(Event({}, type="stock.failed", key=event.key), to="failures")
+            assert event.key == "good"
+
+        publish(1, key="good")
+        publish(2, key="bad")
+        with self.assertLogs("pillarbox", "ERROR"), consumer.start() as running:
+            running.wait_until(lambda: running.stats.dead == 2, 30)
+        assert column("SELECT event_key FROM outbox_event WHERE event_type = 'stock.failed'") == ["good"]
+        assert column("SELECT state FROM inbox_parked") == ["DEAD", "DEAD"]
+
+    @skipUnless(connection.vendor == "mysql", "needs MySQL's gap locks")
+    def test_at_repeatable_read_a_running_handler_does_not_block_the_parking_of_other_keys(self):
+        self.enterContext(mock.patch.dict(connection.settings_dict["OPTIONS"], isolation_level="repeatable read"))
+        self.addCleanup(connection.close)
+        consumer, started, finish = create_consumer(), threading.Event(), threading.Event()
+
+        @consumer.on("order.placed")
+        def reserve(event):
+            if event.key == "slow":
+                started.set()
+                finish.wait(60)
+            Reservation.objects.create(order_id=event.payload["n"])
+            assert (event.payload["n"], event.attempt) != (1, 1)
+
+        publish(0, key="slow")
+        with consumer.start() as running:
+            running.wait_until(started.is_set, 30)
+            publish(1, 2, 3)
+            running.wait_until(lambda: running.stats.applied == 3, 30)
+            finish.set()
+            running.wait_until(lambda: running.stats.applied == 4, 30)
+        assert reserved() == [1, 2, 3, 0]
+        assert column("SELECT COUNT(*) FROM inbox_hold") == column("SELECT COUNT(*) FROM inbox_parked") == [0]
+
+    def test_a_new_consumer_can_start_at_the_latest_event(self):
+        consumer = create_consumer(start_at="latest")
+        consumer.on("order.placed")(lambda event: Reservation.objects.create(order_id=event.payload["n"]))
+        publish(1)
+        with consumer.start() as running:
+            publish(2)
+            running.wait_until(lambda: running.stats.applied, 30)
+        assert reserved() == [2]

@@ -85,13 +85,13 @@ class TaskBackendCases(TestCase):
         self.events.deliver_to(TaskConsumer(backend="explicit"))
         assert reserved() == [2]
 
-    def test_an_async_task_shares_the_transaction_of_its_inbox_record(self):
+    def test_an_atomic_async_task_shares_the_transaction_of_its_inbox_record(self):
         from asgiref.sync import async_to_sync
 
         async_to_sync(reserve_async.aenqueue)(1)
         reserve_async.enqueue(2, fail=True)
         with pytest.raises(KeyError):
-            self.events.deliver_to(self.consumer)
+            self.events.deliver_to(TaskConsumer(atomic=True))
         assert reserved() == [1]
 
     def test_run_after_delays_a_task_which_can_then_be_canceled(self):
@@ -118,7 +118,7 @@ class TaskBackendCases(TestCase):
         def record(task_result, **_):
             seen.append(task_result)
 
-        seen = []
+        seen, self.consumer = [], TaskConsumer(atomic=True)
         for signal in (signals.task_enqueued, signals.task_started, signals.task_finished):
             signal.connect(record)
             self.addCleanup(signal.disconnect, record)

@@ -1,0 +1,151 @@
+"""The `--until-empty` mode of `relay`, `consume` and `run`, for processes that a scheduler starts."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import option, positive_seconds
+from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError
+from pillarbox.logs import get_logger
+from pillarbox.wording import counted
+
+if TYPE_CHECKING:
+    from pillarbox.cli.relay_runner import RelayGroup
+    from pillarbox.consumer.runtime import ConsumerRuntime
+
+log = get_logger("pillarbox.cli")
+
+OUTAGE_TIMEOUT: Final = 60.0
+"""How many seconds `--until-empty` waits for an unavailable server if `--timeout` is not given."""
+
+_CHECK_SECONDS: Final = 0.25
+
+Timeout = Annotated[
+    float | None,
+    option(
+        "--timeout SECONDS",
+        "With --until-empty: exit with code 4 after this long (default: after a 60 s outage).",
+        callback=positive_seconds,
+    ),
+]
+Interval = Annotated[
+    float | None,
+    option(
+        "--interval SECONDS",
+        "With --until-empty: how often your scheduler starts this command. `status` then expects no process until"
+        " twice this time has passed.",
+        callback=positive_seconds,
+    ),
+]
+
+
+def check_options(until_empty: bool, timeout: float | None, interval: float | None) -> None:
+    for name, value in (("--timeout", timeout), ("--interval", interval)):
+        if value is not None and not until_empty:
+            raise typer.BadParameter("requires --until-empty", param_hint=name)
+
+
+@contextmanager
+def stop_after(seconds: float | None, stop: Callable[[], None]) -> Iterator[threading.Event]:
+    """Call `stop` after `seconds`, unless that is None. Yield a flag that is set when the time has expired."""
+    expired = threading.Event()
+
+    def expire() -> None:
+        expired.set()
+        stop()
+
+    timer = threading.Timer(seconds or 0.0, expire)
+    timer.daemon = True
+    if seconds is not None:
+        timer.start()
+    try:
+        yield expired
+    finally:
+        timer.cancel()
+
+
+class Drain:
+    """Runs the relays, and watches the running consumers, until no event is due for any of them."""
+
+    def __init__(
+        self,
+        consumers: Sequence[ConsumerRuntime],
+        relays: RelayGroup | None,
+        timeout: float | None,
+        interval: float | None,
+    ) -> None:
+        self._consumers = consumers
+        self._relays = relays
+        self._timeout = timeout
+        self._outage_timeout = OUTAGE_TIMEOUT if timeout is None else None
+        self._interval = interval
+        self._stopping = threading.Event()
+        self._failure = ""
+
+    def stop(self) -> None:
+        self._stopping.set()
+        if self._relays:
+            self._relays.stop()
+
+    def run(self) -> None:
+        """Return when nothing is due, after a timeout, or after `stop`."""
+        with stop_after(self._timeout, self.stop) as timed_out:
+            is_empty = self._run_rounds()
+        if is_empty and self._interval:
+            if self._relays:
+                self._relays.record_interval(self._interval)
+            for consumer in self._consumers:
+                consumer.interval = self._interval
+        elif timed_out.is_set() and not is_empty:
+            self._failure = f"stopped after {self._timeout:g} s, see `pillarbox status`"
+
+    def conclude(self, relay_dead_letters: int = 0) -> ExitCode:
+        """Log why the run has failed, if it has, and return the exit code."""
+        if self._failure:
+            log.error("Not empty: %s.", self._failure)
+            return ExitCode.UNAVAILABLE
+        if dead := relay_dead_letters + sum(consumer.stats.dead for consumer in self._consumers):
+            log.error("Not empty: %s, see `pillarbox status`.", counted(dead, "new dead letter"))
+            return ExitCode.FAILED
+        return ExitCode.OK
+
+    def _run_rounds(self) -> bool:
+        """Handlers can add events, so repeat until no consumer has done anything during a whole round."""
+        while True:
+            activity = self._count_activity()
+            if self._relays:
+                self._relays.run(until_empty=True, broker_timeout=self._outage_timeout)
+            # The pause lets messages arrive that the broker has already sent, and no longer counts as waiting.
+            if not all(map(self._wait_until_empty, self._consumers)) or self._stopping.wait(_CHECK_SECONDS):
+                return False
+            if self._count_activity() == activity:
+                return True
+
+    def _count_activity(self) -> int:
+        counters = (consumer.stats for consumer in self._consumers)
+        return sum(stats.received + stats.applied + stats.retried + stats.dead for stats in counters)
+
+    def _wait_until_empty(self, consumer: ConsumerRuntime) -> bool:
+        """Return False if the run was stopped, or if the consumer has had a problem for too long."""
+        worked_at = time.monotonic()
+        while not self._stopping.is_set():
+            problem = next(filter(None, consumer.loop_state().errors), "")
+            try:
+                if not problem and consumer.is_empty():
+                    return True
+            except (BrokerUnavailableError, DatabaseUnavailableError) as error:
+                problem = error.message
+            if not problem:
+                worked_at = time.monotonic()
+            elif self._outage_timeout and time.monotonic() - worked_at >= self._outage_timeout:
+                self._failure = f"consumer {consumer.name}: {problem.rstrip('.')}"
+                break
+            self._stopping.wait(_CHECK_SECONDS)
+        return False

@@ -1,0 +1,103 @@
+"""`run --until-empty` and `consume --until-empty`, and what `status` reports between such runs."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from sqlalchemy import create_engine
+
+from pillarbox_lab.ports import free_port
+from tests.acceptance.pipeline import PAIRS, Pipeline
+from tests.acceptance.processes import Cli, Inline
+from tests.acceptance.shop import Shop
+
+APP = """
+import os
+from sqlalchemy.orm import Session
+from pillarbox import Event, FailurePolicy, Pillarbox, Received, RetryPolicy
+
+pillarbox = Pillarbox("sqlite:///shop.db", broker=os.environ.get("BROKER", "database"))
+failures = FailurePolicy(retry=RetryPolicy(3600, 3600), on_error={LookupError: "dead_letter"})
+stock = pillarbox.consumer("stock", sources=["orders"], failures=failures)
+mail = pillarbox.consumer("mail", sources=["mails"])
+
+@stock.on("order.created")
+def reserve(event: Received, session: Session) -> None:
+    exec(os.environ.get("FAULT", ""))
+    pillarbox.outbox.add(session, Event({}, type="stock.reserved"), to="mails")
+
+@mail.on("stock.reserved")
+def send(event: Received) -> None:
+    pass
+"""
+ENV = {"PILLARBOX_APP": "shop:pillarbox"}
+
+
+@pytest.fixture
+def shop(cli: Cli) -> Shop:
+    (cli.folder / "shop.py").write_text(APP)
+    return Shop.create(f"sqlite:///{cli.folder / 'shop.db'}", "database")
+
+
+def execute(shop: Shop, sql: str) -> None:
+    engine = create_engine(shop.database)
+    with engine.begin() as connection:
+        connection.exec_driver_sql(sql)
+    engine.dispose()
+
+
+def test_run_handles_the_events_that_handlers_add_but_not_scheduled_ones(cli: Cli, shop: Shop) -> None:
+    shop.add_events(5)
+    shop.add_events(1, available_at=datetime.now(UTC) + timedelta(days=1))
+    result = cli.run("run", "--until-empty", "--json", env=ENV)
+    assert result.code == 0, result.err
+    assert [consumer["applied"] for consumer in result.json["consumers"]] == [5, 5]
+
+
+def test_a_parked_event_is_left_until_it_is_due(cli: Cli, shop: Shop) -> None:
+    shop.add_events(3)
+    assert cli.run("run", "stock", "--until-empty", env=ENV | {"FAULT": "1 / 0"}).code == 0
+    assert shop.rows("SELECT state FROM inbox_parked") == [("RETRY",)] * 3
+
+    execute(shop, "UPDATE inbox_hold SET due_at = since")
+    assert cli.run("consume", "stock", "--until-empty", "--json", env=ENV).json["applied"] == 3
+
+
+def test_a_new_dead_letter_gives_exit_code_1(cli: Cli, shop: Shop) -> None:
+    shop.add_events(1)
+    result = cli.run("run", "--until-empty", env=ENV | {"FAULT": "[][0]"})
+    assert result.assert_stderr("1 new dead letter").code == 1
+
+
+def test_an_unavailable_broker_does_not_look_empty(cli: Cli, shop: Shop) -> None:
+    env = ENV | {"BROKER": f"database+postgresql+psycopg://nobody@127.0.0.1:{free_port()}/nothing"}
+    assert cli.run("consume", "stock", "--until-empty", "--timeout", "2", env=env).assert_stderr("Not empty").code == 4
+
+
+@pytest.mark.parametrize("pipeline", PAIRS[1:], indirect=True)
+def test_consume_waits_for_the_messages_of_a_broker(cli: Cli, pipeline: Pipeline) -> None:
+    (cli.folder / "stock.py").write_text(
+        "from pillarbox import Consumer\n"
+        f"stock = Consumer('stock', database={pipeline.shop.database!r}, broker={pipeline.shop.broker!r},"
+        f" sources=[{pipeline.source!r}])\n"
+        "stock.on('order.created')(lambda event: None)\n"
+    )
+    pipeline.order(20)
+    pipeline.relay()
+    result = cli.run("consume", "stock:stock", "--until-empty", "--json")
+    assert result.code == 0, result.err
+    assert result.json["applied"] == 20
+
+
+def test_status_reports_missing_processes_only_when_a_run_is_overdue(cli: Cli, inline: Inline, shop: Shop) -> None:
+    def find_problems_after(minutes: int) -> dict[str, str]:
+        then = f"{datetime.now(UTC) - timedelta(minutes=minutes):%F %T.%f}"
+        execute(shop, f"UPDATE inbox_consumer SET seen_at = '{then}'")
+        execute(shop, f"UPDATE outbox_incident SET reported_at = '{then}'")
+        findings = inline.run("status", "--json", env=shop.env).json["findings"]
+        return {finding["cause"]: finding["severity"] for finding in findings}
+
+    shop.add_events(1)
+    assert cli.run("run", "--until-empty", "--interval", "300", env=ENV).code == 0
+    shop.add_events(1)
+    assert find_problems_after(minutes=9) == {}
+    assert find_problems_after(minutes=11) == {"no-relay": "critical", "consumer-down": "critical"}
