@@ -26,7 +26,7 @@ grouper = Consumer(
     broker=settings.kafka(),
     sources=[settings.named("alarms"), settings.named("escalations")],
     broker_options=settings.STATIC_MEMBER,
-    settings=ConsumerSettings(batch=500),
+    settings=ConsumerSettings(batch=500, workers=1),  # Each further worker would send its own texts.
 )
 sender = Consumer(
     settings.named("sender"),
@@ -34,7 +34,6 @@ sender = Consumer(
     broker=settings.kafka(),
     sources=[settings.named("sms")],
     broker_options=settings.STATIC_MEMBER,
-    settings=ConsumerSettings(batch=20),
     failures=FailurePolicy(retry=settings.LONG_RETRY),
 )
 
@@ -59,7 +58,7 @@ def _request_text(session: Session, lines: dict[str, str]) -> None:
 
 @sender.on(SmsRequested)
 def send(event: Received[SmsRequested]) -> None:
-    """Send a text. This cannot be rolled back, so the gateway uses the key to ignore a repeated call after a crash."""
+    """Send a text. Without a session, a handler runs at least once, so the gateway uses the key to ignore repeats."""
     headers = {"Idempotency-Key": event.id, "Content-Type": "application/json"}
     urlopen(Request(settings.sms(), msgspec.json.encode(event.payload), headers), timeout=5).close()
 

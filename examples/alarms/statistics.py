@@ -25,5 +25,6 @@ consumer = Consumer(
 def count(events: list[Received[AlarmChanged]], session: Session) -> None:
     """Increment the totals. This need not be idempotent, because the inbox removes duplicates from the batch."""
     counted = Counter((event.payload.device, event.payload.state) for event in events)
+    # The device is the ordering key, so no other worker changes these rows at the same time.
     statement = insert(totals).values([(device, state, times) for (device, state), times in sorted(counted.items())])
     session.execute(statement.on_duplicate_key_update(times=totals.c.times + statement.inserted.times))

@@ -12,6 +12,7 @@ from pillarbox.brokers.registry import importing
 
 with importing("django"):
     from pillarbox.django import inbox, outbox
+    from pillarbox.django.admin_site import register_admin
     from pillarbox.django.consumer import Consumer
     from pillarbox.django.relays import with_lifespan
     from pillarbox.django.testing import captured_events, clear_tables
@@ -27,6 +28,7 @@ __all__ = [
     "inbox",
     "once",
     "outbox",
+    "register_admin",
     "with_lifespan",
 ]
 

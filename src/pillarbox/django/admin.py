@@ -23,6 +23,7 @@ from django.utils.html import format_html
 from django.views.decorators.csrf import csrf_exempt
 
 from pillarbox.django import conf, engines
+from pillarbox.django.admin_site import register_admin
 from pillarbox.django.models import DeadLetter, HeldKey, OutboxEvent, Overview, ParkedEvent
 from pillarbox.django.transactions import borrow_connection
 from pillarbox.errors import ConfigError, MissingDependencyError
@@ -37,8 +38,6 @@ from pillarbox.wording import running_as
 if TYPE_CHECKING:
     from pillarbox.dashboard.outbox_list import OutboxList
     from pillarbox.dashboard.site import Site
-
-__all__ = ["register"]
 
 MAX_LISTED: Final = 10_000
 
@@ -212,26 +211,14 @@ class OverviewAdmin(_ReadOnlyAdmin):
         return [path("", view, name="pillarbox_overview_changelist"), path("<path:page>", view)]
 
 
-def register(site: admin.AdminSite) -> None:
-    """Add Pillarbox's pages to a custom admin site. The default site, ``admin.site``, already has them.
-
-    Args:
-        site: The site. Its own access check applies in addition to Pillarbox's permissions.
-
-    Example:
-        In ``admin.py``:
-
-            operations = AdminSite(name="operations")
-            register(operations)
-    """
-    site.register(OutboxEvent, EventAdmin)
-    site.register(DeadLetter, DeadLetterAdmin)
-    site.register(HeldKey, HeldKeyAdmin)
-    site.register(ParkedEvent, ParkedEventAdmin)
-    site.register(Overview, OverviewAdmin)
-
-
-register(admin.site)
+MODEL_ADMINS: Final = {
+    OutboxEvent: EventAdmin,
+    DeadLetter: DeadLetterAdmin,
+    HeldKey: HeldKeyAdmin,
+    ParkedEvent: ParkedEventAdmin,
+    Overview: OverviewAdmin,
+}
+register_admin(admin.site)
 
 
 @csrf_exempt  # Each dashboard form has its own CSRF token, signed for its user.

@@ -145,10 +145,8 @@ class Monitor:
         for group in facts.holds:
             holds[group.mode] += group.keys
         backlog = facts.backlog or Backlog(states={}, holds={}, oldest_age=None, relays=0, unowned=0)
-        backlog = backlog._replace(consumers=facts.consumers, broker_seconds=facts.broker_seconds)
-        return backlog._replace(
-            holds=holds, findings=diagnose(facts), log=facts.log, between_runs=facts.is_between_runs()
-        )
+        backlog = backlog._replace(consumers=facts.consumers, broker_seconds=facts.broker_seconds, log=facts.log)
+        return backlog._replace(holds=holds, findings=diagnose(facts), between_runs=facts.is_between_runs())
 
     def _read_facts(self, reader: _PartialReader) -> Facts:
         now = Transactions(self._engine, tries=2).read(clock.read)  # two tries: the pooled connection may be stale

@@ -17,7 +17,7 @@ from sqlmodel.ext.asyncio.session import AsyncSession
 from starlette.applications import Starlette
 from starlette.testclient import TestClient
 
-from pillarbox import Event, Outbox, Pillarbox, PillarboxError, Received, install, sqlite_engine, test_mode
+from pillarbox import Event, Outbox, Pillarbox, PillarboxError, Received, install, relay_for, sqlite_engine, test_mode
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.relay import RelaySettings
@@ -254,3 +254,22 @@ def test_invalid_arguments_are_refused_at_construction() -> None:
     pillarbox.consumer("stock", sources=["a"])
     with pytest.raises(PillarboxError, match="PB-041"):
         pillarbox.consumer("stock", sources=["b"])
+
+
+def test_a_new_consumer_can_start_at_the_latest_event(sqlite_url: str) -> None:
+    engine, seen = installed(sqlite_url), list[int]()
+    pillarbox = Pillarbox(engine, broker="database")
+    mail = pillarbox.consumer("mail", sources=["orders"], start_at="latest")
+    mail.on("order.created")(lambda event: seen.append(event.payload["n"]))
+
+    def publish(number: int) -> None:
+        with engine.begin() as connection:
+            pillarbox.outbox.add(connection, Event({"n": number}, type="order.created", key="order-7"), to="orders")
+        relay_for(engine, "database").run(until_empty=True)
+
+    publish(1)
+    with mail.start() as running:
+        publish(2)
+        running.wait_until(lambda: running.stats.applied > 0)
+    engine.dispose()
+    assert seen == [2]

@@ -15,8 +15,8 @@ from django.urls import path
 
 from pillarbox import Event, relay_for
 from pillarbox.brokers.publishing import Rejected, Withheld
-from pillarbox.django import clear_tables, conf, engines, outbox
-from pillarbox.django.admin import get_site, register
+from pillarbox.django import clear_tables, conf, engines, outbox, register_admin
+from pillarbox.django.admin import get_site
 from pillarbox.django.models import DeadLetter, OutboxEvent
 from pillarbox.inbox import parking
 from pillarbox.relay_factory import config_for, open_tables
@@ -31,7 +31,7 @@ class OperationsSite(admin.AdminSite):
 
 
 operations = OperationsSite(name="operations")
-register(operations)
+register_admin(operations)
 urlpatterns = [path("operations/", operations.urls), path("", admin.site.urls)]
 
 
