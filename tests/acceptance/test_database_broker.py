@@ -40,7 +40,7 @@ def consume(shop: Shop, name: str, count: int, *, fail_on: int | None = None) ->
             raise ValueError("no such order")
 
     with consumer.start() as running:
-        running.wait_until(lambda: running.stats.acknowledged == count, 60)
+        running.wait_until(lambda: running.stats.applied + running.stats.dead == count, 60)
 
 
 @pytest.mark.matrix("once")
@@ -61,7 +61,7 @@ def test_an_operator_can_inspect_replay_erase_retire_and_prune(inline: Inline, d
     assert '"lag_events": 3' in run("status", "--json", codes=(0, 1, 7))
     assert "old on orders: 0 processes, 3 waiting" in run("doctor", "--only", "database-broker", codes=(7,))
     assert "no such order" in run("trace", event_ids[1], "--consumer", "stock=orders", codes=(0, 1, 7))
-    dead_letters = ("--consumer", "stock", "--source", "orders")
+    dead_letters = ("--consumer", "stock")
     assert event_ids[1] in run("dead-letters", "list", *dead_letters, "--json")
     run("dead-letters", "replay", event_ids[1], *dead_letters, "--reason", "fixed")
     consume(shop, "stock", 1)
@@ -224,7 +224,7 @@ def test_init_and_the_relays_pruning_cover_a_separate_database(cli: Cli, inline:
         consumer = Consumer("stock", database=shop.database, broker=shop.broker, sources=["orders"])
         consumer.on("order.created")(ignore)
         with consumer.start() as running:
-            running.wait_until(lambda: running.stats.acknowledged == 3, 60)
+            running.wait_until(lambda: running.stats.applied == 3, 60)
         wait_until(lambda: Shop(postgres_url, "").rows(MESSAGES) == [(0,)], interval=0.1)
 
 

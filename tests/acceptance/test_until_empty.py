@@ -3,7 +3,6 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from sqlalchemy import create_engine
 
 from pillarbox_lab.ports import free_port
 from tests.acceptance.pipeline import PAIRS, Pipeline
@@ -38,13 +37,6 @@ def shop(cli: Cli) -> Shop:
     return Shop.create(f"sqlite:///{cli.folder / 'shop.db'}", "database")
 
 
-def execute(shop: Shop, sql: str) -> None:
-    engine = create_engine(shop.database)
-    with engine.begin() as connection:
-        connection.exec_driver_sql(sql)
-    engine.dispose()
-
-
 def test_run_handles_the_events_that_handlers_add_but_not_scheduled_ones(cli: Cli, shop: Shop) -> None:
     shop.add_events(5)
     shop.add_events(1, available_at=datetime.now(UTC) + timedelta(days=1))
@@ -58,7 +50,7 @@ def test_a_parked_event_is_left_until_it_is_due(cli: Cli, shop: Shop) -> None:
     assert cli.run("run", "stock", "--until-empty", env=ENV | {"FAULT": "1 / 0"}).code == 0
     assert shop.rows("SELECT state FROM inbox_parked") == [("RETRY",)] * 3
 
-    execute(shop, "UPDATE inbox_hold SET due_at = since")
+    shop.execute("UPDATE inbox_hold SET due_at = since")
     assert cli.run("consume", "stock", "--until-empty", "--json", env=ENV).json["applied"] == 3
 
 
@@ -91,8 +83,8 @@ def test_consume_waits_for_the_messages_of_a_broker(cli: Cli, pipeline: Pipeline
 def test_status_reports_missing_processes_only_when_a_run_is_overdue(cli: Cli, inline: Inline, shop: Shop) -> None:
     def find_problems_after(minutes: int) -> dict[str, str]:
         then = f"{datetime.now(UTC) - timedelta(minutes=minutes):%F %T.%f}"
-        execute(shop, f"UPDATE inbox_consumer SET seen_at = '{then}'")
-        execute(shop, f"UPDATE outbox_incident SET reported_at = '{then}'")
+        shop.execute(f"UPDATE inbox_consumer SET seen_at = '{then}'")
+        shop.execute(f"UPDATE outbox_incident SET reported_at = '{then}'")
         findings = inline.run("status", "--json", env=shop.env).json["findings"]
         return {finding["cause"]: finding["severity"] for finding in findings}
 

@@ -77,7 +77,7 @@ def consume(
     except (ShutdownInterrupted, TimeoutError):
         code = ExitCode.FAILED
         log.error(
-            "consumer %s: a handler did not finish in time and was rolled back; its event will be redelivered",
+            "consumer %s: a handler did not finish in time; any open transaction was rolled back, and it runs again",
             consumer.name,
         )
     report = report_stopped(consumer)

@@ -79,7 +79,7 @@ def run(
         try:
             run_until_signaled(work, stop, shutdown_timeout)
         except TimeoutError as error:
-            log.error("%s It is rolled back, and its event will be redelivered.", error)
+            log.error("%s Any open transaction is rolled back, and the handler will run again.", error)
             code = ExitCode.FAILED
     report = {**relays.report(count_remaining=False), "consumers": [report_stopped(consumer) for consumer in consumers]}
     if until_empty:
