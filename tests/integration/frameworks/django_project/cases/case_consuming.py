@@ -135,7 +135,11 @@ class Consuming(TransactionTestCase):
         assert "PB-043" in self.consume(lambda: transaction.atomic().__enter__())
 
     @on_a_server
-    def test_a_lost_connection_does_not_count_as_an_attempt(self):
+    def test_a_connection_that_is_lost_between_events_does_not_count_as_an_attempt(self):
+        self.consume(lambda: transaction.on_commit(kill_session), attempts=1)
+
+    @on_a_server
+    def test_an_event_is_retried_if_its_handler_loses_the_connection(self):
         def wrapped():
             kill_session()
             try:
@@ -143,12 +147,7 @@ class Consuming(TransactionTestCase):
             except DatabaseError as error:
                 raise LookupError from error
 
-        self.consume(
-            wrapped,
-            kill_session,
-            lambda: transaction.on_commit(kill_session),
-            attempts=1,
-        )
+        self.consume(wrapped, kill_session, attempts=3)
 
     @on_a_server
     def test_a_hanging_statement_is_canceled(self):
