@@ -314,9 +314,7 @@ class Pillarbox:
         if self._flask is None:
             self._flask = FlaskMiddleware(app)
             for consumer in self.consumers.values():
-                runtime_of(consumer).handlers.middleware.insert(
-                    0, self._flask
-                )  # Other middleware may need it.
+                runtime_of(consumer).handlers.middleware.insert(0, self._flask)  # Other middleware may need it.
         self._flask.app = app
 
     # Tables ------------------------------------------------------------------------------------------------------

@@ -46,6 +46,7 @@ class SampledRuntime(MonitoredRuntime, Protocol):
     failures: FailurePolicy
     handlers: HandlerRegistry
     pause_flag: Flag
+    interval: float | None
 
     def loop_state(self) -> LoopState: ...
 
@@ -129,6 +130,7 @@ class _Sampler:
             may_skip=_may_skip(runtime.failures),
             uptime=now - self._started_at,
             stopped=stopped and self._stop_flag.is_set(),  # Otherwise an exception ended the run, which is a crash.
+            interval=runtime.interval,
             paused=runtime.pause_flag.is_set(),
             problem=sanitize_error(problem),
             problem_seconds=now - self._healthy_at,

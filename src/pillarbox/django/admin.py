@@ -23,6 +23,7 @@ from django.utils.html import format_html
 from django.views.decorators.csrf import csrf_exempt
 
 from pillarbox.django import conf, engines
+from pillarbox.django.admin_site import register_admin
 from pillarbox.django.models import DeadLetter, HeldKey, OutboxEvent, Overview, ParkedEvent
 from pillarbox.django.transactions import borrow_connection
 from pillarbox.errors import ConfigError, MissingDependencyError
@@ -37,6 +38,7 @@ from pillarbox.wording import running_as
 if TYPE_CHECKING:
     from pillarbox.dashboard.outbox_list import OutboxList
     from pillarbox.dashboard.site import Site
+
 MAX_LISTED: Final = 10_000
 
 
@@ -86,7 +88,6 @@ class _ReadOnlyAdmin(admin.ModelAdmin):
     has_add_permission = has_change_permission = has_delete_permission = _deny
 
 
-@admin.register(OutboxEvent)
 class EventAdmin(_ReadOnlyAdmin):
     list_display = ("event_id", "event_type", "event_key", "destination", "status", "occurred_at")
     fields = (*list_display, "aggregate_type", "aggregate_id", "routing_key", "more_destinations", "contents")
@@ -146,7 +147,6 @@ class _EventReferenceAdmin(_ReadOnlyAdmin):
         return "(every key)" if getattr(row, "key_hash", None) == EVERY_KEY else row.event_key
 
 
-@admin.register(DeadLetter)
 class DeadLetterAdmin(_EventReferenceAdmin):
     list_display = ("event", "key", "attempts", "error", "error_at")
     search_fields = ("error",)
@@ -162,12 +162,10 @@ class DeadLetterAdmin(_EventReferenceAdmin):
         self.message_user(request, f"{count} of {len(event_ids)} dead letters will be published again.")
 
 
-@admin.register(HeldKey)
 class HeldKeyAdmin(_EventReferenceAdmin):
     list_display = ("key", "destination", "mode", "event", "since", "due_at", "reason")
 
 
-@admin.register(ParkedEvent)
 class ParkedEventAdmin(_ReadOnlyAdmin):
     list_display = ("id", "event_type", "key", "consumer", "source", "state", "attempts", "failed_at", "failure")
     fields = list_display
@@ -207,11 +205,20 @@ class ParkedEventAdmin(_ReadOnlyAdmin):
         self.message_user(request, f"{count} of {len(rows)} events were dead letters and will be processed again.")
 
 
-@admin.register(Overview)
 class OverviewAdmin(_ReadOnlyAdmin):
     def get_urls(self) -> list[URLPattern]:
         view = self.admin_site.admin_view(dashboard_view, cacheable=True)  # The dashboard sets its own cache headers.
         return [path("", view, name="pillarbox_overview_changelist"), path("<path:page>", view)]
+
+
+MODEL_ADMINS: Final = {
+    OutboxEvent: EventAdmin,
+    DeadLetter: DeadLetterAdmin,
+    HeldKey: HeldKeyAdmin,
+    ParkedEvent: ParkedEventAdmin,
+    Overview: OverviewAdmin,
+}
+register_admin(admin.site)
 
 
 @csrf_exempt  # Each dashboard form has its own CSRF token, signed for its user.
