@@ -339,7 +339,7 @@ def _create_relay(
         journal=store.journal,
         transaction_log=store,
         broker_registry=store.broker_registry,
-        create_watcher=partial(CommitWatcher, engine),
+        create_watcher=partial(CommitWatcher, engine, database=database),
         crash_detector=store.crash_detector,
         schema_registry=SchemaRegistry(schema_registry) if schema_registry else None,
     )

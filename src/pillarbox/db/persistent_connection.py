@@ -80,7 +80,7 @@ class PersistentConnection:
             return run(self._connect(), work)
         except BaseException as error:
             if not _is_reusable_after(error):
-                self._discard()
+                self.discard()
             raise
 
     def _run_statement(self, connection: Connection, work: Callable[[Connection], T]) -> T:
@@ -101,14 +101,14 @@ class PersistentConnection:
             connection.exec_driver_sql("ROLLBACK")
         except (exc.SQLAlchemyError, OSError) as error:
             log.debug("discarding the connection because the rollback failed: %s", error)
-            self._discard()
+            self.discard()
 
     def _connect(self) -> Connection:
         if self._pool is not self.engine.pool:
-            self._discard()
+            self.discard()
         elif time.monotonic() - self._opened_at > MAX_CONNECTION_AGE:
             self._probe_new_connection()
-            self._discard()
+            self.discard()
         if self._connection is None:
             pool, now = self.engine.pool, time.monotonic()
             connection = self._connection = self.engine.connect().execution_options(isolation_level="AUTOCOMMIT")
@@ -118,7 +118,7 @@ class PersistentConnection:
                     after_error = pool is not self._pool  # The engine replaces its pool after a connection error.
                     self.on_connect(lambda work: self._run_statement(connection, work), after_error)
                 except BaseException:
-                    self._discard()  # Never use a connection that has not passed the check.
+                    self.discard()  # Never use a connection that has not passed the check.
                     raise
             self._pool, self._opened_at = pool, now
         return self._connection
@@ -140,7 +140,8 @@ class PersistentConnection:
                 with suppress(exc.SQLAlchemyError, OSError):  # A second error must not hide the access error.
                     self._run_statement(old_connection, lambda connection: on_access_denied(connection, reason))
 
-    def _discard(self) -> None:
+    def discard(self) -> None:
+        """Close the connection instead of returning it to the pool."""
         connection, self._connection = self._connection, None
         if connection is None:
             return

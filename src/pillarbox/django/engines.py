@@ -8,6 +8,7 @@ from typing import Any, Final
 from django.db import connections
 from sqlalchemy import URL, Engine, create_engine, event
 
+from pillarbox.db.sharing import CREDENTIALS_OPTION
 from pillarbox.django import conf
 from pillarbox.errors import ConfigError
 
@@ -45,7 +46,7 @@ def standalone_engine(alias: str) -> Engine:
 
     It reads Django's connection parameters again for each connection, because the password may be a token that expires.
     """
-    engine = create_engine(url_of(alias))
+    engine = create_engine(url_of(alias), execution_options={CREDENTIALS_OPTION: alias})
 
     @event.listens_for(engine, "do_connect")
     def apply_django_parameters(

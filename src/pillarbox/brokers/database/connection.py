@@ -6,7 +6,10 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
 from typing import Any, Final, TypeGuard, TypeVar
 
 from sqlalchemy import Connection, event
@@ -16,20 +19,18 @@ from sqlalchemy.schema import CreateIndex, CreateTable
 
 from pillarbox.db.credentials import Database, url_of
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.engines import relay_engine
 from pillarbox.db.errors import parse_url, require_sqlite_file
-from pillarbox.db.persistent_connection import PersistentConnection
+from pillarbox.db.naming import naming_of, temporary_naming
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.schema import BROKER_TABLES
+from pillarbox.db.sharing import SharedPool, shared_pool, timeouts_within
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import BrokerUnavailableError, DatabaseBusyError, DatabaseUnavailableError, InvalidUrlError
 
 T = TypeVar("T")
 
 SCHEME: Final = "database"
-
-_IDLE_TIMEOUT: Final = 15
-"""Seconds after which the server ends the transaction of a frozen process. It equals a relay's default lease."""
 
 
 class BoundUrl(str):
@@ -90,6 +91,10 @@ def is_lock_conflict(error: BrokerUnavailableError) -> bool:
     return isinstance(error.__cause__, DatabaseBusyError)
 
 
+class _Failover:
+    """The result of work that was not run, because the database may have lost commits."""
+
+
 class BrokerDatabase:
     """Runs statements on the broker's tables. It connects on first use, and reports failures as BrokerUnavailableError.
 
@@ -97,19 +102,20 @@ class BrokerDatabase:
         url: The broker URL.
         timeout: The limit for each statement, in seconds.
         tries: How often to try a transaction after a lock conflict or a lost connection.
-        on_connect: If given, one connection is kept open, and this function is called whenever it is replaced. The
-            object is then not thread-safe. On SQLite, this has no effect.
+        shared: Use the process's `SharedPool`, and try everything once. On SQLite, this has no effect.
     """
 
-    def __init__(
-        self, url: str, timeout: float, *, tries: int = 3, on_connect: Callable[[Connection], None] | None = None
-    ) -> None:
+    def __init__(self, url: str, timeout: float, *, tries: int = 3, shared: bool = False) -> None:
         database, table_prefix = locate(url)
-        statement = max(1, int(timeout) - 1)  # The client waits one second longer than the server.
-        timeouts = Timeouts(connect=min(5, statement), statement=statement, lock=min(5, statement), idle=_IDLE_TIMEOUT)
-        self.engine = relay_engine(database, pool_size=2, timeouts=timeouts, table_prefix=table_prefix)
+        self.engine = relay_engine(database, pool_size=2, timeouts=timeouts_within(timeout), table_prefix=table_prefix)
         self.dialect = dialect_of(self.engine)
-        self._transactions: Transactions | PersistentConnection = Transactions(self.engine, tries=tries)
+        self._transactions = Transactions(self.engine, tries=tries)
+        self._open_pool = partial(shared_pool, database, timeout) if shared and self.dialect.has_server else None
+        self._pool: SharedPool | None = None
+        self._pool_lock = threading.Lock()
+        self._stack = ExitStack()
+        self._generation: object = None
+        self._reports_failovers = False
         self._is_separate_file = has_separate_database(url) and not self.dialect.has_server
         self._may_create_file = False
         if not self.dialect.has_server:
@@ -118,22 +124,25 @@ class BrokerDatabase:
             event.listen(self.engine, "checkout", self._check_same_file)
             # A confirmed message must survive a power failure, whatever default SQLite was compiled with.
             event.listen(self.engine, "connect", lambda connection, _: connection.execute("PRAGMA synchronous = FULL"))
-        elif on_connect is not None:
-            self._transactions = PersistentConnection(self.engine, self._transactions, lambda run, _: run(on_connect))
 
-    def read(self, work: Callable[[Connection], T]) -> T:
-        return self._run(self._transactions.read, work)
+    def report_failovers(self) -> None:
+        """From now on, fail once before the next statement if any user of the shared pool has lost its connection."""
+        self._reports_failovers, self._generation = True, None
+
+    def read(self, work: Callable[[Connection], T], *, periodic: bool = False) -> T:
+        return self._run(work, transaction=False, periodic=periodic)
 
     def write(self, work: Callable[[Connection], T]) -> T:
-        return self._run(self._transactions.write, work)
+        return self._run(work, transaction=True)
 
-    def query(self, sql: str, *parameters: object) -> Sequence[tuple[Any, ...]]:
-        return self.read(lambda connection: query(connection, sql, *parameters))
+    def query(self, sql: str, *parameters: object, periodic: bool = False) -> Sequence[tuple[Any, ...]]:
+        return self.read(lambda connection: query(connection, sql, *parameters), periodic=periodic)
 
-    def execute(self, sql: str, *parameters: object) -> int:
-        """Run and commit one statement. On a persistent connection, a process that freezes then holds no locks."""
-        run = self.read if isinstance(self._transactions, PersistentConnection) else self.write
-        return run(lambda connection: execute(connection, sql, *parameters))
+    def execute(self, sql: str, *parameters: object, periodic: bool = False) -> int:
+        """Run and commit one statement. With the shared pool, a process that freezes then holds no locks."""
+        return self._run(
+            lambda connection: execute(connection, sql, *parameters), transaction=not self._open_pool, periodic=periodic
+        )
 
     def create_file(self) -> None:
         """If the broker has a SQLite file of its own, create the file and the tables unless they exist."""
@@ -147,7 +156,9 @@ class BrokerDatabase:
 
     def close(self) -> None:
         """Close the connections. They are reopened on the next use."""
-        self._transactions.close()
+        with self._pool_lock:
+            self._pool = None
+            self._stack.close()
         self.engine.dispose()
 
     def _check_file(self, *_: object) -> None:
@@ -163,13 +174,27 @@ class BrokerDatabase:
         if record.info.setdefault("inode", inode) != inode:
             raise DisconnectionError("The SQLite file was deleted or replaced.")
 
-    def _run(self, run: Callable[[Callable[[Connection], T]], T], work: Callable[[Connection], T]) -> T:
+    def _run(self, work: Callable[[Connection], T], *, transaction: bool, periodic: bool = False) -> T:
         try:
-            return run(work)
+            if self._open_pool is None:
+                return self._transactions.write(work) if transaction else self._transactions.read(work)
+            with self._pool_lock:
+                pool = self._pool = self._pool or self._stack.enter_context(self._open_pool())
+            result = pool.run(partial(self._run_on_pool, pool, work), transaction=transaction, periodic=periodic)
+            if isinstance(result, _Failover):
+                raise BrokerUnavailableError("A connection to the database was lost, or the server has changed.")
+            return result
         except BrokerUnavailableError:  # AccessDeniedError is both a database error and a broker error.
             raise
         except DatabaseUnavailableError as error:
             raise BrokerUnavailableError(error.message, fix=error.how_to_fix) from error
+
+    def _run_on_pool(self, pool: SharedPool, work: Callable[[Connection], T], connection: Connection) -> T | _Failover:
+        previous, self._generation = self._generation, pool.generation
+        if self._reports_failovers and previous not in (None, self._generation):
+            return _Failover()  # An exception would make the pool discard a working connection.
+        with temporary_naming(connection, naming_of(self.engine)):
+            return work(connection)
 
 
 def _create_tables(connection: Connection) -> None:

@@ -11,23 +11,32 @@ from __future__ import annotations
 
 import json
 import secrets
+import threading
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from math import inf
+from typing import Any, Final
 
 from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import warn_about_deleted_history
 from pillarbox.brokers.database.connection import BrokerDatabase, execute, is_lock_conflict, query
-from pillarbox.brokers.database.topics import PARTITIONS, case_sql, lease_expired_sql, lock_partitions
+from pillarbox.brokers.database.topics import (
+    NEW_MEMBER,
+    PARTITIONS,
+    case_sql,
+    lease_expired_sql,
+    lock_partitions,
+    notify_sql,
+)
+from pillarbox.db.dialects import POSTGRES
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.database")
 
-_HEARTBEAT_INTERVAL: Final = 1.0
-_REBALANCE_INTERVAL: Final = 0.2  # Replaces the heartbeat interval while partitions are moving between members.
+_REBALANCE_INTERVAL: Final = 0.2  # The seconds between heartbeats while partitions are moving between members.
 _JOIN_TRIES: Final = 3
 
 
@@ -68,85 +77,125 @@ def share_of(member: str, members: Collection[str]) -> range:
 class GroupMember:
     """One process's membership in a consumer group. The methods raise BrokerUnavailableError.
 
+    The monitor (``waking.py``) reads the attributes from other threads.
+
     Attributes:
         assignments: The claimed partitions, by ID.
         at_latest: The topics whose stored messages a new consumer skips.
+        peers: The IDs of the group's members, including this one, at the latest heartbeat.
+        polled_at: The monotonic time at which the consumer last polled.
+        woken: Set when the monitor has found work for this member.
     """
 
     def __init__(self, database: BrokerDatabase, consumer: str, topics: Sequence[str], lease: float) -> None:
         self.id = ""
         self.assignments: dict[int, Assignment] = {}
         self.at_latest = set[str]()
-        self.heartbeat_due_at = 0.0
+        self.peers = set[str]()
+        self.polled_at = self._heartbeat_due_at = 0.0
+        self.woken = threading.Event()
+        self._changed = set[int]()  # the IDs of the partitions whose offsets have to be read
         self._database = database
-        self._consumer = consumer
-        self._topics = sorted(topics)
-        self._lease = lease
-        self._has_joined = False
+        self.consumer = consumer
+        self.topics = sorted(topics)
+        self.lease = lease
+        self.has_joined = False
         self._previous_ids: list[str] = []  # The IDs of this process whose rows may still exist.
-        self._renewed_at = 0.0
+        self.renewed_at = 0.0
         self._partition_ids: dict[tuple[str, int], int] = {}
+
+    # Called by the monitor, from any thread
+
+    def mark_changed(self, partition_ids: Collection[int]) -> None:
+        if own := [partition_id for partition_id in partition_ids if partition_id in self.assignments]:
+            self._changed.update(own)
+            self.woken.set()
+
+    def request_heartbeat(self) -> None:
+        self._heartbeat_due_at = 0.0
+        self.woken.set()
+
+    def record_renewal(self, member_id: str, renewed_at: float) -> None:
+        if member_id == self.id:
+            self.renewed_at = max(self.renewed_at, renewed_at)
+
+    # Called by the consumer's polling thread
+
+    @property
+    def heartbeat_due_at(self) -> float:
+        """A heartbeat is needed only if the group changes, or if the monitor has not renewed the lease."""
+        return min(self._heartbeat_due_at, self.renewed_at + self.lease / 2)
 
     def readable(self) -> list[Assignment]:
         return [assignment for assignment in self.assignments.values() if assignment.release_by is None]
 
     def has_valid_lease(self) -> bool:
         """Return False if another member may have taken over. This process measures from before its last renewal."""
-        return time.monotonic() < self._renewed_at + self._lease
+        return time.monotonic() < self.renewed_at + self.lease
 
     def reset(self) -> None:
         """Give up all partitions. The next heartbeat joins again, and continues at the committed offsets."""
-        self._has_joined, self.heartbeat_due_at = False, 0.0
+        self.has_joined, self._heartbeat_due_at = False, 0.0
         self.assignments = {}
 
     def heartbeat(self) -> None:
         """Join or renew the lease, remove the expired members, and release or claim partitions."""
-        self.heartbeat_due_at = time.monotonic() + min(_HEARTBEAT_INTERVAL, self._lease / 4)
-        if self._has_joined and time.monotonic() - self._renewed_at >= self._lease / 4:
+        self._heartbeat_due_at = time.monotonic() + _REBALANCE_INTERVAL
+        if self.has_joined and time.monotonic() - self.renewed_at >= self.lease / 4:
             self.renew()
-        if not self._has_joined:
+        if not self.has_joined:
             self._join()
         members = self._read_members()
         if self.id not in members:
             self._report_lost_partitions()
             return
+        self.peers = set(members)
         wanted = {
             self._partition_ids[topic, number]: (topic, number)
-            for topic in self._topics
+            for topic in self.topics
             for number in share_of(self.id, [member for member, topics in members.items() if topic in topics])
         }
         self._release_unwanted(wanted)
-        if self._has_joined and (missing := {id_: wanted[id_] for id_ in wanted.keys() - self.assignments.keys()}):
+        if self.has_joined and (missing := {id_: wanted[id_] for id_ in wanted.keys() - self.assignments.keys()}):
             try:
                 self._claim(missing)
             except BrokerUnavailableError:
                 self.reset()  # Otherwise this member could own a partition that it neither reads nor releases.
                 raise
-        if wanted.keys() != self.assignments.keys():
-            self.heartbeat_due_at = min(self.heartbeat_due_at, time.monotonic() + _REBALANCE_INTERVAL)
+        if self.has_joined and wanted.keys() == self.assignments.keys():
+            self._heartbeat_due_at = inf
 
     def renew(self) -> None:
         now = time.monotonic()
         sql = f"UPDATE outbox_broker_member SET renewed_at = {self._database.dialect.now}"
-        if self._database.execute(f"{sql} WHERE consumer = ? AND member_id = ?", self._consumer, self.id):
-            self._renewed_at = now
+        if self._database.execute(f"{sql} WHERE consumer = ? AND member_id = ?", self.consumer, self.id, periodic=True):
+            self.renewed_at = now
         else:
             self._report_lost_partitions()
 
-    def read_end_offsets(self) -> None:
-        """Find out where each partition ends. Give up all partitions if the database contradicts this member's offsets.
+    def read_end_offsets(self) -> dict[int, tuple[Any, ...]]:
+        """Find out where the changed partitions end. Give up all if the database contradicts this member's offsets.
 
         After a restore or a failover that has lost messages, their offsets are used again. A member that trusted its
         memory would skip the new messages.
+
+        Returns:
+            By partition ID, the row of each message that is the only unacknowledged one. This saves a round trip.
         """
-        rows = self._database.query(
-            "SELECT p.id, o.next_offset, p.next_offset FROM outbox_broker_offset o"
-            " JOIN outbox_broker_partition p ON p.id = o.partition_id WHERE o.consumer = ?"
-            f" AND {self._database.dialect.id_in(self.assignments or [0], 'o.partition_id')} AND o.owner = ?",
-            self._consumer,
+        changed = {self._changed.pop() for _ in range(len(self._changed))} & self.assignments.keys()
+        if not changed:
+            return {}
+        found = self._database.query(
+            "SELECT o.next_offset, p.next_offset, p.id, m.message_offset, m.message_key, m.headers, m.payload"
+            " FROM outbox_broker_offset o JOIN outbox_broker_partition p ON p.id = o.partition_id"
+            " LEFT JOIN outbox_broker_message m ON m.partition_id = p.id"
+            " AND m.message_offset = CASE WHEN p.next_offset = o.next_offset + 1 THEN o.next_offset END"
+            f" WHERE o.consumer = ? AND {self._database.dialect.id_in(changed, 'o.partition_id')} AND o.owner = ?",
+            self.consumer,
             self.id,
         )
-        is_consistent = len(rows) == len(self.assignments)
+        rows = [(partition_id, committed, end) for committed, end, partition_id, *_ in found]
+        is_consistent = len(rows) == len(changed)
         for partition_id, committed, end in rows:
             assignment = self.assignments[partition_id]
             assignment.end_offset = end
@@ -157,6 +206,7 @@ class GroupMember:
                 first_offset = "SELECT first_offset FROM outbox_broker_partition p WHERE p.id = partition_id"
                 self._update_own(f"next_offset = ({first_offset})", beyond_end)
             self._report_lost_partitions()
+        return {row[2]: row[2:] for row in found if row[3] is not None}
 
     def commit(self) -> None:
         """Store the offset of each partition's first unacknowledged message."""
@@ -171,14 +221,15 @@ class GroupMember:
 
     def leave(self) -> None:
         """Delete this member's row, so that the other members do not have to wait for its lease to expire."""
-        if self._has_joined:
+        if self.has_joined:
             self.reset()
             sql = "DELETE FROM outbox_broker_member WHERE consumer = ? AND member_id = ?"
-            self._database.execute(sql, self._consumer, self.id)
+            self._database.execute(sql, self.consumer, self.id)
 
     # Joining
 
     def _join(self) -> None:
+        self._database.report_failovers()
         for tries_left in reversed(range(_JOIN_TRIES)):
             self.id, now = secrets.token_hex(12), time.monotonic()
             try:
@@ -187,22 +238,24 @@ class GroupMember:
             except BrokerUnavailableError as error:
                 if not (tries_left and is_lock_conflict(error)):
                     raise
-        self._has_joined, self._renewed_at, self._previous_ids = True, now, [self.id]
+        self.has_joined, self.renewed_at, self._previous_ids = True, now, [self.id]
 
     def _register(self, connection: Connection) -> None:
         self._partition_ids = {
             (topic, number): partition_id
-            for topic in self._topics
+            for topic in self.topics
             for number, partition_id in self._subscribe(connection, topic)
         }
         for member_id in self._previous_ids:
             sql = "DELETE FROM outbox_broker_member WHERE consumer = ? AND member_id = ?"
-            execute(connection, sql, self._consumer, member_id)
+            execute(connection, sql, self.consumer, member_id)
         sql = (
             "INSERT INTO outbox_broker_member (consumer, member_id, topics, lease_ms, renewed_at)"
             f" VALUES (?, ?, ?, ?, {self._database.dialect.now})"
         )
-        execute(connection, sql, self._consumer, self.id, json.dumps(self._topics), round(self._lease * 1000))
+        execute(connection, sql, self.consumer, self.id, json.dumps(self.topics), round(self.lease * 1000))
+        if self._database.dialect is POSTGRES:
+            query(connection, f"SELECT {notify_sql('ARRAY[CAST(? AS text)]')}", NEW_MEMBER)
         self._previous_ids = [*self._previous_ids[-1:], self.id]  # This commit may succeed without a response.
 
     def _subscribe(self, connection: Connection, topic: str) -> Sequence[tuple[int, int]]:
@@ -212,7 +265,7 @@ class GroupMember:
             "SELECT p.partition_no, p.id FROM outbox_broker_partition p"
             " JOIN outbox_broker_offset o ON o.partition_id = p.id WHERE o.consumer = ? AND p.topic = ?"
         )
-        if len(rows := query(connection, sql, self._consumer, topic)) == PARTITIONS:
+        if len(rows := query(connection, sql, self.consumer, topic)) == PARTITIONS:
             return rows
         # The locks keep a pruner from deleting messages until it can see this consumer's offsets.
         rows = [(number, id_) for number, id_, _ in lock_partitions(connection, topic, range(PARTITIONS))]
@@ -223,10 +276,10 @@ class GroupMember:
             "INSERT INTO outbox_broker_offset (consumer, partition_id, next_offset, owner)"
             f" SELECT ?, id, {start}, '' FROM outbox_broker_partition WHERE {in_topic}"
         )
-        execute(connection, sql + dialect.on_conflict_ignore("owner"), self._consumer)
+        execute(connection, sql + dialect.on_conflict_ignore("owner"), self.consumer)
         if topic not in self.at_latest:
             ((pruned,),) = query(connection, f"SELECT SUM(first_offset) FROM outbox_broker_partition WHERE {in_topic}")
-            warn_about_deleted_history(self._consumer, topic, int(pruned))
+            warn_about_deleted_history(self.consumer, topic, int(pruned))
         return rows
 
     # Rebalancing
@@ -235,10 +288,10 @@ class GroupMember:
         """Return the topics of each member. Delete the members whose lease has expired."""
         is_expired = lease_expired_sql(self._database.dialect)
         sql = f"SELECT member_id, topics, {is_expired} FROM outbox_broker_member WHERE consumer = ?"
-        rows = self._database.query(sql, self._consumer)
+        rows = self._database.query(sql, self.consumer)
         if any(expired and member_id != self.id for member_id, _, expired in rows):
             sql = f"DELETE FROM outbox_broker_member WHERE consumer = ? AND member_id <> ? AND {is_expired}"
-            self._database.execute(sql, self._consumer, self.id)
+            self._database.execute(sql, self.consumer, self.id)
         return {id_: json.loads(topics) for id_, topics, expired in rows if id_ == self.id or not expired}
 
     def _release_unwanted(self, wanted: Collection[int]) -> None:
@@ -248,7 +301,7 @@ class GroupMember:
             if assignment.id in wanted:
                 assignment.release_by = None
                 continue
-            assignment.release_by = assignment.release_by or now + self._lease
+            assignment.release_by = assignment.release_by or now + self.lease
             if not assignment.in_flight or now >= assignment.release_by:
                 released.append(assignment.id)
         if released and self._update_own("owner = ''", released):
@@ -260,14 +313,15 @@ class GroupMember:
         where = f"WHERE consumer = ? AND {self._database.dialect.id_in(partitions, 'partition_id')}"
         is_member = "SELECT 1 FROM outbox_broker_member m WHERE m.consumer = o.consumer AND m.member_id = o.owner"
         sql = f"SELECT DISTINCT owner FROM outbox_broker_offset o {where} AND NOT EXISTS ({is_member})"
-        for (owner,) in self._database.query(sql, self._consumer):
+        for (owner,) in self._database.query(sql, self.consumer):
             sql = f"UPDATE outbox_broker_offset SET owner = ? {where} AND owner = ?"
-            self._database.execute(sql, self.id, self._consumer, owner)
+            self._database.execute(sql, self.id, self.consumer, owner)
         sql = f"SELECT partition_id, next_offset, owner FROM outbox_broker_offset {where}"
-        rows = self._database.query(sql, self._consumer)
+        rows = self._database.query(sql, self.consumer)
         for partition_id, offset, owner in rows:
             if owner == self.id:
                 self.assignments[partition_id] = Assignment(partition_id, *partitions[partition_id], offset, offset)
+                self._changed.add(partition_id)
         if len(rows) < len(partitions):  # The consumer was retired just as this member joined.
             self._report_lost_partitions()
 
@@ -279,7 +333,7 @@ class GroupMember:
             f" AND {self._database.dialect.id_in(committed, 'partition_id')}"
             f" AND next_offset = {case_sql('partition_id', committed)}"
         )
-        if self._database.execute(sql, self._consumer, self.id) == len(committed):
+        if self._database.execute(sql, self.consumer, self.id) == len(committed):
             return True
         self._report_lost_partitions()
         return False
@@ -288,6 +342,6 @@ class GroupMember:
         _log.warning(
             "consumer %s: this process has lost its lease, or the broker's database has lost data; it will join its"
             " group again and continue at the stored offsets",
-            self._consumer,
+            self.consumer,
         )
         self.reset()

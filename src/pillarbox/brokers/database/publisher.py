@@ -11,9 +11,9 @@ from typing import Final
 
 from sqlalchemy import Connection, Engine
 
-from pillarbox.brokers.database.connection import SCHEME, BrokerDatabase, has_separate_database, query
+from pillarbox.brokers.database.connection import SCHEME, BrokerDatabase, has_separate_database, is_lock_conflict, query
 from pillarbox.brokers.database.restores import RestoreDetector
-from pillarbox.brokers.database.topics import NewRecord, append
+from pillarbox.brokers.database.topics import NewRecord, append, append_in_one_statement
 from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
@@ -24,12 +24,13 @@ from pillarbox.brokers.publishing import (
     Unavailable,
     Unknown,
 )
-from pillarbox.db.dialects import MYSQL
+from pillarbox.db.dialects import MYSQL, POSTGRES
 from pillarbox.db.naming import naming_of
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.message import Message, to_headers
 
 _MAX_TOPIC_LENGTH: Final = 255
+_MAX_SINGLE_STATEMENT_BYTES: Final = 1_048_576
 _STATEMENT_OVERHEAD: Final = 16_384  # bytes for the SQL text, the key and the standard headers
 
 
@@ -38,7 +39,7 @@ class DatabasePublisher:
 
     Args:
         url: The broker URL.
-        timeout: The limit for waiting for the database, in seconds.
+        timeout: The limit for waiting for the database, in seconds. Each statement may take half of it.
         max_record_bytes: Larger messages are rejected. On MySQL and MariaDB, ``max_allowed_packet`` can lower this.
     """
 
@@ -47,7 +48,7 @@ class DatabasePublisher:
     def __init__(self, url: str, *, timeout: float = 20.0, max_record_bytes: int = 64 * 1_048_576) -> None:
         self.url = url
         self._timeout = timeout
-        self._database = BrokerDatabase(url, timeout, tries=1)
+        self._database = BrokerDatabase(url, timeout / 2, tries=1, shared=True)
         self._identity = _identify(url, self._database.engine)
         self._configured_max_bytes = self._max_bytes = max_record_bytes
         self._is_checked = False
@@ -105,18 +106,36 @@ class DatabasePublisher:
         return [next(appended) if outcome is None else outcome for outcome in batch.outcomes]
 
     def _append(self, records: Sequence[NewRecord], *, may_repeat: bool = True) -> Sequence[Outcome]:
-        positions: list[tuple[int, int]] = []
-        started_at = time.monotonic()
+        started_at, may_have_committed = time.monotonic(), False
+
+        def append_at_once(connection: Connection) -> list[tuple[int, int]]:
+            nonlocal may_have_committed
+            may_have_committed = True
+            positions = append_in_one_statement(connection, records)
+            may_have_committed = bool(positions)
+            return positions
+
+        def append_in_transaction(connection: Connection) -> list[tuple[int, int]]:
+            nonlocal may_have_committed
+            positions, may_have_committed = append(connection, records), True
+            return positions
+
+        is_small = sum(len(record.body) for record in records) <= _MAX_SINGLE_STATEMENT_BYTES
         try:
             published_before = self._restores.check() if self._restores else 0
-            self._database.write(lambda connection: positions.extend(append(connection, records)))
+            positions = self._database.read(append_at_once) if is_small and self._database.dialect is POSTGRES else []
+            positions = positions or self._database.write(append_in_transaction)
         except BrokerUnavailableError as error:
-            if positions:  # Only the COMMIT failed, or its response was lost.
-                return [Unknown(error.message, destination_healthy=False)] * len(records)
+            outcomes: Sequence[Outcome] = [Unavailable(error.message)] * len(records)
             if may_repeat and time.monotonic() - started_at < self._timeout / 20:
-                return self._append(records, may_repeat=False)  # A deadlock or a stale connection is not an outage.
-            self._is_checked = False  # The server may restart with other settings.
-            return [Unavailable(error.message)] * len(records)
+                # A deadlock or a stale connection is not an outage. If only the response was lost, this adds
+                # duplicates, as the relay's own retry would.
+                outcomes = self._append(records, may_repeat=False)
+            if isinstance(outcomes[0], Unavailable):
+                self._is_checked = False  # The server may restart with other settings.
+                if may_have_committed and not is_lock_conflict(error):
+                    return [Unknown(error.message, destination_healthy=False)] * len(records)
+            return outcomes
         if self._restores:
             self._restores.record_published(published_before + len(records))
         return [Confirmed(*position) for position in positions]

@@ -6,22 +6,23 @@ import json
 import time
 from collections import deque
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Final, NamedTuple
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.database.connection import BrokerDatabase, is_lock_conflict
 from pillarbox.brokers.database.group import Assignment, GroupMember
-from pillarbox.brokers.database.waking import PollTimer
+from pillarbox.brokers.database.waking import GroupMonitor, monitor_member
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.outages import OutageTracker
+from pillarbox.db.sharing import POOL_TIMEOUT
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, TablesMissingError
 from pillarbox.logs import get_logger
 from pillarbox.wording import counted
 
 _log = get_logger("pillarbox.brokers.database")
 
-_TIMEOUT: Final = 10.0
+_TIMEOUT: Final = POOL_TIMEOUT
 _RECONNECT_DELAY: Final = 0.5
 _READ_COUNT: Final = 100  # A consumer that asks for fewer messages gets the others from the buffer later.
 _READ_BYTES: Final = 8 * 1_048_576  # Fewer messages are read at once if the previous ones were large.
@@ -57,9 +58,10 @@ class DatabaseSource:
             )
         self._consumer, self._topics = consumer, sources
         self._check_topics_at = time.monotonic() + _UNUSED_TOPIC_DELAY
-        self._timer = PollTimer()
+        self._url, self._stack = url, ExitStack()
+        self._monitor: GroupMonitor
         # A statement is tried only once, so that this object learns of every lost connection. See `_handling_errors`.
-        self._database = BrokerDatabase(url, _TIMEOUT, tries=1, on_connect=self._timer.listen)
+        self._database = BrokerDatabase(url, _TIMEOUT, tries=1, shared=True)
         self._member = GroupMember(self._database, consumer, sources, lease)
         self._outage = OutageTracker(_log, f"consumer {consumer}", "the database broker", time.monotonic)
         self._reconnect_at = 0.0
@@ -83,6 +85,7 @@ class DatabaseSource:
             if isinstance(error.__cause__, TablesMissingError):
                 raise BrokerUnavailableError(error.message, fix=f"{error.how_to_fix} {_WRONG_DATABASE_FIX}") from error
             raise
+        self._monitor = self._stack.enter_context(monitor_member(self._url, self._member))
         self._member.at_latest.clear()  # If the offsets are lost later, this consumer is not new.
 
     def close(self) -> None:
@@ -91,6 +94,7 @@ class DatabaseSource:
         except BrokerUnavailableError as error:
             _log.warning("consumer %s could not leave its group, so its lease must expire: %s", self._consumer, error)
         finally:
+            self._stack.close()
             self._database.close()
 
     @contextmanager
@@ -99,7 +103,9 @@ class DatabaseSource:
         try:
             yield
         except BrokerUnavailableError as error:
-            if not is_lock_conflict(error):
+            if is_lock_conflict(error):
+                self._member.request_heartbeat()  # It repeats a failed acknowledgment.
+            else:
                 self._member.reset()
                 self._max_read_count = 1  # A read of many large messages may have timed out, and would do so again.
             raise
@@ -123,29 +129,32 @@ class DatabaseSource:
 
     def _poll(self, deadline: float, limit: int) -> list[IncomingMessage]:
         while True:
+            self._member.woken.clear()
+            self._member.polled_at = time.monotonic()
+            self._monitor.query_if_due(self._database)
             if time.monotonic() >= self._member.heartbeat_due_at:
-                self._member.commit()  # in case an acknowledgment has failed
+                self._member.commit()
                 self._member.heartbeat()
-                self._timer.poll_now()
-                if time.monotonic() >= self._check_topics_at:
-                    self._warn_about_unused_topics()
+            if time.monotonic() >= self._check_topics_at:
+                self._warn_about_unused_topics()
             if limit and not self._buffer:
                 count = min(max(limit, _READ_COUNT), self._max_read_count)
                 self._buffer += self._read_messages(count)
                 if self._buffer:
                     average_size = sum(len(message.body) for message in self._buffer) // len(self._buffer)
                     self._max_read_count = max(1, min(2 * self._max_read_count, _READ_BYTES // (average_size + 1_000)))
-                    self._timer.record_activity()
+                    self._monitor.record_activity()
             if not limit or self._buffer or time.monotonic() >= deadline:
                 messages = [self._buffer.popleft() for _ in range(min(limit, len(self._buffer)))]
                 return [message for message in messages if self._is_assigned(message.position)]
-            self._timer.wait(min(deadline, self._member.heartbeat_due_at))
+            wake_at = min(deadline, self._member.heartbeat_due_at, self._monitor.due_at)
+            self._member.woken.wait(wake_at - time.monotonic())
 
     def _warn_about_unused_topics(self) -> None:
         """Other brokers report a missing topic. This one creates it, even in a database that no relay publishes to."""
         is_read = f"topic IN ({', '.join('?' * len(self._topics))})"
         sql = f"SELECT topic FROM outbox_broker_partition WHERE {is_read} GROUP BY topic HAVING MAX(next_offset) = 0"
-        for (topic,) in self._database.query(sql, *self._topics):
+        for (topic,) in self._database.query(sql, *self._topics, periodic=True):
             _log.warning(
                 "consumer %s: no relay has ever published to the topic %r in %s. If you expect events, check the"
                 " topic's name and that a relay is running. %s",
@@ -158,9 +167,7 @@ class DatabaseSource:
 
     def _read_messages(self, count: int) -> list[IncomingMessage]:
         """Read about ``count`` messages. The partitions take turns, so that a busy one cannot starve the others."""
-        # A member without partitions queries too. Otherwise an unread notification would end each wait at once.
-        if self._timer.start_poll_if_due():
-            self._member.read_end_offsets()
+        single_rows = self._member.read_end_offsets()
         behind = [part for part in self._member.readable() if part.next_offset < part.end_offset]
         if not behind:
             return []
@@ -168,14 +175,18 @@ class DatabaseSource:
         chosen = (behind[start:] + behind[:start])[: min(count, _READ_PARTITIONS)]
         self._first_partition = start + len(chosen)
         ends = {part.id: min(part.end_offset, part.next_offset + count // len(chosen)) for part in chosen}
-        rows = self._database.query(
-            " UNION ALL ".join(
-                "SELECT partition_id, message_offset, message_key, headers, payload FROM outbox_broker_message"
-                f" WHERE partition_id = {part.id} AND message_offset BETWEEN {part.next_offset} AND {ends[part.id] - 1}"
-                for part in chosen
+        rows = [row for part in chosen if (row := single_rows.get(part.id)) and row[1] == part.next_offset]
+        if unread := [part for part in chosen if part.id not in {row[0] for row in rows}]:
+            select = "SELECT partition_id, message_offset, message_key, headers, payload FROM outbox_broker_message"
+            rows += self._database.query(
+                " UNION ALL ".join(
+                    f"{select} WHERE partition_id = {part.id}"
+                    f" AND message_offset BETWEEN {part.next_offset} AND {ends[part.id] - 1}"
+                    for part in unread
+                )
             )
-        )
         if missing := sum(ends[part.id] - part.next_offset for part in chosen) - len(rows):
+            self._member.mark_changed(ends)
             self._member.read_end_offsets()
             if not self._member.assignments or any(part.end_offset < ends[part.id] for part in chosen):
                 return []  # The database was restored, or another member has taken over.
@@ -186,6 +197,7 @@ class DatabaseSource:
                 counted(missing, "message"),
                 ", ".join(sorted({part.topic for part in chosen})),
             )
+            self._member.request_heartbeat()  # It stores the offsets, which no acknowledgment would do.
         messages = []
         for partition_id, offset, key, headers, body in sorted(rows, key=lambda row: row[1]):
             part = self._member.assignments[partition_id]

@@ -22,11 +22,11 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import StoredRecord
 from pillarbox.brokers.database.connection import BrokerDatabase, execute, query
-from pillarbox.brokers.database.waking import NOTIFY_SQL
 from pillarbox.brokers.subscriptions import Destinations, KnownConsumers, Subscription, SubscriptionReport
 from pillarbox.db import clock
 from pillarbox.db.dialects import POSTGRES, Dialect, dialect_of
-from pillarbox.db.raw_sql import array_literal, chunked_by_weight
+from pillarbox.db.notify import IS_ENABLED_SQL
+from pillarbox.db.raw_sql import array_literal, chunked_by_weight, fetch
 from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import ID
@@ -34,6 +34,11 @@ from pillarbox.events.partitions import hash_of
 
 PARTITIONS: Final = 16
 """The partitions of each topic. The outbox has as many and uses the same hash, so relays rarely share a partition."""
+
+CHANNEL_SQL: Final = "'pillarbox_' || CAST(CAST('outbox_broker_message' AS regclass) AS oid)"
+"""The PostgreSQL channel of the consumers. A payload is the ID of a partition with new messages, or `NEW_MEMBER`."""
+
+NEW_MEMBER: Final = "member"
 
 _encode_lines: Final = msgspec.json.Encoder().encode_lines
 _PAGE_SIZE: Final = 1_000
@@ -68,6 +73,14 @@ class Record(NamedTuple):
     key: str | None
     headers: dict[str, str]
     body: bytes
+
+
+def notify_sql(payloads: str) -> str:
+    """Return SQL that sends each element of an array at commit, unless a full queue could make the commit fail."""
+    return (
+        f"CASE WHEN {IS_ENABLED_SQL} AND pg_notification_queue_usage() < 0.5"
+        f" THEN (SELECT count(pg_notify({CHANNEL_SQL}, CAST(payload AS text))) FROM unnest({payloads}) payload) END"
+    )
 
 
 def lock_partitions(connection: Connection, topic: str, numbers: Collection[int]) -> Sequence[tuple[int, int, int]]:
@@ -106,12 +119,17 @@ def case_sql(column: str, values: Mapping[int, int]) -> str:
     return f"CASE {column} {' '.join(f'WHEN {key:d} THEN {value:d}' for key, value in values.items())} END"
 
 
-def append(connection: Connection, records: Sequence[NewRecord]) -> list[tuple[int, int]]:
-    """Insert messages in the connection's transaction, and return the partition and offset of each."""
-    places = [  # The topic and the partition number of each record.
+def _choose_partitions(records: Sequence[NewRecord]) -> list[tuple[str, int]]:
+    """Return the topic and the partition number of each record."""
+    return [
         (record.topic, hash_of(record.headers.get(ID, "") if record.key is None else record.key) % PARTITIONS)
         for record in records
     ]
+
+
+def append(connection: Connection, records: Sequence[NewRecord]) -> list[tuple[int, int]]:
+    """Insert messages in the connection's transaction, and return the partition and offset of each."""
+    places = _choose_partitions(records)
     keys, headers = encode_each([record.key for record in records]), encode_each([record.headers for record in records])
 
     ids, counters = dict[tuple[str, int], int](), dict[int, Iterator[int]]()
@@ -129,10 +147,46 @@ def append(connection: Connection, records: Sequence[NewRecord]) -> list[tuple[i
         f" WHERE {dialect.id_in(next_offsets)}"
     )
     if dialect is POSTGRES:
-        update = f"WITH updated AS ({update}) SELECT {_COMMIT_DURABLY}, {NOTIFY_SQL}"
+        update = f"WITH updated AS ({update}) SELECT {_COMMIT_DURABLY}, {notify_sql(f'ARRAY{[*next_offsets]}')}"
     _insert_messages(connection, rows)
     connection.exec_driver_sql(update).close()
     return [(number, offset) for (_, number), offset in zip(places, offsets, strict=True)]
+
+
+def append_in_one_statement(connection: Connection, records: Sequence[NewRecord]) -> list[tuple[int, int]]:
+    """Do what `append` does in one round trip, on PostgreSQL. If a topic is missing, do nothing and return no rows."""
+    places = _choose_partitions(records)
+    counters = {place: count() for place in sorted(set(places))}  # The partitions are locked in this order.
+    slots = {place: slot for slot, place in enumerate(counters, start=1)}
+    ranks, sizes = [next(counters[place]) for place in places], [len(record.body) for record in records]
+    binary = "%b" if connection.dialect.driver == "psycopg" else "%s"
+    sql = (
+        "WITH locked AS (SELECT w.added, p.* FROM unnest(%s::text[], %s::int[], %s::int[]) AS w(topic, number, added)"
+        " CROSS JOIN LATERAL (SELECT id, next_offset FROM outbox_broker_partition"
+        " WHERE topic = w.topic AND partition_no = w.number FOR UPDATE) p),"
+        " found AS (SELECT array_agg(id) ids, array_agg(next_offset) firsts, array_agg(next_offset + added) ends"
+        " FROM locked HAVING count(*) = %s),"
+        " updated AS (UPDATE outbox_broker_partition SET next_offset = ends[array_position(ids, id)]"
+        " FROM found WHERE id = ANY(ids)),"
+        f" inserted AS ({_INSERT} SELECT ids[slot], firsts[slot] + n, key, headers,"
+        f" substring({binary}::bytea FROM start FOR size), statement_timestamp() FROM found,"
+        " unnest(%s::int[], %s::int[], %s::int[], %s::int[], string_to_array(%s, chr(10)),"
+        " string_to_array(%s, chr(10))) AS v(slot, n, start, size, key, headers))"
+        f" SELECT firsts, {_COMMIT_DURABLY}, {notify_sql('ids')} FROM found"
+    )
+    parameters = (
+        [topic for topic, _ in counters],
+        array_literal(number for _, number in counters),
+        array_literal(map(next, counters.values())),
+        len(counters),
+        b"".join(record.body for record in records),
+        *map(array_literal, (map(slots.get, places), ranks, accumulate(sizes[:-1], initial=1), sizes)),
+        "\n".join(encode_each([record.key for record in records])),
+        "\n".join(encode_each([record.headers for record in records])),
+    )
+    if not (rows := fetch(connection, sql, parameters)):
+        return []
+    return [(place[1], rows[0][0][slots[place] - 1] + rank) for place, rank in zip(places, ranks, strict=True)]
 
 
 def _insert_messages(connection: Connection, rows: Sequence[tuple[int, int, str, str, bytes]]) -> None:

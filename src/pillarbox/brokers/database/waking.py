@@ -1,28 +1,38 @@
-"""Decides when a consumer looks for new messages. This affects only latency, because a consumer always polls too."""
+"""Tells each consumer of a process when it has to query, so that an idle consumer sends no statements of its own.
+
+On PostgreSQL, a publisher's notification names the partitions that have new messages. In addition, one periodic
+*check* renews the leases of all the process's members, and compares their state with the tables. Neither is trusted:
+a member that is woken reads its offsets and its group itself.
+
+The check needs no thread. It is run by the first consumer that polls when it is due.
+"""
 
 from __future__ import annotations
 
-import selectors
+import threading
 import time
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from math import inf
 from typing import Any, Final
 
-from sqlalchemy import Connection
+from pillarbox.brokers.database.connection import BrokerDatabase, locate
+from pillarbox.brokers.database.group import GroupMember
+from pillarbox.brokers.database.topics import CHANNEL_SQL, NEW_MEMBER, lease_expired_sql
+from pillarbox.db import listener
+from pillarbox.db.credentials import Database
+from pillarbox.db.dialects import POSTGRES
+from pillarbox.db.naming import Naming
+from pillarbox.db.raw_sql import placeholders
+from pillarbox.db.sharing import Registry, database_key
 
-from pillarbox.db.notify import IS_ENABLED_SQL
-from pillarbox.db.pooler import transaction_setup_sql
-
-_CHANNEL_SQL: Final = "'pillarbox_' || CAST(CAST('outbox_broker_message' AS regclass) AS oid)"
-
-NOTIFY_SQL: Final = (
-    f"CASE WHEN {IS_ENABLED_SQL} AND pg_notification_queue_usage() < 0.5 THEN pg_notify({_CHANNEL_SQL}, '') IS NULL END"
-)
-"""An expression that notifies the consumers at commit. If the server's queue were full, the commit would fail."""
-
-_INTERVAL_WHILE_LISTENING: Final = 1.0
+_CHECK_INTERVAL: Final = 1.0
+_CHECK_INTERVAL_ALONE: Final = 2.5  # There is no process to take over from, and a new one sends a notification.
 
 
 def poll_interval(idle_seconds: float) -> float:
-    """Return the seconds between two polls of a consumer that gets no notifications. An idle consumer polls less.
+    """Return the seconds between two polls of a process that gets no notifications. An idle process polls less.
 
     >>> [poll_interval(seconds) for seconds in (0.0, 3.0, 3600.0)]
     [0.005, 0.03, 0.1]
@@ -30,49 +40,158 @@ def poll_interval(idle_seconds: float) -> float:
     return min(max(0.005, idle_seconds / 100), 0.1)
 
 
-class PollTimer:
-    """Makes a poll due after an interval, or when PostgreSQL sends a notification."""
+class GroupMonitor:
+    """Watches the tables of one broker for all members in this process. Any thread may call its methods."""
 
-    def __init__(self) -> None:
-        self._listener: Any = None  # the psycopg connection, if it receives notifications
-        self._due_at = 0.0
+    def __init__(self, database: Database, table_prefix: str) -> None:
+        self._members: set[GroupMember] = set()
+        self._running = threading.Lock()
+        self._checked_at = self._renewed_at = self._polled_at = -inf
         self._active_at = time.monotonic()
+        self._is_alone = False
+        self._stack = ExitStack()
+        self._subscription = self._stack.enter_context(
+            listener.subscribe(database, Naming(table_prefix)(CHANNEL_SQL), self._on_notify)
+        )
 
-    def listen(self, connection: Connection) -> None:
-        """Subscribe a new connection to the notifications, if possible. A pooler does not forward them."""
-        self._listener = None
-        self.poll_now()
-        if connection.dialect.driver != "psycopg" or transaction_setup_sql(connection):
-            return
-        is_enabled, channel = connection.exec_driver_sql(f"SELECT {IS_ENABLED_SQL}, {_CHANNEL_SQL}").one()
-        if is_enabled:
-            # If this process freezes, the server must disconnect it. Otherwise its notifications would fill the queue.
-            connection.exec_driver_sql(f"SET tcp_user_timeout = '20s'; LISTEN {channel}")
-            self._listener = connection.connection.driver_connection
-            self._listener.add_notify_handler(self.poll_now)
+    def close(self) -> None:
+        self._stack.close()
 
-    def poll_now(self, *_: object) -> None:
-        self._due_at = 0.0
+    @contextmanager
+    def watching(self, member: GroupMember) -> Iterator[None]:
+        self._members.add(member)
+        try:
+            yield
+        finally:
+            self._members.discard(member)
+
+    @property
+    def due_at(self) -> float:
+        """The monotonic time at which `query_if_due` has work."""
+        return inf if self._running.locked() else min(self._check_due_at(), self._poll_due_at())
 
     def record_activity(self) -> None:
         self._active_at = time.monotonic()
 
-    def start_poll_if_due(self) -> bool:
-        """Return whether to poll now. If so, schedule the next poll."""
-        now = time.monotonic()
-        if now < self._due_at:
-            return False
-        self._due_at = now + (_INTERVAL_WHILE_LISTENING if self._listener else poll_interval(now - self._active_at))
-        return True
-
-    def wait(self, deadline: float) -> None:
-        """Wait until a poll is due, or until the monotonic deadline."""
-        seconds = max(0.0, min(deadline, self._due_at) - time.monotonic())
-        if self._listener is None or self._listener.closed:
-            time.sleep(seconds)
+    def query_if_due(self, database: BrokerDatabase) -> None:
+        """Run the check or a poll, unless another thread is doing so. Raise BrokerUnavailableError."""
+        if time.monotonic() < self.due_at or not self._running.acquire(blocking=False):
             return
-        # Unlike select(), poll() accepts any file descriptor number. The next query reads the notification.
-        with getattr(selectors, "PollSelector", selectors.SelectSelector)() as selector:
-            selector.register(self._listener.fileno(), selectors.EVENT_READ)
-            if selector.select(seconds):
-                self.poll_now()
+        members = [member for member in self._members.copy() if member.has_joined]
+        try:
+            now = self._polled_at = time.monotonic()
+            if now >= self._check_due_at():
+                self._checked_at = now
+                if members:
+                    self._check(database, members)
+            elif members:
+                sql, topics = _select_ends(members)
+                _compare_ends(members, database.query(sql, *topics, periodic=True))
+        except BaseException:
+            self._subscription.listener.reconnect()
+            for member in members:  # Each member finds out for itself whether it is affected.
+                member.request_heartbeat()
+            raise
+        finally:
+            self._running.release()
+
+    def _renewal_interval(self) -> float:
+        return min((member.lease for member in self._members.copy()), default=inf) / 4
+
+    def _check_due_at(self) -> float:
+        is_alone = self._is_alone and all(len(member.peers) == 1 for member in self._members.copy())
+        interval = _CHECK_INTERVAL_ALONE if is_alone and self._subscription.channel else _CHECK_INTERVAL
+        return self._checked_at + min(interval, self._renewal_interval())
+
+    def _poll_due_at(self) -> float:
+        if self._subscription.channel:
+            return inf
+        return self._polled_at + poll_interval(self._polled_at - self._active_at)
+
+    def _on_notify(self, payloads: Collection[str]) -> None:
+        if not payloads or NEW_MEMBER in payloads:
+            self._checked_at = -inf
+        partition_ids = {int(payload) for payload in payloads if payload.isdecimal() and len(payload) < 20}
+        for member in self._members.copy():
+            member.mark_changed(partition_ids)
+
+    def _check(self, database: BrokerDatabase, members: Sequence[GroupMember]) -> None:
+        by_id, now = {member.id: member for member in members}, time.monotonic()
+        consumers, (select_ends, topics) = sorted({member.consumer for member in members}), _select_ends(members)
+        sql = (
+            f"{select_ends} UNION ALL SELECT 'offsets', '', owner, COUNT(*), SUM(next_offset) FROM outbox_broker_offset"
+            f" WHERE owner IN ({placeholders(by_id)}) GROUP BY owner UNION ALL SELECT 'member', consumer, member_id,"
+            f" CASE WHEN {lease_expired_sql(database.dialect)} THEN 1 ELSE 0 END, 0 FROM outbox_broker_member"
+            f" WHERE consumer IN ({placeholders(consumers)})"
+        )
+        parameters = [*topics, *by_id, *consumers]
+
+        # A lease counts from the member's latest poll, so a consumer that hangs loses it although the others run.
+        polls = {id_: member.polled_at for id_, member in by_id.items() if member.polled_at > member.renewed_at}
+        renewed_kind = ""
+        if polls and now >= self._renewed_at + self._renewal_interval():
+            self._renewed_at = self._checked_at if self._checked_at > -inf else now
+            ages = " ".join(f"WHEN '{id_}' THEN {min(0.0, at - now):.3f}" for id_, at in polls.items())
+            renewed_at = database.dialect.now_plus(f"CASE member_id {ages} END")
+            renew = (
+                f"UPDATE outbox_broker_member SET renewed_at = {renewed_at}"
+                f" WHERE consumer IN ({placeholders(consumers)}) AND member_id IN ({placeholders(polls)})"
+            )
+            if database.dialect is POSTGRES:
+                select_renewed = "SELECT 'renewed', '', member_id, 0, 0 FROM renewed"
+                sql = f"WITH renewed AS ({renew} RETURNING member_id) {sql} UNION ALL {select_renewed}"
+                parameters, renewed_kind = [*consumers, *polls, *parameters], "renewed"
+            else:
+                database.execute(renew, *consumers, *polls, periodic=True)
+                renewed_kind = "member"  # A row that exists after the update was updated, because no ID is reused.
+
+        rows = database.query(sql, *parameters, periodic=True)
+        groups, offsets = defaultdict[str, dict[str, bool]](dict), dict[str, tuple[int, int]]()
+        for kind, consumer, member_id, first, second in rows:
+            if kind == renewed_kind and member_id in polls:
+                by_id[member_id].record_renewal(member_id, min(now, polls[member_id]))
+            if kind == "member":
+                groups[consumer][member_id] = bool(first)
+            elif kind == "offsets":
+                offsets[member_id] = int(first), int(second)
+        self._is_alone = all(len(group) == 1 for group in groups.values())
+        _compare_ends(members, rows)
+        for member_id, member in by_id.items():
+            _compare_group(member, groups[member.consumer], offsets.get(member_id, (0, 0)))
+
+
+def _select_ends(members: Sequence[GroupMember]) -> tuple[str, list[str]]:
+    topics = sorted({topic for member in members for topic in member.topics})
+    sql = f"SELECT 'end', '', '', id, next_offset FROM outbox_broker_partition WHERE topic IN ({placeholders(topics)})"
+    return sql, topics
+
+
+def _compare_ends(members: Sequence[GroupMember], rows: Sequence[tuple[Any, ...]]) -> None:
+    ends = {int(partition_id): end for kind, _, _, partition_id, end in rows if kind == "end"}
+    for member in members:
+        member.mark_changed(
+            [id_ for id_, part in member.assignments.copy().items() if ends.get(id_) != part.end_offset]
+        )
+
+
+def _compare_group(member: GroupMember, is_expired: Mapping[str, bool], offsets: tuple[int, int]) -> None:
+    """``offsets`` is the number and the sum of the stored offsets that name the member as their owner."""
+    if is_expired.keys() != member.peers or any(is_expired.values()):
+        member.request_heartbeat()
+    assignments = member.assignments.copy()
+    if offsets != (len(assignments), sum(part.committed for part in assignments.values())):
+        member.mark_changed(assignments)
+
+
+_monitors: Final = Registry[GroupMonitor]()
+
+
+@contextmanager
+def monitor_member(url: str, member: GroupMember) -> Iterator[GroupMonitor]:
+    """Add a member to this process's monitor for a broker URL, until the block ends."""
+    database, prefix = locate(url)
+    with (
+        _monitors.use((database_key(database), prefix), lambda: GroupMonitor(database, prefix)) as monitor,
+        monitor.watching(member),
+    ):
+        yield monitor

@@ -1,4 +1,4 @@
-"""The two ways to detect new events: PostgreSQL's notifications, and checking the highest row ID.
+"""The two ways to detect new events without notifications. Both check the highest row ID.
 
 A detector uses the driver's connection directly, in autocommit mode, because SQLAlchemy would double the CPU time of an
 idle relay. A detector may miss an event or report one that does not exist. Only the relay's reads decide what is sent.
@@ -7,19 +7,17 @@ idle relay. A detector may miss an event or report one that does not exist. Only
 from __future__ import annotations
 
 import math
-import selectors
 import time
 from typing import Any, Final, Protocol
 
 from sqlalchemy import Connection
 
 from pillarbox.brokers.greenlets import detect_monkey_patching
-from pillarbox.db import notify
 from pillarbox.db.naming import Naming, naming_of
 from pillarbox.db.pooler import transaction_setup_sql
 
 MAX_WAIT: Final = 0.2
-"""The longest wait for a notification or a statement, in seconds.
+"""The longest wait for a statement, in seconds.
 
 On MySQL, the waiting statement holds a metadata lock. An online ALTER TABLE has to wait for that lock twice.
 """
@@ -56,37 +54,10 @@ def create_detector(connection: Connection) -> Detector:
     blocks_process = connection.dialect.driver == "mysqldb" and detect_monkey_patching()
     if connection.dialect.name in ("mysql", "mariadb") and not blocks_process:
         return ServerSideIdCheck(driver_connection.cursor(), naming)
-    setup_sql = transaction_setup_sql(connection)  # Only set behind a pooler, which does not forward notifications.
-    if connection.dialect.driver == "psycopg" and not setup_sql:
-        sql = naming(f"SELECT {notify.IS_ENABLED_SQL}, {notify.CHANNEL_SQL}")
-        is_enabled, channel = driver_connection.execute(sql).fetchone()
-        if is_enabled:
-            return NotificationListener(driver_connection, channel)
+    setup_sql = transaction_setup_sql(connection)  # Only set behind a pooler.
     # Statements that are sent together run in one transaction, so the pooler's settings apply to the query.
     sql = f"{setup_sql}; {naming(_SELECT_MAX_ID)}" if setup_sql else naming(_SELECT_MAX_ID)
     return ClientSideIdCheck(driver_connection.cursor(), sql)
-
-
-class NotificationListener:
-    """Receives the notifications that ``db/notify.py`` describes. It sends no statement while it waits."""
-
-    sees_uncommitted = False
-
-    def __init__(self, connection: Any, channel: str) -> None:
-        # If this process freezes, the server must disconnect it. Otherwise unread notifications would hold back vacuum,
-        # and eventually fill the server's queue.
-        connection.execute("SET tcp_user_timeout = '20s'")
-        connection.execute(f"LISTEN {channel}")
-        self._libpq = connection.pgconn
-        # Unlike select(), poll() accepts any file descriptor number. Unlike epoll, it needs no closing.
-        self._selector = getattr(selectors, "PollSelector", selectors.SelectSelector)()
-        self._selector.register(self._libpq.socket, selectors.EVENT_READ)
-
-    def wait(self, slowdown: float) -> bool:
-        if not self._selector.select(MAX_WAIT):
-            return False
-        self._libpq.consume_input()
-        return bool(list(iter(self._libpq.notifies, None)))
 
 
 class ClientSideIdCheck:

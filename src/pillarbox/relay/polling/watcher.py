@@ -9,16 +9,19 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final
 
 from sqlalchemy import Engine
 
+from pillarbox.db import listener, notify
+from pillarbox.db.credentials import Database
 from pillarbox.db.errors import translate_error
+from pillarbox.db.naming import naming_of
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.persistent_connection import MAX_CONNECTION_AGE
 from pillarbox.logs import get_logger
-from pillarbox.relay.polling.detectors import Detector, create_detector
+from pillarbox.relay.polling.detectors import MAX_WAIT, Detector, create_detector
 
 log = get_logger("pillarbox.relay")
 
@@ -32,17 +35,22 @@ if hasattr(os, "register_at_fork"):
 
 
 class CommitWatcher:
-    """Implements the relay's ``Watcher`` protocol with one thread and one connection, which start on first use.
+    """Implements the relay's ``Watcher`` protocol with a thread that starts on first use.
+
+    It uses the process's listener if the database sends notifications, and otherwise a connection of its own.
 
     The watcher works only while the relay waits for events. A busy relay, a relay without partitions and a relay that
     reads the transaction log do not need it.
 
     Args:
         engine: The relay's engine.
-        wake: Called on the watcher's thread. Its argument is True if the new event may still be uncommitted.
+        wake: Called on another thread. Its argument is True if the new event may still be uncommitted.
+        database: What the engine was created from, which identifies the listener. Defaults to the engine's URL.
     """
 
-    def __init__(self, engine: Engine, wake: Callable[[bool], None]) -> None:
+    def __init__(self, engine: Engine, wake: Callable[[bool], None], database: Database | None = None) -> None:
+        self._database = database or engine.url
+        self._has_missed_notification = False
         self._engine = engine
         self._wake = wake
         self._relay_count = 1
@@ -54,6 +62,8 @@ class CommitWatcher:
     def request_wakeup(self, relay_count: int) -> None:
         self._relay_count = relay_count
         self._requested.set()
+        if self._has_missed_notification:
+            self._on_notify(())
         if self._thread.ident is None:
             self._thread.start()
 
@@ -67,7 +77,7 @@ class CommitWatcher:
     def _run(self) -> None:
         while self._wait_for_request(None):
             try:
-                self._connect_and_watch()
+                self._watch_while_needed()
             except Exception as error:  # noqa: BLE001 - Drivers share no base class for errors, and polling continues.
                 if not self._stopping.is_set():
                     reason = translate_error(error, self._engine.url)
@@ -76,6 +86,25 @@ class CommitWatcher:
     def _wait_for_request(self, timeout: float | None) -> bool:
         # The first check is needed because `_watch` may have cleared the request that `stop` made.
         return not self._stopping.is_set() and self._requested.wait(timeout) and not self._stopping.is_set()
+
+    def _watch_while_needed(self) -> None:
+        channel_sql, pool = naming_of(self._engine)(notify.CHANNEL_SQL), self._engine.pool
+        with listener.subscribe(self._database, channel_sql, self._on_notify) as subscription:
+            while subscription.listener.is_supported:
+                if self._stopping.wait(MAX_WAIT) or not self._wait_for_request(_MAX_UNUSED_SECONDS):
+                    return
+                if pool is not self._engine.pool:
+                    pool = self._engine.pool
+                    subscription.listener.reconnect()
+        self._connect_and_watch()
+
+    def _on_notify(self, _payloads: Collection[str]) -> None:
+        """Wake the relay now, or at its next request. Its current read may have started before the commit."""
+        self._has_missed_notification = True
+        if self._requested.is_set() and not self._stopping.is_set():
+            self._has_missed_notification = False
+            self._requested.clear()
+            self._wake(False)
 
     def _connect_and_watch(self) -> None:
         with self._engine.connect() as connection:
