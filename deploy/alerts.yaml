@@ -76,6 +76,40 @@ groups:
         annotations:
           summary: A consumer of outbox {{ $labels.outbox }} is down while events wait for it
           runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxConsumerFailing
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-failing"})
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: A consumer of outbox {{ $labels.outbox }} fails every event
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxConsumerKeysHeld
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-held-keys"})
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: A consumer of outbox {{ $labels.outbox }} holds events behind a dead letter
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxConsumerFull
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-parked-limit"}) == 2
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: A consumer of outbox {{ $labels.outbox }} has stopped fetching, because too many events are parked
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxConsumerParking
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-parked-limit"}) == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: A consumer of outbox {{ $labels.outbox }} has used half of its limit of parked events
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxConsumerRetrying
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-retries"}) >= 1
+        labels: {severity: ticket}
+        annotations:
+          summary: A consumer of outbox {{ $labels.outbox }} has been retrying events for over five minutes
+          runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxConsumerShared
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-shared"})
         for: 1m

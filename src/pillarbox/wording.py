@@ -1,6 +1,37 @@
-"""Format counts and durations for English messages."""
+"""Format counts, durations and suggested commands for English messages."""
 
 from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Final
+
+PROGRAM: Final = ContextVar("program", default="pillarbox")
+"""The words that start a command with the current application's settings, such as `python manage.py pillarbox`."""
+
+_COMMAND_START: Final = re.compile(r"(?:^|(?<=`)|(?<=: ))pillarbox(?= [a-z])")
+
+
+@contextmanager
+def running_as(program: str) -> Iterator[None]:
+    """Set `PROGRAM` within the block."""
+    token = PROGRAM.set(program)
+    try:
+        yield
+    finally:
+        PROGRAM.reset(token)
+
+
+def adapt_commands(text: str) -> str:
+    """Start the commands in a hint with `PROGRAM`, so that they work when pasted.
+
+    >>> with running_as("pillarbox --app shop:app"):
+    ...     adapt_commands("Run `pillarbox status`.")
+    'Run `pillarbox --app shop:app status`.'
+    """
+    return _COMMAND_START.sub(lambda _: PROGRAM.get(), text)
 
 
 def counted(number: int, singular: str, plural: str = "") -> str:

@@ -2,27 +2,19 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
-from datetime import datetime
 from typing import Final
 
 from pillarbox.brokers.consuming import TopicReader
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import InvalidFileError, PillarboxError
 from pillarbox.i18n import gettext
+from pillarbox.masking import MASK
 
 BROKER: Final = gettext("broker")
-
-
-@dataclass(frozen=True, slots=True)
-class BrokerDeadLetter:
-    """An event in a consumer's dead-letter topic or queue."""
-
-    position: str
-    at: datetime | None
-    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,11 +23,9 @@ class BrokerAccess:
 
     Attributes:
         open_reader: Opens a topic reader. None if the broker's adapter has none, as for RabbitMQ and Redis.
-        find_dead_letter: Takes a consumer, a topic or queue, and an event ID. Searches that consumer's dead letters.
     """
 
     open_reader: Callable[[], AbstractContextManager[TopicReader]] | None
-    find_dead_letter: Callable[[str, str, str], BrokerDeadLetter | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +94,12 @@ def record_failure(system: str, gaps: list[Gap]) -> Iterator[None]:
         raise
     except PillarboxError as error:
         gaps.append(Gap.from_error(system, error))
+
+
+def format_consumer_options(consumer: str, inbox: str | None) -> str:
+    """Return the options that select a consumer in a command. `inbox` is the masked URL of its own database, if any."""
+    database = [] if inbox is None else ["--inbox", "URL" if MASK in inbox else inbox]
+    return shlex.join(["--consumer", consumer, *database])
 
 
 def build_unreadable_broker_gap(broker: BrokerAccess | None) -> Gap:

@@ -6,6 +6,7 @@ its outcome is unknown. To resolve it, an operator checks the other system and r
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -13,6 +14,7 @@ import typer
 from pillarbox.cli.command import CommandContext, Result, command, group
 from pillarbox.cli.options import By, Limit, Reason, option
 from pillarbox.cli.output import table
+from pillarbox.wording import adapt_commands
 
 if TYPE_CHECKING:
     from pillarbox.ops.effects import EffectDetails
@@ -111,7 +113,9 @@ def resolve_effect(
         "verdict": decision.kind,
         "event_id": previous.event_id,
     }
-    return Result(data, lambda: f"{effect_id}: {decision.kind}. Now replay event {previous.event_id}.")
+    selection = shlex.join([previous.event_id, "--consumer", previous.consumer])
+    hint = f"If the event is a dead letter, replay it: pillarbox dead-letters replay {selection}"
+    return Result(data, lambda: [f"{effect_id}: {decision.kind}.", adapt_commands(hint)])
 
 
 def _render_details(record: EffectDetails) -> object:
