@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -29,7 +30,36 @@ _log = get_logger("pillarbox.consumer")
 REVIEW_SECONDS: Final = 5.0
 """How often a process counts the parked events, and looks for event types that only it can handle."""
 
+WATCH_SECONDS: Final = 2.0
+"""How often the process's heartbeat thread looks for holds on behalf of its idle consumers."""
+
+IDLE_SECONDS: Final = 10.0
+"""After this long without work, a consumer closes the parking worker's connection and relies on its `HoldWatch`."""
+
 _MAX_CLAIMS_PER_TRANSACTION: Final = 100
+
+
+class HoldWatch:
+    """What the heartbeat thread has found out about a consumer's holds. Without a recent result, the consumer polls.
+
+    Attributes:
+        wake: Makes the consumer look for due holds now.
+    """
+
+    def __init__(self) -> None:
+        self.wake: Callable[[], None] = lambda: None
+        self._valid_until = -inf
+
+    @property
+    def must_poll(self) -> bool:
+        return time.monotonic() >= self._valid_until
+
+    def record(self, *, must_poll: bool) -> None:
+        """``must_poll`` is false only if the database has answered that no hold is scheduled."""
+        was_polling = self.must_poll
+        self._valid_until = -inf if must_poll else time.monotonic() + 2 * WATCH_SECONDS
+        if must_poll and not was_polling:
+            self.wake()
 
 
 class HoldClaimer:
@@ -51,6 +81,7 @@ class HoldClaimer:
         queue: WorkQueue,
         outage: DatabaseOutage,
         unknown_types: Collection[str],
+        watch: HoldWatch,
     ) -> None:
         self.problem = ""
         self._claimant = claimant
@@ -61,7 +92,8 @@ class HoldClaimer:
         self._outage = outage
         self._unknown_types = unknown_types
         self._started_at = self._monotonic()
-        self._reviewed_at = -inf
+        self._reviewed_at = self._active_at = -inf
+        self._watch, watch.wake = watch, partial(queue.claim_after, 0.0)
         self._usage = Usage()
         self._has_warned = False
         self._awaited_handlers: list[str] = []  # the types that other processes have parked and this one handles
@@ -71,6 +103,12 @@ class HoldClaimer:
     def claim_due_holds(self, inbox: InboxConnection, limit: int) -> None:
         """Claim up to ``limit`` holds, and tell the queue when to look again."""
         started_at, own_claims = self._monotonic(), self._queue.claims()
+        if own_claims or self.problem or self._outage.reason or not self._queue.is_empty:
+            self._active_at = started_at
+        elif not self._watch.must_poll and started_at - self._active_at >= IDLE_SECONDS and self._reviewed_at > -inf:
+            inbox.close()
+            self._queue.claim_after(POLL_SECONDS)
+            return
         self._skipped_until = {key: until for key, until in self._skipped_until.items() if until > started_at}
         self._has_suspect = any(claim.crashes >= CRASHES_BEFORE_ISOLATION for claim in own_claims.values())
         limit, hashes = min(limit, _MAX_CLAIMS_PER_TRANSACTION), list[int]()
@@ -93,6 +131,8 @@ class HoldClaimer:
             return
         if self._queue.is_empty:  # Otherwise the buffered events show whether the outage has ended.
             self._outage.record_success()
+        if hashes or next_due < inf:
+            self._active_at = started_at
         if holds:
             faultpoints.reach("consumer.after-claim")
         skipped = set(hashes).difference(hold.key_hash for hold in holds)
@@ -141,6 +181,7 @@ class HoldClaimer:
 
     def add_usage(self, events: int, size: int) -> None:
         """Count newly parked events towards the limits, until the next review counts them in the database."""
+        self._active_at = self._monotonic()
         self._usage = Usage(self._usage.events + events, self._usage.size + size)
         self._check_limits()
 

@@ -1,7 +1,8 @@
-"""A thread that reports a consumer's state to its database, where `pillarbox status` reads it.
+"""The thread that reports the state of a process's consumers to their database, where `pillarbox status` reads it.
 
-The thread has its own connection, so it keeps reporting while a handler is stuck. It only samples the consumer's state,
-so it adds no work for each event. The consumer never depends on it.
+The thread does not use the consumers' connections, so it keeps reporting while a handler is stuck. It only samples
+their state, so it adds no work for each event. It also looks for the holds of all consumers with one statement, so
+that an idle consumer needs no connection. A consumer works without this thread.
 """
 
 from __future__ import annotations
@@ -12,29 +13,32 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
-from sqlalchemy import Engine
+from sqlalchemy import Connection
 
+from pillarbox.consumer.claiming import WATCH_SECONDS, HoldWatch
 from pillarbox.consumer.handlers import HandlerRegistry
 from pillarbox.consumer.lifecycle import Flag
 from pillarbox.consumer.monitoring import LoopState, MonitoredRuntime, event_age
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
-from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.credentials import Database
 from pillarbox.db.schema import sanitize_error
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.sharing import Registry, SharedPool, database_key, shared_pool
 from pillarbox.errors import DatabaseBusyError, InvalidUrlError, PillarboxError
 from pillarbox.inbox import heartbeats
+from pillarbox.inbox.claims import have_scheduled_holds
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
 
 _SAMPLE_SECONDS: Final = 1.0
 _WAIT_SECONDS: Final = 2.0  # how long the first and the last heartbeat may delay the consumer
-_TIMEOUTS: Final = Timeouts(connect=4, statement=10, lock=1)
+
+T = TypeVar("T")
 
 
 class SampledRuntime(MonitoredRuntime, Protocol):
@@ -45,6 +49,7 @@ class SampledRuntime(MonitoredRuntime, Protocol):
     failures: FailurePolicy
     handlers: HandlerRegistry
     pause_flag: Flag
+    hold_watch: HoldWatch
 
     def loop_state(self) -> LoopState: ...
 
@@ -56,15 +61,17 @@ def send_heartbeats(runtime: SampledRuntime) -> Iterator[None]:
     The first one precedes the block and the last one follows it. A process that the broker lists as a member therefore
     always has a heartbeat, and `status` can conclude that a member without one uses another database.
     """
-    sender = _Sender(runtime)
-    thread = threading.Thread(target=sender.run, name=f"pillarbox-heartbeat-{runtime.name}", daemon=True)
-    thread.start()
-    try:
-        sender.started.wait(_WAIT_SECONDS)
-        yield
-    finally:
-        sender.stopping.set()
-        thread.join(_WAIT_SECONDS)
+    database, entry = runtime.database_for_probe(), _Entry(runtime)
+    with _senders.use(database_key(database), lambda: _Sender(database)) as sender:
+        sender.entries.add(entry)
+        sender.wakeup.set()
+        try:
+            entry.started.wait(_WAIT_SECONDS)
+            yield
+        finally:
+            entry.is_stopping = True
+            sender.wakeup.set()
+            entry.stopped.wait(_WAIT_SECONDS)
 
 
 def _may_skip(policy: FailurePolicy) -> bool:
@@ -145,42 +152,96 @@ class _Sampler:
         )
 
 
-class _Sender:
+class _Entry:
+    """One run of a consumer."""
+
     def __init__(self, runtime: SampledRuntime) -> None:
-        self.started = threading.Event()
-        self.stopping = threading.Event()
-        self._runtime = runtime
-        self._instance = f"{socket.gethostname()[:80]}-{os.getpid()}-{secrets.token_hex(3)}"
-        self._engine: Engine | None = None
-        self._has_warned = False
+        self.runtime = runtime
+        self.sampler = _Sampler(runtime, time.monotonic())
+        self.instance = f"{socket.gethostname()[:80]}-{os.getpid()}-{secrets.token_hex(3)}"
+        self.started, self.stopped = threading.Event(), threading.Event()
+        self.is_stopping = self.has_warned = False
 
-    def run(self) -> None:
-        sampler, due_at = _Sampler(self._runtime, time.monotonic()), 0.0
-        while True:
-            now, stopped = time.monotonic(), self.stopping.is_set()
-            sampler.sample(now)
-            if stopped or now >= due_at:
-                self._write(sampler.report(now, stopped=stopped))
-                due_at = now + heartbeats.INTERVAL_SECONDS
-                self.started.set()
-            if stopped:
-                break
-            self.stopping.wait(min(_SAMPLE_SECONDS, max(0.0, due_at - time.monotonic())))
-        if self._engine is not None:
-            self._engine.dispose()
 
-    def _write(self, report: heartbeats.Report) -> None:
-        name = self._runtime.name
+class _Sender:
+    """The thread for all consumers of one database."""
+
+    def __init__(self, database: Database) -> None:
+        self.entries: set[_Entry] = set()
+        self.wakeup = threading.Event()
+        self._database = database
+        self._pool: SharedPool | None = None
+        self._stack = ExitStack()
+        self._is_closed = False
+        self._thread = threading.Thread(target=self._run, name="pillarbox-consumer-heartbeat", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.wakeup.set()
+        self._thread.join(_WAIT_SECONDS / 4)
+
+    def _run(self) -> None:
+        report_at = watch_at = 0.0
+        with self._stack:
+            while not self._is_closed:
+                self.wakeup.clear()
+                now, entries = time.monotonic(), [*self.entries.copy()]
+                for entry in entries:
+                    entry.sampler.sample(now)
+                due = [
+                    entry for entry in entries if now >= report_at or entry.is_stopping or not entry.started.is_set()
+                ]
+                if now >= report_at:
+                    report_at = now + heartbeats.INTERVAL_SECONDS
+                if due:
+                    self._report(due, now)
+                if now >= watch_at:
+                    watch_at = now + WATCH_SECONDS
+                    self._watch_holds([entry.runtime for entry in entries if not entry.is_stopping])
+                self.wakeup.wait(min(now + _SAMPLE_SECONDS, report_at, watch_at) - time.monotonic())
+
+    def _report(self, entries: Sequence[_Entry], now: float) -> None:
+        reports = {entry: entry.sampler.report(now, stopped=entry.is_stopping) for entry in entries}
+        rows = [(entry.runtime.name, entry.instance, report) for entry, report in reports.items()]
         try:
-            if self._engine is None:
-                self._engine = relay_engine(self._runtime.database_for_probe(), pool_size=1, timeouts=_TIMEOUTS)
-            write = partial(heartbeats.write, consumer=name, instance=self._instance, report=report)
-            Transactions(self._engine, tries=2).write(write)
-            self._has_warned = False
+            has_rows = all(entry.started.is_set() for entry in entries)
+            if not (has_rows and self._run_sql(partial(heartbeats.update_all, rows=rows))):
+                self._run_sql(lambda connection: [heartbeats.write(connection, *row) for row in rows])
+            for entry in entries:
+                entry.has_warned = False
         except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything
-            reason = str(error) if isinstance(error, PillarboxError) else type(error).__name__
-            # The consumer logs its own problems. An in-memory database has no readers, and SQLite is often locked.
-            quiet = self._has_warned or report.problem or isinstance(error, InvalidUrlError | DatabaseBusyError)
-            template = "consumer %s: cannot write its heartbeat, so `pillarbox status` may report it as down: %s"
-            (_log.debug if quiet else _log.warning)(template, name, reason)
-            self._has_warned |= not quiet
+            for entry, report in reports.items():
+                _log_failure(entry, report, error)
+        for entry, report in reports.items():
+            entry.started.set()
+            if report.stopped:
+                self.entries.discard(entry)
+                entry.stopped.set()
+
+    def _watch_holds(self, runtimes: Sequence[SampledRuntime]) -> None:
+        consumers = [(runtime.name, runtime.sources) for runtime in runtimes]
+        try:
+            found = self._run_sql(partial(have_scheduled_holds, consumers=consumers), writes=False) if runtimes else []
+        except Exception as error:  # noqa: BLE001 - each consumer now queries for itself, and reports its own error
+            _log.debug("could not look for the consumers' holds: %s", type(error).__name__)
+            found = [True] * len(runtimes)
+        for runtime, must_poll in zip(runtimes, found, strict=True):
+            runtime.hold_watch.record(must_poll=must_poll)
+
+    def _run_sql(self, work: Callable[[Connection], T], *, writes: bool = True) -> T:
+        """Run statements that need no common transaction."""
+        self._pool = self._pool or self._stack.enter_context(shared_pool(self._database))
+        return self._pool.run_periodic(work, writes=writes)
+
+
+_senders: Final = Registry[_Sender]()
+
+
+def _log_failure(entry: _Entry, report: heartbeats.Report, error: Exception) -> None:
+    reason = str(error) if isinstance(error, PillarboxError) else type(error).__name__
+    # The consumer logs its own problems. An in-memory database has no readers, and SQLite is often locked.
+    quiet = entry.has_warned or report.problem or isinstance(error, InvalidUrlError | DatabaseBusyError)
+    template = "consumer %s: cannot write its heartbeat, so `pillarbox status` may report it as down: %s"
+    (_log.debug if quiet else _log.warning)(template, entry.runtime.name, reason)
+    entry.has_warned |= not quiet

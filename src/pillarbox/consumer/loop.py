@@ -24,7 +24,7 @@ from typing import Final, Protocol
 
 from pillarbox import faultpoints
 from pillarbox.brokers.consuming import IncomingMessage, Source
-from pillarbox.consumer.claiming import HoldClaimer, LeaseRenewer
+from pillarbox.consumer.claiming import HoldClaimer, HoldWatch, LeaseRenewer
 from pillarbox.consumer.database_outage import DatabaseOutage
 from pillarbox.consumer.failure_handling import Crashed, NotAttempted
 from pillarbox.consumer.handler_timeout import HandlerWatchdog, ShutdownInterrupted
@@ -85,6 +85,7 @@ class LoopRuntime(Protocol):
     stop_flag: Flag
     pause_flag: Flag
     outage: OutageTracker
+    hold_watch: HoldWatch
 
 
 class ConsumerLoop:
@@ -138,7 +139,9 @@ class ConsumerLoop:
         self._poison_detector = PoisonDetector(
             name, processor.process, monotonic, crash_loop=crash_loop, holds_key=policy.on_failure == "hold"
         )
-        self._claimer = HoldClaimer(claimant, settings, policy, handlers, queue, outage, processor.unknown_types)
+        self._claimer = HoldClaimer(
+            claimant, settings, policy, handlers, queue, outage, processor.unknown_types, runtime.hold_watch
+        )
         self._parking_worker = ParkingWorker(claimant, self._claimer, settings, handlers, queue, outage)
         self._renewer = LeaseRenewer(claimant, queue, monotonic, workers.with_independent_connection)
         self._watchdog = HandlerWatchdog(name, settings.handler_timeout, lambda: queue.increment("timeouts"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from types import MappingProxyType
@@ -19,8 +19,7 @@ from pillarbox.consumer.handlers import DecodedEvent
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.inbox_transaction import BatchResult, DatabaseFailure, Failed, apply_events
 from pillarbox.db.credentials import Database
-from pillarbox.db.engines import Timeouts, relay_engine
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.sharing import shared_pool
 from pillarbox.errors import DatabaseBusyError, PillarboxError
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import OCCURRED_AT
@@ -218,13 +217,14 @@ def monitor_consumer(runtime: MonitoredRuntime) -> Iterator[ConsumerCollector]:
 class _DatabaseProbe:
     """Counts the effects in doubt, which are handlers' calls to other systems whose outcome is unknown.
 
-    The query runs on a separate connection. It also detects a database outage while no events arrive.
+    The query runs on the process's shared pool. It also detects a database outage while no events arrive.
     """
 
     def __init__(self, runtime: MonitoredRuntime) -> None:
         self.stopped = threading.Event()
         self._runtime = runtime
-        self._engine = relay_engine(runtime.database_for_probe(), pool_size=1, timeouts=Timeouts(lock=1))
+        self._stack = ExitStack()
+        self._pool = self._stack.enter_context(shared_pool(runtime.database_for_probe()))
         self._effects_in_doubt: int | None = None
         self._problems: tuple[str, ...] = ()
 
@@ -235,17 +235,16 @@ class _DatabaseProbe:
         return Health(live, ready and not probe_problems, problems or probe_problems, details)
 
     def run(self) -> None:
-        transactions = Transactions(self._engine, tries=2)
         while not self.stopped.is_set():
             try:
-                self._effects_in_doubt, self._problems = transactions.read(self._count_effects_in_doubt), ()
+                self._effects_in_doubt, self._problems = self._pool.run_periodic(self._count_effects_in_doubt), ()
             except DatabaseBusyError:
                 self._effects_in_doubt, self._problems = None, ()
             except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything; /ready reports it
                 problem = str(error) if isinstance(error, PillarboxError) else f"cannot connect: {type(error).__name__}"
                 self._effects_in_doubt, self._problems = None, (problem,)
             self.stopped.wait(PROBE_INTERVAL_SECONDS)
-        self._engine.dispose()
+        self._stack.close()
 
     def _count_effects_in_doubt(self, connection: Connection) -> int:
         effects = in_doubt(

@@ -18,6 +18,7 @@ from sqlalchemy.pool import SingletonThreadPool
 from pillarbox.brokers.consuming import IncomingMessage, PrefetchingSource, Source
 from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.registry import Broker, make_source, may_reach, scheme_of
+from pillarbox.consumer.claiming import HoldWatch
 from pillarbox.consumer.failure_handling import Succeeded
 from pillarbox.consumer.handlers import HandlerRegistry, Unhandled, decode_message
 from pillarbox.consumer.heartbeat import send_heartbeats
@@ -77,6 +78,7 @@ class ConsumerRuntime:
         self.instruments = Instruments(name, scheme_of(broker) if isinstance(broker, str) else "other")
         self.stop_flag = Flag()
         self.pause_flag = Flag()
+        self.hold_watch = HoldWatch()
         self._database = database
         self._broker = broker
         self.sources = sources

@@ -17,7 +17,7 @@ from pillarbox.db.engines import Timeouts, relay_engine, with_default_driver
 from pillarbox.db.persistent_connection import PersistentConnection, RunStatement
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import DatabaseBusyError
+from pillarbox.errors import DatabaseBusyError, DatabaseUnavailableError
 
 CREDENTIALS_OPTION: Final = "pillarbox_credentials"
 """An execution option. Engines with the same URL and the same value for it connect in the same way."""
@@ -88,7 +88,7 @@ def timeouts_within(seconds: float) -> Timeouts:
 
 
 class SharedPool:
-    """A few connections for short statements, of which one stays open. It is thread-safe, and retries nothing.
+    """A few connections for short statements, of which one stays open. It is thread-safe.
 
     The methods raise DatabaseUnavailableError (PB-004) or one of its subclasses.
     """
@@ -112,7 +112,7 @@ class SharedPool:
         return self.engine.pool
 
     def run(self, work: Callable[[Connection], T], *, transaction: bool = False, periodic: bool = False) -> T:
-        """Call ``work`` with a connection.
+        """Call ``work`` with a connection, once.
 
         Args:
             work: Without ``transaction``, it may write only if it runs a single statement.
@@ -127,6 +127,17 @@ class SharedPool:
             return connection.write(work) if transaction else connection.read(work)
         finally:
             self._give_back(connection)
+
+    def run_periodic(self, work: Callable[[Connection], T], *, writes: bool = False) -> T:
+        """Run idempotent statements that need no common transaction. Try again once if the connection was stale."""
+        transaction = writes and not dialect_of(self.engine).has_server
+        generation = self.generation
+        try:
+            return self.run(work, transaction=transaction, periodic=True)
+        except DatabaseUnavailableError:
+            if self.generation is generation:
+                raise
+        return self.run(work, transaction=transaction, periodic=True)
 
     def close(self) -> None:
         with self._changed:

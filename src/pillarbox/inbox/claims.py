@@ -234,6 +234,17 @@ class Claimant:
         return set(failures), parking.advance_holds(connection, self.consumer, used, failures)
 
 
+def have_scheduled_holds(connection: Connection, consumers: Sequence[tuple[str, Sequence[str]]]) -> list[bool]:
+    """Return for each consumer, given with its sources, whether it has a hold that is not behind a dead letter."""
+    select = f"SELECT 1 FROM inbox_hold{dialect_of(connection).force_index('inbox_hold_due')}"
+    columns = ", ".join(
+        f"EXISTS ({select} WHERE consumer = ? AND due_at IS NOT NULL AND source IN ({placeholders(sources)}))"
+        for _, sources in consumers
+    )
+    parameters = [value for name, sources in consumers for value in (name, *sources)]
+    return [*map(bool, execute(connection, f"SELECT {columns}", *parameters).one())]
+
+
 def _to_event(row: Sequence[Any]) -> ParkedEvent:
     event_id, source, origin, key, headers, body, state, attempts, age, is_recorded = row
     message = (json.loads(key), json.loads(headers), bytes(body))

@@ -11,6 +11,7 @@ from sqlalchemy import Connection, delete, insert, select, update
 
 from pillarbox.db import clock
 from pillarbox.db.inspection import has_table
+from pillarbox.db.raw_sql import execute, placeholders
 from pillarbox.db.schema import inbox_consumer, inbox_subscription
 from pillarbox.errors import SchemaMismatchError
 
@@ -93,6 +94,18 @@ def write(connection: Connection, consumer: str, instance: str, report: Report) 
         for old in connection.scalars(replaced).all():
             connection.execute(delete(inbox_consumer).where(own_rows, _columns.instance == old))
         connection.execute(insert(inbox_consumer).values(consumer=consumer, instance=instance, **values))
+
+
+def update_all(connection: Connection, rows: Sequence[tuple[str, str, Report]]) -> bool:
+    """Do what `write` does for several rows in one statement. Return False if one of them does not exist."""
+    consumers, instances, _ = zip(*rows, strict=True)
+    reports = [value for _, instance, report in rows for value in (instance, msgspec.json.encode(report).decode())]
+    sql = (
+        f"UPDATE inbox_consumer SET seen_at = {clock.now(connection)},"
+        f" report = CASE instance{' WHEN ? THEN ?' * len(rows)} END"
+        f" WHERE consumer IN ({placeholders(rows)}) AND instance IN ({placeholders(rows)})"
+    )
+    return bool(execute(connection, sql, *reports, *consumers, *instances).rowcount == len(rows))
 
 
 def read(connection: Connection, database: str = "") -> list[Heartbeat]:

@@ -1,23 +1,25 @@
 """What is specific to the database broker: offsets, sharing partitions, retention, and the URL `database`."""
 
+import re
 import threading
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from sqlalchemy import create_engine, make_url
+from sqlalchemy import Engine, create_engine, event, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import Event, Pillarbox, Received, install
 from pillarbox.brokers.consuming import IncomingMessage, Source
-from pillarbox.brokers.database import group, maintenance, source, waking
+from pillarbox.brokers.database import maintenance, source, waking
 from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.database.restores import RestoreDetector
 from pillarbox.brokers.database.topics import NewRecord, Topics, append
-from pillarbox.brokers.publishing import Confirmed, Rejected, Withheld
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Withheld
 from pillarbox.brokers.registry import make_publisher, make_source, open_publisher
 from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic
@@ -151,7 +153,7 @@ def test_a_restore_between_two_reads_does_not_make_a_member_skip_new_messages(
         member.acknowledge(fetch(member, 1, limit=1))
         broker.restore(end=1, committed=1)
         with monkeypatch.context() as patch:  # The member reads up to the end that it remembers.
-            patch.setattr(waking.PollTimer, "start_poll_if_due", lambda _: False)
+            patch.setattr(waking.GroupMonitor, "query_if_due", lambda *_: None)
             assert member.poll(0.0, 1) == []
         assert broker.send("new", key="a") == ids(fetch(member, 1))
 
@@ -309,26 +311,84 @@ def test_a_read_that_times_out_is_repeated_with_fewer_messages(broker: Broker, m
 # Waking
 
 
-@on_postgres
-def test_a_notification_wakes_a_consumer_that_would_not_poll(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(waking, "_INTERVAL_WHILE_LISTENING", FOREVER)
-    monkeypatch.setattr(waking, "poll_interval", lambda _: FOREVER)
-    monkeypatch.setattr(group, "_HEARTBEAT_INTERVAL", FOREVER)
-    with broker.member() as member:
-        assert member.poll(0.05, 1) == []
-        assert broker.send("1") == ids(fetch(member, 1))
+@contextmanager
+def only_notifications(*members: Source) -> Iterator[list[str]]:
+    """Wait until the members are idle, turn off the periodic check, and record the statements that follow."""
+    statements: list[str] = []
+
+    def record_statement(_connection: object, _cursor: object, sql: str, *_: object) -> None:
+        statements.append(sql)
+
+    wait_until(lambda: all(member._monitor._subscription.channel for member in members))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(waking.GroupMonitor, "query_if_due", lambda *_: None)
+        assert not any(member.poll(0.0, 1) for member in members)
+        event.listen(Engine, "after_cursor_execute", record_statement)
+        try:
+            yield statements
+        finally:
+            event.remove(Engine, "after_cursor_execute", record_statement)
 
 
 @on_postgres
-def test_a_notification_does_not_keep_a_member_without_partitions_busy(
-    broker: Broker, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    waits, wait = list[float](), waking.PollTimer.wait
-    monkeypatch.setattr(waking.PollTimer, "wait", lambda timer, until: waits.append(until) or wait(timer, until))
-    with broker.member(), broker.member() as standby:
+def test_an_event_takes_one_statement_to_publish_and_one_to_fetch_among_many_topics(broker: Broker) -> None:
+    with (
+        closing(make_source(broker.url, "stock", ["orders", *numbered("topic", 10)], {"lease": FOREVER})) as member,
+        closing(make_source(broker.url, "other", ["returns"], {"lease": FOREVER})) as other,
+        closing(open_publisher(broker.url)) as publisher,
+    ):
+        member.open()
+        other.open()
+        with only_notifications(member, other) as statements:
+            sent = message(Topic("orders"))
+            assert isinstance(publisher.publish([sent])[0], Confirmed)
+            assert ids(fetch(member, 1)) == [sent.event_id]
+            assert other.poll(0.0, 1) == []
+    _publish, read = statements
+    assert re.search(r"partition_id = ANY\('{\d+}'", read), "it reads a single partition"
+
+
+@on_postgres
+def test_a_notification_does_not_make_a_member_without_partitions_query(broker: Broker) -> None:
+    with broker.member() as owner, broker.member() as standby, only_notifications(owner) as statements:
         broker.send("1")
-        assert standby.poll(0.15, 1) == []
-    assert len(waits) < 20
+        wait_until(owner._member.woken.is_set)
+        standby.poll(0.0, 1)
+        assert not [sql for sql in statements if "LEFT JOIN" in sql]
+
+
+@on_servers
+def test_publishers_that_share_partitions_leave_no_gap_and_use_no_offset_twice(broker: Broker) -> None:
+    def publish(_: int) -> list[Outcome]:
+        batches = [[message(Topic(topic), key=key) for topic in ("b", "a") for key in "xyzx"] for _ in range(10)]
+        return [outcome for batch in batches for outcome in publisher.publish(batch)]
+
+    with closing(open_publisher(broker.url)) as publisher, ThreadPoolExecutor(3) as threads:
+        publish(0)
+        assert {type(outcome) for outcomes in threads.map(publish, range(3)) for outcome in outcomes} == {Confirmed}
+    for topic in "ab":
+        stored = [(found.partition, found.offset) for found in broker.topics.records(topic)]
+        assert stored == [
+            (number, n) for number, offsets in sorted(broker.topics.offsets(topic).items()) for n in offsets
+        ]
+        assert len(stored) == 160
+
+
+def test_the_shared_check_renews_only_the_leases_of_members_that_poll(broker: Broker) -> None:
+    with broker.member("hanging", lease=0.4), broker.member(lease=FOREVER) as member:
+        wait_until(lambda: member.poll(0.05, 1) or [found.members for found in broker.topics.subscriptions()] == [0, 1])
+
+
+@on_postgres
+def test_a_member_returns_to_the_stored_offsets_if_another_one_has_lost_the_connection(broker: Broker) -> None:
+    with broker.member() as member, broker.member("other") as other:
+        broker.send("lost", key="a")
+        received = fetch(member, 1)
+        with pytest.raises(BrokerUnavailableError):
+            other._database.query("SELECT pg_terminate_backend(pg_backend_pid())")
+        with pytest.raises(BrokerUnavailableError):
+            member.acknowledge(received)
+        assert ids(fetch(member, 1)) == ["lost"]
 
 
 def test_events_arrive_through_pgbouncer(postgres_url: str) -> None:
@@ -420,7 +480,6 @@ def test_a_consumer_warns_once_about_a_topic_that_no_relay_has_published_to(
     broker: Broker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(source, "_UNUSED_TOPIC_DELAY", 0.0)
-    monkeypatch.setattr(group, "_HEARTBEAT_INTERVAL", 0.0)
     broker.send("1")
     with closing(make_source(broker.url, "stock", ["orders", "returns"], {})) as member:
         member.open()

@@ -11,11 +11,11 @@ from sqlalchemy import Connection, Engine, event, text
 
 from pillarbox import Event, Outbox, Relay, RelaySettings, install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.db import listener
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.notify import NOTIFY_SQL
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.relay.pacing import Pacing
-from pillarbox.relay.polling import watcher
 from pillarbox.relay.polling.detectors import create_detector
 from pillarbox.relay.store import Span
 from tests.deadlines import FOREVER
@@ -227,7 +227,7 @@ def test_a_relay_polls_while_its_watcher_fails_and_is_woken_again_afterwards(
         lock_count = "(SELECT count(*) FROM pg_locks l WHERE l.pid = pg_stat_activity.pid)"
         wait_until(lambda: query(f"state, backend_xmin, {lock_count}") == [("idle", None, 0)])
         with monkeypatch.context() as patch:
-            patch.setattr(watcher, "create_detector", lambda connection: connection.execute(text("SELECT 1 / 0")))
+            patch.setattr(listener, "IS_ENABLED_SQL", "1 / 0")
             query("pg_terminate_backend(pid)")
             wait_until(lambda: "waits for its wake-up connection" in caplog.text)
             add(engine)
