@@ -14,6 +14,7 @@ from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unkno
 from pillarbox.brokers.registry import make_publisher, make_source, open_publisher
 from pillarbox.brokers.sqs import publisher as sqs_publisher
 from pillarbox.brokers.sqs import queues as sqs_queues
+from pillarbox.brokers.sqs import source as sqs_source
 from pillarbox.brokers.sqs.client import Client, RequestError
 from pillarbox.brokers.sqs.queues import HeldMessages, Queue, owner_queue_name
 from pillarbox.brokers.sqs.subscriptions import read_subscriptions
@@ -43,6 +44,25 @@ def sqs(sqs_url: str) -> Iterator[Sqs]:
 @pytest.fixture
 def harness(sqs: Sqs) -> SourceHarness:
     return SourceHarness(sqs)
+
+
+def test_an_idle_consumer_sends_fewer_than_10_000_requests_a_day(
+    harness: SourceHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sqs_source, "_IDLE_AFTER_SECONDS", 0.0)
+    waits, request = list[int](), Client.request
+
+    def record(client: Client, operation: str, subject: str, **parameters: Any) -> dict[str, Any]:
+        waits.append(parameters.get("WaitTimeSeconds", 0))
+        return request(client, operation, subject, **parameters)
+
+    with closing(sqs_source.SqsSource(str(harness.under_test.broker), harness.consumer, [harness.source])) as source:
+        source.open()
+        monkeypatch.setattr(Client, "request", record)
+        for _ in range(5):
+            assert source.poll(0.1, 10) == []
+        wait_until(lambda: waits)
+        assert 86_400 / min(waits) < 10_000
 
 
 class TestPublishing:

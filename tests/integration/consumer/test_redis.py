@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox.brokers import IncomingMessage, Source, Subscription
+from pillarbox.brokers.redis.client import Command, RedisClient
 from pillarbox.brokers.redis.entries import group_state_key
 from pillarbox.brokers.redis.inspection import read_subscriptions
 from pillarbox.brokers.redis.source import RedisSource
@@ -60,6 +61,43 @@ def by_key(received: list[IncomingMessage]) -> dict[str | None, list[str]]:
     for incoming in received:
         grouped[incoming.key].append(incoming.headers["id"])
     return grouped
+
+
+# Idle consumers
+
+
+def test_an_idle_consumer_sends_fewer_than_50_000_commands_a_day(
+    harness: SourceHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commands: list[Command] = []
+    send_commands = RedisClient.send
+    with closing(RedisSource(str(harness.under_test.broker), harness.consumer, [harness.source])) as member:
+        member.open()
+        for _ in range(5):
+            member.poll(0.01, 10)
+        monkeypatch.setattr(RedisClient, "send", lambda *args: commands.append(args[1]) or send_commands(*args))
+        started_at = time.monotonic()
+        for _ in range(10):  # the polls of an idle consumer's loop
+            assert member.poll(0.0, 10) + member.poll(0.1, 10) == []
+        assert len(commands) <= 1 + (time.monotonic() - started_at) * 50_000 / 86_400
+        assert send(harness, 1) == ids(fetch(member, 1))
+
+
+def test_an_idle_member_is_woken_when_another_one_joins_or_leaves(harness: SourceHarness) -> None:
+    first, second = (RedisSource(str(harness.under_test.broker), "c", [harness.source], **STEADY) for _ in range(2))
+
+    def count_partitions() -> list[int]:
+        return [member.poll(0.01, 10) or len(member._streams[0].partitions) for member in members]
+
+    with closing(first), closing(second):
+        members = [first]
+        first.open()
+        wait_until(lambda: count_partitions() == [16] and first._wait_ends_at)
+        second.open()
+        members.append(second)
+        wait_until(lambda: count_partitions() == [8, 8] and first._wait_ends_at)
+        members.pop().close()
+        wait_until(lambda: count_partitions() == [16])
 
 
 # Several processes

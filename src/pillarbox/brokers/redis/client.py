@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
 
 import redis
@@ -114,15 +115,34 @@ class RedisClient:
                 executed any of the commands.
         """
         deadline = deadline or time.monotonic() + self.timeout
-        try:
+        with self._closing_on_error():
             if self._connection is None:
                 # This timeout limits each step of connecting and sending. `_exchange` limits the wait for the replies.
                 self._connection = self.url.create_connection(self.timeout / 2)
                 (info,) = self.require_success(_exchange(self._connection, [("INFO", "server")], deadline))
                 self._require_supported_server(parse_info(info))
             return _exchange(self._connection, commands, deadline)
+
+    def start(self, command: Command) -> None:
+        """Send a blocking command without waiting. Call `finish` until it returns True before any other command."""
+        self.send([])
+        with self._closing_on_error():
+            self._connection.send_command(*command, check_health=False)  # type: ignore[union-attr, no-untyped-call]
+
+    def finish(self, timeout: float) -> bool:
+        """Wait for the reply to `start`, and discard it. Return False if it has not arrived after ``timeout``."""
+        connection: Any = self._connection
+        with self._closing_on_error():
+            if has_reply := bool(connection.can_read(timeout=timeout)):
+                connection.read_response()
+            return has_reply
+
+    @contextmanager
+    def _closing_on_error(self) -> Iterator[None]:
+        try:
+            yield
         except BaseException as error:
-            self.close()  # Otherwise the next call would read the replies to these commands.
+            self.close()  # Otherwise the next call would read the replies to earlier commands.
             if isinstance(error, redis.RedisError | OSError):
                 raise self.translate_error(error) from error
             raise

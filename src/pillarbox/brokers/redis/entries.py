@@ -38,3 +38,8 @@ def decode_entry(fields: Fields) -> tuple[dict[str, str], bytes]:
 def group_state_key(stream: str, consumer: str) -> str:
     """Return the name of the hash that lists a consumer's processes and their partitions. See ``fetch.lua``."""
     return f"{stream}.{consumer}.members"
+
+
+def group_changes_key(stream: str, consumer: str) -> str:
+    """Return the name of the stream whose one entry is replaced to wake the consumer's idle processes."""
+    return f"{stream}.{consumer}.changes"

@@ -16,9 +16,12 @@
 --   started            when the consumer first started, in Unix milliseconds
 --   last               the ID of the last entry that was assigned to a partition
 --
+-- An idle member calls this script only to renew its lease, or when another lease expires. To wake it when the group
+-- changes, the script adds an entry to a second stream, which idle members also wait for.
+--
 -- allow-oom lets consumers continue when the server's memory is full, because only they can free memory.
 
-local stream, state_key = KEYS[1], KEYS[2]
+local stream, state_key, changes_key = KEYS[1], KEYS[2], KEYS[3]
 local group, member = ARGV[1], 'member:' .. ARGV[2]
 local old_partitions, cursor = ARGV[3], ARGV[4] -- as the previous call returned them
 local limit, lease, keep = tonumber(ARGV[5]), tonumber(ARGV[6]), tonumber(ARGV[7]) -- a negative `keep` means forever
@@ -97,7 +100,7 @@ end
 
 -- 1. Create the group if it is new or was deleted. If a new consumer would miss entries, only return their number.
 local groups, state = read_groups(), to_table(redis.call('HGETALL', state_key))
-local created = not groups[group]
+local created, must_wake = not groups[group], not state[member]
 if created then
   if start_at == 'first' and redis.call('EXISTS', stream) == 1 then
     local info = to_table(redis.call('XINFO', 'STREAM', stream))
@@ -124,7 +127,7 @@ if state.last ~= last then
   for name in pairs(state) do
     if name:match('^partition%-') then
       redis.call('HDEL', state_key, name)
-      state[name] = nil
+      state[name], must_wake = nil, true
     end
   end
 end
@@ -136,10 +139,11 @@ if remaining_lease(state[member]) < lease * 0.8 then
   -- A new consumer waits before it trims old entries, because other consumers may be starting for the first time too.
   if keep >= 0 and now - state.started >= keep then trim(groups) end
 end
-local members, is_live = {}, {}
+local members, is_live, call_again_in = {}, {}, remaining_lease(state[member]) - lease * 0.8
 for name, value in pairs(state) do
   if name:match('^member:') and remaining_lease(value) > 0 then
     members[#members + 1], is_live[name] = name, true
+    call_again_in = math.min(call_again_in, remaining_lease(value))
   elseif name:match('^member:') then
     redis.call('HDEL', state_key, name)
   end
@@ -152,7 +156,10 @@ for number = 0, 15 do
   local digit = string.format('%x', number)
   local name = 'partition-' .. digit
   if members[number % #members + 1] ~= member then
-    if state[name] == member then redis.call('HDEL', state_key, name) end
+    if state[name] == member then
+      redis.call('HDEL', state_key, name)
+      must_wake = true
+    end
   elseif state[name] == member or not is_live[state[name] or ''] then
     if state[name] ~= member then
       redis.call('HSET', state_key, name, member)
@@ -189,4 +196,10 @@ while #entries < limit and budget > 0 do
 end
 if state.last ~= last then redis.call('HSET', state_key, 'last', last) end
 
-return { partitions, cursor, changed and 1 or 0, remaining_lease(state[member]), created and 1 or 0, deleted, entries }
+if must_wake then redis.call('XADD', changes_key, 'MAXLEN', 1, '*', 'by', member) end
+local last_change = redis.call('XREVRANGE', changes_key, '+', '-', 'COUNT', 1)[1]
+
+return {
+  partitions, cursor, changed and 1 or 0, remaining_lease(state[member]), created and 1 or 0, deleted, entries,
+  last_change and last_change[1] or '0-0', math.floor(call_again_in) + 1,
+}

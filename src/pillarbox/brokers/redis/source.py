@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.redis.client import Command, RedisClient
-from pillarbox.brokers.redis.entries import decode_entry, group_state_key
+from pillarbox.brokers.redis.entries import decode_entry, group_changes_key, group_state_key
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
 from pillarbox.events.message import KEY
@@ -24,7 +24,7 @@ from pillarbox.logs import get_logger
 _log = get_logger("pillarbox.brokers.redis")
 
 _FETCH_SCRIPT: Final = files(__package__).joinpath("fetch.lua").read_text("utf-8")
-_MIN_BLOCK_SECONDS: Final = 0.05  # An idle server checks the timeouts of blocked commands only ten times per second.
+_BLOCK_SECONDS: Final = 60
 _MIN_RECONNECT_DELAY: Final = 0.2  # seconds
 _UNUSED_STREAM_DELAY: Final = 10.0  # A relay that starts together with the consumer needs a moment to publish.
 
@@ -36,6 +36,7 @@ class _Stream:
     name: str
     partitions: bytes = b""
     cursor: bytes = b"0-0"
+    last_change: bytes = b"0-0"
     generation: int = 0  # increases whenever the entries that were received so far are revoked
     lease_expires_at: float = math.inf
     resumed: bool = True  # whether the next entry is the first of this generation
@@ -81,6 +82,11 @@ class RedisSource:
                 fix="Use a lease of at least 1 second, a positive timeout, and None or at least 0 for keep.",
             )
         self._client = RedisClient(url, timeout)
+        self._waiter = RedisClient(url, timeout)  # It has an XREAD in progress across polls, until `_wait_ends_at`.
+        self._wait_ends_at: float | None = None
+        self._wait_outage = OutageTracker(_log, f"consumer {consumer} polls while it", "Redis", time.monotonic)
+        self._wait_again_at = 0.0
+        self._fetch_at = 0.0  # Until then, the script would return nothing new unless the XREAD ends.
         self._consumer = consumer
         self._member = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}"
         self._streams = [_Stream(name) for name in dict.fromkeys(sources)]
@@ -104,7 +110,7 @@ class RedisSource:
 
     def open(self) -> None:
         """Create and join the groups. Raise InvalidConsumerError (PB-041) if a new one would miss trimmed entries."""
-        self._fetch(0.0, 0)
+        self._fetch(0)
         self._opened = True
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
@@ -112,13 +118,11 @@ class RedisSource:
         if (delay := self._reconnect_at - time.monotonic()) > 0:
             time.sleep(min(delay, timeout))
             return []
-        if limit and self._received:
-            timeout = 0.0
-        if limit == 0 or 0 < timeout < _MIN_BLOCK_SECONDS:
-            time.sleep(timeout)
-            timeout = 0.0
         try:
-            self._fetch(timeout, limit)
+            if not limit:
+                time.sleep(timeout)
+            if not limit or self._received or self._wait_for_change(timeout):
+                self._fetch(limit)
         except BrokerUnavailableError as error:
             self._start_outage(error)
             return []
@@ -140,26 +144,57 @@ class RedisSource:
                     self._client.name,
                 )
 
-    def _fetch(self, block: float, limit: int) -> None:
-        """Wait up to ``block`` seconds for an entry, and then run the script for each stream, in one round trip."""
+    def _wait_for_change(self, timeout: float) -> bool:
+        """Return whether to fetch. An idle consumer sends no command here, because some providers bill each one."""
+        now = time.monotonic()
+        if now >= self._fetch_at or (not timeout and self._wait_ends_at is None):
+            return True
+        timeout = min(timeout, self._fetch_at - now)
+        if now < self._wait_again_at:
+            time.sleep(timeout)
+            return True
+        if self._wait_ends_at is not None and now > self._wait_ends_at:  # The connection is dead.
+            self._stop_waiting()
+        try:
+            if self._wait_ends_at is None:
+                # XREAD only waits. Unlike XREADGROUP, it wakes every member and does not take the entry.
+                ids = {stream.name: stream.cursor for stream in self._streams}
+                ids |= {group_changes_key(stream.name, self._consumer): stream.last_change for stream in self._streams}
+                self._waiter.start(
+                    ("XREAD", "COUNT", 1, "BLOCK", _BLOCK_SECONDS * 1000, "STREAMS", *ids, *ids.values())
+                )
+                self._wait_ends_at = now + _BLOCK_SECONDS + self._waiter.timeout
+            if not self._waiter.finish(timeout):
+                return time.monotonic() >= self._fetch_at
+            self._wait_outage.record_success()
+        except BrokerUnavailableError as error:  # If the server is unavailable, the fetch reports that.
+            self._wait_again_at = time.monotonic() + self._wait_outage.record_failure(error, _MIN_RECONNECT_DELAY)
+        self._wait_ends_at = None
+        return True
+
+    def _stop_waiting(self) -> None:
+        self._waiter.close()
+        self._wait_ends_at = None
+
+    def _fetch(self, limit: int) -> None:
+        """Run the script for each stream, in one round trip."""
         if not self._script_hash:
             (self._script_hash,) = self._client.call(("SCRIPT", "LOAD", _FETCH_SCRIPT))
         started_at = time.monotonic()
         for stream in self._streams:
             self._revoke_if_expired(stream)
-        commands = [self._fetch_command(stream, 0 if self._received else limit) for stream in self._streams]
-        if block and not self._received:
-            # XREAD only waits. Unlike XREADGROUP, it wakes every member and does not take the entry.
-            wait: list[str | bytes | int] = ["XREAD", "COUNT", 1, "BLOCK", math.ceil(block * 1000), "STREAMS"]
-            wait.extend(stream.name for stream in self._streams)
-            wait.extend(stream.cursor for stream in self._streams)
-            commands.insert(0, wait)
-        replies = self._client.call(*commands, deadline=started_at + block + self._client.timeout)
-        for stream, reply in zip(self._streams, replies[len(commands) - len(self._streams) :], strict=True):
+        limit = 0 if self._received else limit
+        replies = self._client.call(*(self._fetch_command(stream, limit) for stream in self._streams))
+        self._fetch_at = math.inf if limit else 0.0
+        for stream, reply in zip(self._streams, replies, strict=True):
             self._receive(stream, reply, started_at)
 
     def _fetch_command(self, stream: _Stream, limit: int) -> Command:
-        keys = (stream.name, group_state_key(stream.name, self._consumer))
+        keys = (
+            stream.name,
+            group_state_key(stream.name, self._consumer),
+            group_changes_key(stream.name, self._consumer),
+        )
         position = (self._consumer, self._member, stream.partitions, stream.cursor)
         start = "oldest" if self._opened else "latest" if stream.name in self._at_latest else "first"
         arguments = (*position, limit, self._lease_ms, self._keep_ms, start)
@@ -173,7 +208,9 @@ class RedisSource:
                 fix=f"To start at the oldest remaining entry, run `XGROUP CREATE {stream.name} {self._consumer} 0`."
                 " To handle only new events, pass start_at='latest'. See `pillarbox runbook new-consumer`.",
             )
-        partitions, cursor, changed, lease_ms, created, deleted, entries = reply
+        partitions, cursor, changed, lease_ms, created, deleted, entries, stream.last_change, call_again_ms = reply
+        is_caught_up = cursor == stream.cursor and not changed
+        self._fetch_at = min(self._fetch_at, time.monotonic() + call_again_ms / 1000 if is_caught_up else 0.0)
         if changed:
             self._revoke(stream)
         stream.partitions, stream.cursor, stream.lease_expires_at = partitions, cursor, requested_at + lease_ms / 1000
@@ -211,11 +248,13 @@ class RedisSource:
 
     def _revoke(self, stream: _Stream) -> None:
         stream.revoke()
+        self._fetch_at = 0.0
         self._received = deque(filter(_is_current, self._received))
 
     def _start_outage(self, error: BrokerUnavailableError) -> None:
         """Start again with a new connection, because acknowledgments may be lost or the primary may have changed."""
         self._client.close()
+        self._stop_waiting()
         self._script_hash = b""
         for stream in self._streams:
             self._revoke(stream)
@@ -239,11 +278,16 @@ class RedisSource:
         try:
             if self._client.connected:
                 commands = [("HDEL", key, f"member:{self._member}") for key in keys]
-                self._client.call(*commands, deadline=time.monotonic() + min(self._client.timeout, 3.0))
+                changes_keys = [group_changes_key(stream.name, self._consumer) for stream in self._streams]
+                wake = [("XADD", key, "MAXLEN", 1, "*", "by", self._member) for key in changes_keys]
+                replies = self._client.send([*commands, *wake], time.monotonic() + min(self._client.timeout, 3.0))
+                # XADD fails if the server's memory is full. The others then notice when they renew their leases.
+                self._client.require_success(replies[: len(commands)])
         except BrokerUnavailableError as error:
             _log.warning("consumer %s: other processes must wait for its lease to expire: %s", self._consumer, error)
         finally:
             self._client.close()
+            self._stop_waiting()
 
 
 def _is_current(incoming: IncomingMessage) -> bool:

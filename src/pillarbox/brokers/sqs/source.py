@@ -32,8 +32,12 @@ from pillarbox.logs import get_logger
 _log = get_logger("pillarbox.brokers.sqs")
 
 LONG_POLL_SECONDS: Final = 4
-"""How long a request waits for messages. A longer wait would save requests, but delay the exit of the process."""
+"""How long a request waits for messages. The exit of the process waits for this request."""
 
+IDLE_LONG_POLL_SECONDS: Final = 9
+"""The wait after a minute without messages. It saves billed requests, and ends before Docker kills after 10 seconds."""
+
+_IDLE_AFTER_SECONDS: Final = 60.0
 _SHORT_POLL_PAUSE_SECONDS: Final = 0.2
 _MAX_RECEIVED_TOGETHER: Final = 50
 _MAX_BUFFER_BYTES: Final = 16 * 1024 * 1024
@@ -60,7 +64,7 @@ class SqsSource:
             )
         if timeout <= 0:
             raise InvalidConsumerError(f"timeout is {timeout:g} s.", fix="Use a positive number of seconds.")
-        self._client = Client(parse_aws_url(url), "sqs", timeout + LONG_POLL_SECONDS)
+        self._client = Client(parse_aws_url(url), "sqs", timeout + IDLE_LONG_POLL_SECONDS)
         self._consumer = consumer
         self._sources = tuple(sources)
         self._visibility_timeout = visibility_timeout
@@ -69,6 +73,7 @@ class SqsSource:
         self._receivers: list[threading.Thread] = []
         self._outages: dict[str, str] = {}
         self._held: HeldMessages
+        self._received_at = time.monotonic()
         self._changed = threading.Condition()  # guards the next four attributes
         self._buffer: deque[IncomingMessage] = deque()
         self._wanted = 0  # The receivers fill the buffer up to the limit of the latest poll.
@@ -129,7 +134,7 @@ class SqsSource:
             return
 
         def close_after_receivers() -> None:
-            deadline = time.monotonic() + LONG_POLL_SECONDS + 0.5
+            deadline = time.monotonic() + IDLE_LONG_POLL_SECONDS + 0.5
             for thread in receivers:
                 thread.join(max(0.0, deadline - time.monotonic()))
             self._client.close()
@@ -192,7 +197,10 @@ class SqsSource:
         """
         acknowledged_at = self._acknowledged_at
         blocks_group = queue.is_fifo and (self._held.holds(queue) or time.monotonic() - self._acknowledged_at < 1)
-        received = self._held.receive(queue, 0 if after_failure or blocks_group else LONG_POLL_SECONDS)
+        is_idle = time.monotonic() - self._received_at >= _IDLE_AFTER_SECONDS
+        wait = IDLE_LONG_POLL_SECONDS if is_idle else LONG_POLL_SECONDS
+        if received := self._held.receive(queue, 0 if after_failure or blocks_group else wait):
+            self._received_at = time.monotonic()
         if blocks_group and not received:
             with self._changed:
                 self._changed.wait_for(lambda: self._acknowledged_at != acknowledged_at, _SHORT_POLL_PAUSE_SECONDS)
