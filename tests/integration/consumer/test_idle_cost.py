@@ -14,6 +14,7 @@ from sqlalchemy import NullPool, create_engine, text
 from pillarbox import Event, FailurePolicy, Pillarbox, Received, RetryPolicy
 from pillarbox.consumer import claiming, workers
 from pillarbox.db import sharing
+from pillarbox.inbox import parking
 from tests.waiting import wait_until
 
 OTHER_CONNECTIONS = (
@@ -132,6 +133,18 @@ def test_an_idle_consumer_notices_that_it_cannot_use_its_database(postgres_url: 
         with shop.engine.begin() as connection:
             connection.execute(text("ALTER TABLE inbox_hold RENAME TO away"))
         wait_until(lambda: not shop.pillarbox.consumers["c0"].health().ready)
+
+
+def test_parking_a_new_event_takes_two_statements(postgres_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A handler without a transaction starts only after this."""
+    events = [parking.NewEvent(7, event_id, "orders", "0/0", "a", {}, b"\0", None) for event_id in ("first", "second")]
+    with Shop(postgres_url, 0).engine.begin() as connection:
+        connection.execute(text("SELECT 1"))
+        with recording_statements(monkeypatch) as statements:
+            assert parking.park(connection, "stock", events[:1]) == ({"first"}, {"first"})
+        assert len(statements) == 2
+        assert parking.park(connection, "stock", events[1:]) == ({"second"}, set())
+        assert parking.park(connection, "stock", events[:1]) == (set(), set())
 
 
 def test_engines_with_the_same_url_share_nothing_because_they_may_use_different_schemas(postgres_url: str) -> None:
