@@ -19,13 +19,13 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.db.errors import translate_error
 from pillarbox.db.notify import IS_ENABLED_SQL
 from pillarbox.db.outages import OutageTracker
-from pillarbox.db.persistent_connection import MAX_CONNECTION_AGE
 from pillarbox.db.pooler import transaction_setup_sql
 from pillarbox.db.sharing import Registry, database_key
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.db")
 
+_MAX_CONNECTION_AGE: Final = 300.0  # After a failover, a former primary may keep the connection open.
 _MAX_WAIT: Final = 0.2
 _RECONNECT_DELAY: Final = 1.0
 _MISSING_TABLE_DELAY: Final = 5.0
@@ -49,7 +49,7 @@ class Subscription:
 
 
 class Listener:
-    """Listens for all subscriptions, and replaces its connection as often as a `PersistentConnection` does.
+    """Listens for all subscriptions. Its thread starts at once.
 
     Attributes:
         is_supported: False if the driver, a pooler or the setting ``pillarbox.notify`` rules out notifications.
@@ -92,11 +92,11 @@ class Listener:
                 if subscription.channel:
                     subscription.channel = ""
                     subscription.on_notify(())
-            self._stopping.wait(delay if self.is_supported else MAX_CONNECTION_AGE)
+            self._stopping.wait(delay if self.is_supported else _MAX_CONNECTION_AGE)
         self._engine.dispose()
 
     def _connect_and_listen(self) -> None:
-        self._replace_at = time.monotonic() + MAX_CONNECTION_AGE
+        self._replace_at = time.monotonic() + _MAX_CONNECTION_AGE
         with self._engine.connect() as connection:
             driver_connection: Any = connection.connection.dbapi_connection
             is_pooled = bool(transaction_setup_sql(connection))

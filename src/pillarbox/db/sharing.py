@@ -152,10 +152,15 @@ class SharedPool:
                 self._changed.wait_for(lambda: self._free or not self._in_use, _PERIODIC_WAIT)
             elif not self._changed.wait_for(lambda: self._free or len(self._in_use) < POOL_SIZE, self._timeout):
                 raise DatabaseBusyError(f"All {POOL_SIZE} shared connections were busy for {self._timeout:g} s.")
-            new = None if self._free else PersistentConnection(self.engine, self._transactions, self._detect_failover)
-            connection = new or self._free.pop()[0]
-            self._in_use[connection] = time.monotonic()
-            return connection
+            now = time.monotonic()
+            if self._free:
+                connection, used_at = self._free.pop()
+            else:
+                connection, used_at = PersistentConnection(self.engine, self._transactions, self._detect_failover), now
+            self._in_use[connection] = now
+        if now - used_at > IDLE_SECONDS and dialect_of(self.engine) is not POSTGRES:
+            connection.discard()  # MySQL applies the idle timeout outside a transaction too.
+        return connection
 
     def _give_back(self, connection: PersistentConnection) -> None:
         now, unused = time.monotonic(), []

@@ -68,11 +68,12 @@ class BackgroundPruner:
             thread.join(_STOP_TIMEOUT)
 
     def _run(self, is_leader: Callable[[], bool], stats: RelayStats, stopping: threading.Event) -> None:
+        engine = self._create_engine()  # Its first connection costs several statements, so all runs use it.
         while not stopping.wait(self._settings.interval):
             if not is_leader():
                 self._recorded_error = None
                 continue
-            engine, error = self._create_engine(), ""
+            error = ""
             try:
                 self._prune(engine, is_leader, stats, stopping)
                 if self._prune_broker is not None:

@@ -94,21 +94,18 @@ def test_an_idle_process_returns_to_five_connections(postgres_url: str, consumer
 @pytest.mark.long
 @pytest.mark.parametrize("consumers", [1, 20])
 def test_an_idle_process_sends_five_statements_per_second(
-    postgres_url: str, consumers: int, monkeypatch: pytest.MonkeyPatch
+    postgres_url: str, consumers: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The period includes the tasks that run once a minute. A slow machine can only lower the count."""
     shop = Shop(postgres_url, consumers)
     with shop.pillarbox.running():
         shop.wait_until_idle()
-        with recording_statements(monkeypatch) as statements:  # The relay polls often after it has started.
-            wait_until(
-                lambda: sum("HAVING MAX(next_offset) = 0" in sql for _, sql in statements) or len(statements) > 60
-            )
+        wait_until(lambda: "no relay has ever published" in caplog.text)  # the last step of the start
         started_at = time.monotonic()
         with recording_statements(monkeypatch) as statements:
             time.sleep(60)
         rate = len(statements) / (time.monotonic() - started_at)
-        print(rate, *Counter((name[:22], sql[:70]) for name, sql in statements).most_common(), sep="\n")
+        print(rate)
         assert rate <= (5 if consumers == 1 else 10), Counter(statements).most_common(10)
 
 

@@ -126,7 +126,7 @@ class BrokerDatabase:
             event.listen(self.engine, "connect", lambda connection, _: connection.execute("PRAGMA synchronous = FULL"))
 
     def report_failovers(self) -> None:
-        """From now on, fail once before the next statement if any user of the shared pool has lost its connection."""
+        """Fail once whenever a user of the shared pool has lost its connection. Ignore the losses until now."""
         self._reports_failovers, self._generation = True, None
 
     def read(self, work: Callable[[Connection], T], *, periodic: bool = False) -> T:

@@ -137,6 +137,7 @@ class GroupMember:
         """Give up all partitions. The next heartbeat joins again, and continues at the committed offsets."""
         self.has_joined, self._heartbeat_due_at = False, 0.0
         self.assignments = {}
+        self._database.report_failovers()
 
     def heartbeat(self) -> None:
         """Join or renew the lease, remove the expired members, and release or claim partitions."""

@@ -81,9 +81,10 @@ class GroupMonitor:
         try:
             now = self._polled_at = time.monotonic()
             if now >= self._check_due_at():
-                self._checked_at = now
+                renews = now >= self._renewed_at + self._renewal_interval()
+                self._checked_at, self._renewed_at = now, now if renews else self._renewed_at
                 if members:
-                    self._check(database, members)
+                    self._check(database, members, renews=renews)
             elif members:
                 sql, topics = _select_ends(members)
                 _compare_ends(members, database.query(sql, *topics, periodic=True))
@@ -101,7 +102,7 @@ class GroupMonitor:
     def _check_due_at(self) -> float:
         is_alone = self._is_alone and all(len(member.peers) == 1 for member in self._members.copy())
         interval = _CHECK_INTERVAL_ALONE if is_alone and self._subscription.channel else _CHECK_INTERVAL
-        return self._checked_at + min(interval, self._renewal_interval())
+        return min(self._checked_at + interval, self._renewed_at + self._renewal_interval())
 
     def _poll_due_at(self) -> float:
         if self._subscription.channel:
@@ -115,7 +116,7 @@ class GroupMonitor:
         for member in self._members.copy():
             member.mark_changed(partition_ids)
 
-    def _check(self, database: BrokerDatabase, members: Sequence[GroupMember]) -> None:
+    def _check(self, database: BrokerDatabase, members: Sequence[GroupMember], *, renews: bool) -> None:
         by_id, now = {member.id: member for member in members}, time.monotonic()
         consumers, (select_ends, topics) = sorted({member.consumer for member in members}), _select_ends(members)
         sql = (
@@ -129,8 +130,7 @@ class GroupMonitor:
         # A lease counts from the member's latest poll, so a consumer that hangs loses it although the others run.
         polls = {id_: member.polled_at for id_, member in by_id.items() if member.polled_at > member.renewed_at}
         renewed_kind = ""
-        if polls and now >= self._renewed_at + self._renewal_interval():
-            self._renewed_at = self._checked_at if self._checked_at > -inf else now
+        if polls and renews:
             ages = " ".join(f"WHEN '{id_}' THEN {min(0.0, at - now):.3f}" for id_, at in polls.items())
             renewed_at = database.dialect.now_plus(f"CASE member_id {ages} END")
             renew = (

@@ -77,6 +77,7 @@ _LIST_LOCKS: Final = (
 
 class PostgresStatements(Statements):
     dialect = POSTGRES
+    renews_in_autocommit = True
     empty_payload = "''::bytea"
     # OFFSET 0 forces one index lookup per event. A plain join that was planned while the table was nearly empty reads
     # the whole table for each row, and the server keeps that plan.
