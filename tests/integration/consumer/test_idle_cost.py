@@ -105,7 +105,6 @@ def test_an_idle_process_sends_five_statements_per_second(
         with recording_statements(monkeypatch) as statements:
             time.sleep(60)
         rate = len(statements) / (time.monotonic() - started_at)
-        print(rate)
         assert rate <= (5 if consumers == 1 else 10), Counter(statements).most_common(10)
 
 

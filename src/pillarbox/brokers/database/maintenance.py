@@ -34,12 +34,17 @@ def prune(url: str, keep: float, batch: int) -> Iterator[int]:
 
     Yield the number of deleted messages after each transaction, which deletes at most ``batch``.
     """
-    with closing(BrokerDatabase(url, _TIMEOUT)) as database:
+    # Usually not even the oldest message of any partition has expired. One statement finds that out.
+    with closing(BrokerDatabase(url, POOL_TIMEOUT, shared=True)) as database:
+        oldest_age = (
+            f"SELECT {database.dialect.seconds_since('published_at')} FROM outbox_broker_message m"
+            " WHERE m.partition_id = p.id AND m.message_offset >= p.first_offset ORDER BY m.message_offset LIMIT 1"
+        )
         sql = f"SELECT p.id, p.first_offset, {_FIRST_NEEDED_OFFSET} FROM outbox_broker_partition p"
-        for partition_id, first, needed in database.query(sql):
-            find_expired = partial(_find_expired, database, partition_id, needed, keep)
-            # Read one row first, because usually even the oldest message has not expired.
-            while first < needed and find_expired(first, 1) and (end := find_expired(first, batch)):
+        partitions = database.query(f"{sql} WHERE ({oldest_age}) >= ?", keep, periodic=True)
+    with closing(BrokerDatabase(url, _TIMEOUT)) as database:
+        for partition_id, first, needed in partitions:
+            while first < needed and (end := _find_expired(database, partition_id, needed, keep, first, batch)):
                 yield database.write(partial(_delete_messages, partition_id=partition_id, first=first, end=end))
                 first = end
 
