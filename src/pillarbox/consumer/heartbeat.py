@@ -208,7 +208,8 @@ class _Sender:
         try:
             has_rows = all(entry.started.is_set() for entry in entries)
             if not (has_rows and self._run_sql(partial(heartbeats.update_all, rows=rows))):
-                self._run_sql(lambda connection: [heartbeats.write(connection, *row) for row in rows])
+                for name, instance, report in rows:
+                    self._run_sql(partial(heartbeats.write, consumer=name, instance=instance, report=report))
             for entry in entries:
                 entry.has_warned = False
         except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything

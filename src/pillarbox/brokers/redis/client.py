@@ -127,7 +127,7 @@ class RedisClient:
         """Send a blocking command without waiting. Call `finish` until it returns True before any other command."""
         self.send([])
         with self._closing_on_error():
-            self._connection.send_command(*command, check_health=False)  # type: ignore[union-attr, no-untyped-call]
+            self._connection.send_command(*command, check_health=False)  # type: ignore[union-attr]
 
     def finish(self, timeout: float) -> bool:
         """Wait for the reply to `start`, and discard it. Return False if it has not arrived after ``timeout``."""
