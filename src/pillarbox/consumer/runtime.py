@@ -18,6 +18,7 @@ from sqlalchemy.pool import SingletonThreadPool
 from pillarbox.brokers.consuming import IncomingMessage, PrefetchingSource, Source
 from pillarbox.brokers.database.connection import bind
 from pillarbox.brokers.registry import Broker, load_component, make_source, may_reach, scheme_of
+from pillarbox.consumer.claiming import HoldWatch
 from pillarbox.consumer.database_outage import describe_database_error
 from pillarbox.consumer.failure_handling import Succeeded
 from pillarbox.consumer.handlers import HandlerRegistry, Unhandled, decode_message, is_async_function
@@ -87,6 +88,7 @@ class ConsumerRuntime:
         self.stop_flag = Flag()
         self.pause_flag = Flag()
         self.interval: float | None = None  # The seconds between scheduled runs, for the last heartbeat.
+        self.hold_watch = HoldWatch()
         self._database = database
         self._unchecked_handlers: list[Callable[..., object]] = []  # registered before the database was known
         self._broker = broker

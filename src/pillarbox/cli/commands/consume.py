@@ -144,7 +144,8 @@ def exit_if_threads_remain(existing_threads: AbstractSet[threading.Thread], code
     deadline = time.monotonic() + _THREAD_WAIT_SECONDS
     threads = [thread for thread in threading.enumerate() if not thread.daemon and thread not in existing_threads]
     for thread in threads:
-        thread.join(max(0.0, deadline - time.monotonic()))
+        # The SQS client's thread ends by itself after its long poll, and releases the messages that it receives.
+        thread.join(None if thread.name == "pillarbox-sqs-close" else max(0.0, deadline - time.monotonic()))
     if running := [thread.name for thread in threads if thread.is_alive()]:
         log.warning("exiting while threads that handlers started are still running: %s", ", ".join(running))
         logging.shutdown()
