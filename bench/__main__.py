@@ -19,12 +19,12 @@ from bench.commands import (
     consume,
     drain,
     figures,
+    handlers,
     history,
     idle,
     inbox,
     latency,
     memory,
-    no_broker,
     outage,
     parked,
     peers,
@@ -43,7 +43,7 @@ from bench.servers import NoServerError
 
 COMMANDS = (
     peers,
-    no_broker,
+    handlers,
     drain,
     sources,
     latency,

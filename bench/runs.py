@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from bench.handlers.cases import ASYNC, CASES, CELERY, MANY_WAITING, NONE_WAITING, PGQUEUER, PROCRASTINATE, SYNC
+
 Summary = dict[str, Any]
 
 
@@ -159,14 +161,39 @@ PEERS = (
     Target("rate of a backlog, product : best tuned peer", value_at("backlog", "ratio", "events_per_second"), 2),
 )
 
-NO_BROKER = (
-    max_time("p50 from commit to handler, product : PgQueuer", 5, "latency_ratio"),
-    Target("rate, product with batch=100 : PgQueuer", value_at("rate_ratio"), 1),
+
+def _handlers(case: str, *ratios: tuple[str, str, float]) -> Run:
+    """Return the run of a case. Each ratio is (contender, the contender to compare it with, limit)."""
+
+    def target(name: str, other: str, limit: float) -> Target:
+        def measured(summary: Summary) -> float:
+            return float(round(summary["median"][name] / summary["median"][other], 2))
+
+        return Target(f"{name} : {other}", measured, limit, at_least=not CASES[case].is_latency)
+
+    return Run(f"handlers-{case}", f"handlers {case}", [target(*ratio) for ratio in ratios])
+
+
+def _against_pgqueuer(case: str, limit: float) -> Run:
+    return _handlers(case, (SYNC.name, PGQUEUER.name, limit), (ASYNC.name, PGQUEUER.name, limit))
+
+
+HANDLER_RUNS = (
+    _against_pgqueuer("latency", 3),
+    _against_pgqueuer("empty", 1),
+    _handlers(
+        "wait", (ASYNC.name, PGQUEUER.name, 0.7), (SYNC.name, CELERY.name, 2), (SYNC.name, PROCRASTINATE.name, 2)
+    ),
+    _against_pgqueuer("session", 1.4),
+    _handlers("connection"),
+    _handlers("wait-session"),
+    _handlers("retries-session", (MANY_WAITING, NONE_WAITING, 0.9)),
+    _handlers("retries-empty", (MANY_WAITING, NONE_WAITING, 0.9)),
 )
 
 RUNS: tuple[Run, ...] = (
     Run("peers", "peers", PEERS, long=True),
-    Run("no-broker", "no-broker", NO_BROKER, long=True),
+    *HANDLER_RUNS,
     Run("drain-mysql-kafka", "drain --database mysql --broker kafka --events 200000", (min_ratio(0.8), *WORK)),
     Run("drain-postgres-kafka", "drain --database postgres --broker kafka --events 200000", (min_ratio(0.8), *WORK)),
     Run("drain-postgres-rabbitmq", "drain --database postgres --broker rabbitmq --events 60000", (min_ratio(0.8),)),

@@ -20,6 +20,7 @@ from bench.commands.latency import latency_percentiles
 from bench.commands.steady import by_window
 from bench.counters import Counters, dedicated_account, difference, per_event
 from bench.fill import fill
+from bench.handlers.cases import CASES
 from bench.job import Figures
 from bench.machine import facts
 from bench.peers import KEYS, payload_of
@@ -423,6 +424,33 @@ class TestSources:
         assert "| MySQL → Kafka | Pillarbox, CDC | 500 | 4 | 9 |" in render_sections({"sources": summary})["senders"]
         verdicts = [(target.measured(summary), target.is_met(summary)) for target in SOURCES[:2]]
         assert verdicts == [(1.25, False), (2.5, True)]
+
+
+class TestHandlers:
+    def test_best_figure_is_bold_and_ratios_are_checked_in_the_right_direction(self) -> None:
+        medians = {"Pillarbox, sync": 8.0, "Pillarbox, async": 1.0, "PgQueuer": 2.0}
+        summary = {"bench": "handlers", "median": medians, "machine": facts()}
+
+        table = render_sections({"handlers-latency": summary, "handlers-empty": summary})["handlers"]
+
+        assert "| 8.0 ms | **1.0 ms** | 2.0 ms | - | - |" in table
+        assert "| **8** | 1 | 2 | - | - |" in table
+        targets = {benchmark.name: benchmark.targets for benchmark in RUNS}
+        assert [target.is_met(summary) for target in targets["handlers-latency"]] == [False, True]
+        assert [target.is_met(summary) for target in targets["handlers-empty"]] == [True, False]
+
+    @pytest.mark.long
+    @pytest.mark.timeout(600)
+    @pytest.mark.usefixtures("postgres_url", "redis_url")
+    @pytest.mark.parametrize("case", ["latency", "wait", "connection", "wait-session", "retries-empty"])
+    def test_every_contender_is_measured_and_shown(self, case: str, capsys: pytest.CaptureFixture[str]) -> None:
+        sizes = "--rounds 1 --seconds 0.1 --sparse-events 1 --waiting 20"
+        assert main(["handlers", case, *sizes.split(), "--json"]) == 0
+
+        summary = json.loads(capsys.readouterr().out)
+        assert list(summary["median"]) == [contender.name for contender in CASES[case].contenders]
+        sections = render_sections({f"handlers-{case}": summary})
+        assert sections["retries" if case.startswith("retries") else "handlers"].startswith("|")
 
 
 class TestPeers:

@@ -1,8 +1,9 @@
 """Compare a consumer with a raw loop on a backlog in a real broker.
 
 Both sides decode each event, write its inbox record, and call the same handler, which inserts one row per event. The
-consumer has its default settings, except for ``batch``. The sides alternate, and the medians are reported. The time
-runs from the end of the first handler call to the end of the last one, so it excludes connecting and joining a group.
+consumer has its default settings, except for ``batch``. It has several workers, and the raw loop has one thread.
+The sides alternate, and the medians are reported. The time runs from the start of the first handler call to the end of
+the last one, so it excludes connecting and joining a group.
 """
 
 from __future__ import annotations
@@ -110,11 +111,13 @@ def insert_rows(events: Sequence[tuple[str, Any]], session: Session) -> None:
 
 def measure(side: Callable[[Subscription], None], subscription: Subscription) -> Round:
     """Time one side. Raise RuntimeError unless each event produced one row."""
-    calls: list[tuple[float, float, int]] = []
+    starts: list[tuple[float, float]] = []
+    ends: list[tuple[float, float]] = []
 
     def timed_handler(events: Sequence[tuple[str, Any]], session: Session) -> None:
+        starts.append((time.perf_counter(), time.process_time()))
         subscription.handler(events, session)
-        calls.append((time.perf_counter(), time.process_time(), len(events)))
+        ends.append((time.perf_counter(), time.process_time()))
 
     with subscription.engine.begin() as connection:
         for table in ("inbox_event", EFFECT.name):
@@ -124,9 +127,8 @@ def measure(side: Callable[[Subscription], None], subscription: Subscription) ->
         rows, distinct = connection.execute(select(func.count(), func.count(EFFECT.c.event_id.distinct()))).one()
     if rows != distinct or rows < subscription.events:  # If the backlog is longer, the last batch may add more rows.
         raise RuntimeError(f"{subscription.events} events produced {rows} rows, for {distinct} distinct events")
-    (start, start_cpu, untimed), (end, end_cpu, _) = calls[0], calls[-1]
-    events = rows - untimed
-    return Round(events / (end - start), (end_cpu - start_cpu) / events * 1e6, rows / len(calls))
+    (start, start_cpu), (end, end_cpu) = min(starts), max(ends)
+    return Round(rows / (end - start), (end_cpu - start_cpu) / rows * 1e6, rows / len(ends))
 
 
 def consume(subscription: Subscription) -> None:
@@ -139,11 +141,13 @@ def consume(subscription: Subscription) -> None:
         sources=[subscription.source],
         settings=ConsumerSettings(batch=subscription.batch),
     )
+    handled: set[str] = set()
 
     @consumer.on_batch("order.created")
     def handle(events: list[Received[Any]], session: Session) -> None:
         subscription.handler([(event.id, event.payload) for event in events], session)
-        if consumer.stats.applied + len(events) >= subscription.events:
+        handled.update([event.id for event in events])
+        if len(handled) >= subscription.events:
             consumer.stop()
 
     consumer.run()

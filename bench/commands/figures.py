@@ -8,10 +8,11 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from bench.chart import Bar, bar_chart
 from bench.commands.record import load_results
+from bench.handlers import report as handlers_report
 from bench.peers import report
 from bench.processes.child import CHECKOUT
 from bench.runs import Summary
@@ -84,14 +85,21 @@ def format_table(summary: Summary) -> str:
 
 def render_files(results: Results) -> dict[Path, str]:
     """Return the new content of every chart, and of every page that has generated sections."""
-    peers = results.get("peers")
     pages = {
         PAGE: render_sections(results),
-        CHECKOUT / "README.md": {"peers": _table(*report.overview(peers, "en")) if peers else ""},
-        CHECKOUT / "README.zh-CN.md": {"peers": _table(*report.overview(peers, "zh")) if peers else ""},
+        CHECKOUT / "README.md": _readme_sections(results, "en"),
+        CHECKOUT / "README.zh-CN.md": _readme_sections(results, "zh"),
     }
     files = {path: replace_figures(path.read_text(encoding="utf-8"), sections) for path, sections in pages.items()}
     return files | {IMAGES / name: svg for name, svg in render_charts(results).items()}
+
+
+def _readme_sections(results: Results, language: Literal["en", "zh"]) -> dict[str, str]:
+    headings, rows = handlers_report.overview(results, language)
+    return {
+        "peers": _table(*report.overview(results["peers"], language)) if "peers" in results else "",
+        "handlers": _table(headings, rows) if rows else "",
+    }
 
 
 def reliable_results() -> Results:
@@ -168,7 +176,8 @@ def render_sections(results: Results) -> dict[str, str]:
         "hand-written": _table(("Events per second", "Pillarbox", "Hand-written loop", "Ratio"), _relays(results)),
         "brokers": _table(("Events per second", "Pillarbox", "Hand-written loop", "Ratio"), _brokers(results)),
         "shards": _table(("", "One outbox", "32 outboxes"), _shards(results)),
-        "no-broker": _table(("Worker", "Commit to handler, median, ms", "Events/s"), _no_broker(results)),
+        "handlers": _table(*handlers_report.overview(results, "en")),
+        "retries": _table(*handlers_report.retries(results)),
         "machine": _machine(results),
     }
 
@@ -274,13 +283,6 @@ def _brokers(results: Results) -> Iterator[Row]:
             if part in summary:
                 rates = summary[part]["events_per_second"]
                 yield _comparison(label, rates["product"], rates["raw"])
-
-
-def _no_broker(results: Results) -> Iterator[Row]:
-    for summary in _of_kind(results, "no-broker"):
-        for name, figures in summary["median"].items():
-            yield name, f"{figures['p50_ms']:.1f}", f"{figures['events_per_second']:,}"
-        yield "A loop that only commits one row at a time", "-", f"{summary['commit_loop_per_second']:,}"
 
 
 def _comparison(label: str, pillarbox: float, hand_written: float) -> Row:

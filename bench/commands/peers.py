@@ -46,10 +46,11 @@ def add_parser(commands: Any) -> None:
 
 def run(options: argparse.Namespace) -> Summary:
     """Run the chosen cases. Each figure in a case's ``median`` is the median of the rounds."""
+    versions = install_peers()
     summary = {
         "bench": "peers",
         **describe_servers("postgres", "rabbitmq"),
-        "peers": install_peers(),
+        "peers": {peer.name: versions[peer.package] for peer in PEERS},
     }
     with fresh_virtual_host() as broker:
         if {"sparse", "steady"} & set(options.cases):

@@ -31,7 +31,8 @@ def add_parser(commands: Any) -> None:
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
     """Run each benchmark in a separate process. A failure does not stop the remaining ones."""
-    chosen = [benchmark for benchmark in RUNS if any(benchmark.name.startswith(name) for name in options.names)]
+    prefixes = tuple(set(options.names) - {benchmark.name for benchmark in RUNS})
+    chosen = [benchmark for benchmark in RUNS if benchmark.name in options.names or benchmark.name.startswith(prefixes)]
     failed = []
     for benchmark in chosen:
         if benchmark.long and not options.long and benchmark.name not in options.names:

@@ -6,8 +6,6 @@ Each ``with_<library>`` module runs in a child process (``bench.processes.peer``
 - ``open_writer(database, queue)`` returns a `Write` function.
 - ``relay(database, broker, queue, settings)`` publishes the events to a RabbitMQ queue until the process is killed.
 
-For ``python -m bench no-broker``, ``work(database, queue, settings, handle)`` calls ``handle`` for each event.
-
 The peers' environment imports this module too, so it uses only the standard library.
 """
 

@@ -84,7 +84,7 @@ PEERS = (
 
 
 def install_peers() -> dict[str, str]:
-    """Create the peers' virtual environment unless it matches the lock file. Return the peers' versions by name."""
+    """Create the peers' virtual environment unless it matches the lock file. Return the versions by package."""
     locked, installed = LOCK_FILE.read_text(), ENVIRONMENT / LOCK_FILE.name
     if not installed.exists() or installed.read_text() != locked:
         log_progress(f"installing the peers into {ENVIRONMENT}")
@@ -93,8 +93,7 @@ def install_peers() -> dict[str, str]:
         options = ["--require-hashes", "--only-binary", ":all:", "--requirement", LOCK_FILE]
         subprocess.run([*pip, *options], stdout=sys.stderr, check=True, timeout=INSTALL_TIMEOUT)
         installed.write_text(locked)
-    versions = dict(re.findall(r"^([\w-]+)==(\S+)", locked, re.MULTILINE))
-    return {peer.name: versions[peer.package] for peer in PEERS}
+    return dict(re.findall(r"^([\w-]+)==(\S+)", locked, re.MULTILINE))
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from typing import Any
 
 import asyncpg
@@ -40,15 +39,5 @@ async def relay(database: str, broker: str, queue: str, settings: dict[str, Any]
     @worker.entrypoint(queue)
     async def publish_job(job: Job) -> None:
         await publish(job.payload)
-
-    await worker.run(**settings)
-
-
-async def work(database: str, queue: str, settings: dict[str, Any], handle: Callable[[int], None]) -> None:
-    worker = PgQueuer.from_asyncpg_connection(await asyncpg.connect(database))
-
-    @worker.entrypoint(queue)
-    async def handle_job(job: Job) -> None:
-        handle(json.loads(job.payload)["number"])
 
     await worker.run(**settings)

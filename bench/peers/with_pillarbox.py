@@ -17,12 +17,9 @@ async def install(database: str) -> None:
 
 
 async def open_writer(database: str, queue: str) -> Write:
-    return writer_for(database, pillarbox.Exchange("", queue))
-
-
-def writer_for(database: str, destination: pillarbox.Destination, **limits: Any) -> Write:
+    destination = pillarbox.Exchange("", queue)
     engine = create_engine(database)
-    outbox = pillarbox.Outbox(bind=engine, **limits)
+    outbox = pillarbox.Outbox(bind=engine)
 
     async def write(numbers: range) -> None:
         events = [pillarbox.Event(payload_of(n), type="order.created", aggregate=("order", key_of(n))) for n in numbers]

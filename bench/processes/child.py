@@ -65,6 +65,11 @@ class Child:
         self._process.wait(EXIT_TIMEOUT)
         return last
 
+    def terminate(self) -> None:
+        """Ask the child to shut down, and wait for it to exit."""
+        self._process.terminate()
+        self._process.wait(EXIT_TIMEOUT)
+
     def kill(self) -> None:
         """Kill the child if it is still running."""
         self._process.kill()

@@ -1,19 +1,19 @@
-"""A child process that runs the writer or the relay of one library in ``bench.peers``."""
+"""A child process that runs the writer, relay or worker of one library in ``bench.peers`` or ``bench.handlers``."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
 import importlib
-import threading
 import time
 from types import ModuleType
 
+from bench.handlers import Worker
 from bench.processes.child import ChildConfig, parent_requests, reply
 
 
 def main(config: ChildConfig) -> None:
-    """Run a worker (``is_worker``), a relay (``settings``) or the writer. Other keys: module, database, queue."""
+    """Run a worker (``worker``), a relay (``settings``) or the writer. Other keys: module, database, queue."""
     library = importlib.import_module(config["module"])
     run = asyncio.run
     if config["is_peer"]:
@@ -23,25 +23,14 @@ def main(config: ChildConfig) -> None:
     # `pillarbox relay` runs the garbage collector less often, so every process in the comparison does.
     gc.freeze()
     gc.set_threshold(50_000)
-    if config.get("is_worker"):
-        handled_at: dict[int, float] = {}
-        threading.Thread(target=report_handled, args=(handled_at,), daemon=True).start()
-        handle = lambda number: handled_at.setdefault(number, time.monotonic())  # noqa: E731
-        run(library.work(config["database"], config["queue"], config["settings"], handle))
+    if "worker" in config:
+        reply("started")
+        library.run_worker(Worker(*config["worker"]))
     elif "settings" in config:
         reply("started")
         run(library.relay(config["database"], config["broker"], config["queue"], config["settings"]))
     else:
         run(write_on_request(library, config))
-
-
-def report_handled(handled_at: dict[int, float]) -> None:
-    """Answer each request, which is a number of events, with the time at which that many had been handled."""
-    reply("started")
-    for count in parent_requests():
-        while len(handled_at) < count:
-            time.sleep(0.05)
-        reply(max(handled_at.copy().values()))
 
 
 async def write_on_request(library: ModuleType, config: ChildConfig) -> None:

@@ -1,0 +1,100 @@
+"""Compare handlers on the database broker with the same handlers in job queues, all with their default settings.
+
+Each contender has one worker and its own PostgreSQL database. The workers start once, and take turns.
+
+- Rate: one transaction adds a backlog, and the time runs from its commit until the last handler ends. This includes
+  Pillarbox's relay. Each contender gets a backlog that takes it about ``--seconds``.
+- Latency: the time from the commit to the handler, for one event per second.
+
+The ``retries`` cases compare two Pillarbox workers. In one of them, many events of other keys wait for a retry.
+The first run installs the job queues into ``.bench/peers``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from statistics import median
+from typing import Any
+
+from bench import machine
+from bench.handlers.cases import CASES, WAITING_EVENTS
+from bench.handlers.pipeline import Pipeline, start_pipeline
+from bench.peers.contenders import install_peers
+from bench.runs import Summary
+from bench.servers import find_server, log_progress
+
+LATENCY_INTERVAL = 1.0
+WARM_UP_EVENTS = 12  # Drivers prepare a statement only after several uses.
+
+
+def add_parser(commands: Any) -> None:
+    parser: argparse.ArgumentParser = commands.add_parser("handlers", help="compare handlers with job queues")
+    parser.add_argument("case", choices=CASES)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=1.5, help="the duration of a backlog")
+    parser.add_argument("--sparse-events", type=int, default=5, help="events per round for the latency")
+    parser.add_argument("--waiting", type=int, default=WAITING_EVENTS, help="events that wait for a retry")
+    parser.set_defaults(run=run, table=format_table)
+
+
+def run(options: argparse.Namespace) -> Summary:
+    """Measure one case. Raise RuntimeError if a contender loses or repeats an event."""
+    case = CASES[options.case]
+    peers = {peer.name: install_peers()[peer.package] for peer in case.contenders if peer.is_peer}
+    with ExitStack() as stack:
+        pipelines = [stack.enter_context(start_pipeline(contender, case)) for contender in case.contenders]
+        for pipeline in pipelines:
+            pipeline.send(1)  # This waits for the worker to start.
+            if pipeline.contender.has_waiting_events:
+                pipeline.park(options.waiting)
+        if case.is_latency:
+            rounds = measure_latencies(pipelines, options.rounds, options.sparse_events)
+        else:
+            rounds = measure_rates(pipelines, options.rounds, options.seconds)
+        for pipeline in pipelines:
+            pipeline.verify(case)
+    return {
+        "bench": "handlers",
+        "case": options.case,
+        "unit": "ms" if case.is_latency else "events/s",
+        "median": {name: round(median(values), 2) for name, values in rounds.items()},
+        "rounds": rounds,
+        "peers": peers,
+        "versions": {"postgres": find_server("postgres").version},
+        "machine": machine.facts(),
+    }
+
+
+def measure_rates(pipelines: Sequence[Pipeline], rounds: int, seconds: float) -> dict[str, list[float]]:
+    """Return each contender's events per second in each round."""
+    backlogs = [(pipeline, pipeline.choose_backlog(seconds)) for pipeline in pipelines]
+    rates: dict[str, list[float]] = {pipeline.contender.name: [] for pipeline in pipelines}
+    for pipeline, count in backlogs * rounds:
+        time.sleep(0.1)  # The previous worker records its last results.
+        name = pipeline.contender.name
+        rates[name].append(round(count / pipeline.send(count), 1))
+        log_progress(f"{name}: {rates[name][-1]:,.0f} events/s for {count:,} events")
+    return rates
+
+
+def measure_latencies(pipelines: Sequence[Pipeline], rounds: int, events: int) -> dict[str, list[float]]:
+    """Return each contender's median milliseconds in each round."""
+    for pipeline in [*pipelines] * WARM_UP_EVENTS:
+        pipeline.send(1)
+    samples: dict[str, list[float]] = {pipeline.contender.name: [] for pipeline in pipelines}
+    for pipeline in [*pipelines] * rounds * events:
+        # The pauses vary in length, so that the events do not stay in step with a worker's polling.
+        time.sleep(LATENCY_INTERVAL / len(pipelines) * random.uniform(0.7, 1.0))
+        samples[pipeline.contender.name].append(pipeline.send(1) * 1000)
+    return {
+        name: [round(median(values[start : start + events]), 2) for start in range(0, len(values), events)]
+        for name, values in samples.items()
+    }
+
+
+def format_table(summary: Summary) -> str:
+    return "\n".join(f"{name:24} {value:>8,.1f} {summary['unit']}" for name, value in summary["median"].items())

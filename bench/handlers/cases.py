@@ -1,0 +1,56 @@
+"""The handlers that are measured, and the libraries that run each of them."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from bench.handlers import Insert
+
+WAITING_EVENTS = 10_000
+
+
+class Contender(NamedTuple):
+    """A library's worker. With ``has_waiting_events``, events of other keys wait for a retry while it is measured."""
+
+    name: str
+    package: str
+    is_async: bool
+    has_waiting_events: bool = False
+
+    @property
+    def is_peer(self) -> bool:
+        return self.package != "pillarbox"
+
+
+SYNC = Contender("Pillarbox, sync", "pillarbox", is_async=False)
+ASYNC = Contender("Pillarbox, async", "pillarbox", is_async=True)
+PGQUEUER = Contender("PgQueuer", "pgqueuer", is_async=True)
+CELERY = Contender("Celery", "celery", is_async=False)
+PROCRASTINATE = Contender("Procrastinate", "procrastinate", is_async=False)
+NONE_WAITING = "No event waits"
+MANY_WAITING = "Events wait for a retry"
+
+
+class Case(NamedTuple):
+    """The work of a handler (see `Worker`). The figure is events per second, or milliseconds with ``is_latency``."""
+
+    contenders: tuple[Contender, ...]
+    waits: bool = False
+    insert: Insert | None = None
+    is_latency: bool = False
+
+
+def _with_and_without_retries(contender: Contender) -> tuple[Contender, ...]:
+    return contender._replace(name=NONE_WAITING), contender._replace(name=MANY_WAITING, has_waiting_events=True)
+
+
+CASES = {
+    "latency": Case((SYNC, ASYNC, PGQUEUER), is_latency=True),
+    "empty": Case((SYNC, ASYNC, PGQUEUER)),
+    "wait": Case((SYNC, ASYNC, PGQUEUER, CELERY, PROCRASTINATE), waits=True),
+    "session": Case((SYNC, ASYNC, PGQUEUER), insert="session"),
+    "connection": Case((SYNC, ASYNC, PGQUEUER), insert="connection"),
+    "wait-session": Case((SYNC, ASYNC, PGQUEUER), waits=True, insert="session"),
+    "retries-session": Case(_with_and_without_retries(SYNC), insert="session"),
+    "retries-empty": Case(_with_and_without_retries(ASYNC)),
+}

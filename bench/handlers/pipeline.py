@@ -1,0 +1,109 @@
+"""Start a contender's writer and worker, and time the events that pass through them."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+
+import psycopg
+from redis import Redis
+from sqlalchemy import make_url
+
+from bench.handlers import RECORD, Worker
+from bench.handlers.cases import CELERY, Case, Contender
+from bench.peers.contenders import PEER_PYTHON
+from bench.processes.child import Child, start_child
+from bench.servers import find_server, fresh_database
+from tests.servers import unique
+
+TIMEOUT = 120.0
+MIN_BACKLOG = 8
+
+
+@dataclass(slots=True)
+class Pipeline:
+    """The running writer and worker of one contender. ``database`` is a libpq URL."""
+
+    contender: Contender
+    writer: Child
+    database: str
+    log: Path
+    written: int = 0
+
+    def send(self, count: int) -> float:
+        """Commit events in one transaction, and return the seconds from the commit until the last handler ended."""
+        first, self.written = self.written, self.written + count
+        ((began_at, committed_at),) = self.writer.request((first, count, count, 0), TIMEOUT)
+        self._wait_until(lambda: self.log.stat().st_size >= self.written * RECORD.size, interval=0.02)
+        ended_at = max(at for _, at in RECORD.iter_unpack(self.log.read_bytes()[first * RECORD.size :]))
+        # Celery has no transaction, so its worker starts with the first message.
+        return float(ended_at - (began_at if self.contender == CELERY else committed_at))
+
+    def choose_backlog(self, seconds: float) -> int:
+        """Warm up the worker, and return the number of events that it handles in about ``seconds``."""
+        count = MIN_BACKLOG
+        while (elapsed := self.send(count)) < seconds / 3:
+            count = int(count * min(8.0, seconds / 2 / max(elapsed, 0.001)))
+        return max(MIN_BACKLOG, int(count * seconds / elapsed))
+
+    def park(self, count: int) -> None:
+        """Add events that fail, each with its own key, and wait until all of them wait for a retry."""
+        self.writer.request((-count, count, count, 0), TIMEOUT)
+        query = "SELECT count(*) FROM inbox_parked WHERE state = 'RETRY'"
+        self._wait_until(lambda: self._query(query) == (count,), interval=0.2)
+
+    def verify(self, case: Case) -> None:
+        """Raise RuntimeError unless each event was handled once, and its row was committed."""
+        numbers = sorted(number for number, _ in RECORD.iter_unpack(self.log.read_bytes()))
+        if numbers != list(range(self.written)):
+            raise RuntimeError(f"{self.contender.name} ran {len(numbers)} handlers for {self.written} events")
+        rows = (self.written if case.insert else 0,) * 2
+        self._wait_until(lambda: self._query("SELECT count(*), count(DISTINCT number) FROM effect") == rows, 0.1)
+
+    def _query(self, query: str) -> object:
+        with psycopg.connect(self.database) as connection:
+            return connection.execute(query).fetchone()
+
+    def _wait_until(self, condition: Callable[[], bool], interval: float) -> None:
+        deadline = time.monotonic() + TIMEOUT
+        while not condition():
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"{self.contender.name} did not finish its events within {TIMEOUT:g} s")
+            time.sleep(interval)
+
+
+@contextmanager
+def start_pipeline(contender: Contender, case: Case) -> Iterator[Pipeline]:
+    """Yield a pipeline with a new database. Its worker may still be starting."""
+    with ExitStack() as stack:
+        url, queue = stack.enter_context(fresh_database("postgres")), unique("handlers")
+        libpq_url = make_url(url).set(drivername="postgresql").render_as_string(hide_password=False)
+        with psycopg.connect(libpq_url) as connection:
+            connection.execute("CREATE TABLE effect (number bigint)")
+        if contender == CELERY:
+            url = find_server("redis").url
+            stack.callback(_delete_keys, url, prefix=queue)
+        elif contender.is_peer:
+            url = libpq_url
+        log = stack.enter_context(NamedTemporaryFile(prefix="pillarbox-bench-")).name
+        has_failures = any(other.has_waiting_events for other in case.contenders)
+        settings = Worker(url, queue, log, contender.is_async, case.waits, case.insert, has_failures)
+        module = f"bench.handlers.with_{contender.package}"
+        config = {"module": module, "is_peer": contender.is_peer, "database": url, "queue": queue}
+        python = str(PEER_PYTHON) if contender.is_peer else sys.executable
+        writer = stack.enter_context(start_child("peer", config, python=python))
+        worker = stack.enter_context(start_child("peer", config | {"worker": settings}, python=python))
+        if contender == CELERY:
+            stack.callback(worker.terminate)  # Killing the worker would leave its child processes running.
+        yield Pipeline(contender, writer, libpq_url, Path(log))
+
+
+def _delete_keys(url: str, prefix: str) -> None:
+    with Redis.from_url(url, socket_timeout=TIMEOUT) as client:
+        for key in client.scan_iter(f"{prefix}*"):
+            client.delete(key)
