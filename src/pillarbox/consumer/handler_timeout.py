@@ -1,16 +1,14 @@
 """Interrupt handlers that exceed their timeout, and log their stack.
 
-Python can interrupt a thread between two bytecodes, and a database can cancel a running statement. In the main thread,
-a signal also ends a blocking system call, such as ``time.sleep`` or a socket read without a timeout. Nothing can end
-such a call in another thread. Until it returns, the handler's transaction stays open, its inbox record blocks
-duplicates of the event, and the timeout is logged again.
+Python can interrupt a thread between two bytecodes, and a database can cancel a running statement. Nothing can end a
+blocking system call in a worker's thread, such as ``time.sleep`` or a socket read without a timeout. Until it returns,
+the handler's transaction stays open, its inbox record blocks duplicates of the event, and the timeout is logged again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ctypes
-import signal
 import sys
 import threading
 import time
@@ -30,10 +28,6 @@ _log = get_logger("pillarbox.consumer")
 MIN_REPORT_INTERVAL_SECONDS: Final = 10.0
 """The minimum time between two log entries about the same handler call."""
 
-WAKE_SIGNAL: Final[int | None] = getattr(signal, "SIGURG", None)
-"""Ends a blocking system call in the main thread while ``Consumer.run()`` handles signals. At other times, processes
-ignore this signal. Windows does not have it."""
-
 _CANCEL_TIMEOUT_SECONDS: Final = 5.0
 _NO_STACK: Final = "(the handler has finished)"
 
@@ -43,7 +37,7 @@ class HandlerInterrupted(BaseException):
 
 
 class ShutdownInterrupted(BaseException):
-    """A handler exceeded the shutdown timeout. Its transaction is rolled back, and the broker redelivers the event.
+    """A handler exceeded the shutdown timeout. Its transaction is rolled back, and the event runs again later.
 
     Like KeyboardInterrupt, this is not an Exception, so that ``except Exception`` in a handler does not catch it.
     """
@@ -75,8 +69,6 @@ class ThreadInterrupter:
     def interrupt(self) -> None:
         raise_in_thread(self._thread_id, HandlerInterrupted)
         self._cancel_statement()
-        if WAKE_SIGNAL is not None and self._thread_id == threading.main_thread().ident:
-            signal.pthread_kill(self._thread_id, WAKE_SIGNAL)  # the pending exception is raised in the signal handler
 
     def cancel_pending(self) -> None:
         raise_in_thread(self._thread_id, None)
@@ -129,7 +121,7 @@ class _HandlerCall:
         self.name = name
         self.deadline = None if timeout is None else time.monotonic() + timeout
         self.interrupter = interrupter
-        self.reported = False
+        self.timed_out_at: float | None = None
         self._error: BaseException | None = None
         self._lock = threading.Lock()
         self._running = True
@@ -200,6 +192,11 @@ class HandlerWatchdog:
         if interruption is not None:
             raise interruption
 
+    def seconds_overdue(self) -> float:
+        """Return the longest time for which a handler has kept running after its timeout. Any thread may call this."""
+        now = time.monotonic()
+        return max((now - call.timed_out_at for call in list(self._calls.values()) if call.timed_out_at), default=0.0)
+
     def interrupt_all(self) -> None:
         """Interrupt every running handler, because the shutdown timeout has expired."""
         for call in list(self._calls.values()):
@@ -214,7 +211,8 @@ class HandlerWatchdog:
                     self._report_and_interrupt(call, timeout)
 
     def _report_and_interrupt(self, call: _HandlerCall, timeout: float) -> None:
-        already_reported, call.reported = call.reported, True
+        already_reported = call.timed_out_at is not None
+        call.timed_out_at = call.timed_out_at or time.monotonic()
         status = "was interrupted but is still running" if already_reported else "timed out and is being interrupted"
         stack = call.interrupter.format_stack()
         _log.error("consumer %s: the handler %s %s:\n%s", self._consumer, call.name, status, stack)

@@ -20,11 +20,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from functools import partial
 from typing import Final, Protocol
 
 from pillarbox import faultpoints
 from pillarbox.brokers.consuming import IncomingMessage, Source
-from pillarbox.consumer.claiming import HoldClaimer, LeaseRenewer
+from pillarbox.consumer.claiming import HoldClaimer, HoldWatch, LeaseRenewer
 from pillarbox.consumer.database_outage import DatabaseOutage
 from pillarbox.consumer.failure_handling import Crashed, NotAttempted
 from pillarbox.consumer.handler_timeout import HandlerWatchdog, ShutdownInterrupted
@@ -85,6 +86,7 @@ class LoopRuntime(Protocol):
     stop_flag: Flag
     pause_flag: Flag
     outage: OutageTracker
+    hold_watch: HoldWatch
 
 
 class ConsumerLoop:
@@ -134,11 +136,13 @@ class ConsumerLoop:
             mode_of=handlers.mode_of,
         )
         self._database_outage = outage = DatabaseOutage(name, monotonic, policy.rng)
-        processor = Processor(name, handlers, policy, queue, runtime.instruments, outage, monotonic)
+        processor = Processor(name, handlers, policy, queue, runtime.instruments, outage, monotonic, settings.lease)
         self._poison_detector = PoisonDetector(
             name, processor.process, monotonic, crash_loop=crash_loop, holds_key=policy.on_failure == "hold"
         )
-        self._claimer = HoldClaimer(claimant, settings, policy, handlers, queue, outage, processor.unknown_types)
+        self._claimer = HoldClaimer(
+            claimant, settings, policy, handlers, queue, outage, processor.unknown_types, runtime.hold_watch
+        )
         self._parking_worker = ParkingWorker(claimant, self._claimer, settings, handlers, queue, outage)
         self._renewer = LeaseRenewer(claimant, queue, monotonic, workers.with_independent_connection)
         self._watchdog = HandlerWatchdog(name, settings.handler_timeout, lambda: queue.increment("timeouts"))
@@ -163,6 +167,9 @@ class ConsumerLoop:
                         self._queue.raise_worker_error()
                         self._use_broker()
                     self._finish_running_handlers()
+                except ShutdownInterrupted:
+                    self._watchdog.interrupt_all()
+                    raise
                 finally:
                     self._workers.stop()
                     self._acknowledge_all()
@@ -200,13 +207,14 @@ class ConsumerLoop:
         elif not messages:
             messages = self._poll(source, queue.seconds_until_due(timeout), free_slots)
         queue.put(messages, claim_first=self._poison_detector.must_claim(messages))
+        # The new messages must be queued by now. Otherwise they would overtake the revoked messages of their keys.
+        if self._polled_at - self._revocations_checked_at >= REVOCATION_CHECK_SECONDS:
+            self._revocations_checked_at = self._polled_at
+            queue.remove_revoked(source.owns)
 
     def _poll(self, source: Source, timeout: float, limit: int) -> list[IncomingMessage]:
         messages = source.poll(timeout, limit)
         self._polled_at = self._monotonic()
-        if self._polled_at - self._revocations_checked_at >= REVOCATION_CHECK_SECONDS:
-            self._revocations_checked_at = self._polled_at
-            self._queue.remove_revoked(source.owns)
         return messages
 
     def _keep_alive(self) -> None:
@@ -281,19 +289,19 @@ class ConsumerLoop:
         """Wait for the handlers in progress. Raise ShutdownInterrupted if they exceed the shutdown timeout."""
         self._queue.close()
         deadline = self._monotonic() + self._shutdown_timeout
-        try:
-            while self._queue.in_progress:
-                self._queue.raise_worker_error()
-                if self._monotonic() >= deadline:
-                    message = f"A handler of the consumer {self._name!r} exceeded the shutdown timeout."
-                    raise ShutdownInterrupted(message)
-                self._queue.wait_for_workers(BUSY_POLL_SECONDS)
-                self._acknowledge_if_due()
-                self._keep_alive()
-        except ShutdownInterrupted:
-            self._watchdog.interrupt_all()
-            raise
+        while self._queue.in_progress:
+            self._queue.raise_worker_error()
+            if self._monotonic() >= deadline:
+                raise ShutdownInterrupted(f"A handler of the consumer {self._name!r} exceeded the shutdown timeout.")
+            self._queue.wait_for_workers(BUSY_POLL_SECONDS)
+            self._acknowledge_if_due()
+            self._keep_alive()
         self._queue.raise_worker_error()
+
+    def is_idle(self) -> bool:
+        """Return whether no fetched or parked event is due. This is safe to call from any thread."""
+        has_work = partial(InboxConnection.read, work=self._claimer.has_work)
+        return self._queue.is_empty and not self._workers.with_independent_connection(has_work) and self._queue.is_empty
 
     def state(self) -> LoopState:
         """Return a snapshot for health checks. This is safe to call from any thread."""
@@ -304,4 +312,5 @@ class ConsumerLoop:
             self._queue.find_problem(),
             self._claimer.problem,
         ]
-        return LoopState(self._monotonic() - self._polled_at, errors, self._queue.buffered(), self._queue.running())
+        buffered, running, overdue = self._queue.buffered(), self._queue.running(), self._watchdog.seconds_overdue()
+        return LoopState(self._monotonic() - self._polled_at, errors, buffered, running, overdue)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from types import MappingProxyType
@@ -19,8 +19,7 @@ from pillarbox.consumer.handlers import DecodedEvent
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.inbox_transaction import BatchResult, DatabaseFailure, Failed, apply_events
 from pillarbox.db.credentials import Database
-from pillarbox.db.engines import Timeouts, relay_engine
-from pillarbox.db.transactions import Transactions
+from pillarbox.db.sharing import shared_pool
 from pillarbox.errors import DatabaseBusyError, PillarboxError
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import OCCURRED_AT
@@ -29,7 +28,7 @@ from pillarbox.relay.health import Health
 from pillarbox.telemetry.metrics import ConsumerCollector
 from pillarbox.telemetry.server import ListenAddress, consumer_routes, serve
 
-# How long the consumer may go without polling the broker before it is reported as not ready or not live.
+# How long the consumer's loop, or a handler that has timed out, may be stuck before it is not ready or not live.
 NOT_READY_AFTER_SECONDS: Final = 60.0
 NOT_LIVE_AFTER_SECONDS: Final = 300.0
 
@@ -137,31 +136,33 @@ class LoopState(NamedTuple):
         errors: The current errors of the database, the broker and the schema registry. Empty strings are ignored.
         buffered: The messages that are fetched but not finished.
         running: The messages that are in a handler. The key is different for each attempt.
+        seconds_overdue: The longest time for which a handler has kept running although it was interrupted.
     """
 
     seconds_since_poll: float | None
     errors: Sequence[str]
     buffered: Sequence[IncomingMessage] = ()
     running: Mapping[object, IncomingMessage] = MappingProxyType({})
+    seconds_overdue: float = 0.0
 
 
-def evaluate_health(
-    state: LoopState, now: datetime, *, running: bool, paused: bool, handler_timeout: float | None
-) -> Health:
+def evaluate_health(state: LoopState, now: datetime, *, running: bool, paused: bool) -> Health:
     """Return liveness and readiness. An outage affects only readiness, and a pause affects neither.
 
-    >>> evaluate_health(LoopState(301.0, []), datetime.now(), running=True, paused=False, handler_timeout=None)[:3]
+    >>> evaluate_health(LoopState(301.0, []), datetime.now(), running=True, paused=False)[:3]
     (False, False, ('the consumer has not polled for 301 s',))
     """
-    seconds_since_poll, max_handler_seconds = state.seconds_since_poll or 0.0, 2 * (handler_timeout or 0.0)
+    seconds_since_poll = state.seconds_since_poll or 0.0
     problems = [error for error in state.errors if error]
     if not running:
         problems = ["the consumer is not running"]
     elif state.seconds_since_poll is None and not problems:
         problems = ["the consumer is starting"]
-    elif seconds_since_poll > max(NOT_READY_AFTER_SECONDS, max_handler_seconds):
+    elif seconds_since_poll > NOT_READY_AFTER_SECONDS:
         problems.append(f"the consumer has not polled for {seconds_since_poll:.0f} s")
-    live = running and seconds_since_poll <= max(NOT_LIVE_AFTER_SECONDS, max_handler_seconds)
+    if state.seconds_overdue > NOT_READY_AFTER_SECONDS:
+        problems.append(f"a handler is still running {state.seconds_overdue:.0f} s after it was interrupted")
+    live = running and max(seconds_since_poll, state.seconds_overdue) <= NOT_LIVE_AFTER_SECONDS
     lag = max([0.0, *(event_age(incoming, now) for incoming in state.buffered)])
     details = {"paused": paused, "buffered": len(state.buffered), "lag_seconds": lag}
     return Health(live, not problems, tuple(problems), details)
@@ -218,13 +219,14 @@ def monitor_consumer(runtime: MonitoredRuntime) -> Iterator[ConsumerCollector]:
 class _DatabaseProbe:
     """Counts the effects in doubt, which are handlers' calls to other systems whose outcome is unknown.
 
-    The query runs on a separate connection. It also detects a database outage while no events arrive.
+    The query runs on the process's shared pool. It also detects a database outage while no events arrive.
     """
 
     def __init__(self, runtime: MonitoredRuntime) -> None:
         self.stopped = threading.Event()
         self._runtime = runtime
-        self._engine = relay_engine(runtime.database_for_probe(), pool_size=1, timeouts=Timeouts(lock=1))
+        self._stack = ExitStack()
+        self._pool = self._stack.enter_context(shared_pool(runtime.database_for_probe()))
         self._effects_in_doubt: int | None = None
         self._problems: tuple[str, ...] = ()
 
@@ -235,17 +237,16 @@ class _DatabaseProbe:
         return Health(live, ready and not probe_problems, problems or probe_problems, details)
 
     def run(self) -> None:
-        transactions = Transactions(self._engine, tries=2)
         while not self.stopped.is_set():
             try:
-                self._effects_in_doubt, self._problems = transactions.read(self._count_effects_in_doubt), ()
+                self._effects_in_doubt, self._problems = self._pool.run_periodic(self._count_effects_in_doubt), ()
             except DatabaseBusyError:
                 self._effects_in_doubt, self._problems = None, ()
             except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything; /ready reports it
                 problem = str(error) if isinstance(error, PillarboxError) else f"cannot connect: {type(error).__name__}"
                 self._effects_in_doubt, self._problems = None, (problem,)
             self.stopped.wait(PROBE_INTERVAL_SECONDS)
-        self._engine.dispose()
+        self._stack.close()
 
     def _count_effects_in_doubt(self, connection: Connection) -> int:
         effects = in_doubt(

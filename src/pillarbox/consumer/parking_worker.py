@@ -38,7 +38,7 @@ from pillarbox.logs import get_logger
 _log = get_logger("pillarbox.consumer")
 
 _CALLBACK_TRIES: Final = 3
-"""How often a dead letter is written together with its callback, if the database fails each time."""
+"""How many times to try storing a dead letter together with its callback, if the database keeps failing."""
 
 _ERASER: Final = Operator("pillarbox", "The event was erased while the consumer was handling it.")
 
@@ -156,7 +156,7 @@ class ParkingWorker:
             self._outage.record_success()
             self._count(plan, result, failed_ids)
             claimed = {write: event for write, event in plan.claims.items() if event.event_id in result.first}
-            claims = {write: Claim(event.key_hash, started_at) for write, event in claimed.items() if write.wants_claim}
+            claims = {write: Claim(event.key_hash, started_at) for write, event in claimed.items()}
             self._queue.complete_writes(writes, claims)
 
     def _plan(self, writes: Sequence[Write]) -> _Plan:
@@ -247,9 +247,10 @@ class ParkingWorker:
     def _count(self, plan: _Plan, result: ParkResult, failed_ids: set[str]) -> None:
         """Update the statistics, log the dead letters, and schedule the next look for due holds."""
         for job, event_id, failure in plan.list_failures():
-            if event_id in failed_ids:
-                self._queue.increment("dead" if failure.delay is None else "retried")
-            if event_id in failed_ids and failure.delay is None:
+            if event_id in failed_ids and failure.delay is not None:
+                self._queue.increment("retried", failure.attempts > job.attempts)  # A wait is not a failed attempt.
+            elif event_id in failed_ids:
+                self._queue.increment("dead")
                 _log.error("consumer %s: %s was dead-lettered: %s", self._name, job.incoming, failure.error)
         self._queue.increment("applied", sum(len(release.unrecorded) for _, release in plan.releases))
 

@@ -2,8 +2,8 @@
 
 * The *polling thread* talks to the broker. It adds each fetched message as a *job*, and acknowledges finished messages.
 * *Workers* take jobs, run their handlers, and record the outcomes with `WorkQueue.settle`.
-* The *parking worker* (``parking_worker.py``) stores the outcomes that are not complete until they are in the
-  database, and adds the parked events that it has claimed as jobs.
+* The *parking worker* (``parking_worker.py``) writes outcomes such as failures to the database. It also claims
+  parked events that are due, and adds them as jobs.
 
 The queue's lock is never held while a handler runs or during network I/O.
 """
@@ -54,10 +54,10 @@ STALL_SECONDS: Final = 1.0
 """Workers count as stalled if all of them are busy and none has finished for this long."""
 
 MAX_FRACTION_FOR_SLOW_HANDLERS: Final = 0.25
-"""Events that only wait for a slow handler are parked until this fraction of the limits on parked events is used."""
+"""Events that wait behind a slow handler are parked only while parked events use less than this part of the limits."""
 
 MAX_EVENTS_FOR_OTHER_PROCESSES: Final = 1_000
-"""A process with stalled workers parks unordered events for other processes until this many events are parked."""
+"""A process with stalled workers parks unordered events, so that other processes can run them, up to this number."""
 
 
 class Write(msgspec.Struct, eq=False):
@@ -202,6 +202,8 @@ class WorkQueue:
             self._notify_polling_thread(now, was_full)
 
     def _settle(self, job: Job, step: NextStep, now: float) -> None:
+        if job.claim and job.claim.is_late and isinstance(step, WaitForDatabase | NotAttempted | Postpone):
+            step = Park()  # A claimed job skips the hold check, so only a new claim may run this event again.
         match step:
             case Finished() if job.claim is None:
                 self._finish(job)
@@ -240,7 +242,7 @@ class WorkQueue:
     # Called by the parking worker
 
     def begin_parking(self) -> float:
-        """Return how long the parking worker may sleep unless it is woken. With 0, it works and calls `end_parking`."""
+        """Return the seconds that the parking worker may sleep. After a result of 0, it must call `end_parking`."""
         with self._lock:
             now = self._clock.monotonic()
             self._parking_worker_wakes_at = due = self._parking_due(now)
@@ -264,7 +266,7 @@ class WorkQueue:
             for write in due:
                 queue, step = write.jobs[0].queue, write.step
                 holds_key = isinstance(step, Park) and (step.failure is None or step.failure.holds_key)
-                if holds_key and not (write.claim or write.wants_claim or write.errors):
+                if holds_key and not (queue.jobs[0].claim or write.wants_claim or write.errors):
                     write.jobs += self._scheduler.take_waiting(queue, STATEMENT_BYTES)
             for _ in range(self._free_claims(now) - sum(write.wants_claim for write in due)):
                 if not (jobs := self._scheduler.take(now, 1, Step.CLAIM)):
@@ -273,7 +275,7 @@ class WorkQueue:
             return due
 
     def complete_writes(self, writes: Iterable[Write], claims: dict[Write, Claim]) -> None:
-        """Finish the jobs of stored writes. The first job of a write in ``claims`` is queued to run instead."""
+        """Finish the jobs of stored writes. A first job that wanted a claim and got one is queued to run instead."""
         with self._lock:
             now = self._clock.monotonic()
             was_full = self._free_slots(now) == 0
@@ -281,6 +283,7 @@ class WorkQueue:
                 first = write.jobs[0]
                 if write.running and write.running.claim:
                     self._acknowledge(write.running)
+                    write.running.claim.is_lost = write not in claims
                     write.running.set_claim(write.running.claim)
                     write.running.claim.is_pending = False
                 if write.claim is not None:
@@ -288,7 +291,7 @@ class WorkQueue:
                     self._releasing -= 1
                     if first.parked:  # Forget the rest of the claim's events. They are read again with the next claim.
                         write.jobs += self._scheduler.take_waiting(first.queue, max_size=0)
-                if claim := claims.get(write):
+                if claim := claims.get(write) if write.wants_claim else None:
                     self._acknowledge(first)
                     first.set_claim(claim)
                     self._claims[claim.key_hash] = claim
@@ -309,6 +312,13 @@ class WorkQueue:
         """Stop all work for ``seconds``, because the database is unavailable."""
         with self._lock:
             self._database_retry_at = self._clock.monotonic() + seconds
+
+    def needs_database(self) -> bool:
+        """Return whether a job uses the database or is about to. A handler without a transaction does not."""
+        with self._lock:
+            now, steps = self._clock.monotonic(), (Step.APPLY_NEW, Step.APPLY_CLAIMED)
+            is_ready = not self._pause.is_set() and any(self._scheduler.is_ready(now, step) for step in steps)
+            return is_ready or self._slots.transactions > 0 or any(not write.problem for write in self._writes)
 
     def claim_after(self, seconds: float) -> None:
         """Make the parking worker look for due holds after ``seconds`` at the latest."""
@@ -473,7 +483,7 @@ class WorkQueue:
             self._finished.append(job.incoming)
 
     def _park_behind_slow_handlers(self, now: float) -> None:
-        """Park the events that only wait for slow handlers, if that lets other keys or other processes continue."""
+        """Park the events that wait behind slow handlers, if that lets other keys or other processes continue."""
         if self.parked_fraction >= MAX_FRACTION_FOR_SLOW_HANDLERS or self._is_writer_busy():
             return
         if now - self._progress_at > STALL_SECONDS and self.parked_events < MAX_EVENTS_FOR_OTHER_PROCESSES:
@@ -494,7 +504,8 @@ class WorkQueue:
                 ):
                     # The running event must be parked first, or it would be redelivered behind the others.
                     self._writes.append(Write(jobs, Park(), running=None if job.claim else job))
-                    job.claim = self._claims[key_hash] = job.claim or Claim(key_hash, now, is_pending=True)
+                    job.claim = job.claim or Claim(key_hash, now, is_late=True, is_pending=True)
+                    self._claims[key_hash] = job.claim
 
     def _is_writer_busy(self) -> bool:
         return self._limits.single_writer and self._slots.transactions > 0

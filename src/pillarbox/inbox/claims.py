@@ -98,10 +98,18 @@ class Claimant:
     def find_next(self, connection: Connection, limit: int, excluded: Collection[int]) -> list[tuple[int, float]]:
         """Return the hashes of the holds that are due first, each with the seconds until then (negative if overdue)."""
         dialect = dialect_of(connection)
+        dialect.prefer_indexes(connection)
         others = f" AND NOT {dialect.id_in(excluded, 'key_hash')}" if excluded else ""
         columns = f"key_hash, {dialect.seconds_since('due_at')}"
         rows = self._select_scheduled(connection, columns, f"{others} ORDER BY due_at LIMIT {limit:d}")
         return [(key_hash, -float(overdue)) for key_hash, overdue in rows]
+
+    def has_work(self, connection: Connection, min_crashes: int) -> bool:
+        """Return whether a hold is due, is claimed by this process, or has that many crashes and is due soon."""
+        dialect = dialect_of(connection)
+        now, soon = dialect.now_plus("0"), dialect.now_plus(f"{self.lease:.3f}")
+        condition = f"due_at <= {now} OR claim = ? OR (crashes >= {min_crashes:d} AND due_at <= {soon})"
+        return bool(self._select_scheduled(connection, "key_hash", f" AND ({condition}) LIMIT 1", self.token))
 
     def find_missing_handlers(self, connection: Connection) -> list[str]:
         """Return the event types and tasks for which events wait, because some process had no handler for them."""
@@ -142,12 +150,11 @@ class Claimant:
             delay = delay_of(hold._replace(crashes=hold.crashes + has_crashed))
             if delay is None:
                 continue
-            if has_crashed:
-                self._count_crash(connection, hold.key_hash)
-            if delay:
+            crashes = self._count_crash(connection, hold) if has_crashed else hold.crashes
+            if delay and crashes:
                 parking.schedule_holds(connection, self.consumer, [hold.key_hash], Schedule(delay), crashes="crashes")
             else:
-                crash_counts[hold.key_hash] = hold.crashes + has_crashed
+                crash_counts[hold.key_hash] = crashes
         heads = parking.read_first_events(connection, self.consumer, crash_counts, self._event_columns(connection))
         claimed = []
         for key_hash, row in heads.items():
@@ -161,15 +168,20 @@ class Claimant:
         parking.advance_holds(connection, self.consumer, crash_counts.keys() - claimed_hashes)
         return claimed
 
-    def _count_crash(self, connection: Connection, key_hash: int) -> None:
-        """Delete the events that the crashed process has finished, and count an attempt for the next event."""
+    def _count_crash(self, connection: Connection, hold: Hold) -> int:
+        """Delete the events that the crashed process has finished. Return the crashes of the next event."""
+        key_hash = hold.key_hash
         event_ids = [event_id for (event_id,) in self._select_events(connection, key_hash, "event_id", PAGE_SIZE + 1)]
         recorded = find_records(connection, self.consumer, event_ids)
         parking.delete_events(connection, self.consumer, [*recorded])
-        if unfinished := [event_id for event_id in event_ids if event_id not in recorded]:
+        unfinished = [event_id for event_id in event_ids if event_id not in recorded]
+        # After a crash, a claim has only one event. If that event is finished, the next one has not started.
+        crashes = 0 if not unfinished or (hold.crashes and event_ids[0] in recorded) else hold.crashes + 1
+        if crashes:
             sql = "UPDATE inbox_parked SET attempts = attempts + 1 WHERE event_id = ? AND consumer = ? AND attempts < ?"
             execute(connection, sql, unfinished[0], self.consumer, MAX_ATTEMPTS)
-        parking.schedule_holds(connection, self.consumer, [key_hash], Schedule(), crashes="crashes + 1")
+        parking.schedule_holds(connection, self.consumer, [key_hash], Schedule(), crashes=f"{crashes:d}")
+        return crashes
 
     def _read_page(self, connection: Connection, key_hash: int, page_size: int) -> list[ParkedEvent]:
         """Read the first events of a hold, up to the first one that has failed before."""
@@ -232,6 +244,17 @@ class Claimant:
                 schedule = Schedule(release.delay)
                 parking.schedule_holds(connection, self.consumer, [release.key_hash], schedule, crashes="crashes")
         return set(failures), parking.advance_holds(connection, self.consumer, used, failures)
+
+
+def have_scheduled_holds(connection: Connection, consumers: Sequence[tuple[str, Sequence[str]]]) -> list[bool]:
+    """Return for each consumer, given with its sources, whether it has a hold that is not behind a dead letter."""
+    select = f"SELECT 1 FROM inbox_hold{dialect_of(connection).force_index('inbox_hold_due')}"
+    columns = ", ".join(
+        f"EXISTS ({select} WHERE consumer = ? AND due_at IS NOT NULL AND source IN ({placeholders(sources)}))"
+        for _, sources in consumers
+    )
+    parameters = [value for name, sources in consumers for value in (name, *sources)]
+    return [*map(bool, execute(connection, f"SELECT {columns}", *parameters).one())]
 
 
 def _to_event(row: Sequence[Any]) -> ParkedEvent:

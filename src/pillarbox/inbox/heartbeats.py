@@ -11,6 +11,7 @@ from sqlalchemy import Connection, delete, insert, select, update
 
 from pillarbox.db import clock
 from pillarbox.db.inspection import has_table
+from pillarbox.db.raw_sql import execute, placeholders
 from pillarbox.db.schema import inbox_consumer, inbox_subscription
 from pillarbox.errors import SchemaMismatchError
 
@@ -37,6 +38,7 @@ class Report(msgspec.Struct, frozen=True):
         event_types: The types that have a handler.
         may_skip: Whether the failure policy can acknowledge such an event without an inbox record or a dead letter.
         uptime: The time since the process started to consume.
+        interval: The time between scheduled runs. Only the last report of a run that emptied its sources has it.
         problem: Why the process cannot consume, or an empty string. It has had a problem for `problem_seconds`.
         rate: The messages finished per second, over the last two intervals.
         retried: The failed attempts since the start. `duplicates` also counts from the start.
@@ -53,6 +55,7 @@ class Report(msgspec.Struct, frozen=True):
     may_skip: bool = False
     uptime: float = 0.0
     stopped: bool = False
+    interval: float | None = None
     paused: bool = False
     problem: str = ""
     problem_seconds: float = 0.0
@@ -93,6 +96,18 @@ def write(connection: Connection, consumer: str, instance: str, report: Report) 
         for old in connection.scalars(replaced).all():
             connection.execute(delete(inbox_consumer).where(own_rows, _columns.instance == old))
         connection.execute(insert(inbox_consumer).values(consumer=consumer, instance=instance, **values))
+
+
+def update_all(connection: Connection, rows: Sequence[tuple[str, str, Report]]) -> bool:
+    """Do what `write` does for several rows in one statement. Return False if one of them does not exist."""
+    consumers, instances, _ = zip(*rows, strict=True)
+    reports = [value for _, instance, report in rows for value in (instance, msgspec.json.encode(report).decode())]
+    sql = (
+        f"UPDATE inbox_consumer SET seen_at = {clock.now(connection)},"
+        f" report = CASE instance{' WHEN ? THEN ?' * len(rows)} END"
+        f" WHERE consumer IN ({placeholders(rows)}) AND instance IN ({placeholders(rows)})"
+    )
+    return bool(execute(connection, sql, *reports, *consumers, *instances).rowcount == len(rows))
 
 
 def read(connection: Connection, database: str = "") -> list[Heartbeat]:

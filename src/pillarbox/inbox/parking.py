@@ -17,14 +17,14 @@ see the changes of the transaction that had the lock before. Handlers never lock
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from math import inf
 from typing import Any, Final, Literal, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.db.dialects import dialect_of
+from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.raw_sql import chunked, chunked_by_weight, execute, placeholders
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_text
 from pillarbox.events.cloudevents import to_plain
@@ -53,6 +53,12 @@ def hash_key(source: str, key: str) -> int:
 def hash_event_id(event_id: str) -> int:
     """Return the ``key_hash`` of the hold for an event that holds no key. It is at least ``UNORDERED``."""
     return hash_of(event_id) | UNORDERED
+
+
+_EVENT_COLUMNS: Final = (
+    "key_hash, size, parked_at, state, attempts, failed_at, consumer, event_id, source, origin, event_type,"
+    " aggregate_type, aggregate_id, error, traceback, message_key, headers, payload"
+)
 
 
 class Failure(NamedTuple):
@@ -132,10 +138,16 @@ def park(
         for key_hash, event in first_events.items()
     }
     _insert_holds(connection, consumer, holds)
+    result = ParkResult(set(), set())
+    if dialect_of(connection) is POSTGRES and len({event.event_id for event in first_events.values()}) == len(events):
+        result = _insert_unknown_events(connection, consumer, events, ascii_only)
+        events = [event for event in events if event.event_id not in result.stored]
+        if not (first_events := {event.key_hash: event for event in events}):
+            return result
     last_positions = _read_positions(connection, consumer, first_events, "DESC")
     known_ids, erased_ids = _find_known(connection, consumer, [event.event_id for event in events])
 
-    positions, rows, result = dict(last_positions), [], ParkResult(set(), set())
+    positions, rows = dict(last_positions), []
     for event in events:
         if event.event_id not in known_ids and event.event_id not in result.stored:
             if event.key_hash not in last_positions and event is first_events[event.key_hash]:
@@ -189,7 +201,44 @@ def _find_known(connection: Connection, consumer: str, event_ids: Sequence[str])
 def _insert_events(
     connection: Connection, consumer: str, events: Sequence[tuple[NewEvent, int]], ascii_only: bool
 ) -> None:
+    for values, parameters in _format_rows(connection, consumer, events, ascii_only):
+        execute(connection, f"INSERT INTO inbox_parked (key_position, {_EVENT_COLUMNS}) VALUES {values}", *parameters)
+
+
+def _insert_unknown_events(
+    connection: Connection, consumer: str, events: Sequence[NewEvent], ascii_only: bool
+) -> ParkResult:
+    """Do the rest of `park` in one round trip on PostgreSQL, for events with distinct IDs and distinct locked holds.
+
+    This must not be the statement that locks the holds, whose snapshot would miss the commit that it has waited for.
+    """
+    result = ParkResult(set(), set())
+    columns = _EVENT_COLUMNS.replace("failed_at", "CAST(failed_at AS timestamptz)")
+    for values, parameters in _format_rows(connection, consumer, [(event, 1) for event in events], ascii_only):
+        sql = (
+            f"INSERT INTO inbox_parked (key_position, {_EVENT_COLUMNS})"
+            " SELECT step + COALESCE((SELECT MAX(key_position)"
+            f" FROM inbox_parked p WHERE p.key_hash = v.key_hash AND p.consumer = v.consumer), 0), {columns}"
+            f" FROM (VALUES {values}) AS v(step, {_EVENT_COLUMNS}) WHERE COALESCE("
+            "(SELECT 1 FROM inbox_event e WHERE e.consumer = v.consumer AND e.event_id = v.event_id),"
+            " (SELECT 1 FROM inbox_parked p WHERE p.consumer = v.consumer AND p.event_id = v.event_id),"
+            " (SELECT 1 FROM inbox_erasure e WHERE e.event_id = v.event_id LIMIT 1)) IS NULL"
+            " RETURNING event_id, key_position"
+        )
+        for event_id, position in execute(connection, sql, *parameters):
+            result.stored.add(event_id)
+            if position == 1:
+                result.first.add(event_id)
+    return result
+
+
+def _format_rows(
+    connection: Connection, consumer: str, events: Sequence[tuple[NewEvent, int]], ascii_only: bool
+) -> Iterator[tuple[str, list[object]]]:
+    """Yield the rows and the parameters for each INSERT statement. A row has a position and `_EVENT_COLUMNS`."""
     now, rows = dialect_of(connection).now, []
+    as_hex = connection.dialect.driver == "aiomysql"  # With PyMySQL 1.2, it does not accept bytes as parameters.
+    payload = "UNHEX(?)" if as_hex else "CAST(? AS bytea)" if dialect_of(connection) is POSTGRES else "?"
     for event, position in events:
         plain_headers, headers = to_plain(event.headers), json.dumps(event.headers, separators=(",", ":"))
         names = (event.origin, *map(plain_headers.get, (TYPE, AGGREGATE_TYPE, AGGREGATE_ID)))
@@ -199,17 +248,14 @@ def _insert_events(
         parameters = (
             *(consumer, event.event_id, event.source),
             *(name and _escape(sanitize_text(name), ascii_only)[:_MAX_NAME_LENGTH] for name in names),
-            *(*errors, json.dumps(event.key), headers, event.body),
+            *(*errors, json.dumps(event.key), headers, event.body.hex() if as_hex else event.body),
         )
-        values = f"({event.key_hash:d}, {position:d}, {size:d}, {now}, {outcome}, {placeholders(parameters)})"
+        values = (
+            f"({position:d}, {event.key_hash:d}, {size:d}, {now}, {outcome}, {placeholders(parameters[1:])}, {payload})"
+        )
         rows.append((values, parameters, size + sum(map(len, errors))))
     for chunk in chunked_by_weight(rows, _EVENTS_PER_INSERT, lambda row: row[2], STATEMENT_BYTES):
-        sql = (
-            "INSERT INTO inbox_parked (key_hash, key_position, size, parked_at, state, attempts, failed_at, consumer,"
-            " event_id, source, origin, event_type, aggregate_type, aggregate_id, error, traceback, message_key,"
-            f" headers, payload) VALUES {', '.join(values for values, _, _ in chunk)}"
-        )
-        execute(connection, sql, *(value for _, parameters, _ in chunk for value in parameters))
+        yield ", ".join(values for values, _, _ in chunk), [value for _, parameters, _ in chunk for value in parameters]
 
 
 def record_failure(
@@ -220,8 +266,8 @@ def record_failure(
     An event that no longer holds its key moves to a hold of its own. The caller must then advance the old hold.
     """
     new_hash = key_hash if failure.holds_key else hash_event_id(event_id)
-    found = execute(connection, f"SELECT source FROM inbox_parked WHERE {_ONE_EVENT} LIMIT 1", event_id, consumer)
-    if (source := found.scalar()) is None:
+    rows = execute(connection, f"SELECT source FROM inbox_parked WHERE {_ONE_EVENT} LIMIT 1", event_id, consumer)
+    if (source := rows.scalar()) is None:
         return False
     if new_hash != key_hash:
         _insert_holds(connection, consumer, {new_hash: (source, Schedule.after(failure))})
