@@ -132,7 +132,7 @@ class Claimant:
             f"SELECT {columns} FROM inbox_hold{dialect_of(connection).force_index('inbox_hold_due')}"
             f" WHERE consumer = ? AND due_at IS NOT NULL AND source IN ({placeholders(self.sources)}){rest}"
         )
-        return execute(connection, sql, self.consumer, *self.sources, *parameters).all()
+        return list(execute(connection, sql, self.consumer, *self.sources, *parameters).all())
 
     def claim(
         self, connection: Connection, hashes: Collection[int], delay_of: Callable[[Hold], float | None], page_size: int
@@ -199,7 +199,7 @@ class Claimant:
             f"SELECT {columns} FROM inbox_parked AS p{dialect_of(connection).force_index()}"
             f" WHERE key_hash = {key_hash:d} AND consumer = ? ORDER BY key_position LIMIT {limit:d}"
         )
-        return execute(connection, sql, self.consumer).all()
+        return list(execute(connection, sql, self.consumer).all())
 
     @staticmethod
     def _event_columns(connection: Connection) -> str:
