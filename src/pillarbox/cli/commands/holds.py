@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from pillarbox.db.transactions import Transactions
     from pillarbox.ops.holds import HeldPage
 
-app = group("List, retry or release events that wait behind a failed event.")
+app = group("List, retry or release blocked events.")
 
 _KEY_HELP = "The ordering key. For an event without a key, use its event ID."
 
