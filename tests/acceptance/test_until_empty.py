@@ -57,7 +57,7 @@ def test_a_parked_event_is_left_until_it_is_due(cli: Cli, shop: Shop) -> None:
 def test_a_new_dead_letter_gives_exit_code_1(cli: Cli, shop: Shop) -> None:
     shop.add_events(1)
     result = cli.run("run", "--until-empty", env=ENV | {"FAULT": "[][0]"})
-    assert result.assert_stderr("1 new dead letter").code == 1
+    assert (result.code, "1 new dead letter" in result.err) == (1, True), result.err
 
 
 def test_an_unavailable_broker_does_not_look_empty(cli: Cli, shop: Shop) -> None:
