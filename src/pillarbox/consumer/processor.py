@@ -88,6 +88,7 @@ class Processor:
         instruments: Instruments,
         outage: DatabaseOutage,
         monotonic: Callable[[], float],
+        lease: float,
     ) -> None:
         self.unknown_types: dict[str, float] = {}
         self._name = name
@@ -97,6 +98,7 @@ class Processor:
         self._instruments = instruments
         self._outage = outage
         self._monotonic = monotonic
+        self._lease = lease
 
     def process(self, jobs: Sequence[Job], inbox: InboxConnection) -> list[JobOutcome]:
         """Return the next step for each job, in order. Interrupts such as KeyboardInterrupt roll back and propagate."""
@@ -127,9 +129,10 @@ class Processor:
             event = decode_message(job.incoming, self._handlers, job.attempts + 1)
         except MalformedMessageError as error:
             failure = Failure(format_reason(error), job.attempts + 1, None, holds_key=False)
-            return self._skip_or_raise(job, self._policy.on_malformed, error) or Park(failure)
+            return _FINISHED if self._skip_or_raise(job, self._policy.on_malformed, error) else Park(failure)
         except NewerSchemaVersionError as error:
-            return self._skip_or_raise(job, self._policy.on_newer_version, error) or self._park_failed(job, error)
+            is_skipped = self._skip_or_raise(job, self._policy.on_newer_version, error)
+            return _FINISHED if is_skipped else self._park_failed(job, error)
         except (SchemaRegistryUnavailableError, MissingDependencyError) as error:
             job.waits += 1
             return Postpone(retry.OUTAGE_RETRY.delay(job.waits, self._policy.rng()), str(error))
@@ -140,19 +143,21 @@ class Processor:
         if isinstance(event, Unhandled):
             unknown = UnknownEventTypeError(f"The consumer {self._name!r} has no handler for {event.event_type!r}.")
             return self._wait_for_handler(job, event.event_type, unknown)
-        if job.claim is None:
+        if job.claim is None or job.claim.is_pending:
             own_hash, ordering_key = hash_event_id(event.event_id), job.queue.ordering_key
             event.hold_hashes = (own_hash, hash_key(*ordering_key) if ordering_key else own_hash)
+        elif job.claim.is_lost or (not job.atomic and self._monotonic() - job.claim.renewed_at >= self._lease):
+            return Park()  # Release the claim unused. Another process may be running this event, or an earlier one.
         return event
 
-    def _skip_or_raise(self, job: Job, action: str, error: PillarboxError) -> Finished | None:
+    def _skip_or_raise(self, job: Job, action: str, error: PillarboxError) -> bool:
         if action == "raise":
             raise error
         if action != "skip":
-            return None
+            return False
         self._queue.increment("skipped")
         _log.warning("consumer %s: skipped %s: %s", self._name, job.incoming, error)
-        return _FINISHED
+        return True
 
     def _wait_for_handler(self, job: Job, name: str, error: UnknownEventTypeError) -> NextStep:
         """Choose the next step for an unknown event type or task. A rolling deployment may be about to add it."""
