@@ -20,9 +20,10 @@ from pillarbox.consumer.decoding import Received
 from pillarbox.consumer.failure_handling import Succeeded
 from pillarbox.consumer.handlers import DecodedEvent, Handler
 from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.db.dialects import MYSQL
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.errors import HandlerEndedTransactionError, HandlerTimeoutError
-from pillarbox.inbox.deduplication_sql import delete_record, insert_records_nowait, record_exists
+from pillarbox.inbox.deduplication_sql import delete_record, insert_records, insert_records_nowait, record_exists
 from pillarbox.inbox.parking import find_holds
 
 T = TypeVar("T")
@@ -143,6 +144,9 @@ def _insert_records(
             return new_ids, set()
         holds = find_holds(session.connection(), consumer, hashes)
     event_ids = [event.event_id for event in events if holds.isdisjoint(event.hold_hashes)]
+    if inbox.dialect is MYSQL and not inbox.reads_committed:
+        # The subqueries of the NOWAIT statement would lock gaps, and block all other keys until the handler ends.
+        return insert_records(session.connection(), consumer, event_ids), holds
     return insert(event_ids) if event_ids else set(), holds
 
 
