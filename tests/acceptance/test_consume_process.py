@@ -56,7 +56,8 @@ def test_handler_that_exceeds_the_shutdown_timeout_is_rolled_back_with_exit_code
 def test_thread_started_by_a_handler_does_not_keep_the_process_alive(cli: Cli, shop: Shop) -> None:
     write_consumer_module(cli, shop)
     text = (cli.folder / "stock.py").read_text(encoding="utf-8")
-    text += "    import threading\n    threading.Thread(target=time.sleep, args=(600,), name='left').start()\n"
+    text += "    import threading\n"
+    text += "    threading.Thread(target=time.sleep, args=(600,), name='left', daemon=False).start()\n"
     text += "import pillarbox.cli.commands.consume as command\ncommand._THREAD_WAIT_SECONDS = 0.2\n"
     (cli.folder / "stock.py").write_text(text, encoding="utf-8")
     shop.add_events(1)

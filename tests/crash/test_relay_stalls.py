@@ -85,7 +85,7 @@ def test_relay_that_resumes_after_its_lease_expired_is_fenced_and_rejoins(
         (taken_over,) = harness.rows("SELECT MAX(id), MAX(sent_at) FROM outbox_receipt")
         wait_until(lambda: harness.sent() > taken_over[0] / 2)
         a.process.send_signal(signal.SIGCONT)
-        a.wait_for("was lost: this relay had token")
+        a.wait_for("belong to another relay now")
         wait_until(lambda: history.shares("a", "b", "c"), 60, "joining again")
         load.stop()
         wait_until(lambda: harness.waiting() == 0, 30, "an empty outbox")
@@ -97,7 +97,12 @@ def test_relay_that_resumes_after_its_lease_expired_is_fenced_and_rejoins(
     assert all(len(owners) == 1 for owners in history.owners.values()), history.owners
     assert reports[0]["partitions_lost"] == len(before)
     assert [report["dead"] for report in reports] == [0, 0, 0]
-    assert _logged_losses(a.err) == {number: (token, token + 1) for number, token in before.items()}
+    # The other relays release a share as soon as they see "a" again, which can be before "a" has looked up the owners.
+    lines = re.findall(r"partitions ([\d, ]+) no longer have an owner", a.err)
+    released = {int(number) for line in lines for number in line.split(", ")}
+    assert _logged_losses(a.err) == {
+        number: (before[number], before[number] + 1) for number in before.keys() - released
+    }
     assert _settled_by_a_stale_owner(harness, before, taken_over[1]) == []
 
 

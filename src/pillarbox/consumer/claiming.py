@@ -99,6 +99,7 @@ class HoldClaimer:
         self._awaited_handlers: list[str] = []  # the types that other processes have parked and this one handles
         self._skipped_until: dict[int, float] = {}  # the due holds that could not be claimed, such as locked ones
         self._missed: set[int] = set()  # the due holds that the previous round could not claim
+        self._scheduled_in_future: list[int] = []
         self._has_suspect = False
 
     def claim_due_holds(self, inbox: InboxConnection, limit: int) -> None:
@@ -118,6 +119,9 @@ class HoldClaimer:
                 inbox.write(lambda connection: execute(connection, "UPDATE inbox_hold SET crashes = 0 WHERE 1 = 0"))
             excluded = own_claims.keys() | self._skipped_until.keys()
             hashes, next_due = inbox.read(partial(self._find_due, limit=limit, excluded=excluded))
+            if self._scheduled_in_future:
+                inbox.write(partial(self._claimant.correct_schedules, hashes=self._scheduled_in_future))
+                self._scheduled_in_future = []
             # Without a transaction, each event must be recorded before the next one starts, which ends the claim.
             page_size = PAGE_SIZE if self._handlers.all_atomic else 1
             claim = partial(self._claimant.claim, hashes=hashes, delay_of=self._choose_delay, page_size=page_size)
@@ -145,24 +149,25 @@ class HoldClaimer:
 
     def _find_due(self, connection: Connection, limit: int, excluded: Collection[int]) -> tuple[list[int], float]:
         """Return up to ``limit`` holds to claim, and the seconds until another one is due."""
-        hashes = self._review(connection)
+        self._review(connection)
+        hashes = []
         if self._awaited_handlers:
-            hashes += self._claimant.find_waiting_for(connection, self._awaited_handlers, limit + 1)
+            hashes = self._claimant.find_waiting_for(connection, self._awaited_handlers, limit + 1)
         upcoming = [(key_hash, 0.0) for key_hash in hashes if key_hash not in excluded]
         upcoming += self._claimant.find_next(connection, limit + 1, excluded)
         due = [key_hash for key_hash, seconds in upcoming[:limit] if seconds <= 0]
         return due, max(0.0, upcoming[len(due)][1]) if len(upcoming) > len(due) else inf
 
-    def _review(self, connection: Connection) -> list[int]:
-        """Run the queries that are too expensive for every poll. Return the claims whose lease is invalid."""
+    def _review(self, connection: Connection) -> None:
+        """Run the queries that are too expensive for every poll."""
         now = self._monotonic()
         if now - self._reviewed_at < (POLL_SECONDS if self.problem else REVIEW_SECONDS):
-            return []
+            return
         self._reviewed_at, self._usage = now, read_usage(connection, self._claimant.consumer)
         self._check_limits()
         names = self._claimant.find_missing_handlers(connection) if self._usage.events else []
         self._awaited_handlers = [name for name in names if self._handlers.can_handle(name)]
-        return self._claimant.find_future_leases(connection) if self._usage.events else []
+        self._scheduled_in_future = self._claimant.find_scheduled_in_future(connection) if self._usage.events else []
 
     def _choose_delay(self, hold: Hold) -> float | None:
         """Return 0 to claim a locked hold, the seconds by which to postpone it, or None to leave it as it is."""
@@ -171,7 +176,7 @@ class HoldClaimer:
             return None
         if hold.claim:
             # After an outage, the owner of an expired claim gets time to renew it. It has probably not crashed.
-            if 0 < hold.due_in <= 2 * lease or now - self._outage.last_failure_at < lease / 3:
+            if hold.due_in > 0 or now - self._outage.last_failure_at < lease / 3:
                 return None
         elif hold.due_in > 0 and hold.missing_handler not in self._awaited_handlers:
             return None

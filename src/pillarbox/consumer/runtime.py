@@ -177,9 +177,14 @@ class ConsumerRuntime:
             )
         try:
             skip_locked = inbox.read(detect_capabilities).skip_locked
-            crash_loop = inbox.read(partial(is_crash_loop, consumer=self.name))
         except DBAPIError as error:
             raise translate_error(error, inbox.engine.url) from error
+        try:
+            crash_loop = inbox.read(partial(is_crash_loop, consumer=self.name))
+        except DBAPIError as error:  # A consumer never depends on its heartbeats.
+            template = "consumer %s: cannot read its heartbeats, so it cannot detect a crash loop: %s"
+            _log.warning(template, self.name, describe_database_error(error))
+            crash_loop = False
         return Claimant(self.name, self.sources, secrets.token_hex(16), self.settings.lease, skip_locked), crash_loop
 
     def _open_source(self, workers: Workers, prefetch: int) -> Source:

@@ -62,8 +62,7 @@ class Claim(msgspec.Struct, eq=False):
         renewed_at: The monotonic time at which the lease began or was last renewed.
         is_retry: False if the event came straight from the broker, and was claimed when it was parked.
         crashes: The number of processes that crashed while they had claimed the first event.
-        is_late: True if the event was already running when it was parked. Earlier events may be parked before it.
-        is_pending: True until a late claim is stored.
+        is_pending: True until the claim is stored. Only the claim on an event that is already running can be pending.
         is_lost: True if another process has taken the hold over, or if a pending claim did not get the hold.
         finished: The IDs of the events that are finished, but still have their parked row.
     """
@@ -72,7 +71,6 @@ class Claim(msgspec.Struct, eq=False):
     renewed_at: float
     is_retry: bool = False
     crashes: int = 0
-    is_late: bool = False
     is_pending: bool = False
     is_lost: bool = False
     finished: list[str] = []

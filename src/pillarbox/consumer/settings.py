@@ -44,9 +44,8 @@ class ConsumerSettings:
             as a failed attempt. Defaults to no timeout.
         shutdown_timeout: The number of seconds that running handlers get to finish when the consumer is stopped.
             Defaults to 10.
-        lease: For how many seconds a process claims a parked event. It renews the claim while the handler runs. After
-            a crash, another process takes the event over when the lease has expired. Defaults to 30. Reduce it by at
-            most half in one deployment, because a process takes over claims that last more than twice its own lease.
+        lease: The duration in seconds of a process's claim on a parked event. The process renews the claim while the
+            handler runs. After a crash, another process takes over when the claim has expired. Defaults to 30.
         clock: The source of time, for tests. Defaults to the system clock.
 
     Raises:

@@ -202,8 +202,6 @@ class WorkQueue:
             self._notify_polling_thread(now, was_full)
 
     def _settle(self, job: Job, step: NextStep, now: float) -> None:
-        if job.claim and job.claim.is_late and isinstance(step, WaitForDatabase | NotAttempted | Postpone):
-            step = Park()  # A claimed job skips the hold check, so only a new claim may run this event again.
         match step:
             case Finished() if job.claim is None:
                 self._finish(job)
@@ -504,7 +502,7 @@ class WorkQueue:
                 ):
                     # The running event must be parked first, or it would be redelivered behind the others.
                     self._writes.append(Write(jobs, Park(), running=None if job.claim else job))
-                    job.claim = job.claim or Claim(key_hash, now, is_late=True, is_pending=True)
+                    job.claim = job.claim or Claim(key_hash, now, is_pending=True)
                     self._claims[key_hash] = job.claim
 
     def _is_writer_busy(self) -> bool:

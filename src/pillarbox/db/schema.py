@@ -438,6 +438,7 @@ inbox_hold = Table(
     Column("source", _text(255), nullable=False),  # The topic or queue that delivered the events.
     # When the first event is tried next, or when the claim's lease expires. NULL if the first event is a dead letter.
     Column("due_at", _TIMESTAMP, nullable=True),
+    Column("scheduled_at", _TIMESTAMP, nullable=False),  # When `due_at` was set, to detect a clock that was set back.
     Column("claim", _ascii(32), nullable=False),  # The random token of the process that runs the events, or empty.
     Column("crashes", SmallInteger, nullable=False),  # The number of claims on the first event that have expired.
     # The event type or task for which a process had no handler. A process that has one does not wait for `due_at`.

@@ -27,6 +27,8 @@ PAGE_BYTES: Final = 1_000_000
 """The most events, and bytes, that one claim reads. A claim always reads at least one event."""
 
 _MAX_MISSING_HANDLERS: Final = 1_000
+_MAX_CORRECTIONS: Final = 5_000
+_CLOCK_TOLERANCE_SECONDS: Final = 5
 
 
 class ParkedEvent(NamedTuple):
@@ -121,10 +123,21 @@ class Claimant:
         condition = f" AND missing_handler IN ({placeholders(names)}) LIMIT {limit:d}"
         return [key_hash for (key_hash,) in self._select_scheduled(connection, "key_hash", condition, *names)]
 
-    def find_future_leases(self, connection: Connection) -> list[int]:
-        """Return the hashes of the claims that end too late, because the database's clock was set back."""
-        too_late = dialect_of(connection).now_plus(f"{2 * self.lease:.3f}")
-        condition = f" AND due_at > (SELECT {too_late}) AND claim <> '' LIMIT {PAGE_SIZE}"
+    def correct_schedules(self, connection: Connection, hashes: Collection[int]) -> None:
+        """Start the delays and leases of the holds from `find_scheduled_in_future` again, at the current time."""
+        dialect = dialect_of(connection)
+        if holds := parking.lock_holds(connection, self.consumer, hashes, skip_locked=self.skip_locked):
+            delay = f"{dialect.seconds_since('scheduled_at')} - {dialect.seconds_since('due_at')}"
+            sql = (
+                f"UPDATE {parking.hold_table(connection)} SET due_at = {dialect.now_plus(delay)},"
+                f" scheduled_at = {dialect.now} WHERE {parking.match_holds(connection, holds)}"
+            )
+            execute(connection, sql, self.consumer)
+
+    def find_scheduled_in_future(self, connection: Connection) -> list[int]:
+        """Return the hashes of holds that would be due too late, because the database's clock was set back."""
+        future = dialect_of(connection).now_plus(f"{_CLOCK_TOLERANCE_SECONDS}")
+        condition = f" AND scheduled_at > (SELECT {future}) LIMIT {_MAX_CORRECTIONS}"
         return [key_hash for (key_hash,) in self._select_scheduled(connection, "key_hash", condition)]
 
     def _select_scheduled(self, connection: Connection, columns: str, rest: str, *parameters: str) -> Sequence[Any]:

@@ -168,14 +168,16 @@ def park(
 def _insert_holds(connection: Connection, consumer: str, holds: Mapping[int, tuple[str, Schedule]]) -> None:
     """Create the missing holds, each with its source and schedule, and lock the existing ones in sorted order."""
     dialect = dialect_of(connection)
+    now = dialect.now
     for hashes in chunked(sorted(holds), _EVENTS_PER_INSERT):
         rows, parameters = [], list[object]()
         for key_hash in hashes:
             source, schedule = holds[key_hash]
-            rows.append(f"({key_hash:d}, ?, ?, {_due_sql(connection, schedule.delay)}, ?, 0, ?, {dialect.now})")
+            rows.append(f"({key_hash:d}, ?, ?, {_due_sql(connection, schedule.delay)}, ?, 0, ?, {now}, {now})")
             parameters += (consumer, source, schedule.claim, schedule.missing_handler)
         sql = (
-            "INSERT INTO inbox_hold (key_hash, consumer, source, due_at, claim, crashes, missing_handler, since)"
+            "INSERT INTO inbox_hold (key_hash, consumer, source, due_at, claim, crashes, missing_handler, since,"
+            " scheduled_at)"
             f" VALUES {', '.join(rows)}{dialect.on_conflict_update('key_hash, consumer', ['source'])}"
         )
         execute(connection, sql, *parameters)
@@ -332,7 +334,8 @@ def schedule_holds(
     if hashes:
         sql = (
             f"UPDATE {hold_table(connection)} SET due_at = {_due_sql(connection, schedule.delay)}, claim = ?,"
-            f" missing_handler = ?, crashes = {crashes} WHERE {match_holds(connection, hashes)}"
+            f" missing_handler = ?, crashes = {crashes}, scheduled_at = {dialect_of(connection).now}"
+            f" WHERE {match_holds(connection, hashes)}"
         )
         execute(connection, sql, schedule.claim, schedule.missing_handler, consumer)
 

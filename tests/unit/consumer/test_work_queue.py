@@ -82,25 +82,6 @@ def test_failed_message_and_the_rest_of_its_key_are_acknowledged_only_once_they_
     assert (harness.finished(), harness.take()) == ([0, 1], [])
 
 
-@pytest.mark.parametrize("step", [WaitForDatabase(0.0), NotAttempted(), Postpone(0.0)])
-@pytest.mark.parametrize("is_stored", [False, True])
-def test_event_that_was_parked_while_it_ran_does_not_start_again_from_memory(step: NextStep, is_stored: bool) -> None:
-    """The database may have stalled before the hold check, so the event may now be parked behind a dead letter."""
-    harness = QueueHarness(capacity=8)
-    harness.put(*"a" * 8)
-    (job,) = harness.take()
-    harness.clock.advance(2)
-    harness.put()
-    if is_stored:
-        harness.queue.complete_writes(harness.queue.take_writes(), {})
-    harness.queue.settle([(job, step)])
-    assert harness.take() == []
-    for _ in ("park", "release"):
-        harness.queue.complete_writes(harness.queue.take_writes(), {})
-        assert harness.take() == []
-    assert (harness.finished(), harness.queue.claims(), harness.queue.is_empty) == ([*range(8)], {}, True)
-
-
 def test_database_outage_blocks_all_keys_but_a_postponed_event_blocks_only_its_own() -> None:
     harness = QueueHarness()
     harness.put("a", "a", "b")

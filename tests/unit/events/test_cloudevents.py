@@ -10,7 +10,7 @@ from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.errors import DeserializationError, InvalidUrlError
 from pillarbox.events.cloudevents import NAMES, to_binary, to_plain
 from pillarbox.events.destination import Topic
-from pillarbox.events.message import KEY, PACKED, RESERVED_HEADERS, from_wire, to_headers
+from pillarbox.events.message import KEY, ORDERED, PACKED, RESERVED_HEADERS, from_wire, to_headers
 from pillarbox_lab.conformance.publisher_harness import message
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -19,7 +19,7 @@ user_headers = st.dictionaries(text.filter(lambda name: name not in RESERVED_HEA
 
 
 def test_every_reserved_header_maps_to_an_attribute() -> None:
-    assert NAMES.keys() == RESERVED_HEADERS - {KEY, PACKED}  # publishers never write PACKED
+    assert NAMES.keys() == RESERVED_HEADERS - {KEY, PACKED, ORDERED}  # ORDERED is sent with the user's headers
 
 
 def test_a_message_has_all_required_CloudEvents_attributes() -> None:

@@ -11,10 +11,12 @@ from collections.abc import Callable, Container
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine
+from sqlalchemy import Engine, text, update
 from sqlalchemy.orm import Session
 
 from pillarbox.consumer import Consumer, Received
+from pillarbox.db.clock import after
+from pillarbox.db.schema import inbox_hold
 from pillarbox.errors import EffectRefusedError, RetryLaterError
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.consumer_harness import (
@@ -257,3 +259,15 @@ class ParkingConformance(HoldConformance):
         with make_consumer(first.name).start() as running:
             running.wait_until(lambda: len(harness.notes()) == 4 and not harness.hold_count(first), WAIT)
         assert harness.notes() == ["0", "1", "2", "3"]
+
+    def test_retry_keeps_its_delay_if_the_clock_is_set_back(self, harness: ConsumerHarness) -> None:
+        first = failing_consumer(harness, {1}, retry=AN_HOUR)
+        harness.send(harness.message(1))
+        with first.start() as running:
+            running.wait_until(lambda: first.stats.retried == 1, WAIT)
+        with harness.database.begin() as connection:  # A delay of one second, stored while the clock was a day ahead.
+            times = {"scheduled_at": text(after(connection, "86400")), "due_at": text(after(connection, "86401"))}
+            connection.execute(update(inbox_hold).where(inbox_hold.c.consumer == first.name).values(times))
+        second = harness.recording_consumer(first.name)
+        with second.start() as running:
+            running.wait_until(lambda: second.stats.applied == 1, WAIT)

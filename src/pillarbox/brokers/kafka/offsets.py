@@ -248,6 +248,11 @@ class OffsetCommits:
         self._retry_at = self._monotonic() + COMMIT_RETRY_SECONDS
 
 
+def is_pillarbox_commit(committed: TopicPartition) -> bool:
+    """Return whether a Pillarbox consumer has committed this offset."""
+    return (committed.metadata or "").startswith(_TOPIC_ID_PREFIX)
+
+
 def read_topic_id(committed: TopicPartition) -> str:
     """Return the topic ID that was stored with an offset. Empty if there is none, as after a manual reset."""
     metadata = committed.metadata or ""

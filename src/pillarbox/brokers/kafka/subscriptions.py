@@ -11,6 +11,7 @@ from confluent_kafka import ConsumerGroupState, ConsumerGroupTopicPartitions, Ka
 from confluent_kafka.admin import AclOperation, OffsetSpec  # type: ignore[attr-defined]
 
 from pillarbox.brokers.kafka.client import FetchSettings, parse_consumer_url
+from pillarbox.brokers.kafka.offsets import is_pillarbox_commit
 from pillarbox.brokers.kafka.reader import KafkaReader
 from pillarbox.brokers.subscriptions import (
     Destinations,
@@ -123,12 +124,13 @@ class _GroupReader(KafkaReader):
             # A group keeps its offsets for days after it has unsubscribed from a topic. Its assignment shows that.
             if not assigned or description.state != ConsumerGroupState.STABLE:
                 topics |= {topic for topic, _ in committed}
+            is_pillarbox = any(map(is_pillarbox_commit, offsets))  # This also works if it uses another database.
             for topic in sorted(topics & partitions.keys()):
                 unread = {}
                 for number in partitions[topic]:
                     start, end = starts[topic, number], ends[topic, number]
                     # Without a committed offset, Pillarbox starts at the beginning. Other clients may start at the end.
-                    position = committed.get((topic, number), start if (group, topic) in known else end)
+                    position = committed.get((topic, number), start if is_pillarbox or (group, topic) in known else end)
                     unread[number] = range(max(start, position), end)
                 longest = sorted(filter(unread.get, unread), key=lambda number: -len(unread[number]))
                 firsts = [(topic, number, unread[number].start) for number in longest[:_MAX_PARTITIONS_READ]]

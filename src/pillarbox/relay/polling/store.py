@@ -380,7 +380,8 @@ class PollingStore:
         owners = database.read(lambda connection: lease_sql.read_owners(connection, partition_nos))
         if unowned := sorted(number for number in partition_nos if not owners.get(number, ("", 0))[0]):
             log.warning(
-                "partitions %s no longer have an owner; this is expected after `pillarbox init`, redirect or erase",
+                "partitions %s no longer have an owner; this is expected after `pillarbox init`, redirect or erase,"
+                " or if another relay took them over and has already released them",
                 ", ".join(map(str, unowned)),
             )
         for lease in lost:
