@@ -23,7 +23,6 @@ from django.utils.html import format_html
 from django.views.decorators.csrf import csrf_exempt
 
 from pillarbox.django import conf, engines
-from pillarbox.django.admin_site import register_admin
 from pillarbox.django.models import DeadLetter, HeldKey, OutboxEvent, Overview, ParkedEvent
 from pillarbox.django.transactions import borrow_connection
 from pillarbox.errors import ConfigError, MissingDependencyError
@@ -218,7 +217,8 @@ MODEL_ADMINS: Final = {
     ParkedEvent: ParkedEventAdmin,
     Overview: OverviewAdmin,
 }
-register_admin(admin.site)
+for _model, _model_admin in MODEL_ADMINS.items():
+    admin.site.register(_model, _model_admin)
 
 
 @csrf_exempt  # Each dashboard form has its own CSRF token, signed for its user.

@@ -218,10 +218,10 @@ class ConsumerHarness:
 
     def hold_due_at(self, consumer: Consumer) -> datetime | None:
         """Return when the consumer's first hold is due. For a claimed hold, this is the end of the lease."""
+        query = select(func.min(inbox_hold.c.due_at)).where(inbox_hold.c.consumer == consumer.name)
         with self._reader.connect() as connection:
-            return connection.scalar(
-                select(func.min(inbox_hold.c.due_at)).where(inbox_hold.c.consumer == consumer.name)
-            )
+            due_at: datetime | None = connection.scalar(query)
+        return due_at
 
     def act(self, consumer: Consumer, action: Action, *event_ids: str) -> list[str]:
         """Replay, retry or discard parked events as an operator would. Return the IDs that were affected."""

@@ -218,7 +218,7 @@ class ParkingConformance(HoldConformance):
 
     @pytest.mark.parametrize("limit", [{"max_parked": 4}, {"max_parked_bytes": 28}])
     def test_consumer_stops_fetching_at_the_limit_until_events_are_removed(
-        self, harness: ConsumerHarness, limit: dict[str, int]
+        self, harness: ConsumerHarness, limit: dict[str, Any]
     ) -> None:
         consumer = failing_consumer(harness, range(4), retry=AN_HOUR, **limit)
         failed = [harness.message(n, key=f"k{n}") for n in range(4)]
