@@ -14,7 +14,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final, Protocol
 
 from sqlalchemy.engine import Connection
@@ -71,7 +71,13 @@ class ThreadInterrupter:
         self._cancel_statement()
 
     def cancel_pending(self) -> None:
-        raise_in_thread(self._thread_id, None)
+        """Replace a pending interrupt with one that is caught at once. Only the handler's thread calls this.
+
+        Withdrawing the exception would leave a flag set in Python 3.11. The interpreter then loops forever in any
+        thread that has a trace function, for example under a debugger.
+        """
+        with suppress(HandlerInterrupted):
+            raise_in_thread(self._thread_id, HandlerInterrupted)
 
     def format_stack(self) -> str:
         frame = sys._current_frames().get(self._thread_id)
@@ -226,9 +232,9 @@ class HandlerWatchdog:
             _log.exception("consumer %s: interrupting %s failed", self._consumer, call.name)
 
 
-def raise_in_thread(thread_id: int, error_class: type[BaseException] | None) -> None:
-    """Make a thread raise an exception at its next bytecode. None withdraws a pending exception."""
-    exception = ctypes.py_object(error_class) if error_class is not None else None
+def raise_in_thread(thread_id: int, error_class: type[BaseException]) -> None:
+    """Make a thread raise an exception at its next bytecode."""
+    exception = ctypes.py_object(error_class)
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread_id), exception)
 
 

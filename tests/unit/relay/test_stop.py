@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.consumer.handler_timeout import ThreadInterrupter
 from pillarbox.relay.loop import RelayLoop
 from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
 
@@ -23,6 +24,8 @@ def test_stop_does_not_wait_for_the_pause_that_it_interrupts(line: int) -> None:
         return interrupt
 
     def pause() -> None:
+        # On Python 3.11, tracing hangs while an interrupt is pending, such as one left by an earlier test.
+        ThreadInterrupter(lambda: None).cancel_pending()
         sys.settrace(interrupt)
         relay._sleep(0.01)
         sys.settrace(None)
