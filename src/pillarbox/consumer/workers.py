@@ -15,6 +15,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import closing, suppress
+from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 from sqlalchemy.engine import Engine
@@ -195,7 +196,7 @@ class AsyncWorkers(Workers):
     def start(self, queue: WorkQueue, run_jobs: RunJobs, parking: Parking, watchdog: HandlerWatchdog) -> None:
         super().start(queue, run_jobs, parking, watchdog)
         queue.start_worker = lambda: self._loop.call_soon(self._start_task)
-        queue.wake_parking_worker = lambda: self._loop.call_soon(self._parking_has_work.set)
+        queue.wake_parking_worker = partial(self._set_event, self._parking_has_work)
         self._parking_task = self._loop.start(self._report_errors(self._park()))
 
     def stop(self) -> None:
@@ -217,6 +218,13 @@ class AsyncWorkers(Workers):
         finally:
             self._loop.stop(seconds=JOIN_TIMEOUT_SECONDS)
 
+    def _set_event(self, event: asyncio.Event) -> None:
+        """Set an event from any thread. On the loop's own thread, this avoids a system call for each job."""
+        if self._loop.is_current:
+            event.set()
+        else:
+            self._loop.call_soon(event.set)
+
     def _start_task(self) -> None:
         task = asyncio.create_task(self._report_errors(self._work()))
         self._tasks.add(task)
@@ -236,10 +244,7 @@ class AsyncWorkers(Workers):
 
     async def _work(self) -> None:
         has_work = asyncio.Event()
-
-        def wake() -> None:
-            self._loop.call_soon(has_work.set)
-
+        wake = partial(self._set_event, has_work)
         while not self._queue.closed:
             if jobs := self._queue.take(wake):
                 await greenlet_spawn(self._run_with_spare_connection, jobs)

@@ -17,11 +17,12 @@ see the changes of the transaction that had the lock before. Handlers never lock
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from hashlib import sha256
 from math import inf
 from typing import Any, Final, Literal, NamedTuple
 
+import msgspec
 from sqlalchemy import Connection
 
 from pillarbox.db.dialects import POSTGRES, dialect_of
@@ -55,10 +56,17 @@ def hash_event_id(event_id: str) -> int:
     return hash_of(event_id) | UNORDERED
 
 
-_EVENT_COLUMNS: Final = (
-    "key_hash, size, parked_at, state, attempts, failed_at, consumer, event_id, source, origin, event_type,"
-    " aggregate_type, aggregate_id, error, traceback, message_key, headers, payload"
-)
+_EVENT_TYPES: Final = {
+    "key_hash": "bigint",
+    "size": "integer",
+    "attempts": "smallint",
+    **dict.fromkeys(("state", "consumer", "event_id", "source", "origin", "event_type", "aggregate_type"), "text"),
+    **dict.fromkeys(("aggregate_id", "error", "traceback", "message_key", "headers", "payload"), "text"),
+}
+_EVENT_COLUMNS: Final = ", ".join(_EVENT_TYPES)
+_INSERT_EVENTS: Final = f"INSERT INTO inbox_parked (key_position, parked_at, failed_at, {_EVENT_COLUMNS})"
+_JSON_RECORDS: Final = "json_to_recordset(CAST(CAST(? AS text) AS json)) AS v"
+"""On PostgreSQL, all rows are one parameter. psycopg would spend more time on placeholders than on everything else."""
 
 
 class Failure(NamedTuple):
@@ -168,19 +176,25 @@ def park(
 def _insert_holds(connection: Connection, consumer: str, holds: Mapping[int, tuple[str, Schedule]]) -> None:
     """Create the missing holds, each with its source and schedule, and lock the existing ones in sorted order."""
     dialect = dialect_of(connection)
-    now = dialect.now
+    columns = "key_hash, consumer, source, claim, missing_handler, due_at, crashes, since, scheduled_at"
+    insert = f"INSERT INTO inbox_hold ({columns})"
+    new_values, lock = f"0, {dialect.now}, {dialect.now}", dialect.on_conflict_update("key_hash, consumer", ["source"])
+    if dialect is POSTGRES:
+        records = [{"key_hash": key, "source": holds[key][0], **holds[key][1]._asdict()} for key in sorted(holds)]
+        sql = (
+            f"{insert} SELECT key_hash, CAST(? AS varchar), source, claim, missing_handler,"
+            f" {dialect.now_plus('delay')}, {new_values} FROM {_JSON_RECORDS}"
+            f"(key_hash bigint, source text, claim text, missing_handler text, delay float8){lock}"
+        )
+        execute(connection, sql, consumer, _to_json(records))
+        return
     for hashes in chunked(sorted(holds), _EVENTS_PER_INSERT):
         rows, parameters = [], list[object]()
         for key_hash in hashes:
             source, schedule = holds[key_hash]
-            rows.append(f"({key_hash:d}, ?, ?, {_due_sql(connection, schedule.delay)}, ?, 0, ?, {now}, {now})")
+            rows.append(f"({key_hash:d}, ?, ?, ?, ?, {_due_sql(connection, schedule.delay)}, {new_values})")
             parameters += (consumer, source, schedule.claim, schedule.missing_handler)
-        sql = (
-            "INSERT INTO inbox_hold (key_hash, consumer, source, due_at, claim, crashes, missing_handler, since,"
-            " scheduled_at)"
-            f" VALUES {', '.join(rows)}{dialect.on_conflict_update('key_hash, consumer', ['source'])}"
-        )
-        execute(connection, sql, *parameters)
+        execute(connection, f"{insert} VALUES {', '.join(rows)}{lock}", *parameters)
 
 
 def _find_known(connection: Connection, consumer: str, event_ids: Sequence[str]) -> tuple[set[str], set[str]]:
@@ -203,8 +217,15 @@ def _find_known(connection: Connection, consumer: str, event_ids: Sequence[str])
 def _insert_events(
     connection: Connection, consumer: str, events: Sequence[tuple[NewEvent, int]], ascii_only: bool
 ) -> None:
-    for values, parameters in _format_rows(connection, consumer, events, ascii_only):
-        execute(connection, f"INSERT INTO inbox_parked (key_position, {_EVENT_COLUMNS}) VALUES {values}", *parameters)
+    now = dialect_of(connection).now
+    as_hex = connection.dialect.driver == "aiomysql"  # With PyMySQL 1.2, it does not accept bytes as parameters.
+    markers = f"{placeholders(_EVENT_TYPES)[:-1]}{'UNHEX(?)' if as_hex else '?'}"
+    rows = [(position, _to_row(consumer, event, ascii_only, as_hex=as_hex)) for event, position in events]
+    for chunk in chunked_by_weight(rows, _EVENTS_PER_INSERT, lambda item: _size_of(item[1]), STATEMENT_BYTES):
+        values = ", ".join(
+            f"({position:d}, {now}, {'NULL' if row['state'] == 'HELD' else now}, {markers})" for position, row in chunk
+        )
+        execute(connection, f"{_INSERT_EVENTS} VALUES {values}", *(value for _, row in chunk for value in row.values()))
 
 
 def _insert_unknown_events(
@@ -214,50 +235,50 @@ def _insert_unknown_events(
 
     This must not be the statement that locks the holds, whose snapshot would miss the commit that it has waited for.
     """
-    result = ParkResult(set(), set())
-    columns = _EVENT_COLUMNS.replace("failed_at", "CAST(failed_at AS timestamptz)")
-    for values, parameters in _format_rows(connection, consumer, [(event, 1) for event in events], ascii_only):
-        sql = (
-            f"INSERT INTO inbox_parked (key_position, {_EVENT_COLUMNS})"
-            " SELECT step + COALESCE((SELECT MAX(key_position)"
-            f" FROM inbox_parked p WHERE p.key_hash = v.key_hash AND p.consumer = v.consumer), 0), {columns}"
-            f" FROM (VALUES {values}) AS v(step, {_EVENT_COLUMNS}) WHERE COALESCE("
-            "(SELECT 1 FROM inbox_event e WHERE e.consumer = v.consumer AND e.event_id = v.event_id),"
-            " (SELECT 1 FROM inbox_parked p WHERE p.consumer = v.consumer AND p.event_id = v.event_id),"
-            " (SELECT 1 FROM inbox_erasure e WHERE e.event_id = v.event_id LIMIT 1)) IS NULL"
-            " RETURNING event_id, key_position"
-        )
-        for event_id, position in execute(connection, sql, *parameters):
+    sql = (
+        f"{_INSERT_EVENTS} SELECT 1 + COALESCE((SELECT MAX(key_position) FROM inbox_parked p"
+        " WHERE p.key_hash = v.key_hash AND p.consumer = v.consumer), 0),"
+        " clock_timestamp(), CASE WHEN state <> 'HELD' THEN clock_timestamp() END,"
+        f" {_EVENT_COLUMNS.removesuffix('payload')} decode(payload, 'hex')"
+        f" FROM {_JSON_RECORDS}({', '.join(map(' '.join, _EVENT_TYPES.items()))}) WHERE COALESCE("
+        "(SELECT 1 FROM inbox_event e WHERE e.consumer = v.consumer AND e.event_id = v.event_id),"
+        " (SELECT 1 FROM inbox_parked p WHERE p.consumer = v.consumer AND p.event_id = v.event_id),"
+        " (SELECT 1 FROM inbox_erasure e WHERE e.event_id = v.event_id LIMIT 1)) IS NULL"
+        " RETURNING event_id, key_position"
+    )
+    result, rows = ParkResult(set(), set()), [_to_row(consumer, event, ascii_only, as_hex=True) for event in events]
+    for chunk in chunked_by_weight(rows, ROWS_PER_STATEMENT, _size_of, STATEMENT_BYTES):
+        for event_id, position in execute(connection, sql, _to_json(chunk)).all():
             result.stored.add(event_id)
             if position == 1:
                 result.first.add(event_id)
     return result
 
 
-def _format_rows(
-    connection: Connection, consumer: str, events: Sequence[tuple[NewEvent, int]], ascii_only: bool
-) -> Iterator[tuple[str, list[object]]]:
-    """Yield the rows and the parameters for each INSERT statement. A row has a position and `_EVENT_COLUMNS`."""
-    now, rows = dialect_of(connection).now, []
-    as_hex = connection.dialect.driver == "aiomysql"  # With PyMySQL 1.2, it does not accept bytes as parameters.
-    payload = "UNHEX(?)" if as_hex else "CAST(? AS bytea)" if dialect_of(connection) is POSTGRES else "?"
-    for event, position in events:
-        plain_headers, headers = to_plain(event.headers), json.dumps(event.headers, separators=(",", ":"))
-        names = (event.origin, *map(plain_headers.get, (TYPE, AGGREGATE_TYPE, AGGREGATE_ID)))
-        failure, size = event.failure, len(event.body) + len(headers)
-        outcome = f"'{failure.state}', {min(failure.attempts, MAX_ATTEMPTS):d}, {now}" if failure else "'HELD', 0, NULL"
-        errors = _format_errors(failure, ascii_only) if failure else ("", "")
-        parameters = (
-            *(consumer, event.event_id, event.source),
-            *(name and _escape(sanitize_text(name), ascii_only)[:_MAX_NAME_LENGTH] for name in names),
-            *(*errors, json.dumps(event.key), headers, event.body.hex() if as_hex else event.body),
-        )
-        values = (
-            f"({position:d}, {event.key_hash:d}, {size:d}, {now}, {outcome}, {placeholders(parameters[1:])}, {payload})"
-        )
-        rows.append((values, parameters, size + sum(map(len, errors))))
-    for chunk in chunked_by_weight(rows, _EVENTS_PER_INSERT, lambda row: row[2], STATEMENT_BYTES):
-        yield ", ".join(values for values, _, _ in chunk), [value for _, parameters, _ in chunk for value in parameters]
+def _to_row(consumer: str, event: NewEvent, ascii_only: bool, *, as_hex: bool) -> dict[str, Any]:
+    """Return the values of an event's row, in the order of `_EVENT_TYPES`."""
+    plain_headers, headers, failure = (
+        to_plain(event.headers),
+        json.dumps(event.headers, separators=(",", ":")),
+        event.failure,
+    )
+    names = (event.origin, *map(plain_headers.get, (TYPE, AGGREGATE_TYPE, AGGREGATE_ID)))
+    values = (
+        *(event.key_hash, len(event.body) + len(headers), min(failure.attempts, MAX_ATTEMPTS) if failure else 0),
+        *(failure.state if failure else "HELD", consumer, event.event_id, event.source),
+        *(name and _escape(sanitize_text(name), ascii_only)[:_MAX_NAME_LENGTH] for name in names),
+        *(_format_errors(failure, ascii_only) if failure else ("", "")),
+        *(json.dumps(event.key), headers, event.body.hex() if as_hex else event.body),
+    )
+    return dict(zip(_EVENT_TYPES, values, strict=True))
+
+
+def _size_of(row: Mapping[str, Any]) -> int:
+    return int(row["size"]) + len(row["error"]) + len(row["traceback"])
+
+
+def _to_json(records: Sequence[Mapping[str, Any]]) -> str:
+    return msgspec.json.encode(records).decode()
 
 
 def record_failure(
