@@ -228,11 +228,13 @@ class _Sender:
     def _watch_holds(self, runtimes: Sequence[SampledRuntime]) -> None:
         consumers = [(runtime.name, runtime.sources) for runtime in runtimes]
         try:
-            found = self._run_sql(partial(have_scheduled_holds, consumers=consumers), writes=False) if runtimes else []
+            has_holds = (
+                self._run_sql(partial(have_scheduled_holds, consumers=consumers), writes=False) if runtimes else []
+            )
         except Exception as error:  # noqa: BLE001 - each consumer now queries for itself, and reports its own error
             _log.debug("could not look for the consumers' holds: %s", type(error).__name__)
-            found = [True] * len(runtimes)
-        for runtime, must_poll in zip(runtimes, found, strict=True):
+            has_holds = [True] * len(runtimes)
+        for runtime, must_poll in zip(runtimes, has_holds, strict=True):
             runtime.hold_watch.record(must_poll=must_poll)
 
     def _run_sql(self, work: Callable[[Connection], T], *, writes: bool = True) -> T:

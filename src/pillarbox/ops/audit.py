@@ -128,14 +128,17 @@ def merge_entries(entries: Iterable[AuditEntry]) -> list[AuditEntry]:
     """Sort entries newest first, and drop duplicates.
 
     A dashboard action is recorded twice: by the dashboard, and by the operation that it runs, such as a replay.
+    Likewise, an action such as a redirect has its own entry, and one without an ID for the events that it changed.
     """
     newest_first = sorted(entries, key=lambda entry: entry.at, reverse=True)
-    dashboard_actions = [entry for entry in newest_first if _is_dashboard_id(entry.id)]
+    actions = [entry for entry in newest_first if entry.id]
+    dashboard_actions = [entry for entry in actions if _is_dashboard_id(entry.id)]
     return [
         entry
         for entry in newest_first
-        if _is_dashboard_id(entry.id) or not any(_is_duplicate(entry, other) for other in dashboard_actions)
-    ][:MAX_ENTRIES]
+        if _is_dashboard_id(entry.id)
+        or not any(_is_duplicate(entry, other) for other in (dashboard_actions if entry.id else actions))
+    ]
 
 
 def _is_dashboard_id(action_id: str) -> bool:

@@ -108,8 +108,8 @@ def retry(
         retrying = {*holds.find_retrying(connection, destination, key, among=keys)} & {*keys}
         return _release(connection, sorted(retrying), action)
 
-    found = transactions.read(partial(holds.find_retrying, destination=destination, key=key))
-    batches = chunked(found, _HOLDS_PER_TRANSACTION)
+    keys = transactions.read(partial(holds.find_retrying, destination=destination, key=key))
+    batches = chunked(keys, _HOLDS_PER_TRANSACTION)
     return sum(transactions.write(partial(release_retrying, keys=batch)) for batch in batches)
 
 
@@ -183,9 +183,9 @@ def _act_on_heads(
         )
 
     read_holds = partial(consumer_dead_letters.read_holds, consumer=consumer)
-    found = transactions.read(partial(consumer_dead_letters.find_holds, consumer=consumer, source=source, key=key))
+    all_hashes = transactions.read(partial(consumer_dead_letters.find_holds, consumer=consumer, source=source, key=key))
     changed = 0
-    for hashes in chunked(found, _HOLDS_PER_TRANSACTION):
+    for hashes in chunked(all_hashes, _HOLDS_PER_TRANSACTION):
         batch = transactions.read(partial(read_holds, hashes=hashes))
         changed += transactions.write(partial(act, batch=batch, hashes=hashes))
     return changed
