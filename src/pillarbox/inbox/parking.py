@@ -147,7 +147,9 @@ def park(
     }
     _insert_holds(connection, consumer, holds)
     result = ParkResult(set(), set())
-    if dialect_of(connection) is POSTGRES and len({event.event_id for event in first_events.values()}) == len(events):
+    are_distinct = len({event.event_id for event in first_events.values()}) == len(events)
+    are_small = all(len(event.body) <= STATEMENT_BYTES for event in events)  # JSON needs several copies in memory.
+    if dialect_of(connection) is POSTGRES and are_distinct and are_small:
         result = _insert_unknown_events(connection, consumer, events, ascii_only)
         events = [event for event in events if event.event_id not in result.stored]
         if not (first_events := {event.key_hash: event for event in events}):

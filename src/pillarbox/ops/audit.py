@@ -138,7 +138,7 @@ def merge_entries(entries: Iterable[AuditEntry]) -> list[AuditEntry]:
         for entry in newest_first
         if _is_dashboard_id(entry.id)
         or not any(_is_duplicate(entry, other) for other in (dashboard_actions if entry.id else actions))
-    ]
+    ][:MAX_ENTRIES]
 
 
 def _is_dashboard_id(action_id: str) -> bool:
