@@ -31,7 +31,7 @@ from pillarbox import Consumer, Received
 
 consumer = Consumer("stock", database={database!r}, broker={broker!r}, sources=["films", "others"])
 
-@consumer.on("film.cut")
+@consumer.on("film.cut", atomic=True)  # Otherwise it would also write all payloads to SQLite, which is slow.
 def handle(event: Received[dict]) -> None: ...
 """
 

@@ -90,7 +90,7 @@ class RunningTasks(TransactionTestCase):
             mock.patch(f"{reserve.func.__module__}.reserve", None),
             TaskConsumer(failures=failures).start() as old_release,
         ):
-            old_release.wait_until(lambda: old_release.stats.retried, 30)
+            old_release.wait_until(lambda: column("SELECT 1 FROM inbox_parked WHERE state = 'RETRY'"), 30)
         with TaskConsumer(failures=failures).start() as new_release:
             new_release.wait_until(lambda: new_release.stats.applied, 30)
         assert reserved() == [1]
