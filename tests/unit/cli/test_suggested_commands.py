@@ -58,6 +58,6 @@ def test_the_doctor_names_the_program_and_the_database(capsys: pytest.CaptureFix
 
 
 def test_a_password_is_not_repeated(capsys: pytest.CaptureFixture[str]) -> None:
-    output = run(capsys, "status", "--database", "postgresql://app:s3cret@127.0.0.1:1/shop")
+    output = run(capsys, "relay", "--batch", "0", "--database", "postgresql://app:s3cret@127.0.0.1:1/shop")
     assert "config show --database 'postgresql://app:***@127.0.0.1:1/shop'" in output
     assert "s3cret" not in output
