@@ -51,6 +51,8 @@ def run(options: argparse.Namespace) -> Summary:
             pipeline.send(1)  # This waits for the worker to start.
             if pipeline.contender.has_waiting_events:
                 pipeline.park(options.waiting)
+            elif any(contender.has_waiting_events for contender in case.contenders):
+                pipeline.send(options.waiting)  # Both sides then have outbox and broker tables of the same size.
         if case.is_latency:
             rounds = measure_latencies(pipelines, options.rounds, options.sparse_events)
         else:

@@ -372,7 +372,7 @@ def decode_message(incoming: IncomingMessage, registry: HandlerRegistry, attempt
         if not _has_json_body(message) and not any(find_codec(handler.payload_type) for handler in handlers):
             raise MalformedMessageError(error.message, fix=error.how_to_fix) from error
         raise
-    atomic = registry.mode_of(incoming).atomic
+    atomic = registry.all_atomic or registry.mode_of(incoming).atomic
     return DecodedEvent(message.event_id, message.event_type, incoming.source, calls, incoming.key, atomic)
 
 

@@ -60,7 +60,10 @@ KEEP_ALIVE_SECONDS: Final = 1.0
 """How often a consumer polls while it cannot accept messages. Each step of a Kafka rebalance waits for that poll."""
 
 REVOCATION_CHECK_SECONDS: Final = 0.05
-"""How often the loop checks whether the broker has revoked buffered messages, for example in a rebalance."""
+"""How often the loop checks whether the broker has revoked buffered messages, for example in a rebalance.
+
+The check looks at every message, so the interval is longer for a buffer of more than 500 messages.
+"""
 
 MAX_ACK_DELAY_SECONDS: Final = 1.0
 """The longest delay of an acknowledgment under constant load. This limits the redeliveries after a crash."""
@@ -124,6 +127,7 @@ class ConsumerLoop:
         # Acknowledge half of the buffer at a time, so that the broker refills it while the other half is handled.
         capacity = buffer_capacity(settings, limits.workers)
         self._ack_batch_size = capacity // 2
+        self._revocation_check_seconds = REVOCATION_CHECK_SECONDS * max(1.0, capacity / 500)
         self._queue = queue = WorkQueue(
             Scheduler(capacity, cap_to_memory_limit(settings.prefetch_bytes)),
             limits,
@@ -208,7 +212,7 @@ class ConsumerLoop:
             messages = self._poll(source, queue.seconds_until_due(timeout), free_slots)
         queue.put(messages, claim_first=self._poison_detector.must_claim(messages))
         # The new messages must be queued by now. Otherwise they would overtake the revoked messages of their keys.
-        if self._polled_at - self._revocations_checked_at >= REVOCATION_CHECK_SECONDS:
+        if self._polled_at - self._revocations_checked_at >= self._revocation_check_seconds:
             self._revocations_checked_at = self._polled_at
             queue.remove_revoked(source.owns)
 

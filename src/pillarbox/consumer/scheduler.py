@@ -156,7 +156,7 @@ class Scheduler:
         self._ready: list[deque[KeyQueue]] = [deque() for _ in Step]
         self._delayed: list[tuple[float, int, KeyQueue]] = []  # a heap of (due time, first job's sequence, queue)
         self._next_sequence = 0
-        self._jobs: set[Job] = set()
+        self._jobs: dict[Job, None] = {}  # an ordered set
         self._retry_count = 0
         self._bytes = 0
 
@@ -164,7 +164,7 @@ class Scheduler:
         return len(self._jobs)
 
     def __iter__(self) -> Iterator[Job]:
-        """Iterate over all unfinished jobs, in no particular order."""
+        """Iterate over all unfinished jobs, in order of arrival."""
         return iter(self._jobs)
 
     @property
@@ -255,7 +255,7 @@ class Scheduler:
         # A lease can expire during this check. In order of arrival, no job then remains behind a removed one.
         revoked = [
             job
-            for job in sorted(self._jobs, key=attrgetter("sequence"))
+            for job in self._jobs
             if not (job.in_progress or job.claim or (job.needs_ack and is_assigned(job.incoming)))
         ]
         if not revoked:
@@ -285,7 +285,7 @@ class Scheduler:
 
     def _append(self, job: Job) -> None:
         self._next_sequence += 1
-        self._jobs.add(job)
+        self._jobs[job] = None
         job.queue.jobs.append(job)
         self._schedule(job.queue)
 
@@ -320,7 +320,7 @@ class Scheduler:
 
     def _remove(self, job: Job) -> None:
         job.queue.jobs.remove(job)
-        self._jobs.remove(job)
+        del self._jobs[job]
         self._bytes -= job.size
         self._retry_count -= job.parked is not None
 

@@ -187,10 +187,13 @@ class WorkQueue:
                 is_retry=_is_retry(first),
                 new_events_wait=self._new_events_wait(now),
             )
-            self._running.difference_update(job for job, _ in outcomes)
             blocked_queues: set[KeyQueue] = set()
             for job, step in outcomes:
-                if blocked_queues and job.queue in blocked_queues and (job.claim or not isinstance(step, Finished)):
+                self._running.remove(job)
+                if job.claim is None and isinstance(step, Finished):
+                    self._finish(job)
+                    continue
+                if blocked_queues and job.queue in blocked_queues:
                     job.failure = step.failure if isinstance(step, Park) else None
                     self._scheduler.requeue(job)  # It is parked or tried again after the earlier event of its key.
                     continue
@@ -203,8 +206,6 @@ class WorkQueue:
 
     def _settle(self, job: Job, step: NextStep, now: float) -> None:
         match step:
-            case Finished() if job.claim is None:
-                self._finish(job)
             case Finished() if job.claim and job.parked and job is not job.queue.jobs[-1]:
                 job.claim.finished.append(job.parked.event_id)  # The claim is released after its last event.
                 self._scheduler.finish(job)

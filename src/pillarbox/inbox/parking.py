@@ -30,7 +30,7 @@ from pillarbox.db.raw_sql import chunked, chunked_by_weight, execute, placeholde
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_text
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, TYPE
-from pillarbox.events.partitions import UNORDERED, hash_of
+from pillarbox.events.partitions import UNORDERED
 from pillarbox.inbox.deduplication_sql import ROWS_PER_STATEMENT, insert_records
 
 ParkedState = Literal["RETRY", "DEAD", "HELD"]
@@ -53,7 +53,7 @@ def hash_key(source: str, key: str) -> int:
 
 def hash_event_id(event_id: str) -> int:
     """Return the ``key_hash`` of the hold for an event that holds no key. It is at least ``UNORDERED``."""
-    return hash_of(event_id) | UNORDERED
+    return int.from_bytes(sha256(event_id.encode()).digest()[:8]) >> 4 | UNORDERED
 
 
 _EVENT_TYPES: Final = {

@@ -84,7 +84,7 @@ class Project:
         return {"cwd": self.folder, "env": os.environ | env | {"PYTHONPATH": python_path(*path)}}
 
 
-@pytest.mark.timeout(240)
+@pytest.mark.timeout(480)
 @pytest.mark.parametrize(
     ("database_name", "driver"),
     [("sqlite", ""), ("postgres", "psycopg"), ("postgres", "psycopg2"), ("mysql", "pymysql"), ("mariadb", "mysqldb")],
@@ -96,8 +96,9 @@ def test_the_cases_pass_under_djangos_runner(
 ) -> None:
     if driver == "mysqldb":
         request.getfixturevalue("mysqldb")
-    output = Project(tmp_path, database_url, driver).manage("test", "cases", "--pattern=case_*.py", "--keepdb")
-    assert "Ran 0 tests" not in output
+    project = Project(tmp_path, database_url, driver)
+    for pattern in ("case_[a-c]*.py", "case_[!a-c]*.py"):  # Each half must finish within the timeout of a process.
+        assert "Ran 0 tests" not in project.manage("test", "cases", f"--pattern={pattern}", "--keepdb")
 
 
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres"], indirect=True)
