@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from pillarbox.application import Pillarbox
+    from pillarbox.config.retry import RetryPolicy
     from pillarbox.consumer import Consumer, ConsumerSettings, FailedEvent, FailurePolicy, HandlerCall, Received
     from pillarbox.db.engines import sqlite_engine, use_explicit_begin
     from pillarbox.db.migrations.install import install
@@ -26,10 +27,9 @@ if TYPE_CHECKING:
     from pillarbox.outbox import AsyncOutbox, CancelResult, Outbox, Queued
     from pillarbox.outbox.after_commit import after_commit
     from pillarbox.relay import Relay, RelaySettings
-    from pillarbox.relay_factory import relay_for
-    from pillarbox.retry import RetryPolicy
     from pillarbox.schemas.avro import AvroCodec
     from pillarbox.schemas.protobuf import ProtobufCodec
+    from pillarbox.wiring.relays import relay_for
 
 __version__ = "0.1.0"
 
@@ -48,8 +48,8 @@ _NAMES_BY_MODULE = {
     "pillarbox.outbox": ["AsyncOutbox", "CancelResult", "Outbox", "Queued"],
     "pillarbox.outbox.after_commit": ["after_commit"],
     "pillarbox.relay": ["Relay", "RelaySettings"],
-    "pillarbox.relay_factory": ["relay_for"],
-    "pillarbox.retry": ["RetryPolicy"],
+    "pillarbox.wiring.relays": ["relay_for"],
+    "pillarbox.config.retry": ["RetryPolicy"],
     "pillarbox.schemas.avro": ["AvroCodec"],
     "pillarbox.schemas.protobuf": ["ProtobufCodec"],
 }

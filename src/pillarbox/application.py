@@ -36,7 +36,8 @@ from pillarbox.logs import get_logger
 from pillarbox.outbox import AsyncOutbox, CancelResult, Queued
 from pillarbox.outbox.drafts import Routes
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay_factory import install_broker, publisher_for, relay_for
+from pillarbox.wiring.brokers import install_broker, publisher_for
+from pillarbox.wiring.relays import relay_for
 
 if TYPE_CHECKING:
     from pillarbox.litestar import PillarboxPlugin

@@ -13,7 +13,7 @@ from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, install, r
 from pillarbox.db.engines import relay_engine
 from pillarbox.ops import dead_letters
 from pillarbox.ops.sql.dead_letters import DeadLetterFilter
-from pillarbox.relay_factory import config_for, open_tables
+from pillarbox.wiring.databases import config_for, open_tables
 from tests.acceptance.incidents import until
 from tests.acceptance.processes import Finished, Inline
 from tests.acceptance.shop import Shop, parked_event

@@ -14,7 +14,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from pillarbox.relay_factory import config_for, open_monitor
+from pillarbox.wiring.databases import config_for
+from pillarbox.wiring.monitoring import open_monitor
 from tests.acceptance.pipeline import KAFKA, RABBITMQ, Pipeline
 from tests.acceptance.processes import Cli, Started
 from tests.rabbitmq_management import with_api

@@ -16,7 +16,7 @@ from pillarbox.config import Config
 from pillarbox.ops.reconcile import Scope, reconcile
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql import inbox as inbox_sql
-from pillarbox.ops_factory import open_systems
+from pillarbox.wiring.systems import open_systems
 from tests.acceptance.pipeline import KAFKA, PAIRS, QUERIES, RABBITMQ, Pipeline
 from tests.acceptance.processes import COMMAND, Cli, environment
 from tests.acceptance.shop import Shop

@@ -12,13 +12,13 @@ from random import Random
 from pillarbox import faultpoints
 from pillarbox.cdc import reader
 from pillarbox.cdc.store import ModeSwitchingStore
+from pillarbox.config.relay import RelaySettings
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.engines import relay_engine
 from pillarbox.relay import housekeeping, leases, watermark
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling import crash_detector
 from pillarbox.relay.polling.watcher import CommitWatcher
-from pillarbox.relay_settings import RelaySettings
-from pillarbox.retry import RetryPolicy
 from pillarbox_lab.processes.child import LabConnection, Task
 from tests.property.broker import FaultyPublisher, random_fault_rates
 from tests.property.faults import FaultInjector

@@ -9,8 +9,8 @@ from random import Random
 from typing import cast
 
 from pillarbox.cdc.sources import get_log_source
+from pillarbox.config.relay import RelaySettings
 from pillarbox.errors import LabError
-from pillarbox.relay_settings import RelaySettings
 from pillarbox_lab.processes.launcher import Launcher, modules_to_preload
 from tests.property import child
 from tests.property.broker import Broker

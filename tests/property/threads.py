@@ -6,9 +6,9 @@ from functools import partial
 from random import Random
 
 from pillarbox.cdc.store import ModeSwitchingStore
+from pillarbox.config.relay import RelaySettings
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.watcher import CommitWatcher
-from pillarbox.relay_settings import RelaySettings
 from tests.property.broker import Broker, FaultyPublisher, random_fault_rates
 from tests.property.faults import FaultInjector, FaultyStore, SuspendedClock
 from tests.property.harnesses import Harness

@@ -15,9 +15,9 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import suppress
 from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar
 
-from pillarbox import retry
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.publishing import BrokerIdentity, check_not_forked
+from pillarbox.config import retry
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import BrokerUnavailableError, PillarboxError
 from pillarbox.logs import get_logger

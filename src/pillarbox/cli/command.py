@@ -157,7 +157,7 @@ class CommandContext:
 
     def open_outbox(self) -> AbstractContextManager[Transactions]:
         """Connect to the selected outbox, and provide an object that runs transactions on its database."""
-        from pillarbox.relay_factory import open_tables
+        from pillarbox.wiring.databases import open_tables
 
         return open_tables(self.settings())
 
@@ -175,7 +175,7 @@ class CommandContext:
         from pillarbox.db.engines import Timeouts
         from pillarbox.db.inspection import check_schema
         from pillarbox.db.transactions import Transactions
-        from pillarbox.relay_factory import open_engine
+        from pillarbox.wiring.databases import open_engine
 
         config = config or self.settings(require_outbox=False)
         with open_engine(config, pool_size=2, timeouts=Timeouts(lock=lock_timeout)) as engine:

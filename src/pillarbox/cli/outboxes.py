@@ -44,7 +44,7 @@ def select_databases(context: CommandContext, consumer: str | None) -> dict[str,
         return context.settings_by_outbox()
     from pillarbox.config.models import DEFAULT_OUTBOX
     from pillarbox.ops.sql import consumer_dead_letters, inbox
-    from pillarbox.relay_factory import config_for
+    from pillarbox.wiring.databases import config_for
 
     outboxes = context.settings_by_outbox()
     if inbox_url is not None:
@@ -79,7 +79,7 @@ def select_databases(context: CommandContext, consumer: str | None) -> dict[str,
 @contextmanager
 def open_database(config: Config, consumer: str | None) -> Iterator[Transactions]:
     """Connect to a database from `select_databases`. A consumer's database does not need to have an outbox."""
-    from pillarbox.relay_factory import open_tables
+    from pillarbox.wiring.databases import open_tables
 
     with open_tables(config, "outbox" if consumer is None else "inbox") as transactions:
         yield transactions
@@ -92,7 +92,7 @@ def run_on_outboxes(context: CommandContext, work: Callable[[Config], Result]) -
 
 def map_outboxes(outboxes: Mapping[str, Config], work: Callable[[Config], T]) -> dict[str, T | PillarboxError]:
     """Call `work` for each outbox whose database responds. Return each outbox's result or error."""
-    from pillarbox.relay_factory import check_database_responds
+    from pillarbox.wiring.databases import check_database_responds
 
     def check_and_work(config: Config) -> T:
         check_database_responds(config)

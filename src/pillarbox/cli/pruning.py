@@ -20,9 +20,9 @@ from pillarbox.events.destination import Topic
 from pillarbox.events.webhooks import is_webhook
 from pillarbox.inbox import heartbeats
 from pillarbox.logs import get_logger
-from pillarbox.relay_factory import resolve_consumer_broker
 from pillarbox.retention.inbox_pruner import FORCED_PRUNE, InboxPruner, InboxPruneSettings, check_keep
 from pillarbox.retention.pruner import Pruner, record_retention
+from pillarbox.wiring.brokers import resolve_consumer_broker
 from pillarbox.wording import age
 
 log = get_logger("pillarbox.retention")

@@ -23,18 +23,12 @@ from pillarbox.masking import mask_whole_url
 from pillarbox.memory_limit import limit_malloc_caching, reduced_garbage_collection
 from pillarbox.ops.sql.facts import read_backlog
 from pillarbox.relay.health import Health
-from pillarbox.relay_factory import (
-    broker_url,
-    build_relay,
-    collect_backlog,
-    database_url,
-    dialect_name,
-    new_relay_id,
-    open_tables,
-    resolve_database,
-)
 from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.telemetry.metrics import NON_COUNTER_STATS, RelaySnapshot
+from pillarbox.wiring.brokers import broker_url
+from pillarbox.wiring.databases import database_url, dialect_name, open_tables, resolve_database
+from pillarbox.wiring.monitoring import collect_backlog
+from pillarbox.wiring.relays import build_relay, new_relay_id
 
 if TYPE_CHECKING:
     from pillarbox.relay import Relay

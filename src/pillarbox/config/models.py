@@ -7,8 +7,8 @@ from typing import Annotated, Final, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
+from pillarbox.config.relay import RelaySettings
 from pillarbox.errors import ConfigError
-from pillarbox.relay_settings import RelaySettings
 
 ENV_PREFIX: Final = "PILLARBOX_"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from pillarbox import retry
+from pillarbox.config import retry
 from pillarbox.consumer.failure_handling import format_reason
 from pillarbox.db.outages import OutageTracker
 from pillarbox.logs import get_logger

@@ -16,7 +16,8 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
-from pillarbox import faultpoints, retry
+from pillarbox import faultpoints
+from pillarbox.config import retry
 from pillarbox.consumer.claiming import HoldClaimer
 from pillarbox.consumer.database_outage import DatabaseOutage, describe_database_error
 from pillarbox.consumer.dead_letter_callback import CallbackError, run_callback

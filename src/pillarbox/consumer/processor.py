@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from pillarbox import faultpoints, retry
+from pillarbox import faultpoints
+from pillarbox.config import retry
 from pillarbox.consumer.database_outage import DatabaseOutage, describe_database_error
 from pillarbox.consumer.failure_handling import (
     Finished,

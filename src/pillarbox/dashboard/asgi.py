@@ -20,7 +20,7 @@ from pillarbox.dashboard.outbox_list import OutboxList, build_site
 from pillarbox.dashboard.site import Site
 from pillarbox.db.credentials import Database
 from pillarbox.errors import AuthenticationRequiredError, ConfigError
-from pillarbox.relay_factory import config_for
+from pillarbox.wiring.databases import config_for
 
 Login = Callable[[requests.Request], User | Awaitable[User | None] | None]
 

@@ -26,8 +26,8 @@ from pillarbox.ops.sql.events import EventFilter
 from pillarbox.ops.status import Status
 from pillarbox.ops.systems import InboxAccess, Systems
 from pillarbox.ops.trace import Trace, trace
-from pillarbox.ops_factory import open_systems
-from pillarbox.relay_factory import open_monitor
+from pillarbox.wiring.monitoring import open_monitor
+from pillarbox.wiring.systems import open_systems
 
 T = TypeVar("T")
 

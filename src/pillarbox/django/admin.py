@@ -31,7 +31,7 @@ from pillarbox.ops import dead_letters
 from pillarbox.ops.sql.deliveries import read_state_names
 from pillarbox.ops.sql.repair import replay
 from pillarbox.relay.store import EVERY_KEY
-from pillarbox.relay_factory import config_for, open_tables
+from pillarbox.wiring.databases import config_for, open_tables
 from pillarbox.wording import running_as
 
 if TYPE_CHECKING:

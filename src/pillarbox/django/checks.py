@@ -26,8 +26,9 @@ from pillarbox.errors import (
     SchemaMismatchError,
     TablesMissingError,
 )
-from pillarbox.relay_factory import publisher_for, relay_settings, resolve_broker
 from pillarbox.schemas.registry import SchemaRegistry
+from pillarbox.wiring.brokers import publisher_for, resolve_broker
+from pillarbox.wiring.relays import relay_settings
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:

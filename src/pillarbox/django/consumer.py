@@ -40,7 +40,7 @@ from pillarbox.errors import (
     PillarboxError,
 )
 from pillarbox.logs import get_logger
-from pillarbox.relay_factory import import_consumer_broker
+from pillarbox.wiring.brokers import import_consumer_broker
 
 log = get_logger("pillarbox.consumer")
 

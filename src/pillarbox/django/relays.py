@@ -20,7 +20,7 @@ from pillarbox.django import conf, engines
 from pillarbox.errors import PillarboxError
 from pillarbox.relay import Relay
 from pillarbox.relay.leases import crash_log
-from pillarbox.relay_factory import build_relay
+from pillarbox.wiring.relays import build_relay
 
 AsgiApplication = Callable[[Any, Any, Any], Awaitable[None]]
 

@@ -38,7 +38,7 @@ from pillarbox.errors import (
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.webhooks import is_webhook
 from pillarbox.ops.sql.facts import read_mode
-from pillarbox.relay_factory import resolve_consumer_broker
+from pillarbox.wiring.brokers import resolve_consumer_broker
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")

@@ -33,7 +33,7 @@ from pillarbox.doctor.report import Evidence, Report, Result, Skipped, Verdict
 from pillarbox.errors import CheckCrashedError, ConfigError, InvalidUrlError, MissingDependencyError
 from pillarbox.logs import get_logger
 from pillarbox.masking import mask_whole_url
-from pillarbox.relay_factory import open_engine
+from pillarbox.wiring.databases import open_engine
 
 log = get_logger("pillarbox.doctor")
 

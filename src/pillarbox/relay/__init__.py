@@ -5,8 +5,8 @@ Start with ``loop.py``, which takes an event through the four steps: claim parti
 ``Store`` protocol in ``store.py``, which also defines the terms that this package uses.
 """
 
+from pillarbox.config.relay import RelaySettings
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.relay import Relay
-from pillarbox.relay_settings import RelaySettings
 
 __all__ = ["Relay", "RelaySettings", "RelayStats"]

@@ -26,11 +26,11 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from pillarbox.config.relay import RelaySettings
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.partitions import OwnedPartition, OwnedPartitions
 from pillarbox.relay.store import ISOLATION_THRESHOLD, Lease, Progress, Settlement, Store
-from pillarbox.relay_settings import RelaySettings
 
 GROUP_SIZES: Final = (256, 64, 16, 4, 1)
 """The number of events that are published together after one crash, two crashes, and so on."""

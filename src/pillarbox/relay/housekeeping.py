@@ -13,13 +13,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from pillarbox.config.relay import RelaySettings
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.logs import get_logger
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.partitions import OwnedPartitions
 from pillarbox.relay.store import Lease, PendingWork, Span, Store, TransactionLog
 from pillarbox.relay.watermark import WatermarkTracker
-from pillarbox.relay_settings import RelaySettings
 
 log = get_logger("pillarbox.relay")
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
+from pillarbox.config.relay import RelaySettings
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import DatabaseUnavailableError, DuplicateRelayIdError
 from pillarbox.logs import get_logger
@@ -20,7 +21,6 @@ from pillarbox.relay import crash_recovery
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.partitions import OwnedPartitions
 from pillarbox.relay.store import Lease, Members, Store
-from pillarbox.relay_settings import RelaySettings
 
 log = get_logger("pillarbox.relay")
 crash_log = get_logger("pillarbox.relay.crashes")

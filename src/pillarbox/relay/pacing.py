@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from pillarbox.relay_settings import RelaySettings
+from pillarbox.config.relay import RelaySettings
 
 MIN_PAUSE: Final = 0.005
 """The shortest pause between polls in seconds, unless a commit is expected."""

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from typing import Final, Self
 
 from pillarbox.clock import Clock, SystemClock
+from pillarbox.config.relay import RelaySettings
 from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.errors import (
     AccessDeniedError,
@@ -27,7 +28,6 @@ from pillarbox.errors import (
 from pillarbox.logs import get_logger
 from pillarbox.relay.health import NOT_LIVE_AFTER, NOT_READY_AFTER, Health, LivenessTracker, RelayStats
 from pillarbox.relay.outages import CircuitBreaker
-from pillarbox.relay_settings import RelaySettings
 
 log = get_logger("pillarbox.relay")
 

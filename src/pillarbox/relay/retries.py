@@ -20,13 +20,13 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, assert_never
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import is_ordered
 from pillarbox.relay import store
 from pillarbox.relay.batch import AllSent, Batch, park_behind
 from pillarbox.relay.outages import MAX_CONSECUTIVE_REJECTIONS, MAX_PROBE_DELAY, partial_scope, route_scope
 from pillarbox.relay.store import EVERY_KEY, Attempt, Delivery, Hold, OrderingKey, Parked, Sent, SentParked
-from pillarbox.retry import RetryPolicy
 
 OutcomeKind = Literal[
     "confirmed", "permanent", "retryable", "unavailable", "unknown", "unknown-in-outage", "destination-outage"

@@ -16,7 +16,7 @@ from pillarbox.brokers.kafka.topics import TopicReplication, observe_topics
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Topic
-from pillarbox.relay_factory import relay_for
+from pillarbox.wiring.relays import relay_for
 from pillarbox_lab.conformance.publisher_harness import message
 from tests.kafka_broker import KafkaBroker
 from tests.servers import bootstrap_of, create_topic, unique

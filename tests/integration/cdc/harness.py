@@ -11,11 +11,11 @@ from sqlalchemy import Connection, create_engine
 from pillarbox import Event, Outbox, RelaySettings, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.cdc.switching import use_log
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.ops.status import Monitor
 from pillarbox.relay import Relay
-from pillarbox.retry import RetryPolicy
 
 FAST_SETTINGS: dict[str, Any] = {
     "poll_max": 0.05,

@@ -12,7 +12,7 @@ from pillarbox.ops.reconcile import Scope, reconcile
 from pillarbox.ops.reconcile.discrepancies import read_file
 from pillarbox.ops.sql.events import EventFilter
 from pillarbox.ops.trace import trace
-from pillarbox.ops_factory import open_systems
+from pillarbox.wiring.systems import open_systems
 from tests.integration.cdc.harness import CdcHarness
 
 

@@ -54,7 +54,7 @@ def proxied(rabbitmq_url: str, engine: Engine) -> Iterator[ProxiedBroker]:
 @pytest.fixture(autouse=True)
 def _short_outage_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     quick = RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31)
-    monkeypatch.setattr("pillarbox.retry.OUTAGE_RETRY", quick)
+    monkeypatch.setattr("pillarbox.config.retry.OUTAGE_RETRY", quick)
 
 
 def test_consumer_reconnects_and_never_acknowledges_deliveries_of_the_old_connection(proxied: ProxiedBroker) -> None:

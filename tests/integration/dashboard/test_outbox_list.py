@@ -13,7 +13,7 @@ from starlette.testclient import TestClient
 from pillarbox.dashboard import Dashboard, DashboardOptions
 from pillarbox.dashboard.outbox_list import OutboxList
 from pillarbox.errors import ConfigError
-from pillarbox.relay_factory import config_for
+from pillarbox.wiring.databases import config_for
 from tests.acceptance.shop import Shop
 from tests.integration.dashboard.harness import SECRET, DashboardHarness, DashboardPage, login
 

@@ -12,8 +12,8 @@ from pillarbox.dashboard.http import FORM_TOKEN_SECONDS, HttpError, Ticket, Tick
 from pillarbox.dashboard.redaction import mask_json
 from pillarbox.dashboard.standalone import serving
 from pillarbox.errors import AuthenticationRequiredError, ConfigError
-from pillarbox.relay_factory import config_for
 from pillarbox.telemetry.server import ListenAddress
+from pillarbox.wiring.databases import config_for
 from tests.acceptance.processes import Inline
 from tests.integration.dashboard.harness import HOSTILE, SCREENS, SECRET, DashboardHarness
 

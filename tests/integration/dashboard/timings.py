@@ -15,7 +15,7 @@ from statistics import median
 from pillarbox.dashboard import DashboardOptions, User, cache, screens
 from pillarbox.dashboard.http import Request
 from pillarbox.dashboard.site import Site
-from pillarbox.relay_factory import config_for
+from pillarbox.wiring.databases import config_for
 from tests.integration.dashboard.harness import SCREENS
 
 

@@ -21,7 +21,7 @@ from pillarbox.celery.publisher import capture_events
 from pillarbox.celery.tasks import make_signature
 from pillarbox.config.models import Config
 from pillarbox.events.event import to_message
-from pillarbox.relay_factory import list_database_brokers
+from pillarbox.wiring.brokers import list_database_brokers
 from tests.integration.frameworks.celery_worker import application
 from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
 from tests.waiting import wait_until

@@ -9,6 +9,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, exc
 
 from pillarbox.brokers.publishing import Rejected
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.db import backlog, incidents, orphans
 from pillarbox.db.backlog import OTHER_DESTINATIONS
 from pillarbox.db.engines import relay_engine
@@ -23,7 +24,6 @@ from pillarbox.relay.journal import RelayState
 from pillarbox.relay.polling import journal
 from pillarbox.relay.retries import FailureRules, decide
 from pillarbox.relay.store import Attempt, DeliveryKey
-from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.store_harness import event, park
 from tests.sql_outbox import SqlOutbox
 from tests.waiting import wait_until

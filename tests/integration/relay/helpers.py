@@ -11,13 +11,13 @@ from typing import Any
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Publisher
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.polling.watcher import CommitWatcher
-from pillarbox.retry import RetryPolicy
 from tests.crash.relay_harness import RelayHarness
 
 RETRY = RetryPolicy(0.05, 0.2, 50)

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from pillarbox.brokers.registry import make_publisher
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.ops.status import Monitor
 from pillarbox.outbox.sql import insert
-from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.store_harness import event
 from tests.crash.relay_harness import RelayHarness
 from tests.crash.relay_order import in_topic

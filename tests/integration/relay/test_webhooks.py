@@ -24,7 +24,7 @@ from pillarbox.doctor import Options, examine
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.relay import outages
 from pillarbox.relay.sender import Sender
-from pillarbox.relay_factory import open_monitor
+from pillarbox.wiring.monitoring import open_monitor
 from pillarbox_lab.ports import free_port
 from tests.deadlines import FOREVER
 from tests.own_postgres import own_postgres

@@ -35,11 +35,11 @@ from pillarbox import (
 from pillarbox.config import load
 from pillarbox.db.engines import relay_engine, sqlite_engine
 from pillarbox.inbox.parking import Operator, act
-from pillarbox.relay_factory import build_relay
 from pillarbox.schemas.payloads import add_schema_id, read_record_name
 from pillarbox.schemas.registry import SchemaRegistry
 from pillarbox.schemas.stored import STORED_AVRO
 from pillarbox.testing import FaultProxy, MemoryBroker, MemoryPublisher
+from pillarbox.wiring.relays import build_relay
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
 from tests.deadlines import FOREVER

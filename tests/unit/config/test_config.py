@@ -7,10 +7,10 @@ import pytest
 
 from pillarbox.config.loading import LoadedConfig, load, setting_keys
 from pillarbox.config.models import Config, environment_variable
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.errors import ConfigError
 from pillarbox.relay import RelaySettings
-from pillarbox.relay_factory import new_relay_id, relay_settings
-from pillarbox.retry import RetryPolicy
+from pillarbox.wiring.relays import new_relay_id, relay_settings
 
 
 def read(folder: Path, text: str = "", **environ: str) -> LoadedConfig:

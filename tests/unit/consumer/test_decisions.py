@@ -9,6 +9,7 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.kafka.offsets import PartitionTracker
 from pillarbox.brokers.kafka.reader import readable_headers
 from pillarbox.brokers.rabbitmq.encoding import text_headers
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer.failure_handling import (
     MAX_REASON_LENGTH,
     decide_after_failure,
@@ -17,7 +18,6 @@ from pillarbox.consumer.failure_handling import (
 from pillarbox.consumer.handlers import DecodedEvent, HandlerRegistry, Unhandled, decode_message
 from pillarbox.consumer.settings import FailurePolicy
 from pillarbox.errors import DeserializationError
-from pillarbox.retry import RetryPolicy
 
 PARTITION = ("orders", 0)
 

@@ -10,12 +10,12 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.loop import RelayLoop
-from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.store_harness import event
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.events.partitions import hash_of
 from pillarbox.relay import crash_recovery
 from pillarbox.relay.batch import Batch
@@ -29,7 +30,6 @@ from pillarbox.relay.store import (
     ReadResult,
 )
 from pillarbox.relay.watermark import WatermarkTracker
-from pillarbox.retry import RetryPolicy
 from tests.unit.relay.deliveries import MESSAGE
 
 # Partition assignment -----------------------------------------------------------------------------------------------

@@ -9,11 +9,11 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.relay import outages
 from pillarbox.relay.failure_history import FailureHistory
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.retries import classify
-from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.unit.relay.deliveries import delivery

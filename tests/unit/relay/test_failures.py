@@ -14,6 +14,7 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome, Rejected, Unavailable
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.errors import DatabaseUnavailableError, InvalidUrlError, SchemaMismatchError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
@@ -21,7 +22,6 @@ from pillarbox.relay import Relay, RelaySettings, crash_recovery
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.sender import Sender
-from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.waiting import wait_until

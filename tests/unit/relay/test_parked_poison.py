@@ -14,11 +14,11 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome, Rejected
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.relay import crash_recovery
 from pillarbox.relay.loop import RelayLoop
-from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.unit.relay.test_crash_recovery import SETTINGS, events_of_key, states

@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.errors import ConfigError
 from pillarbox.relay.outages import CircuitBreaker
 from pillarbox.relay.retries import next_state
-from pillarbox.retry import RetryPolicy
 
 
 def test_backoff_doubles_up_to_its_cap() -> None:

@@ -183,7 +183,7 @@ def _normalize_ids(ids: list[str] | None) -> tuple[str, ...]:
 def _validate_database_url(database: str | None) -> str | None:
     """Reject a URL that the lab cannot use, without connecting to it."""
     from pillarbox.errors import InvalidUrlError
-    from pillarbox.relay_factory import dialect_name
+    from pillarbox.wiring.databases import dialect_name
 
     if database is not None and dialect_name(database) == "sqlite":
         raise InvalidUrlError("The lab creates its own SQLite files.", fix="Omit --database, or specify a server.")

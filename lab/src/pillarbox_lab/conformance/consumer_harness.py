@@ -16,6 +16,7 @@ from sqlalchemy import Column, Engine, Integer, MetaData, Row, String, Table, de
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy, Received
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.lifecycle import RunningConsumer
@@ -23,7 +24,6 @@ from pillarbox.db.schema import inbox_event, inbox_hold, inbox_parked
 from pillarbox.events.codec import JSON
 from pillarbox.events.message import Message
 from pillarbox.inbox.parking import Action, Operator, act
-from pillarbox.retry import RetryPolicy
 
 
 class ConsumerCapabilities(NamedTuple):

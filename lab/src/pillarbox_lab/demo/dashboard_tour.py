@@ -14,6 +14,7 @@ from typing import Any, Final
 from sqlalchemy import Engine, insert, select
 from sqlalchemy.orm import Session
 
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer import Consumer, FailurePolicy, Received
 from pillarbox.dashboard import DashboardOptions, User
 from pillarbox.dashboard.standalone import serving
@@ -24,9 +25,8 @@ from pillarbox.logs import get_logger
 from pillarbox.ops.status import acknowledge
 from pillarbox.outbox import Outbox
 from pillarbox.outbox.drafts import Routes
-from pillarbox.relay_factory import config_for
-from pillarbox.retry import RetryPolicy
 from pillarbox.telemetry.server import ListenAddress
+from pillarbox.wiring.databases import config_for
 from pillarbox_lab.demo.comparison import Environment, demo_environment
 from pillarbox_lab.demo.options import DemoOptions
 from pillarbox_lab.demo.servers import create_demo_engine

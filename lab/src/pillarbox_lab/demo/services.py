@@ -26,7 +26,7 @@ from pillarbox.events.ids import EventIdGenerator
 from pillarbox.events.types import event_type
 from pillarbox.outbox import Outbox
 from pillarbox.relay import RelaySettings
-from pillarbox.relay_factory import relay_for
+from pillarbox.wiring.relays import relay_for
 from pillarbox_lab.demo.options import Strategy
 from pillarbox_lab.demo.servers import create_demo_engine
 from pillarbox_lab.processes.child import LabConnection, Role, Task

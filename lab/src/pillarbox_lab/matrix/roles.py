@@ -18,6 +18,7 @@ from pillarbox import __version__
 from pillarbox.brokers.publishing import Outcome, Publisher, Unknown
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.cdc.store import ModeSwitchingStore
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.db.engines import relay_engine, sqlite_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
@@ -27,8 +28,7 @@ from pillarbox.relay import RelaySettings
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.watcher import CommitWatcher
 from pillarbox.relay.store import ReadResult
-from pillarbox.relay_factory import new_relay_id
-from pillarbox.retry import RetryPolicy
+from pillarbox.wiring.relays import new_relay_id
 from pillarbox_lab.alarms import Alarm, create_plain_engine
 from pillarbox_lab.clients import open_sender
 from pillarbox_lab.consumers import CONSUMER_STRATEGY_BY_ID, ConsumerConfig

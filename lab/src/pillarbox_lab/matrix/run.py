@@ -19,7 +19,7 @@ from typing import Final
 from pillarbox.errors import MissingDependencyError
 from pillarbox.i18n import gettext
 from pillarbox.masking import mask_whole_url
-from pillarbox.relay_factory import dialect_name
+from pillarbox.wiring.databases import dialect_name
 from pillarbox_lab.clients import broker_name, client_module
 from pillarbox_lab.consumers import CONSUMER_STRATEGIES
 from pillarbox_lab.matrix.cell import ServerInfo, run_cell

@@ -17,6 +17,7 @@ from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String,
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer import Consumer, ConsumerSettings, FailurePolicy
 from pillarbox.db.engines import Timeouts, relay_engine, sqlite_engine
 from pillarbox.errors import PillarboxError
@@ -27,8 +28,7 @@ from pillarbox.events.webhooks import DESTINATION_PREFIX, is_webhook
 from pillarbox.logs import get_logger
 from pillarbox.outbox import Outbox
 from pillarbox.relay import RelaySettings
-from pillarbox.relay_factory import relay_for
-from pillarbox.retry import RetryPolicy
+from pillarbox.wiring.relays import relay_for
 from pillarbox_lab.alarms import lab_alarm
 from pillarbox_lab.processes.child import LabConnection, Role, Task
 from pillarbox_lab.soak.broker import SoakBroker

@@ -11,7 +11,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from pillarbox import retry
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.sqs.client import MAX_ENTRIES, Client, RequestError, call_within, parse_aws_url
 from pillarbox.brokers.sqs.encoding import decode, group_id
@@ -25,6 +24,7 @@ from pillarbox.brokers.sqs.queues import (
     ensure_owner_queue,
     wait_for_consumer_name,
 )
+from pillarbox.config import retry
 from pillarbox.errors import DeliveryLimitError, InvalidConsumerError
 from pillarbox.events.message import ID, KEY
 from pillarbox.logs import get_logger

@@ -68,7 +68,8 @@ def print_config(
     """Print the connector configuration, with secrets masked."""
     from pillarbox.cdc.debezium.manager import identify_connector
     from pillarbox.cdc.debezium.settings import connector_settings, mask_settings
-    from pillarbox.relay_factory import broker_url, open_checked_engine
+    from pillarbox.wiring.brokers import broker_url
+    from pillarbox.wiring.databases import open_checked_engine
 
     options, config = _connector_options(no_tuning, no_plugin, overrides), context.settings()
     with open_checked_engine(config) as engine, engine.connect() as connection:
@@ -97,7 +98,7 @@ def register(
 
     Afterwards, relays stay idle, and `Outbox.add` writes only the event row.
     """
-    from pillarbox.relay_factory import broker_url
+    from pillarbox.wiring.brokers import broker_url
 
     options, config = _connector_options(no_tuning, no_plugin, overrides), context.settings()
     with _open_manager(context, connect, name) as manager:
@@ -174,7 +175,7 @@ def _open_manager(context: CommandContext, url: str, name: str | None = None) ->
     from pillarbox.cdc.debezium.connect import ConnectClient
     from pillarbox.cdc.debezium.manager import ConnectorManager
     from pillarbox.db.engines import Timeouts
-    from pillarbox.relay_factory import open_checked_engine
+    from pillarbox.wiring.databases import open_checked_engine
 
     connect = ConnectClient(url)
     # Keep the lock timeout short: while this command waits for a lock, the application's writes must wait too.
@@ -185,7 +186,7 @@ def _open_manager(context: CommandContext, url: str, name: str | None = None) ->
 def _open_topic_reader(context: CommandContext) -> TopicReader:
     from pillarbox.brokers.registry import load_topic_reader_factory
     from pillarbox.cdc.debezium.settings import bootstrap_servers
-    from pillarbox.relay_factory import broker_url
+    from pillarbox.wiring.brokers import broker_url
 
     url = broker_url(context.settings())
     bootstrap_servers(url)  # Called only for its check: it raises an error unless the broker is Kafka.

@@ -54,7 +54,7 @@ def redirect(
     must run, because an event is found only after a relay has read it from the transaction log.
     """
     from pillarbox.ops.redirect import Redirect
-    from pillarbox.relay_factory import open_tables
+    from pillarbox.wiring.databases import open_tables
 
     request = Redirect(old, new, by, reason)
 
@@ -95,7 +95,7 @@ def cancel(
     from pillarbox.ops.find import parse_event_id
     from pillarbox.ops.sql import repair
     from pillarbox.outbox import CancelResult
-    from pillarbox.relay_factory import open_tables
+    from pillarbox.wiring.databases import open_tables
 
     event_id = parse_event_id(event_id)
 
@@ -133,7 +133,8 @@ def erase(
     from pillarbox.db.inspection import check_schema
     from pillarbox.db.transactions import Transactions
     from pillarbox.ops.erase import Erasure
-    from pillarbox.relay_factory import config_for, list_database_brokers, open_engine, open_tables
+    from pillarbox.wiring.brokers import list_database_brokers
+    from pillarbox.wiring.databases import config_for, open_engine, open_tables
 
     erasure, configs = Erasure(aggregate_type, aggregate_id, by, reason, cancel_unsent), context.settings_by_outbox()
 

@@ -97,8 +97,8 @@ def _prune_until_signaled(outboxes: Mapping[str, Config], work: Callable[[Config
 
 def _prune_outbox(config: Config, stopping: threading.Event, *, by: str, once: bool) -> Result:
     from pillarbox.cli.pruning import run_pruner, start_audit_entry
-    from pillarbox.relay_factory import load_archive_function, open_pruning_engine, prune_settings
     from pillarbox.retention.pruner import Pruner
+    from pillarbox.wiring.pruning import load_archive_function, open_pruning_engine, prune_settings
 
     settings = prune_settings(config, load_archive_function(config.retention.archive))
     started_at = time.monotonic()
@@ -120,8 +120,9 @@ def _prune_outbox(config: Config, stopping: threading.Event, *, by: str, once: b
 def _prune_broker(config: Config, stopping: threading.Event, *, once: bool = False) -> tuple[int, bool] | None:
     """Return the result of `prune_messages`, or None if the outbox does not use the database broker."""
     from pillarbox.brokers.database import maintenance
-    from pillarbox.relay_factory import prune_settings, resolve_database_broker
     from pillarbox.retention.pruner import prune_messages
+    from pillarbox.wiring.brokers import resolve_database_broker
+    from pillarbox.wiring.pruning import prune_settings
 
     # Without a broker setting, look at the tables in the outbox's database. A cron job often has no such setting.
     if not (url := resolve_database_broker(config.model_copy(update={"broker": config.broker or "database"}))):
@@ -133,7 +134,8 @@ def _prune_broker(config: Config, stopping: threading.Event, *, once: bool = Fal
 def _preview(config: Config) -> Result:
     from pillarbox.db.transactions import Transactions
     from pillarbox.ops.prune_preview import preview
-    from pillarbox.relay_factory import open_pruning_engine, prune_settings, resolve_database_broker
+    from pillarbox.wiring.brokers import resolve_database_broker
+    from pillarbox.wiring.pruning import open_pruning_engine, prune_settings
 
     settings = prune_settings(config)
     with open_pruning_engine(config) as engine:
@@ -157,8 +159,9 @@ def _render_preview(plan: Preview) -> list[object]:
 
 def _drop_partitions(config: Config, *, by: str, dry_run: bool) -> Result:
     from pillarbox.cli.pruning import start_audit_entry
-    from pillarbox.relay_factory import open_pruning_engine, prune_settings, resolve_database_broker
     from pillarbox.retention.partitions import drop_partitions
+    from pillarbox.wiring.brokers import resolve_database_broker
+    from pillarbox.wiring.pruning import open_pruning_engine, prune_settings
 
     with open_pruning_engine(config) as engine:
         keep = prune_settings(config).keep
@@ -177,7 +180,7 @@ def _drop_partitions(config: Config, *, by: str, dry_run: bool) -> Result:
 
 def _drop_slot(config: Config, max_bytes: int, *, dry_run: bool) -> Result:
     from pillarbox.cdc.sources import drop_slot_over
-    from pillarbox.relay_factory import open_checked_engine
+    from pillarbox.wiring.databases import open_checked_engine
 
     with open_checked_engine(config) as engine:
         message = drop_slot_over(engine, max_bytes, dry_run=dry_run) or "No slot of this outbox is over the limit."

@@ -118,7 +118,7 @@ def reconcile(
         raise typer.BadParameter("requires the --out file of the interrupted run", param_hint="--resume")
     from pillarbox.config.models import config_by_outbox
     from pillarbox.ops import reconcile as ops
-    from pillarbox.ops_factory import open_systems
+    from pillarbox.wiring.systems import open_systems
 
     scope = ops.Scope(parse_time(since, "--since"), business, queries, tuple(topic or ()), grace)
     selected = context.settings_by_outbox()
@@ -207,7 +207,7 @@ def requeue(
     from pillarbox.ops import requeue as ops
     from pillarbox.ops.find import parse_event_id, resolve_time
     from pillarbox.ops.reconcile.discrepancies import DiscrepancyKind, read_validated_file
-    from pillarbox.relay_factory import open_tables
+    from pillarbox.wiring.databases import open_tables
 
     kinds = {
         DiscrepancyKind.ORPHAN,

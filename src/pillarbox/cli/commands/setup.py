@@ -69,7 +69,8 @@ def init(
     from pillarbox.db.engines import Timeouts
     from pillarbox.db.migrations.install import MIGRATION_TIMEOUTS, PARTS, ddl, install
     from pillarbox.masking import mask_whole_url
-    from pillarbox.relay_factory import database_url, dialect_name, install_broker, open_engine, resolve_database
+    from pillarbox.wiring.brokers import install_broker
+    from pillarbox.wiring.databases import database_url, dialect_name, open_engine, resolve_database
 
     if not sql:
         reject_options({"--since": since, "--dialect": dialect}, "requires --sql")
@@ -124,7 +125,9 @@ def switch_broker(context: CommandContext, reason: Reason, by: By = "") -> Resul
     """
     from pillarbox.relay.broker_guard import identify_broker
     from pillarbox.relay.polling import broker_registry
-    from pillarbox.relay_factory import open_tables, publisher_for, relay_settings, resolve_broker
+    from pillarbox.wiring.brokers import publisher_for, resolve_broker
+    from pillarbox.wiring.databases import open_tables
+    from pillarbox.wiring.relays import relay_settings
 
     config = context.settings()
     with open_tables(config) as transactions:

@@ -49,7 +49,7 @@ def status(
     Each problem is shown with its start time, its cause and the suggested fix. The output also lists what could not
     be checked. The exit code is 1 if a problem is critical. Several outboxes are listed in a table, worst first.
     """
-    from pillarbox.relay_factory import open_monitor
+    from pillarbox.wiring.monitoring import open_monitor
 
     outboxes = context.settings_by_outbox()
     if len(outboxes) > 1:
@@ -69,7 +69,7 @@ def _to_result(outbox_status: Status) -> Result:
 
 def _read_outboxes(outboxes: Mapping[str, Config], inboxes: Sequence[str]) -> Result:
     from pillarbox.ops.outboxes import OutboxHealth, sort_worst_first
-    from pillarbox.relay_factory import open_monitor
+    from pillarbox.wiring.monitoring import open_monitor
 
     def read(config: Config) -> Status:
         with open_monitor(config, inboxes) as monitor:
@@ -156,8 +156,9 @@ def retire(
     from pillarbox.inbox.parking import Operator
     from pillarbox.ops.status import discard_parked
     from pillarbox.ops.status import retire as record_retirement
-    from pillarbox.ops_factory import open_systems
-    from pillarbox.relay_factory import list_database_brokers, open_monitor
+    from pillarbox.wiring.brokers import list_database_brokers
+    from pillarbox.wiring.monitoring import open_monitor
+    from pillarbox.wiring.systems import open_systems
 
     outboxes, names, running = context.settings_by_outbox(), set[str](), set[str]()
     parked: dict[str, Sequence[ParkedGroup]] = {}  # By database, because outboxes can share an inbox.

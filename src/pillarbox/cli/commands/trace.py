@@ -57,7 +57,7 @@ def find(
     """
     from pillarbox.ops import find as ops
     from pillarbox.ops.sql.events import EventFilter
-    from pillarbox.relay_factory import open_tables
+    from pillarbox.wiring.databases import open_tables
 
     times = [
         None if text is None else parse_time(text, name) for text, name in ((since, "--since"), (until, "--until"))
@@ -129,7 +129,7 @@ def trace(
     was applied or is scheduled, 7 if it was published but no consumer is known to have applied it, and otherwise 1.
     """
     from pillarbox.ops.trace import trace as trace_event
-    from pillarbox.ops_factory import open_systems
+    from pillarbox.wiring.systems import open_systems
 
     with open_systems(context.settings_by_outbox(), inbox or (), parse_consumers(consumer), timeout=timeout) as systems:
         result = trace_event(systems, event_id)

@@ -19,8 +19,8 @@ from pillarbox.django import clear_tables, conf, engines, outbox, register_admin
 from pillarbox.django.admin import get_site
 from pillarbox.django.models import DeadLetter, OutboxEvent
 from pillarbox.inbox import parking
-from pillarbox.relay_factory import config_for, open_tables
 from pillarbox.testing import MemoryPublisher
+from pillarbox.wiring.databases import config_for, open_tables
 
 from .case_adding import column
 

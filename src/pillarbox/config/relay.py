@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal
 
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.errors import ConfigError
-from pillarbox.retry import RetryPolicy
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,13 +14,8 @@ from pillarbox.db.errors import mask_database_url, require_sqlite_file
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.ops.systems import BrokerAccess, Gap, InboxAccess, OutboxAccess, Systems
-from pillarbox.relay_factory import (
-    check_database_responds,
-    config_for,
-    open_engine,
-    open_tables,
-    resolve_consumer_broker,
-)
+from pillarbox.wiring.brokers import resolve_consumer_broker
+from pillarbox.wiring.databases import check_database_responds, config_for, open_engine, open_tables
 
 
 @contextmanager

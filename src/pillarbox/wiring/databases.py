@@ -1,0 +1,100 @@
+"""Find the configured database, and open engines and transactions on it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+from sqlalchemy import URL, Engine
+from sqlalchemy.exc import SQLAlchemyError
+
+from pillarbox.db.credentials import Database, url_of
+from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.errors import parse_url, require_sqlite_file, translate_error
+from pillarbox.db.inspection import check_schema
+from pillarbox.db.transactions import Transactions
+from pillarbox.errors import ConfigError
+from pillarbox.wiring.settings import import_setting, require_setting
+
+if TYPE_CHECKING:
+    from pillarbox.config import Config
+
+
+@contextmanager
+def open_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None = None) -> Iterator[Engine]:
+    """Create the engine for the configured database, and translate driver errors in the block into PillarboxErrors."""
+    database = resolve_database(config)
+    url = url_of(database)
+    engine = relay_engine(database, pool_size=pool_size, timeouts=timeouts, table_prefix=config.table_prefix)
+    try:
+        yield engine
+    except (SQLAlchemyError, RuntimeError) as error:
+        # PyMySQL raises RuntimeError if caching_sha2_password needs the missing package "cryptography".
+        if not isinstance(error, SQLAlchemyError) and "cryptography" not in str(error):
+            raise
+        raise translate_error(error, url) from error
+    finally:
+        engine.dispose()
+
+
+@contextmanager
+def open_checked_engine(
+    config: Config, part: str = "outbox", *, pool_size: int = 4, timeouts: Timeouts | None = None
+) -> Iterator[Engine]:
+    """Like `open_engine`, but raise TablesMissingError or SchemaMismatchError unless the tables are current."""
+    require_sqlite_file(url_of(resolve_database(config)))
+    with open_engine(config, pool_size=pool_size, timeouts=timeouts) as engine:
+        Transactions(engine).read(partial(check_schema, part=part))
+        yield engine
+
+
+def check_database_responds(config: Config) -> None:
+    """Raise DatabaseUnavailableError (PB-004) unless the database server accepts a connection within five seconds.
+
+    A command's own timeouts can be much longer: a statement of `pillarbox init` may take an hour.
+    """
+    with open_engine(config, pool_size=1, timeouts=Timeouts(connect=5, statement=4)) as engine:
+        if engine.dialect.name != "sqlite":  # Connecting would create a missing file.
+            Transactions(engine, tries=1).read(lambda connection: None)
+
+
+@contextmanager
+def open_tables(config: Config, part: str = "outbox") -> Iterator[Transactions]:
+    """Provide short transactions on the configured "outbox" or "inbox", for inspection and repair commands."""
+    with open_checked_engine(config, part) as engine:
+        yield Transactions(engine)
+
+
+def database_url(config: Config) -> str:
+    """Return the ``database`` setting, or raise ConfigError (PB-001) if it is missing."""
+    return require_setting(config.database, "database", "mysql+pymysql://user:password@host/name")
+
+
+def config_for(database: Database, broker: str | None = None, table_prefix: str = "") -> Config:
+    """Create a configuration without a file. An engine is not converted to a URL, so it keeps its authentication."""
+    from pillarbox.config import Config
+
+    if not isinstance(database, str) and not _is_database(database):
+        raise ConfigError(f"The database is a {type(database).__name__}.", fix="Pass an engine or a URL.")
+    return Config(table_prefix=table_prefix).model_copy(update={"database": database, "broker": broker})
+
+
+def resolve_database(config: Config) -> Database:
+    """Return the configured database URL, or import the object that the setting names as ``module:attribute``."""
+    from pillarbox.config.import_path import is_import_path
+
+    text = database_url(config)
+    if _is_database(text) or not is_import_path(text):
+        return text
+    return cast("Database", import_setting(text, "an engine or URL", _is_database))
+
+
+def _is_database(value: object) -> bool:
+    return isinstance(value, (Engine, URL)) or hasattr(value, "sync_engine")
+
+
+def dialect_name(database: Database) -> str:
+    """Return the name of a database's SQL dialect, without connecting or importing a driver."""
+    return parse_url(url_of(database)).get_backend_name()
