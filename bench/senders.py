@@ -54,7 +54,7 @@ def child_sender(side: str, url: str, broker: Broker) -> Iterator[Sender]:
 
 @contextmanager
 def debezium(connect: str, url: str, broker: Broker, *, side: str) -> Iterator[Sender]:
-    """Register a connector as `pillarbox cdc register` does, and stop it once it has caught up with the log."""
+    """Register a connector as `pillarbox debezium register` does, and stop it once it has caught up with the log."""
     assert broker.arrived is not None
     engine = relay_engine(url)
     manager = ConnectorManager(engine, ConnectClient(connect))

@@ -19,7 +19,7 @@ groups:
           summary: No relay is publishing the events of outbox {{ $labels.outbox }}
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxBlocked
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-unavailable|wrong-broker|access-denied|database-unavailable|lock|log-lost|log-unreadable|cdc-skipped"})
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-unavailable|wrong-broker|access-denied|database-unavailable|lock|log-lost|log-unreadable|debezium-skipped"})
         for: 1m
         labels: {severity: page}
         annotations:

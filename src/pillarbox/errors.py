@@ -705,13 +705,13 @@ class KafkaConnectUnavailableError(OperationError, code="PB-112"):
 class ConnectorFailedError(OperationError, code="PB-113"):
     """Kafka Connect rejected the connector, or the connector's task failed."""
 
-    fix = "Run `pillarbox cdc check` to test for the usual causes, and read the worker's log."
+    fix = "Run `pillarbox debezium check` to test for the usual causes, and read the worker's log."
 
 
 class EventsSkippedError(OperationError, code="PB-135"):
     """Debezium has read past some events in the transaction log without publishing them to Kafka."""
 
-    fix = "Remove the cause, then run `pillarbox cdc register --snapshot` and `pillarbox cdc settle`."
+    fix = "Remove the cause, then run `pillarbox debezium register --snapshot` and `pillarbox debezium settle`."
 
 
 # Fault injection ------------------------------------------------------------------------------------------------------

@@ -16,12 +16,12 @@ OPTIONS: Final[ContextVar[tuple[tuple[str, str], ...]]] = ContextVar("options", 
 """The options, with their values, that selected the configuration file and the outbox for the current command."""
 
 _COMMAND: Final = re.compile(
-    r"(?:^|(?<=`)|(?<=: ))pillarbox ((?:(?:cdc|config|dead-letters|effects|holds) )?[a-z][a-z-]*)([^`\n]*)"
+    r"(?:^|(?<=`)|(?<=: ))pillarbox ((?:(?:config|dead-letters|debezium|effects|holds) )?[a-z][a-z-]*)([^`\n]*)"
 )
 _OUTBOX_OPTIONS: Final = ("--database", "--outbox", "--table-prefix")
 # The commands that do not accept all of `OPTIONS`, with the options that they do accept.
 _ACCEPTED_OPTIONS: Final = {
-    **dict.fromkeys(("runbook", "demo", "lab", "cdc plugin"), ()),
+    **dict.fromkeys(("runbook", "demo", "lab", "debezium plugin"), ()),
     **dict.fromkeys(("run", "consume"), ("--config",)),
     **dict.fromkeys(("config", "effects"), ("--config", "--database")),
 }

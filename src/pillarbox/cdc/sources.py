@@ -89,7 +89,7 @@ def read_log_facts(connection: Connection) -> LogFacts | None:
 
     Return None if relays poll. Also return None if Debezium reads the log, because Kafka Connect stores its position.
     """
-    if state.read_mode(connection) == modes.CDC or (log_state := state.read_log_state(connection)) is None:
+    if state.read_mode(connection) == modes.DEBEZIUM or (log_state := state.read_log_state(connection)) is None:
         return None
     lost = log_state.lost or ("" if log_state.log_position else state.SWITCH_UNFINISHED)
     return LogFacts(log_state.slot, log_state.log_position, log_state.age, lost)

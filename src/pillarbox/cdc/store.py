@@ -176,9 +176,9 @@ class ModeSwitchingStore(_SharedOperations):
 
     def _choose_store(self, connection: Connection) -> None:
         mode = read_mode(connection)
-        if mode == modes.CDC:
+        if mode == modes.DEBEZIUM:
             raise SourceMismatchError(
-                "Debezium publishes this outbox.", fix="Stop this relay, or run `pillarbox cdc remove`."
+                "Debezium publishes this outbox.", fix="Stop this relay, or run `pillarbox debezium remove`."
             )
         if mode not in _MODES_BY_SOURCE[self._source]:
             source = modes.POLLING if self._source == "auto" else self._source

@@ -178,8 +178,8 @@ class _Switch:
     def to_log(self) -> list[str]:
         self._run_directly(self._source.check)
         old_mode, log_state = self._write(self._take_over)
-        if old_mode == modes.CDC:
-            raise SourceMismatchError("Debezium publishes this outbox.", fix="Run `pillarbox cdc remove` first.")
+        if old_mode == modes.DEBEZIUM:
+            raise SourceMismatchError("Debezium publishes this outbox.", fix="Run `pillarbox debezium remove` first.")
         if old_mode not in modes.RELAY_READS_LOG:
             try:
                 position = self._prepare_log_position(log_state)
@@ -215,13 +215,13 @@ class _Switch:
     def to_connector(self, name: str) -> None:
         def start_connector_mode(connection: Connection) -> None:
             connection.exec_driver_sql("UPDATE outbox_log SET slot = %s, first_id = 0, log_position = ''", (name,))
-            incidents.remove(connection, incidents.CDC_SKIPPED)  # Forget the events that an earlier connector skipped.
-            _set_mode_and_end_leases(connection, modes.CDC)
+            incidents.remove(connection, incidents.DEBEZIUM_SKIPPED)  # It was about an earlier connector.
+            _set_mode_and_end_leases(connection, modes.DEBEZIUM)
 
         old_mode, log_state = self._write(self._take_over)
         if old_mode in modes.RELAY_READS_LOG:
             raise MigrationLockedError(_TAKEN_OVER_MESSAGE)
-        if old_mode != modes.CDC:
+        if old_mode != modes.DEBEZIUM:
             self._remove_slot(log_state.slot)  # A killed `to_log` may have left a slot behind.
             self._run_step(start_connector_mode)
 

@@ -45,7 +45,7 @@ SECTIONS: Final = {
         "init": "setup:init",
         "config": "setup:config_app",
         "switch-broker": "setup:switch_broker",
-        "cdc": "cdc:app",
+        "debezium": "debezium:app",
     },
 }
 """The built-in commands of each help section, as `module:attribute` in `pillarbox.cli.commands`."""

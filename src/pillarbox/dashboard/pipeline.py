@@ -55,7 +55,7 @@ def build_pipeline(status: Status) -> list[Stage]:
     lags += [finding.events or 0 for finding in findings if finding.cause == "destination-unconsumed"]
     instances = [consumer.instances for consumer in by_name.values() if consumer.instances is not None]
     rates = [consumer.rate for consumer in by_name.values() if consumer.rate is not None]
-    relays = "Debezium" if facts.mode == "cdc" else _running(len(facts.active_relays()))
+    relays = "Debezium" if facts.mode == "debezium" else _running(len(facts.active_relays()))
     return [
         Stage(gettext("Application"), _per_second(facts.write_rate)),
         Stage(

@@ -37,8 +37,8 @@ LOG_RECOVERED: Final = "log-recovered"
 
 The body is the cause, and the subject is the number of events that the relay queued.
 """
-CDC_SKIPPED: Final = "cdc-skipped"
-"""`pillarbox cdc settle` did not find some events of the ID range in Kafka. The subject is their number."""
+DEBEZIUM_SKIPPED: Final = "debezium-skipped"
+"""`pillarbox debezium settle` did not find some events of the ID range in Kafka. The subject is their number."""
 ACTION: Final = "action"
 """An entry in the audit log of operator actions."""
 RETENTION: Final = "retention"

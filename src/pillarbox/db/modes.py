@@ -13,19 +13,19 @@ POLLING: Final = "polling"
 LOG: Final = "log"
 """Writers insert only the event, and one Pillarbox relay reads it from the transaction log (built-in CDC)."""
 
-CDC: Final = "cdc"
+DEBEZIUM: Final = "debezium"
 """Writers insert only the event, and Debezium reads it from the transaction log. Relays do not publish."""
 
 LEAVING: Final = "leaving"
 """The outbox is switching back to polling. Writers insert ready rows again, but a relay still reads the log."""
 
-LOG_ONLY: Final = frozenset({LOG, CDC})
+LOG_ONLY: Final = frozenset({LOG, DEBEZIUM})
 """The modes in which writers do not insert ready rows, so that an event can be published only from the log."""
 
 RELAY_READS_LOG: Final = frozenset({LOG, LEAVING})
 """The modes in which a relay reads the transaction log."""
 
-KNOWN: Final = frozenset({POLLING, LOG, CDC, LEAVING})
+KNOWN: Final = frozenset({POLLING, LOG, DEBEZIUM, LEAVING})
 
 CACHE_SECONDS: Final = 5.0
 """How long a writer may cache a `LOG_ONLY` mode. The switch to polling waits this long, so that all caches expire."""

@@ -350,7 +350,7 @@ outbox_meta = Table(
     Column("schema_version", Integer, nullable=False),  # The version of these tables.
     Column("partitions", SmallInteger, nullable=False),  # The number of partitions.
     Column("hash_name", _ascii(32), nullable=False),  # The hash function for ordering keys.
-    Column("mode", _ascii(16), nullable=False),  # "polling", "log", "cdc" (Debezium) or "leaving" (back to polling).
+    Column("mode", _ascii(16), nullable=False),  # "polling", "log", "debezium" or "leaving" (back to polling).
     **_INNODB,
 )
 

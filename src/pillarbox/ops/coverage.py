@@ -12,7 +12,7 @@ def list_checked(facts: Facts) -> Iterator[str]:
     """Yield a phrase for each part of the pipeline that was examined."""
     if facts.backlog:
         yield gettext("the outbox")
-    if facts.mode != "cdc" and "relays" not in facts.read_errors:
+    if facts.mode != "debezium" and "relays" not in facts.read_errors:
         yield ngettext("{n} relay", "{n} relays", len(facts.active_relays()))
     if names := _join(name for name, _ in facts.missed):
         yield gettext("a sample of the events for {names}", names=names)
@@ -24,8 +24,8 @@ def list_checked(facts: Facts) -> Iterator[str]:
 
 def list_not_checked(facts: Facts) -> Iterator[str]:
     """Yield a phrase for each part of the pipeline that could not be examined, with the reason."""
-    if facts.mode == "cdc":
-        yield gettext("the Debezium connector (run `pillarbox cdc check`)")
+    if facts.mode == "debezium":
+        yield gettext("the Debezium connector (run `pillarbox debezium check`)")
     if facts.broker_problem:
         yield gettext("consumers on the broker: {reason}", reason=facts.broker_problem)
     elif names := _join(consumer.name for consumer in facts.consumers if not consumer.subscription):

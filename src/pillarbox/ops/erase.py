@@ -186,13 +186,13 @@ class Erasure:
             )
         pending_ids = {delivery.event.id for delivery in unsent if delivery.state == "PENDING"}
         if pending_ids and (mode := read_mode(connection)) != modes.POLLING:
-            if mode != modes.CDC:
+            if mode != modes.DEBEZIUM:
                 pending_ids -= {row.id for row in read_queued(connection, pending_ids)}
             if pending_ids:
                 raise UnsentEventsError(
                     f"The aggregate has {counted(len(pending_ids), 'event')} that will be published from the"
                     " transaction log. Such events cannot be canceled.",
-                    fix="Try again when they are published. With Debezium, run `pillarbox cdc settle` first.",
+                    fix="Try again when they are published. With Debezium, run `pillarbox debezium settle` first.",
                 )
         return unsent
 

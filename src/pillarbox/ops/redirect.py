@@ -147,7 +147,7 @@ class Redirect:
 
 def _read_scope(connection: Connection) -> tuple[range, int]:
     """Return the partition numbers and the highest row ID."""
-    if read_mode(connection) == modes.CDC:
+    if read_mode(connection) == modes.DEBEZIUM:
         raise UnsupportedWithDebeziumError(
             "Debezium reads each event's destination from the transaction log, so events cannot be redirected.",
             fix="Create the topic, and add it to the sources of your consumers.",

@@ -71,7 +71,7 @@ _REPORTED_INCIDENTS: Final = (
     incidents.LOG_INCOMPLETE,
     incidents.LOG_RECOVERED,
     incidents.BROKER_CHANGED,
-    incidents.CDC_SKIPPED,
+    incidents.DEBEZIUM_SKIPPED,
     incidents.SETTLED,  # An operator closed a finding.
     incidents.ACK,  # An operator is working on a finding.
     incidents.RETIRED,

@@ -62,7 +62,7 @@ def cancel_scheduled(executor: Executor, dialect_name: str, event_id: UUID | str
     if not events:
         return CancelResult.NOT_FOUND
     row_id, more_destinations, mode = events[0]
-    if mode == modes.CDC:
+    if mode == modes.DEBEZIUM:
         raise UnsupportedWithDebeziumError("Debezium publishes every event immediately, so none can be canceled.")
     keys = executor.fetch_all(
         f"SELECT partition_no, key_hash, id, destination_no FROM outbox_parked WHERE {_IS_CANCELABLE} AND id = ?",

@@ -99,7 +99,7 @@ class TransactionState:
         self.size += size
 
     def get_mode(self, naming: Naming, tenant: str = "") -> str:
-        """Return the mode (polling, log or CDC) in which this transaction has written to an outbox so far."""
+        """Return the mode (polling, log or debezium) in which this transaction has written to an outbox so far."""
         return self.log_only.get((tenant, naming.qualifier), (0, modes.POLLING))[1]
 
     def push_savepoint(self) -> None:

@@ -115,5 +115,5 @@ def test_dashboard_does_not_report_an_unchecked_connector_as_healthy(dashboard: 
     (added,) = dashboard.add("a")
 
     assert {dashboard.open(screen).status for screen in SCREENS} == {200}
-    assert "No problems found" not in dashboard.open("now").assert_text("pillarbox cdc check").text
+    assert "No problems found" not in dashboard.open("now").assert_text("pillarbox debezium check").text
     dashboard.open(f"event?id={added}").assert_text("Debezium may have published it")

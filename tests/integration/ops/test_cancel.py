@@ -99,7 +99,7 @@ def test_canceled_events_are_pruned_like_published_ones_but_discarded_ones_stay(
 @pytest.mark.parametrize("shared_outbox", ["sqlite"], indirect=True)
 def test_debezium_events_cannot_be_canceled(outbox: SqlOutbox) -> None:
     (event_id,) = add(outbox, "later", available_at=TOMORROW)
-    outbox.run("UPDATE outbox_meta SET mode = 'cdc'")
+    outbox.run("UPDATE outbox_meta SET mode = 'debezium'")
     with pytest.raises(UnsupportedWithDebeziumError):
         cancel(outbox, event_id)
     outbox.run("UPDATE outbox_meta SET mode = 'polling'")

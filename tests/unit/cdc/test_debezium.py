@@ -13,7 +13,9 @@ from pillarbox.errors import DeserializationError, InvalidUrlError
 from pillarbox.events.message import ID, PACKED, from_wire, to_headers
 from pillarbox_lab.conformance.consumer_harness import make_message
 
-HEALTHY = ConnectorStatus("shop", "cdc", ConnectorState("RUNNING", "RUNNING"), None, ConnectorLog(), 0, {}, False, "")
+HEALTHY = ConnectorStatus(
+    "shop", "debezium", ConnectorState("RUNNING", "RUNNING"), None, ConnectorLog(), 0, {}, False, ""
+)
 MESSAGE = make_message("orders")
 
 

@@ -1,6 +1,6 @@
 """Diagnose a Debezium connector from the status that Kafka Connect and the database report. This does no I/O.
 
-Debezium does not record what it has published. `pillarbox cdc settle` does that: it finds the events in Kafka, and
+Debezium does not record what it has published. `pillarbox debezium settle` does that: it finds the events in Kafka, and
 marks them as published in the outbox.
 """
 
@@ -19,11 +19,12 @@ from pillarbox.wording import counted
 _FAR_BEHIND_BYTES: Final = 2**30
 
 OVERDUE_SECONDS: Final = 10.0
-"""Seconds after which `cdc check` expects an event to be in Kafka."""
+"""Seconds after which `debezium check` expects an event to be in Kafka."""
 
-_REGISTER_FIX: Final = "Run `pillarbox cdc register`."
+_REGISTER_FIX: Final = "Run `pillarbox debezium register`."
 _SNAPSHOT_FIX: Final = (
-    "Run `pillarbox cdc register --snapshot`. It publishes every event without a receipt, which may cause duplicates."
+    "Run `pillarbox debezium register --snapshot`. It publishes every event without a receipt, which may cause"
+    " duplicates."
 )
 _SKIP_CAUSES: Final = (
     "Debezium skips events of a MySQL or MariaDB session whose binlog_format is not ROW or whose sql_log_bin is 0, and"
@@ -43,7 +44,7 @@ class ConnectorStatus:
 
     Attributes:
         name: The connector's name.
-        mode: The outbox's publishing mode. ``modes.CDC`` means that Debezium is responsible for publishing.
+        mode: The outbox's publishing mode. ``modes.DEBEZIUM`` means that Debezium is responsible for publishing.
         state: The connector's state, or None if it does not exist in Kafka Connect.
         offset: The connector's stored offset, or None if it has none yet.
         log: The database server's view of the connector's position in the transaction log.
@@ -52,7 +53,7 @@ class ConnectorStatus:
         needs_relay: Whether some events need a relay, because they are parked (set aside, for example for a retry),
             were replayed, have a second destination, are webhooks or need a schema ID.
         misconfiguration: Why the database server's log cannot be read. Empty if it can.
-        skipped: The events that the last `pillarbox cdc settle` did not find in Kafka.
+        skipped: The events that the last `pillarbox debezium settle` did not find in Kafka.
         counts_as_standby: Whether PostgreSQL may treat the connector as a synchronous standby, and wait for it.
     """
 
@@ -93,7 +94,7 @@ SYNCHRONOUS_STANDBY: Final = Problem(
 
 def find_problems(status: ConnectorStatus) -> list[Problem]:
     """Return all problems. Fatal problems come first, and causes come before their effects."""
-    skipped = [describe_skipped(status.skipped)] if status.skipped and status.mode == modes.CDC else []
+    skipped = [describe_skipped(status.skipped)] if status.skipped and status.mode == modes.DEBEZIUM else []
     return sorted(
         (*_find_database_problems(status), *_find_connector_problems(status), *skipped),
         key=lambda problem: not problem.fatal,
@@ -106,8 +107,8 @@ def describe_skipped(skipped: SkippedEvents) -> Problem:
         "events-skipped",
         f"The connector has passed {counted(skipped.events, 'event')} that Kafka does not have (rows {skipped.first_id}"
         f" to {skipped.last_id}). They stay PENDING and are not pruned. {_SKIP_CAUSES}",
-        "Remove the cause (`pillarbox runbook cdc-skipped`). Then run `pillarbox cdc register --snapshot` to publish"
-        " the events, and `pillarbox cdc settle`.",
+        "Remove the cause (`pillarbox runbook debezium-skipped`). Then run `pillarbox debezium register --snapshot`"
+        " to publish the events, and `pillarbox debezium settle`.",
     )
 
 
@@ -117,7 +118,7 @@ def describe_overdue(event_ids: Sequence[str]) -> Problem:
         "events-overdue",
         f"Kafka does not have at least {counted(len(event_ids), 'event')} written more than {OVERDUE_SECONDS:g} s"
         f" ago, for example {event_ids[0]}. The connector is behind, or it has skipped them. {_SKIP_CAUSES}",
-        "Run `pillarbox cdc settle`. It waits for the connector and reports the events that were skipped.",
+        "Run `pillarbox debezium settle`. It waits for the connector and reports the events that were skipped.",
         fatal=False,
     )
 
@@ -138,7 +139,7 @@ def _find_database_problems(status: ConnectorStatus) -> Iterator[Problem]:
             " Debezium cannot publish them correctly."
         )
         yield Problem(
-            "needs-relay", message, "Run `pillarbox cdc remove`, so that a relay publishes them.", fatal=False
+            "needs-relay", message, "Run `pillarbox debezium remove`, so that a relay publishes them.", fatal=False
         )
 
 
@@ -159,6 +160,6 @@ def _find_connector_problems(status: ConnectorStatus) -> Iterator[Problem]:
     if status.changed_settings:
         differences = "; ".join(f"{key} should be {value[:80]}" for key, value in status.changed_settings.items())
         yield Problem("settings-changed", f"Records may differ or be missing: {differences}.", _SNAPSHOT_FIX)
-    if status.mode != modes.CDC:
+    if status.mode != modes.DEBEZIUM:
         message = f"The outbox is in mode {status.mode!r}, so both a relay and the connector would publish each event."
-        yield Problem("two-publishers", message, "Run `pillarbox cdc register` or `pillarbox cdc remove`.")
+        yield Problem("two-publishers", message, "Run `pillarbox debezium register` or `pillarbox debezium remove`.")

@@ -1,4 +1,4 @@
-"""Register, check, settle and remove the Debezium connector of an outbox. This implements `pillarbox cdc`.
+"""Register, check, settle and remove the Debezium connector of an outbox. This implements `pillarbox debezium`.
 
 To *settle* is to look up events in Kafka and write a *receipt* for each, which records the event as published. The
 *slot* is PostgreSQL's replication slot. It has the same name as the connector.
@@ -42,7 +42,7 @@ from pillarbox.schemas.stored import STORED_AVRO, STORED_PROTOBUF
 def identify_connector(connection: Connection, name: str | None) -> tuple[CapturedTable, str]:
     """Return the event table and the connector's name. A registered connector keeps its name."""
     table = locate_table(connection)
-    if read_mode(connection) == modes.CDC and (log_state := read_log_state(connection)) is not None:
+    if read_mode(connection) == modes.DEBEZIUM and (log_state := read_log_state(connection)) is not None:
         if name not in (None, log_state.slot):
             raise ConfigError(f"This outbox already has the connector {log_state.slot}.", fix="Omit --name.")
         name = log_state.slot
@@ -271,5 +271,5 @@ def _check_plugins(connect: ConnectClient, settings: Mapping[str, str]) -> None:
     if PLUGIN_CLASS in settings.values() and PLUGIN_CLASS not in installed:
         raise ConnectorFailedError(
             f"The transform {PLUGIN_CLASS} is not installed on the workers.",
-            fix="Build it with `pillarbox cdc plugin` and restart them, or register with --no-plugin.",
+            fix="Build it with `pillarbox debezium plugin` and restart them, or register with --no-plugin.",
         )

@@ -70,7 +70,7 @@ def write_receipts(
 
     Returns:
         The number of new receipts, and the events that are not in Kafka. Those are also recorded in the database, where
-        `pillarbox status` and `pillarbox cdc check` find them.
+        `pillarbox status` and `pillarbox debezium check` find them.
     """
     written = 0
     for topic, records in _read_topics(reader, _iterate_unsettled(transactions, highest_id)):
@@ -104,13 +104,15 @@ def find_missing_in_kafka(reader: TopicReader, events: Sequence[UnsettledEvent])
 
 def read_settled_id(connection: Connection) -> int | None:
     """Return the row ID up to which all events have an outcome, or None if Debezium does not publish this outbox."""
-    log_state = read_log_state(connection) if read_mode(connection) == modes.CDC else None
+    log_state = read_log_state(connection) if read_mode(connection) == modes.DEBEZIUM else None
     return None if log_state is None else log_state.first_id
 
 
 def read_skipped(connection: Connection) -> SkippedEvents | None:
-    """Return the events that the last `pillarbox cdc settle` did not find in Kafka."""
-    rows = incidents.newest(connection, incidents.CDC_SKIPPED, 1)  # Its ``subject`` column holds the number of events.
+    """Return the events that the last `pillarbox debezium settle` did not find in Kafka."""
+    rows = incidents.newest(
+        connection, incidents.DEBEZIUM_SKIPPED, 1
+    )  # Its ``subject`` column holds the number of events.
     return SkippedEvents(int(rows[0].subject), rows[0].first_id, rows[0].last_id) if rows else None
 
 
@@ -203,12 +205,12 @@ def _write_progress(connection: Connection, highest_id: int, skipped: SkippedEve
     _lock_log_state(connection)
     settled_id = skipped.first_id - 1 if skipped else highest_id
     connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {settled_id:d} WHERE first_id < {settled_id:d}")
-    kind = incidents.CDC_SKIPPED
+    kind = incidents.DEBEZIUM_SKIPPED
     if skipped is None:
         incidents.remove(connection, kind)
     else:
         ids = (skipped.first_id, skipped.last_id)
-        incidents.write(connection, kind, by="cdc settle", subject=str(skipped.events), ids=ids, incident_id=kind)
+        incidents.write(connection, kind, by="debezium settle", subject=str(skipped.events), ids=ids, incident_id=kind)
 
 
 def _lock_log_state(connection: Connection) -> None:

@@ -85,7 +85,7 @@ _KAFKA_URL: Final = re.compile(r"kafka://(?:[^/?]*@)?([^/?@#]+)/?(?:\?[^=@]*=|\?
 _VALID_NAME: Final = re.compile(r"[a-z0-9_]{1,63}")
 _SECRET_REFERENCE: Final = re.compile(r"\$\{[^{}]+\}")
 
-# `cdc config` prints the values of these settings only. Any other setting given with --set may contain a secret.
+# `debezium config` prints the values of these settings only. Any other setting given with --set may contain a secret.
 _SAFE_SETTINGS: Final = frozenset(
     {
         *RECORD_FORMAT,
@@ -107,7 +107,7 @@ _SAFE_SUFFIXES: Final = (".security.protocol", ".sasl.mechanism", ".bootstrap.se
 
 @dataclass(frozen=True, slots=True)
 class ConnectorOptions:
-    """The options of `pillarbox cdc register` that affect the connector's configuration.
+    """The options of `pillarbox debezium register` that affect the connector's configuration.
 
     Attributes:
         tuned: Use Pillarbox's settings for throughput and latency instead of Debezium's defaults.
@@ -131,8 +131,8 @@ def connector_name(table: CapturedTable, url: URL, name: str | None = None) -> s
     if name is None:
         # One Kafka Connect cluster may serve several database servers, so the name includes a hash of the location.
         location = f"{url.host}:{url.port}/{table.database}.{table.schema}.{table.name}"
-        readable = re.sub(r"[^a-z0-9]", "_", table.database.lower())[:40]
-        return f"pillarbox_cdc_{readable}_{zlib.crc32(location.encode()):08x}"
+        readable = re.sub(r"[^a-z0-9]", "_", table.database.lower())[:35]  # The limit is 63 characters.
+        return f"pillarbox_debezium_{readable}_{zlib.crc32(location.encode()):08x}"
     if not _VALID_NAME.fullmatch(name):
         raise ConfigError(
             f"{name!r} is not a valid connector name.", fix="Use up to 63 characters from a-z, 0-9 and _."

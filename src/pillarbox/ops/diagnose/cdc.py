@@ -140,16 +140,19 @@ def check_position_recovered(facts: Facts) -> Iterator[Finding]:
 def check_debezium_skipped(facts: Facts) -> Iterator[Finding]:
     """Report events that Debezium skipped.
 
-    The finding disappears when `pillarbox cdc settle` finds the events in Kafka, or when the outbox switches to relays.
+    The finding disappears when `pillarbox debezium settle` finds the events, or when the outbox switches to relays.
     """
     for incident in facts.incidents:
-        if incident.kind == "cdc-skipped" and facts.mode == "cdc":
+        if incident.kind == "debezium-skipped" and facts.mode == "debezium":
             yield Finding(
-                "cdc-skipped",
+                "debezium-skipped",
                 "critical",
                 gettext("Debezium skipped events that are not in Kafka"),
                 gettext("The events are still in the outbox. Fix the cause, then publish them with a snapshot."),
-                commands=["pillarbox cdc register --snapshot --connect URL", "pillarbox cdc settle --connect URL"],
+                commands=[
+                    "pillarbox debezium register --snapshot --connect URL",
+                    "pillarbox debezium settle --connect URL",
+                ],
                 evidence=[f"the events are in rows {incident.first_id:,} to {incident.last_id:,}"],
                 since=incident.reported_at,
                 events=int(incident.subject),

@@ -80,7 +80,7 @@ def check_unconsumed(facts: Facts) -> Iterator[Finding]:
     """Report destinations that received events in the last hour, although the broker has no subscription to them."""
     for name in facts.unconsumed:
         sent = sum(row.sent for row in facts.stats if row.destination == name)
-        if (sent or facts.mode == "cdc") and facts.age(since := facts.destinations[name]) > GRACE_SECONDS:
+        if (sent or facts.mode == "debezium") and facts.age(since := facts.destinations[name]) > GRACE_SECONDS:
             others = sorted({f"{consumer.name} reads {consumer.source!r}" for consumer in facts.consumers})
             yield Finding(
                 "destination-unconsumed",

@@ -101,8 +101,8 @@ def _last_lease_expiry(relay: RelayFacts, facts: Facts) -> datetime:
 
 def check_missing_relays(facts: Facts) -> Iterator[Finding]:
     """Report that no relay is registered, that relays are unresponsive, or that partitions have no owner."""
-    # Database locks are reported as a separate finding. In "cdc" mode, Debezium publishes and no relay is expected.
-    if facts.read_errors.keys() & {"relays", "partitions"} or facts.locks or facts.mode == "cdc":
+    # Database locks are reported as a separate finding. If Debezium publishes, no relay is expected.
+    if facts.read_errors.keys() & {"relays", "partitions"} or facts.locks or facts.mode == "debezium":
         return
     active, last_run = facts.active_relays(), facts.last_scheduled_run()
     if not active and facts.is_between_runs():

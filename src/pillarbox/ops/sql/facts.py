@@ -293,10 +293,10 @@ def find_schemas_without_relay(connection: Connection) -> list[str]:
 def _needs_relay(connection: Connection, schema: str) -> bool:
     quoted = connection.dialect.identifier_preparer.quote_identifier(schema)
     # A partition's fencing token is incremented whenever a relay claims it, so 0 means that none ever did.
-    # In CDC mode, Debezium publishes the events and no relay is needed.
+    # If Debezium publishes the events, no relay is needed.
     sql = (
         f"SELECT EXISTS (SELECT 1 FROM {quoted}.outbox_event)"
         f" AND NOT EXISTS (SELECT 1 FROM {quoted}.outbox_partition WHERE token > 0)"
-        f" AND NOT EXISTS (SELECT 1 FROM {quoted}.outbox_meta WHERE mode = '{modes.CDC}')"
+        f" AND NOT EXISTS (SELECT 1 FROM {quoted}.outbox_meta WHERE mode = '{modes.DEBEZIUM}')"
     )
     return bool(connection.exec_driver_sql(sql).scalar())

@@ -140,7 +140,7 @@ def _read_outbox(connection: Connection, name: str, event_id: str) -> TraceFacts
         attempts=tuple(events.read_attempts(connection, event.id)),
         replays=tuple(events.read_replays(connection, event.id)),
         neighbors=() if event.key is None else tuple(read_deliveries(connection, _with_neighbors(connection, event))),
-        by_debezium=read_mode(connection) == modes.CDC,
+        by_debezium=read_mode(connection) == modes.DEBEZIUM,
     )
     return TraceFacts(event_id, record)
 

@@ -121,7 +121,7 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
     deliveries = facts.outbox.deliveries if facts.outbox else ()
     if facts.outbox and facts.outbox.by_debezium and deliveries[0].state == "PENDING":
         summary = gettext("Committed. Debezium may have published it already; receipts are written later.")
-        yield Verdict("pending", summary, "pillarbox cdc settle")
+        yield Verdict("pending", summary, "pillarbox debezium settle")
     for state in ("ORPHAN", "DEAD", "HELD", "RETRY", "PENDING", "DISCARDED"):
         yield from (_unpublished_verdict(delivery) for delivery in deliveries if delivery.state == state)
     for delivery, presence in facts.at_broker:

@@ -177,7 +177,7 @@ class Writer:
     def _reject_if_debezium(self, executor: Executor) -> None:
         # Refresh the cache, then read it directly, because `_get_mode` may return POLLING in place of the real mode.
         self._get_mode(executor)
-        if self._cache[0] == modes.CDC:
+        if self._cache[0] == modes.DEBEZIUM:
             raise UnsupportedWithDebeziumError(
                 "Debezium publishes this outbox, and it supports neither available_at nor several destinations. "
                 "It also cannot send webhooks, or add the schema ID that a codec with registry=True needs."

@@ -1,4 +1,4 @@
-"""Fixtures for Kafka Connect and for an outbox that is managed with `pillarbox cdc`."""
+"""Fixtures for Kafka Connect and for an outbox that is managed with `pillarbox debezium`."""
 
 from collections.abc import Iterator
 

@@ -37,22 +37,22 @@ class DebeziumHarness:
         }
         return self.inline.run(*arguments, env=environment)
 
-    def cdc(self, *arguments: str, code: int = 0) -> Finished:
-        result = self.run("cdc", *arguments, "--connect", self.connect, "--json")
+    def debezium(self, *arguments: str, code: int = 0) -> Finished:
+        result = self.run("debezium", *arguments, "--connect", self.connect, "--json")
         assert result.code == code, result
         return result
 
     def register(self, *options: str, code: int = 0, lock: bool = False) -> Finished:
         """Register the connector. Use ``lock=True`` only on a dedicated server, because the snapshot lock is global."""
         options += () if lock else ("--set", "snapshot.locking.mode=none")
-        return self.cdc("register", "--set", "heartbeat.interval.ms=500", *options, code=code)
+        return self.debezium("register", "--set", "heartbeat.interval.ms=500", *options, code=code)
 
     def problems(self) -> dict[str, str]:
         """Return the suggested fix for each problem, keyed by its cause.
 
         "far-behind" is left out because it depends on what other tests write to the server.
         """
-        problems = self.run("cdc", "check", "--connect", self.connect, "--json").json["problems"]
+        problems = self.run("debezium", "check", "--connect", self.connect, "--json").json["problems"]
         return {problem["cause"]: problem["fix"] for problem in problems if problem["cause"] != "far-behind"}
 
     def add(self, count: int = 1, text: str = "") -> list[str]:

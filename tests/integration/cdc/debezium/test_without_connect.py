@@ -71,7 +71,7 @@ def test_register_is_refused_while_webhooks_or_schema_ids_need_a_relay(
 ) -> None:
     def register(**more_settings: str) -> str:
         environment = {"PILLARBOX_DATABASE": database_url, "PILLARBOX_BROKER": "kafka://a", **more_settings}
-        return inline.run("cdc", "register", "--connect", "http://127.0.0.1:1", env=environment).err
+        return inline.run("debezium", "register", "--connect", "http://127.0.0.1:1", env=environment).err
 
     for event, to in ((EVENT, "webhook:partner"), (Event(OrderCreated(1)), "a"), (EVENT, "a")):
         with engine.begin() as connection:
@@ -120,7 +120,7 @@ def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recover
         assert inline.run("prune", "--database", database_url, "--keep", "0s").code == 0
         assert column("SELECT id FROM outbox_status WHERE status = 'PENDING' ORDER BY id") == [2, 4]
         assert column(tables.read(locate_table).snapshot) == [2, 4]
-        assert causes() == ["cdc-skipped"]
+        assert causes() == ["debezium-skipped"]
 
         publish(topic, skipped)
         assert write_receipts(tables, topic_reader, highest_id=4) == (2, None)
@@ -133,23 +133,23 @@ def test_config_masks_secrets_and_reports_invalid_input(engine: Engine, database
     secrets = {"database.password": "s3cret", "producer.override.ssl.key.pem": "s3cret", "x.auth": "${a}s3cret"}
     overrides = [f"--set={name}={value}" for name, value in secrets.items()]
 
-    config = inline.run("cdc", "config", *overrides, env=environment).json["config"]
+    config = inline.run("debezium", "config", *overrides, env=environment).json["config"]
 
     assert {name for name, value in config.items() if value == "***"} == secrets.keys()
     assert (
         "s3cret"
-        not in inline.run("cdc", "config", "--broker", "kafka://u:s3cret/x@h", env=environment)
+        not in inline.run("debezium", "config", "--broker", "kafka://u:s3cret/x@h", env=environment)
         .assert_stderr("PB-002")
         .err
     )
     assert config["table.include.list"].endswith(r"\.outbox_event")
-    inline.run("cdc", "config", "--set", "snapshot.mode=no_data", env=environment).assert_stderr(
+    inline.run("debezium", "config", "--set", "snapshot.mode=no_data", env=environment).assert_stderr(
         "PB-001", "snapshot.mode"
     )
-    inline.run("cdc", "config", "--name", "a'b", env=environment).assert_stderr("PB-001")
-    inline.run("cdc", "config", "--broker", "amqp://host", env=environment).assert_stderr("PB-002")
-    inline.run("cdc", "status", "--connect", "connect:8083", env=environment).assert_stderr("PB-002")
-    inline.run("cdc", "check", "--connect", "http://u:s3cret@127.0.0.1:1", env=environment).assert_stderr(
+    inline.run("debezium", "config", "--name", "a'b", env=environment).assert_stderr("PB-001")
+    inline.run("debezium", "config", "--broker", "amqp://host", env=environment).assert_stderr("PB-002")
+    inline.run("debezium", "status", "--connect", "connect:8083", env=environment).assert_stderr("PB-002")
+    inline.run("debezium", "check", "--connect", "http://u:s3cret@127.0.0.1:1", env=environment).assert_stderr(
         "PB-112", "http://***@"
     )
-    inline.run("cdc", "plugin", "--libs", ".", "--out", ".").assert_stderr("PB-001", "connect-api")
+    inline.run("debezium", "plugin", "--libs", ".", "--out", ".").assert_stderr("PB-001", "connect-api")

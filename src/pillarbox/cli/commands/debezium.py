@@ -1,7 +1,7 @@
-"""`pillarbox cdc`: manage a Debezium connector on Kafka Connect, which publishes the outbox instead of a relay.
+"""`pillarbox debezium`: manage a Debezium connector on Kafka Connect, which publishes the outbox instead of a relay.
 
-The connector does not record what it has published. `cdc settle` does that later: it looks for the events in Kafka, and
-writes a receipt (a row of `outbox_receipt`) for each event that it finds.
+The connector does not record what it has published. `debezium settle` does that later: it looks for the events in
+Kafka, and writes a receipt (a row of `outbox_receipt`) for each event that it finds.
 """
 
 from __future__ import annotations
