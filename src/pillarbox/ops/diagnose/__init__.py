@@ -48,15 +48,8 @@ RULES: Final = (
 CAUSES: Final = (
     *("database-unavailable", "access-denied", "partial-view", "lock", "database-rewound"),
     *("crash-loop", "broker-unavailable", "relay-stalled", "no-relay", "backlog", "wrong-broker", "broker-changed"),
-    *(
-        "log-lost",
-        "log-unreadable",
-        "log-retention",
-        "log-incomplete",
-        "log-recovered",
-        "log-failover",
-        "debezium-skipped",
-    ),
+    *("log-lost", "log-unreadable", "log-retention", "log-incomplete", "log-recovered", "log-failover"),
+    "debezium-skipped",
     *("destination-missing", "too-few-replicas", "destination-rejects", "schema-registry", "orphans"),
     *("consumer-down", "consumer-shared", "handler-stuck", "consumer-behind", "destination-unconsumed"),
     *("consumer-missed-events", "consumer-failing", "consumer-held-keys", "consumer-parked-limit", "consumer-retries"),
