@@ -164,6 +164,8 @@ outbox_parked = Table(
     Column("state", _ascii(9, indexed=True), nullable=False),  # RETRY, SCHEDULED, HELD, DEAD, DISCARDED or CANCELED
     Column("due_at", _TIMESTAMP, nullable=True),  # Only set for RETRY and SCHEDULED.
     Column("attempts", SmallInteger, nullable=False),
+    # The kind of the latest failure, such as "rejected" or "access-denied". NULL if the delivery has not failed.
+    Column("cause", _ascii(32), nullable=True),
     Column("error", _LONG_TEXT, nullable=False),  # Why the delivery is parked.
     Column("error_at", _TIMESTAMP, nullable=False),  # When `error` was recorded.
     Column("isolated_attempts", SmallInteger, nullable=False, server_default="0"),
@@ -211,6 +213,7 @@ outbox_hold = Table(
     Column("since", _TIMESTAMP, nullable=False),  # When the hold began.
     Column("destination", _text(255), nullable=False),  # The destination's name.
     Column("reason", _LONG_TEXT, nullable=False),  # The error that caused the hold.
+    Column("cause", _ascii(32), nullable=True),  # The kind of outage, such as "destination-missing", if there is one.
     # Relays look for holds in mode "drain" every second. The index is partial so that PostgreSQL does not choose it
     # for lookups that should use the primary key.
     Index("outbox_hold_mode", "mode", "partition_no", postgresql_where=text("mode = 'drain'")),
@@ -234,6 +237,7 @@ outbox_relay = Table(
     Column("state", _ascii(16), nullable=True),  # NULL if the relay has worked normally since it started.
     Column("state_since", _TIMESTAMP, nullable=True),  # When `state` last changed.
     Column("reason", _LONG_TEXT, nullable=True),  # The error that caused `state`.
+    Column("cause", _ascii(32), nullable=True),  # The kind of that error, such as "access-denied", if it is known.
     sqlite_with_rowid=False,
     **_INNODB,
 )
@@ -337,6 +341,7 @@ outbox_replay = Table(
     Column("replayed_by", _text(255), nullable=False),  # The operator's name.
     Column("reason", _LONG_TEXT, nullable=False),  # The operator's reason.
     Column("attempts", SmallInteger, nullable=False),
+    Column("cause", _ascii(32), nullable=True),  # The delivery's `cause` before the action.
     Column("error", _LONG_TEXT, nullable=False),
     Index("outbox_replay_event", "id", "destination_no"),
     **_INNODB,
@@ -469,6 +474,8 @@ inbox_parked = Table(
     Column("aggregate_id", _text(255), nullable=True),
     Column("attempts", SmallInteger, nullable=False),  # The number of failed attempts.
     Column("failed_at", _TIMESTAMP, nullable=True),  # When `error` was recorded.
+    # The kind of the latest failure: "no-handler", "effect-in-doubt" or "crash-loop". NULL for any other.
+    Column("cause", _ascii(32), nullable=True),
     Column("error", _LONG_TEXT, nullable=False),  # The latest error, or empty if the event has not failed.
     Column("traceback", _LONG_TEXT, nullable=False),  # The traceback of that error, or empty.
     Column("message_key", _LONG_TEXT, nullable=False),  # The message's key, as JSON.
