@@ -7,15 +7,16 @@ docs/reference/errors.md lists the codes. Catch a specific class, or one of the 
         SetupError             settings, URLs, imports and optional packages
         EventError             an event cannot be encoded, routed or decoded
         TransactionError       an event cannot be stored safely in the caller's transaction
-        DatabaseError          the database or its tables
-        BrokerError            the message broker
+        DatabaseError          the database or its tables cannot be used
+            DatabaseUnavailableError
+        BrokerError            the message broker cannot be used
+            BrokerUnavailableError
         ConsumerError          consumers, handlers and external effects
-        OperationError         commands and the dashboard
         FaultInjectionError    the fault injection tools for tests
 
-Relays and consumers wait and retry after a `DatabaseUnavailableError` or a `BrokerUnavailableError`.
-Errors that an operator can fix without a restart, such as a missing table, should be retried too, so they inherit from
-one of these two classes.
+A `DatabaseUnavailableError` or a `BrokerUnavailableError` is temporary, so you can retry the call. Any other
+`DatabaseError` or `BrokerError`, such as a missing table, lasts until an operator corrects its cause.
+Relays and consumers wait after both kinds, so that they continue without a restart.
 """
 
 from __future__ import annotations
@@ -27,33 +28,26 @@ from pillarbox.masking import mask_text
 __all__ = [
     "AccessDeniedError",
     "AggregateIdMissingError",
-    "ArchiveFailedError",
     "AuthenticationRequiredError",
     "BrokerError",
     "BrokerMisconfiguredError",
     "BrokerMismatchError",
     "BrokerUnavailableError",
-    "CheckCrashedError",
     "ConfigError",
-    "ConnectorFailedError",
     "ConsumerError",
     "DatabaseBusyError",
     "DatabaseError",
     "DatabaseUnavailableError",
-    "DeadLetterNotFoundError",
-    "DeadlineExceededError",
     "DeliveryLimitError",
     "DeserializationError",
     "DuplicateEventTypeError",
     "DuplicateRelayIdError",
     "EffectInDoubtError",
     "EffectNotDoneError",
-    "EffectNotFoundError",
     "EffectPendingError",
     "EffectRefusedError",
     "EngineMismatchError",
     "EventError",
-    "EventsSkippedError",
     "FaultInjectionError",
     "FaultPointNotReachedError",
     "HandlerEndedTransactionError",
@@ -62,14 +56,10 @@ __all__ = [
     "InvalidConsumerError",
     "InvalidEventError",
     "InvalidEventIdError",
-    "InvalidFileError",
     "InvalidHandlerError",
-    "InvalidQueryError",
     "InvalidTablePrefixError",
     "InvalidUrlError",
     "InvalidWebhookError",
-    "KafkaConnectUnavailableError",
-    "LabError",
     "ListenError",
     "LogMisconfiguredError",
     "LogPositionLostError",
@@ -80,13 +70,10 @@ __all__ = [
     "NoTransactionError",
     "NotAwaitedError",
     "ObjectImportError",
-    "OperationError",
     "PayloadTooLargeError",
     "PillarboxError",
     "PillarboxWarning",
-    "PrometheusUnavailableError",
     "ProxyClosedError",
-    "PruneLockedError",
     "ReadOnlyModelError",
     "RetryLaterError",
     "SchemaMismatchError",
@@ -107,8 +94,6 @@ __all__ = [
     "UnknownEventTypeError",
     "UnorderedIdsError",
     "UnsafeSavepointError",
-    "UnsentEventsError",
-    "UnsupportedPartitioningError",
     "UnsupportedWithDebeziumError",
     "UntrustedConfigFileError",
     "UsedAfterForkError",
@@ -207,6 +192,15 @@ class DuplicateRelayIdError(SetupError, code="PB-034"):
     fix = "Give each relay its own relay.id, or leave it unset to generate one from the host name and process ID."
 
 
+class BrokerMismatchError(SetupError, code="PB-155"):
+    """The relay is configured for a different broker than the one that the outbox publishes to."""
+
+    fix = (
+        "Correct the relay's broker URL. To move the outbox to this broker deliberately, run `pillarbox switch-broker"
+        " --broker URL --reason TEXT`; see `pillarbox runbook wrong-broker`."
+    )
+
+
 class ObjectImportError(SetupError, code="PB-051"):
     """The object given as module:attribute cannot be imported or has the wrong type."""
 
@@ -237,6 +231,12 @@ class EventError(PillarboxError):
 
 class InvalidEventError(EventError, code="PB-010"):
     """A field of the event has the wrong type, is empty, is too long or contains unsupported characters."""
+
+
+class InvalidEventIdError(EventError, code="PB-077"):
+    """The event ID is not a UUID."""
+
+    fix = "Pass the complete UUID. To look it up, run `pillarbox find --aggregate ID` or `pillarbox find --key KEY`."
 
 
 class SerializationError(EventError, code="PB-011"):
@@ -377,52 +377,20 @@ class ReadOnlyModelError(TransactionError, code="PB-054"):
 
 
 class DatabaseError(PillarboxError):
-    """The base class for problems with the database or with Pillarbox's tables."""
+    """The database or its tables cannot be used. An operator must act, unless this is a `DatabaseUnavailableError`."""
 
 
 class BrokerError(PillarboxError):
-    """The base class for problems with the message broker."""
+    """The message broker cannot be used. An operator must act, unless this is a `BrokerUnavailableError`."""
 
 
 class DatabaseUnavailableError(DatabaseError, code="PB-004"):
-    """The database is unavailable."""
+    """The database is temporarily unavailable."""
 
     fix = (
         "Check that the server is running and that the host and port are correct. Nothing was lost, so you can run "
         "the command again."
     )
-
-
-class BrokerUnavailableError(BrokerError, code="PB-005"):
-    """The broker is unavailable."""
-
-    fix = (
-        "Check that the broker is running and that the host and port are correct. Committed events wait in the outbox."
-    )
-
-
-class TablesMissingError(DatabaseUnavailableError, code="PB-006"):
-    """The database has no Pillarbox tables."""
-
-    fix = "Run `pillarbox init --database URL`, or print the DDL with `init --sql` and apply it yourself."
-
-
-class SchemaMismatchError(DatabaseUnavailableError, code="PB-007"):
-    """The tables have a schema version that this release does not support."""
-
-    fix = "Run `pillarbox init --database URL` with the newest release in use. It migrates the tables in place."
-
-
-class AccessDeniedError(DatabaseUnavailableError, BrokerUnavailableError, code="PB-008"):
-    """The database or broker rejected the credentials, or the user lacks a privilege."""
-
-    fix = "Check the user name, password and privileges for the URL in the message."
-
-
-class MigrationLockedError(DatabaseError, code="PB-009"):
-    """Another process is creating or migrating the tables."""
-
-    fix = "Wait for the other `pillarbox init` to finish, then run the command again."
 
 
 class DatabaseBusyError(DatabaseUnavailableError, code="PB-031"):
@@ -431,11 +399,43 @@ class DatabaseBusyError(DatabaseUnavailableError, code="PB-031"):
     fix = "Look for a transaction that holds locks on the outbox tables, such as a bulk delete, an open session or DDL."
 
 
-class UnorderedIdsError(DatabaseUnavailableError, code="PB-156"):
+class MigrationLockedError(DatabaseUnavailableError, code="PB-009"):
+    """Another process is creating or migrating the tables."""
+
+    fix = "Wait for the other `pillarbox init` to finish, then run the command again."
+
+
+class BrokerUnavailableError(BrokerError, code="PB-005"):
+    """The broker is temporarily unavailable."""
+
+    fix = (
+        "Check that the broker is running and that the host and port are correct. Committed events wait in the outbox."
+    )
+
+
+class TablesMissingError(DatabaseError, code="PB-006"):
+    """The database has no Pillarbox tables."""
+
+    fix = "Run `pillarbox init --database URL`, or print the DDL with `init --sql` and apply it yourself."
+
+
+class SchemaMismatchError(DatabaseError, code="PB-007"):
+    """The tables have a schema version that this release does not support."""
+
+    fix = "Run `pillarbox init --database URL` with the newest release in use. It migrates the tables in place."
+
+
+class AccessDeniedError(DatabaseError, BrokerError, code="PB-008"):
+    """The database or broker rejected the credentials, or the user lacks a privilege."""
+
+    fix = "Check the user name, password and privileges for the URL in the message."
+
+
+class UnorderedIdsError(DatabaseError, code="PB-156"):
     """The database allocates event row IDs in blocks, so events would be published out of order."""
 
 
-class StatementRejectedError(DatabaseUnavailableError, code="PB-157"):
+class StatementRejectedError(DatabaseError, code="PB-157"):
     """The database is reachable, but it rejected one of Pillarbox's statements."""
 
     fix = (
@@ -444,7 +444,7 @@ class StatementRejectedError(DatabaseUnavailableError, code="PB-157"):
     )
 
 
-class LogMisconfiguredError(DatabaseUnavailableError, code="PB-101"):
+class LogMisconfiguredError(DatabaseError, code="PB-101"):
     """The transaction log cannot be read with the current server settings or privileges."""
 
     @classmethod
@@ -462,7 +462,7 @@ class LogMisconfiguredError(DatabaseUnavailableError, code="PB-101"):
         )
 
 
-class LogPositionLostError(DatabaseUnavailableError, code="PB-102"):
+class LogPositionLostError(DatabaseError, code="PB-102"):
     """Reading the transaction log cannot resume from the stored position without skipping events."""
 
     fix = (
@@ -471,30 +471,21 @@ class LogPositionLostError(DatabaseUnavailableError, code="PB-102"):
     )
 
 
-class SourceMismatchError(DatabaseUnavailableError, code="PB-103"):
+class SourceMismatchError(DatabaseError, code="PB-103"):
     """The relay and the outbox disagree about how events are read, such as by polling or from the transaction log."""
 
 
-class SourceMissingError(BrokerUnavailableError, code="PB-042"):
+class SourceMissingError(BrokerError, code="PB-042"):
     """A topic or queue that the consumer reads does not exist."""
 
     fix = "Create the topic or queue, or correct `sources`."
 
 
-class BrokerMisconfiguredError(BrokerUnavailableError, code="PB-170"):
+class BrokerMisconfiguredError(BrokerError, code="PB-170"):
     """The broker's version or settings are not supported, or could lose events that it has confirmed.
 
     Events wait in the outbox. Publishing resumes automatically when the broker is corrected.
     """
-
-
-class BrokerMismatchError(BrokerError, code="PB-155"):
-    """The relay is configured for a different broker than the one that the outbox publishes to."""
-
-    fix = (
-        "Correct the relay's broker URL. To move the outbox to this broker deliberately, run `pillarbox switch-broker"
-        " --broker URL --reason TEXT`; see `pillarbox runbook wrong-broker`."
-    )
 
 
 # Consumers ------------------------------------------------------------------------------------------------------------
@@ -618,7 +609,7 @@ class EffectPendingError(EffectInDoubtError, code="PB-052"):
 
 
 class OperationError(PillarboxError):
-    """The base class for errors in commands and dashboard actions."""
+    """The base class for errors that only commands and the dashboard report. Only their codes are public."""
 
 
 class EffectNotFoundError(OperationError, code="PB-047"):
@@ -672,12 +663,6 @@ class PrometheusUnavailableError(OperationError, code="PB-076"):
     fix = "Pass the address of the Prometheus server, for example --prometheus http://host:9090."
 
 
-class InvalidEventIdError(OperationError, code="PB-077"):
-    """The event ID is not a UUID."""
-
-    fix = "Pass the complete UUID. To look it up, run `pillarbox find --aggregate ID` or `pillarbox find --key KEY`."
-
-
 class InvalidFileError(OperationError, code="PB-078"):
     """A file that `reconcile` uses cannot be read or written."""
 
@@ -719,12 +704,6 @@ class EventsSkippedError(OperationError, code="PB-135"):
 
 class FaultInjectionError(PillarboxError):
     """The base class for errors in the fault injection tools."""
-
-
-class LabError(FaultInjectionError, code="PB-100"):
-    """`pillarbox lab`, the fault-testing tool, cannot run here or would have to change something it did not create."""
-
-    fix = "Resolve the problem in the message. The lab has changed only what it created itself."
 
 
 class ProxyClosedError(FaultInjectionError, code="PB-110"):

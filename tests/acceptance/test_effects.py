@@ -3,7 +3,8 @@
 import pytest
 
 from pillarbox.db.engines import relay_engine
-from pillarbox.inbox import Effects, idempotency_key
+from pillarbox.inbox import Effects
+from pillarbox.inbox.effect_calls import idempotency_key
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
 

@@ -15,9 +15,10 @@ from confluent_kafka.admin import AdminClient
 from pillarbox import Event
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import make_source, open_publisher
-from pillarbox.errors import BrokerUnavailableError, InvalidUrlError, LabError
+from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.event import to_message
 from pillarbox_lab import sandboxes
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.model import NotVisible
 from pillarbox_lab.ports import Address
 from pillarbox_lab.sandboxes import BrokerSandbox, broker_sandbox, check_name_conflicts, remove_leftovers

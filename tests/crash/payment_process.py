@@ -17,7 +17,8 @@ from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
 from pillarbox.db.engines import relay_engine
-from pillarbox.inbox import MANUAL, SAME_KEY, EffectInDoubtError, Effects, Inbox, InDoubt, Lookup
+from pillarbox.errors import EffectInDoubtError
+from pillarbox.inbox import MANUAL, SAME_KEY, Effects, Inbox, InDoubt, Lookup
 from tests.payment_server import Bank
 
 EXIT_IN_DOUBT = 3

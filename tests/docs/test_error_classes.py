@@ -5,6 +5,7 @@ import inspect
 import pytest
 
 from pillarbox import errors
+from pillarbox.db.outages import is_transient
 from pillarbox.errors import PillarboxError
 from pillarbox_lab import errors as lab_errors
 
@@ -38,12 +39,19 @@ def test_every_error_name_ends_in_error_and_has_one_base(error: type[PillarboxEr
     assert len(bases) == (2 if error is errors.AccessDeniedError else 1)
 
 
-def test_every_error_is_exported() -> None:
+def test_every_error_is_public_unless_only_commands_report_it() -> None:
     defined = {name for name, cls in vars(errors).items() if inspect.isclass(cls) and issubclass(cls, Exception)}
-    assert set(errors.__all__) == defined
+    assert set(errors.__all__) == {
+        name for name in defined if not issubclass(vars(errors)[name], errors.OperationError)
+    }
 
 
-def test_relays_and_consumers_retry_exactly_these_errors() -> None:
-    retried = (errors.DatabaseUnavailableError, errors.BrokerUnavailableError)
-    codes = sorted(error.code.removeprefix("PB-") for error in CLASSES if issubclass(error, retried))
-    assert codes == ["004", "005", "006", "007", "008", "031", "042", "101", "102", "103", "156", "157", "170"]
+def test_only_errors_that_end_without_an_operator_count_as_unavailable() -> None:
+    temporary = (errors.DatabaseUnavailableError, errors.BrokerUnavailableError)
+    codes = sorted(error.code.removeprefix("PB-") for error in CLASSES if issubclass(error, temporary))
+    assert codes == ["004", "005", "009", "031"]
+
+
+def test_relays_and_consumers_wait_after_exactly_these_errors() -> None:
+    codes = sorted(error.code.removeprefix("PB-") for error in CLASSES if is_transient(error.__new__(error)))
+    assert codes == ["004", "005", "006", "007", "008", "009", "031", "042", "101", "102", "103", "156", "157", "170"]

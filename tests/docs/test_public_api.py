@@ -19,7 +19,6 @@ PUBLIC_MODULES = [
     "pillarbox.celery",
     "pillarbox.dashboard",
     "pillarbox.django",
-    "pillarbox.doctor",
     "pillarbox.dramatiq",
     "pillarbox.errors",
     "pillarbox.faststream",

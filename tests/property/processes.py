@@ -10,7 +10,7 @@ from typing import cast
 
 from pillarbox.cdc.sources import get_log_source
 from pillarbox.config.relay import RelaySettings
-from pillarbox.errors import LabError
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.processes.launcher import Launcher, modules_to_preload
 from tests.property import child
 from tests.property.broker import Broker

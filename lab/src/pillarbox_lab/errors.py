@@ -3,6 +3,12 @@
 from pillarbox.errors import FaultInjectionError
 
 
+class LabError(FaultInjectionError, code="PB-100"):
+    """`pillarbox lab`, the fault-testing tool, cannot run here or would have to change something it did not create."""
+
+    fix = "Resolve the problem in the message. The lab has changed only what it created itself."
+
+
 class DemoFailedError(FaultInjectionError, code="PB-060"):
     """The demo's processes did not finish their work in time."""
 

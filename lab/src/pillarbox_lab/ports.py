@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from pillarbox.errors import LabError
+from pillarbox_lab.errors import LabError
 
 # Linux assigns ports from 32768 upward to outgoing connections. Stay below that range, so that a connection cannot
 # take a chosen port before the server listens on it.

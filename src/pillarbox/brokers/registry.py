@@ -85,11 +85,12 @@ class BrokerAdapter:
 class Broker(Protocol):
     """An object that creates the `Source` of a consumer. Pass it as ``Consumer(broker=...)`` instead of a URL.
 
-    ``pillarbox.testing.MemoryBroker`` is an example.
-
     Example:
-        broker = MemoryBroker()
-        consumer = Consumer("stock", database=engine, broker=broker, sources=["orders"])
+        class PulsarBroker:
+            def source(self, consumer, sources):
+                return PulsarSource(client, consumer, sources)
+
+        consumer = Consumer("stock", database=engine, broker=PulsarBroker(), sources=["orders"])
     """
 
     def source(self, consumer: str, sources: Sequence[str]) -> Source:

@@ -51,7 +51,7 @@ class LogReader:
     """Reads the transaction log while one relay holds the leases on all partitions.
 
     Create a new reader when the relay acquires new leases, and use it only from the relay's main thread. Any method may
-    raise DatabaseUnavailableError or StepDownError (a lease or the log position is lost), and can be called again.
+    raise a DatabaseError or StepDownError (a lease or the log position is lost), and can be called again.
 
     Args:
         engine: The relay's engine.

@@ -27,7 +27,7 @@ from pillarbox.cdc.state import Fence, StepDownError, read_log_state, read_mode
 from pillarbox.cdc.switching import BackgroundRecovery
 from pillarbox.db import modes
 from pillarbox.db.ranges import estimate_log_backlog
-from pillarbox.errors import DatabaseUnavailableError, SourceMismatchError
+from pillarbox.errors import DatabaseError, SourceMismatchError
 from pillarbox.relay.batch import group_ids_by_partition
 from pillarbox.relay.polling.statements import ALWAYS
 from pillarbox.relay.polling.store import PollingStore
@@ -251,7 +251,7 @@ class LogStore(_SharedOperations):
         """Return all relays and partitions, as they are stored."""
         try:
             return self._polling_store.members()
-        except DatabaseUnavailableError:
+        except DatabaseError:
             self._disconnect()
             raise
 
@@ -485,7 +485,7 @@ class LogStore(_SharedOperations):
         except StepDownError:
             self._polling_store.end_leases()
             self.step_down()
-        except DatabaseUnavailableError:
+        except DatabaseError:
             self._disconnect()
             raise
 

@@ -32,7 +32,7 @@ from pillarbox.brokers.publishing import (
     Unknown,
 )
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.errors import BrokerUnavailableError, ConfigError, SerializationError
+from pillarbox.errors import BrokerError, BrokerUnavailableError, ConfigError, SerializationError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.event import Event
 from pillarbox.events.ids import EventIdGenerator
@@ -249,7 +249,7 @@ class CeleryPublisher:
         assert self.event_publisher is not None
         try:
             self._open_event_publisher(self.event_publisher)
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             return [Unavailable(error.message)] * len(messages)
         return self.event_publisher.publish(messages, unordered)
 

@@ -21,7 +21,7 @@ from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.sessions import AsyncTarget, Target
 from pillarbox.errors import (
     ConfigError,
-    DatabaseUnavailableError,
+    DatabaseError,
     InvalidConsumerError,
     InvalidEventError,
     PillarboxWarning,
@@ -265,7 +265,7 @@ def run_once(consumer: str, transaction: InboxTransaction, work: Callable[[], An
 
 
 def _is_transient(task: Task, error: Exception) -> bool:
-    if isinstance(error, (DatabaseUnavailableError, *getattr(task.backend, "connection_errors", ()))):
+    if isinstance(error, (DatabaseError, *getattr(task.backend, "connection_errors", ()))):
         return True
     causes = (error, error.__cause__)
     return any(cause is not None and classify_error(cause) is not ErrorKind.UNKNOWN for cause in causes)

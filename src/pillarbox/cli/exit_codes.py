@@ -38,7 +38,6 @@ class ExitCode(IntEnum):
 
 # The first match wins, so subclasses must come before their base classes.
 _EXIT_CODE_BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
-    errors.BrokerMismatchError: ExitCode.CONFIG,
     errors.InvalidHandlerError: ExitCode.CONFIG,
     errors.InvalidConsumerError: ExitCode.CONFIG,
     errors.UnsupportedPartitioningError: ExitCode.CONFIG,
@@ -46,14 +45,14 @@ _EXIT_CODE_BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
     errors.SchemaMismatchError: ExitCode.TABLES,
     errors.AccessDeniedError: ExitCode.REFUSED,
     errors.UnorderedIdsError: ExitCode.CONFIG,
-    errors.StatementRejectedError: ExitCode.FAILED,
-    errors.SourceMissingError: ExitCode.FAILED,
+    errors.LogMisconfiguredError: ExitCode.CONFIG,
+    errors.SourceMismatchError: ExitCode.CONFIG,
+    errors.BrokerMisconfiguredError: ExitCode.CONFIG,
     errors.DatabaseUnavailableError: ExitCode.UNAVAILABLE,
     errors.BrokerUnavailableError: ExitCode.UNAVAILABLE,
     errors.DeadlineExceededError: ExitCode.UNAVAILABLE,
     errors.PrometheusUnavailableError: ExitCode.UNAVAILABLE,
     errors.KafkaConnectUnavailableError: ExitCode.UNAVAILABLE,
-    errors.MigrationLockedError: ExitCode.UNAVAILABLE,
     errors.PruneLockedError: ExitCode.UNAVAILABLE,
     errors.ListenError: ExitCode.UNAVAILABLE,
     errors.SetupError: ExitCode.CONFIG,

@@ -12,7 +12,7 @@ import typer
 
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option, positive_seconds
-from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError
+from pillarbox.errors import BrokerError, DatabaseError
 from pillarbox.logs import get_logger
 from pillarbox.wording import counted
 
@@ -140,7 +140,7 @@ class Drain:
             try:
                 if not problem and consumer.is_empty():
                     return True
-            except (BrokerUnavailableError, DatabaseUnavailableError) as error:
+            except (BrokerError, DatabaseError) as error:
                 problem = error.message
             if not problem:
                 worked_at = time.monotonic()

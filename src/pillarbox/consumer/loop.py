@@ -43,7 +43,7 @@ from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.consumer.workers import Workers
 from pillarbox.db.engines import is_in_memory
 from pillarbox.db.outages import OutageTracker, is_transient
-from pillarbox.errors import BrokerUnavailableError
+from pillarbox.errors import BrokerError
 from pillarbox.inbox.claims import Claimant
 from pillarbox.logs import get_logger
 from pillarbox.memory_limit import cap_to_memory_limit
@@ -271,7 +271,7 @@ class ConsumerLoop:
         messages, self._to_acknowledge = self._to_acknowledge, []
         try:
             self._source.acknowledge(messages)
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             # Nothing is lost. The broker redelivers these messages, and the inbox recognizes them as duplicates.
             self._stats.broker_errors += 1
             _log.warning("consumer %s: %d messages could not be acknowledged: %s", self._name, len(messages), error)

@@ -49,7 +49,7 @@ from pillarbox.consumer.work_queue import JobOutcome, WorkQueue
 from pillarbox.db.errors import is_deadlock
 from pillarbox.db.schema import sanitize_text
 from pillarbox.errors import (
-    DatabaseUnavailableError,
+    DatabaseError,
     MissingDependencyError,
     NewerSchemaVersionError,
     PillarboxError,
@@ -256,8 +256,8 @@ class Processor:
             self._queue.increment("dropped")
             _log.warning("consumer %s: %s was dropped: %s", self._name, job.incoming, format_reason(error))
             return _FINISHED
-        # `Effects` raises DatabaseUnavailableError. Without a transaction, the handler has its own connections.
-        may_be_outage = action == "retry" and (isinstance(error, DatabaseUnavailableError) or not job.atomic)
+        # `Effects` raises a DatabaseError. Without a transaction, the handler has its own connections.
+        may_be_outage = action == "retry" and (isinstance(error, DatabaseError) or not job.atomic)
         return self._park_failed(job, error, retry=action == "retry", may_be_outage=may_be_outage)
 
     def _after_database_failure(self, job: Job, failure: DatabaseFailure) -> NextStep:

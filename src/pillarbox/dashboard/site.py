@@ -31,7 +31,12 @@ from pillarbox.dashboard.rendering import static_files
 from pillarbox.dashboard.screens import SCREENS
 from pillarbox.dashboard.sources import Sources
 from pillarbox.dashboard.translation import preferred_language
-from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError, InvalidEventIdError, PillarboxError
+from pillarbox.errors import (
+    BrokerError,
+    DatabaseError,
+    InvalidEventIdError,
+    PillarboxError,
+)
 from pillarbox.i18n import gettext
 from pillarbox.logs import get_logger
 from pillarbox.ops import audit
@@ -89,7 +94,7 @@ class Site:
         except HttpError as error:
             return self.render(request, "error", error.status, message=error.message, detail="")
         except PillarboxError as error:
-            status = 503 if isinstance(error, (DatabaseUnavailableError, BrokerUnavailableError)) else 400
+            status = 503 if isinstance(error, (DatabaseError, BrokerError)) else 400
             return self.render(request, "error", status, message=gettext("The request failed."), detail=str(error))
 
     def _route(self, request: Request) -> Response:

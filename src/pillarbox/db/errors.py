@@ -17,6 +17,7 @@ from sqlalchemy.engine import URL, make_url
 from pillarbox.errors import (
     AccessDeniedError,
     DatabaseBusyError,
+    DatabaseError,
     DatabaseUnavailableError,
     InvalidUrlError,
     MissingDependencyError,
@@ -213,8 +214,8 @@ def _classify_without_code(error: BaseException) -> ErrorKind:
 def translate_error(error: BaseException, url: str | URL) -> PillarboxError:
     """Return the Pillarbox exception for an error that occurred while using the database at ``url``.
 
-    The result is an InvalidUrlError (PB-002), a MissingDependencyError (PB-003), or a DatabaseUnavailableError (PB-004)
-    or one of its subclasses. Its message does not contain the password.
+    The result is an InvalidUrlError (PB-002), a MissingDependencyError (PB-003), or a DatabaseError.
+    Its message does not contain the password.
     """
     if isinstance(error, PillarboxError):
         return error
@@ -240,7 +241,7 @@ def translate_error(error: BaseException, url: str | URL) -> PillarboxError:
         case ErrorKind.NO_COLUMN:
             return SchemaMismatchError(f"The tables of {safe_url} have a different schema version: {reason}.")
         case ErrorKind.SERVER_SETTING:
-            return DatabaseUnavailableError(
+            return StatementRejectedError(
                 f"{safe_url} cannot be used: {reason}.", fix="Set binlog_format to ROW (or MIXED) on the server."
             )
         case ErrorKind.READ_ONLY:
@@ -252,7 +253,7 @@ def translate_error(error: BaseException, url: str | URL) -> PillarboxError:
             return _translate_other_error(error, safe_url, reason)
 
 
-def _translate_other_error(error: BaseException, safe_url: str, reason: str) -> DatabaseUnavailableError:
+def _translate_other_error(error: BaseException, safe_url: str, reason: str) -> DatabaseError:
     """Translate an UNAVAILABLE or UNKNOWN error. Advise checking the address only if the server did not answer."""
     code = _get_server_error_code(error)
     if code is None:

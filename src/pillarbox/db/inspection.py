@@ -119,7 +119,7 @@ def check_server(connection: Connection) -> Capabilities:
         ConfigError: The isolation level is not READ COMMITTED (PB-001). REPEATABLE READ takes gap locks on MySQL and
             causes serialization errors on PostgreSQL.
         InvalidUrlError: The server is too old (PB-002).
-        DatabaseUnavailableError: `check_schema` failed.
+        DatabaseError: `check_schema` failed.
     """
     level = connection.get_isolation_level()
     if dialect_of(connection).has_server and level != "READ COMMITTED":

@@ -7,7 +7,12 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, DatabaseUnavailableError, PillarboxError
+from pillarbox.errors import (
+    AccessDeniedError,
+    BrokerError,
+    DatabaseError,
+    PillarboxError,
+)
 from pillarbox.masking import mask_text
 
 REMINDER_INTERVAL: Final = 300.0
@@ -18,8 +23,8 @@ MAX_RETRY_DELAY: Final = 15.0
 
 
 def is_transient(error: BaseException) -> bool:
-    """Return False for a usage or configuration error, which retrying cannot fix. Unknown errors count as transient."""
-    is_outage = isinstance(error, DatabaseUnavailableError | BrokerUnavailableError)
+    """Return whether the error can end without a restart of this process. Unknown errors count as transient."""
+    is_outage = isinstance(error, DatabaseError | BrokerError)
     return is_outage or not isinstance(error, PillarboxError | ImportError)
 
 

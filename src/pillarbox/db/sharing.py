@@ -17,7 +17,7 @@ from pillarbox.db.engines import Timeouts, relay_engine, with_default_driver
 from pillarbox.db.persistent_connection import PersistentConnection, RunStatement
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import DatabaseBusyError, DatabaseUnavailableError
+from pillarbox.errors import DatabaseBusyError, DatabaseError
 
 CREDENTIALS_OPTION: Final = "pillarbox_credentials"
 """An execution option. Engines with the same URL and the same value for it connect in the same way."""
@@ -90,7 +90,7 @@ def timeouts_within(seconds: float) -> Timeouts:
 class SharedPool:
     """A few connections for short statements, of which one stays open. It is thread-safe.
 
-    The methods raise DatabaseUnavailableError (PB-004) or one of its subclasses.
+    The methods raise a DatabaseError.
     """
 
     def __init__(self, database: Database, timeout: float) -> None:
@@ -134,7 +134,7 @@ class SharedPool:
         generation = self.generation
         try:
             return self.run(work, transaction=transaction, periodic=True)
-        except DatabaseUnavailableError:
+        except DatabaseError:
             if self.generation is generation:
                 raise
         return self.run(work, transaction=transaction, periodic=True)

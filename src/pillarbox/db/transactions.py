@@ -33,7 +33,7 @@ class Transactions:
     just before the connection was lost. Unrecognized errors are also retried once, because the connection may be the
     cause (for example, a missing prepared statement or a proxy's own error code).
 
-    When no retry is left, the methods raise DatabaseUnavailableError (PB-004) or one of its subclasses.
+    When no retry is left, the methods raise a DatabaseError.
 
     Args:
         engine: An engine from ``relay_engine``.

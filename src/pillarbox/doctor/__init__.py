@@ -1,4 +1,4 @@
-"""Check that an outbox and its servers are ready for production. This is the Python API of `pillarbox doctor`.
+"""Check that an outbox and its servers are ready for production. `pillarbox doctor` runs these checks.
 
 `docs/operations/doctor.md` explains how to run the checks and read their results.
 """

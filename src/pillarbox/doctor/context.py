@@ -28,9 +28,9 @@ from pillarbox.doctor.report import Evidence, Verdict
 from pillarbox.doctor.sql import server, tables
 from pillarbox.errors import (
     AccessDeniedError,
-    BrokerUnavailableError,
+    BrokerError,
     ConfigError,
-    DatabaseUnavailableError,
+    DatabaseError,
     DeadlineExceededError,
     PillarboxError,
     TablesMissingError,
@@ -161,7 +161,7 @@ class Database:
         self.table_name = naming_of(engine).name
         self.quote = engine.dialect.identifier_preparer.quote
         self._engine = engine.execution_options(**{BEGIN_OPTION: "DEFERRED"})  # On SQLite, take no write lock.
-        self._error_types = (exc.SQLAlchemyError, DatabaseUnavailableError, OSError, engine.dialect.loaded_dbapi.Error)
+        self._error_types = (exc.SQLAlchemyError, DatabaseError, OSError, engine.dialect.loaded_dbapi.Error)
         self._failures = failures
         self._schema_checked = False
 
@@ -272,7 +272,7 @@ class CheckContext:
                 # The denial came from RabbitMQ's management API. Relays do not use that API, so record no error.
                 raise CannotCheckError(error.message, error.how_to_fix) from error
             raise self.failures.record_unavailable(self._broker_url, error) from error
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             raise self.failures.record_unavailable(self._broker_url, error) from error
 
     def report_unchecked_destinations(self) -> Iterator[Evidence]:

@@ -5,9 +5,8 @@ automatically; use ``WebhookReceiver`` for webhooks, and ``Inbox`` for events th
 covers work that a database cannot roll back, such as payments and emails.
 """
 
-from pillarbox.errors import EffectInDoubtError, EffectNotDoneError, EffectPendingError, EffectRefusedError
 from pillarbox.inbox.deduplication import AsyncInbox, Inbox
-from pillarbox.inbox.effect_calls import MANUAL, SAME_KEY, InDoubt, Lookup, idempotency_key
+from pillarbox.inbox.effect_calls import MANUAL, SAME_KEY, InDoubt, Lookup
 from pillarbox.inbox.effects import Effects, Steps
 from pillarbox.inbox.webhooks import Webhook, WebhookReceiver
 
@@ -15,10 +14,6 @@ __all__ = [
     "MANUAL",
     "SAME_KEY",
     "AsyncInbox",
-    "EffectInDoubtError",
-    "EffectNotDoneError",
-    "EffectPendingError",
-    "EffectRefusedError",
     "Effects",
     "InDoubt",
     "Inbox",
@@ -26,5 +21,4 @@ __all__ = [
     "Steps",
     "Webhook",
     "WebhookReceiver",
-    "idempotency_key",
 ]

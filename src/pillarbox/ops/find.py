@@ -12,7 +12,7 @@ from sqlalchemy import Connection
 
 from pillarbox.db import clock
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError, DatabaseUnavailableError, InvalidEventIdError
+from pillarbox.errors import ConfigError, DatabaseError, InvalidEventIdError
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql.deliveries import DeliveryState, read_deliveries
 from pillarbox.ops.sql.events import EventFilter
@@ -92,7 +92,7 @@ def find(
             result, remaining = extended_result, remaining - count
             if not remaining or time.monotonic() > deadline:
                 break
-    except DatabaseUnavailableError as error:
+    except DatabaseError as error:
         if result.next is None:  # No window has been read, so there is no partial result to return.
             raise
         return replace(result, error=error.message)

@@ -26,7 +26,7 @@ from pillarbox.db.inspection import check_schema
 from pillarbox.db.orphans import find_known_orphans
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseUnavailableError
+from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseError
 from pillarbox.inbox import heartbeats, parking
 from pillarbox.ops.consumer_health import is_running
 from pillarbox.ops.diagnose import CAUSES, MANUALLY_CLOSED_CAUSES, diagnose
@@ -116,7 +116,7 @@ class Monitor:
     The inboxes are in the outbox's own database and in the databases listed in `inboxes`. `resolve_broker` returns the
     URL of the broker, which is asked about the consumers.
 
-    The monitor's methods raise DatabaseUnavailableError (PB-004) or a subclass if the outbox cannot be read at all. If
+    The monitor's methods raise a DatabaseError if the outbox cannot be read at all. If
     only some queries fail, the result is partial and includes a finding that says so.
     """
 
@@ -242,7 +242,7 @@ class _PartialReader:
         name: str,
         query: Callable[[Connection], T],
         default: T,
-        tolerate: type[DatabaseUnavailableError] = DatabaseUnavailableError,
+        tolerate: type[DatabaseError] = DatabaseError,
     ) -> T:
         """Return the query's result, or `default` if the query raises an error of the class `tolerate`.
 

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from pillarbox.config.relay import RelaySettings
-from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.errors import DatabaseError
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.partitions import OwnedPartition, OwnedPartitions
 from pillarbox.relay.store import ISOLATION_THRESHOLD, Lease, Progress, Settlement, Store
@@ -86,7 +86,7 @@ class CrashRecovery:
             if progress:
                 progress = sorted(progress + self._raise_other_bounds(batch))
             lost_leases = self.store.settle(Settlement(progress)).lost if progress else ()
-        except DatabaseUnavailableError:
+        except DatabaseError:
             for number, bound in previous_bounds.items():
                 owned[number].in_flight_max_id = bound
             raise

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from pillarbox.config.relay import RelaySettings
-from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.errors import DatabaseError
 from pillarbox.logs import get_logger
 from pillarbox.relay.health import RelayStats
 from pillarbox.relay.partitions import OwnedPartitions
@@ -33,7 +33,7 @@ SWEEP_INTERVAL: Final = 60.0
 class Housekeeping:
     """Runs each periodic task when it is due. Times are passed in, as monotonic seconds.
 
-    Methods may raise DatabaseUnavailableError. The interrupted task then runs again at its next interval.
+    Methods may raise a DatabaseError. The interrupted task then runs again at its next interval.
     """
 
     store: Store
@@ -120,7 +120,7 @@ class Housekeeping:
         leases = [partition.lease for partition in available]
         try:
             lowest_ids = self.store.move_due(leases, self.settings.batch_size("polling"))
-        except DatabaseUnavailableError:
+        except DatabaseError:
             for partition in available:  # The move may have committed, which would put ready rows below the watermarks.
                 partition.low_watermark = 0
             raise

@@ -15,7 +15,7 @@ from typing import Final, Literal, NamedTuple
 
 from pillarbox.config.relay import RelaySettings
 from pillarbox.db.outages import OutageTracker
-from pillarbox.errors import DatabaseUnavailableError, DuplicateRelayIdError
+from pillarbox.errors import DatabaseError, DuplicateRelayIdError
 from pillarbox.logs import get_logger
 from pillarbox.relay import crash_recovery
 from pillarbox.relay.health import RelayStats
@@ -140,7 +140,7 @@ class Heartbeat:
         started_at, leases = self.monotonic(), self._leases
         try:
             lost = self.store.renew(self.lease, leases)
-        except DatabaseUnavailableError as error:
+        except DatabaseError as error:
             self.stats.database_errors += 1
             self.failing = True
             self.database_outage.record_failure(error, 0.0)
@@ -160,7 +160,7 @@ class Heartbeat:
 class Rebalancer:
     """Acquires and releases partitions until the relay owns its fair share.
 
-    Methods that use the store may raise DatabaseUnavailableError. The rebalance is then repeated on a later call.
+    Methods that use the store may raise a DatabaseError. The rebalance is then repeated on a later call.
 
     Attributes:
         fair_share: The number of partitions that the relay should own.

@@ -14,15 +14,9 @@ from pillarbox.clock import Clock, SystemClock
 from pillarbox.config.relay import RelaySettings
 from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.errors import (
-    AccessDeniedError,
     BrokerUnavailableError,
+    DatabaseError,
     DatabaseUnavailableError,
-    LogMisconfiguredError,
-    LogPositionLostError,
-    SchemaMismatchError,
-    SourceMismatchError,
-    TablesMissingError,
-    UnorderedIdsError,
     UsedAfterForkError,
 )
 from pillarbox.logs import get_logger
@@ -36,16 +30,6 @@ FAST_STOP_TIMEOUT: Final = 0.4
 
 _STABLE_AFTER: Final = 60.0
 """If the loop has run for this many seconds before it fails, the backoff between restarts is reset."""
-
-_ERRORS_NEEDING_AN_OPERATOR: Final = (
-    AccessDeniedError,
-    TablesMissingError,
-    SchemaMismatchError,
-    LogMisconfiguredError,
-    LogPositionLostError,
-    SourceMismatchError,
-    UnorderedIdsError,
-)
 
 
 class Relay(ABC):
@@ -260,12 +244,12 @@ class Relay(ABC):
                 fix="Check that the broker is running and that its URL is correct, then run the command again.",
             )
 
-    def _record_database_error(self, error: DatabaseUnavailableError) -> float:
+    def _record_database_error(self, error: DatabaseError) -> float:
         """Log and count the error, and return the number of seconds to wait before the next attempt.
 
         With ``until_empty``, raise the error instead if only an operator can resolve it.
         """
-        if self._until_empty and isinstance(error, _ERRORS_NEEDING_AN_OPERATOR):
+        if self._until_empty and not isinstance(error, DatabaseUnavailableError):
             raise error
         self.stats.database_errors += 1
         self._liveness.record_iteration(database_reachable=False)

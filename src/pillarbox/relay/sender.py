@@ -22,7 +22,7 @@ from pillarbox.brokers.publishing import (
     Publisher,
     Unavailable,
 )
-from pillarbox.errors import BrokerUnavailableError
+from pillarbox.errors import BrokerError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.events.webhooks import is_webhook
@@ -62,7 +62,7 @@ class Sender:
 
     Args:
         publisher: The broker's publisher.
-        before_publish: Called before each batch. If it raises BrokerUnavailableError, the batch is not published.
+        before_publish: Called before each batch. If it raises a BrokerError, the batch is not published.
         schema_registry: Provides the schema IDs for Avro and Protobuf events.
 
     Attributes:
@@ -180,7 +180,7 @@ class Sender:
     def _start_batch(self, batch: Batch) -> tuple[InFlightBatch, bool]:
         try:
             self._before_publish()
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             outcomes: list[Outcome] = [Unavailable(error.message)] * len(batch.deliveries)
             return (lambda timeout: outcomes), False
         messages = get_messages(batch.deliveries)
@@ -203,7 +203,7 @@ class Sender:
         may_start_another = len(self._started) < self._max_started and not self._stopping
         try:
             outcomes = wait_for_outcomes(_QUEUE_CHECK_INTERVAL if may_start_another else _CONFIRMATION_WAIT_SECONDS)
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             outcomes = [Unavailable(error.message)] * len(batch.deliveries)
         if outcomes is not None:  # None means that the wait timed out.
             self._started.popleft()

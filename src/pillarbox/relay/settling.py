@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.errors import DatabaseError
 from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
 from pillarbox.relay.batch import Batch, group_ids_by_partition
@@ -50,7 +50,7 @@ class Settler:
     rebalancer: Rebalancer
     timeout: float
     monotonic: Callable[[], float]
-    wait_after_error: Callable[[DatabaseUnavailableError, float], None]
+    wait_after_error: Callable[[DatabaseError, float], None]
     is_stopping: Callable[[], bool]
 
     def __post_init__(self) -> None:
@@ -75,7 +75,7 @@ class Settler:
         )
         try:
             result = self._write_with_retries(settlement)
-        except DatabaseUnavailableError:
+        except DatabaseError:
             self.abandon(batch, len(decision.sent) + len(decision.sent_parked) + len(parked))
             raise
         self.rebalancer.drop_lost(result.lost)
@@ -99,7 +99,7 @@ class Settler:
         while True:
             try:
                 return self.store.settle(settlement)
-            except DatabaseUnavailableError as error:
+            except DatabaseError as error:
                 if self.monotonic() >= deadline or self.is_stopping():
                     self.stats.database_errors += 1
                     log.error("could not record the outcomes of a batch, so it will be published again: %s", error)

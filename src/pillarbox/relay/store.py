@@ -257,7 +257,7 @@ class SettleResult(NamedTuple):
 class Store(Protocol):
     """The outbox as one relay sees it.
 
-    Only `renew` may be called from a second thread. Every method may raise DatabaseUnavailableError (PB-004), and
+    Only `renew` may be called from a second thread. Every method may raise a DatabaseError, and
     can then be called again with the same arguments.
 
     `read` and `read_parked` check ownership in the same snapshot as the rows, and leave out partitions that another

@@ -14,7 +14,12 @@ from sqlalchemy import Connection, Engine
 from pillarbox.db import clock, incidents
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import AccessDeniedError, ArchiveFailedError, DatabaseUnavailableError, PillarboxError
+from pillarbox.errors import (
+    AccessDeniedError,
+    ArchiveFailedError,
+    DatabaseError,
+    PillarboxError,
+)
 from pillarbox.logs import get_logger
 from pillarbox.masking import mask_text
 from pillarbox.relay.health import RelayStats
@@ -118,7 +123,7 @@ class BackgroundPruner:
         if error:
             log.error("old events cannot be pruned, but publishing continues: %s", error)
         # If this write fails too, the next run repeats it. The relay's loop reports database outages.
-        with suppress(DatabaseUnavailableError):
+        with suppress(DatabaseError):
             record = partial(record_retention, keep=self._settings.keep.sent, by=self._relay_id, error=error)
             Transactions(engine, tries=2).write(record)
             self._recorded_error = error

@@ -1,4 +1,4 @@
-"""Helpers for testing an application: event recording, in-memory brokers, a fake clock and fault injection.
+"""Helpers for testing an application: event recording and fault injection.
 
 Names are imported on first use, because pytest imports this package for its plugin in every run. The conformance suites
 for stores, publishers and sources are in ``pillarbox_lab.conformance``.
@@ -10,24 +10,18 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from pillarbox.brokers.memory.publisher import MemoryPublisher
-    from pillarbox.brokers.memory.source import MemoryBroker
-    from pillarbox.clock import FakeClock
     from pillarbox.faultpoints import FAULT_POINTS, reach
     from pillarbox.test_mode import enable_test_mode
     from pillarbox.testing.exactly_once import assert_exactly_once_effect
-    from pillarbox.testing.faults import fail_at, kill_at, stall_at
+    from pillarbox.testing.faults import fail_at, stall_at
     from pillarbox.testing.proxy import FaultProxy
     from pillarbox.testing.recorder import CommittedEvent, CommittedEvents, OutboxRecorder
 
 _NAMES_BY_MODULE = {
-    "pillarbox.brokers.memory.publisher": ["MemoryPublisher"],
-    "pillarbox.brokers.memory.source": ["MemoryBroker"],
-    "pillarbox.clock": ["FakeClock"],
     "pillarbox.faultpoints": ["FAULT_POINTS", "reach"],
     "pillarbox.test_mode": ["enable_test_mode"],
     "pillarbox.testing.exactly_once": ["assert_exactly_once_effect"],
-    "pillarbox.testing.faults": ["fail_at", "kill_at", "stall_at"],
+    "pillarbox.testing.faults": ["fail_at", "stall_at"],
     "pillarbox.testing.proxy": ["FaultProxy"],
     "pillarbox.testing.recorder": ["CommittedEvent", "CommittedEvents", "OutboxRecorder"],
 }
@@ -36,15 +30,11 @@ __all__ = [
     "FAULT_POINTS",
     "CommittedEvent",
     "CommittedEvents",
-    "FakeClock",
     "FaultProxy",
-    "MemoryBroker",
-    "MemoryPublisher",
     "OutboxRecorder",
     "assert_exactly_once_effect",
     "enable_test_mode",
     "fail_at",
-    "kill_at",
     "reach",
     "stall_at",
 ]

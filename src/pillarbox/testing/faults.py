@@ -15,7 +15,6 @@ This module can also run an unmodified Python program with a fault:
 
 from __future__ import annotations
 
-import multiprocessing
 import os
 import runpy
 import signal
@@ -26,7 +25,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from pillarbox import faultpoints
-from pillarbox.errors import FaultPointNotReachedError, LabError
+from pillarbox.errors import FaultPointNotReachedError
 
 SIGKILL: Final = 9
 """A plain number, because Windows does not have ``signal.SIGKILL``. Sending 9 still ends the process there."""
@@ -144,39 +143,6 @@ def stall_at(point: str, *, times: int = 1) -> Iterator[StalledThread]:
             yield stalled
         finally:
             stalled.resume()
-
-
-@contextmanager
-def kill_at(point: str, *, times: int = 1) -> Iterator[PointFault]:
-    """Kill **this process** with SIGKILL at a fault point. Nothing is flushed, closed or rolled back.
-
-    Use it in a child process or a script. To kill an unmodified program, use ``python -m pillarbox.testing.faults``.
-
-    Args:
-        point: The name of the fault point.
-        times: Trigger the fault when the point is reached for the n-th time. Defaults to 1.
-
-    Yields:
-        The fault.
-
-    Raises:
-        LabError: This is the process that runs pytest (PB-100).
-        FaultPointNotReachedError: The block ended before the fault was triggered (PB-111).
-
-    Example:
-        As the target of a ``multiprocessing.Process``:
-
-            def crash_after_commit():
-                with kill_at("outbox.after-commit"):
-                    place_order()
-    """
-    if "pytest" in sys.modules and multiprocessing.parent_process() is None:
-        raise LabError(
-            "kill_at would kill the test run itself.",
-            fix="Use it in a child process, or start the program with python -m pillarbox.testing.faults.",
-        )
-    with _inject(signal_at(point, SIGKILL, times)) as fault:
-        yield fault
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from pillarbox.db.credentials import Database, url_of
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.errors import require_sqlite_file
 from pillarbox.db.private_sqlalchemy import SharedCompiledCache
-from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.errors import DatabaseError
 from pillarbox.wiring.brokers import resolve_consumer_broker
 from pillarbox.wiring.databases import open_engine, resolve_database
 
@@ -49,5 +49,5 @@ def collect_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog
     try:
         with open_monitor(config, inboxes) as monitor:
             return monitor.backlog()
-    except DatabaseUnavailableError as error:
+    except DatabaseError as error:
         return Backlog({}, {}, None, 0, 0, findings=[diagnose_database_error(str(error))])

@@ -12,7 +12,7 @@ from pillarbox.db.credentials import Database
 from pillarbox.db.engines import Timeouts
 from pillarbox.db.errors import mask_database_url, require_sqlite_file
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.errors import DatabaseError
 from pillarbox.ops.systems import BrokerAccess, Gap, InboxAccess, OutboxAccess, Systems
 from pillarbox.wiring.brokers import resolve_consumer_broker
 from pillarbox.wiring.databases import check_database_responds, config_for, open_engine, open_tables
@@ -45,9 +45,7 @@ def open_systems(
     timeouts = Timeouts(connect=min(timeout, 5), statement=timeout, lock=min(timeout, 5))
     checks = map_concurrently(_check_outbox, outboxes) if len(outboxes) > 1 else {}
     errors = {name: error for name, error in checks.items() if error is not None}
-    if setup_error := next(
-        (error for error in errors.values() if not isinstance(error, DatabaseUnavailableError)), None
-    ):
+    if setup_error := next((error for error in errors.values() if not isinstance(error, DatabaseError)), None):
         raise setup_error
     outboxes = {name: config for name, config in outboxes.items() if name not in errors}
     with ExitStack() as stack:

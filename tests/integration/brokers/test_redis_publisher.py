@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import redis
 
-from pillarbox.brokers import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown, open_publisher
+from pillarbox.brokers import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown
 from pillarbox.brokers.redis import durability
-from pillarbox.brokers.registry import make_publisher
+from pillarbox.brokers.registry import make_publisher, open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerMisconfiguredError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic
 from pillarbox.testing.proxy import FaultProxy

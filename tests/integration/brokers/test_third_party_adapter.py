@@ -9,8 +9,7 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Outbox, Received, relay_for
-from pillarbox.brokers import open_publisher
-from pillarbox.brokers.registry import get_adapter, load_component, registered_schemes
+from pillarbox.brokers.registry import get_adapter, load_component, open_publisher, registered_schemes
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import InvalidUrlError, MissingDependencyError
 
@@ -31,7 +30,7 @@ WITHOUT_CLIENT = BrokerAdapter(publisher="pigeon_sdk:Publisher", client_module="
 
 CLIENT = """
 from pillarbox.brokers import Confirmed, PublisherCapabilities, publish_one_by_one
-from pillarbox.testing import MemoryBroker
+from pillarbox.brokers.memory.source import MemoryBroker
 
 SERVER = MemoryBroker()
 

@@ -13,7 +13,9 @@ from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.inbox import EffectInDoubtError, EffectPendingError, EffectRefusedError, Effects, Lookup, idempotency_key
+from pillarbox.errors import EffectInDoubtError, EffectPendingError, EffectRefusedError
+from pillarbox.inbox import Effects, Lookup
+from pillarbox.inbox.effect_calls import idempotency_key
 from pillarbox.inbox.parking import Operator, act
 from pillarbox.ops.effects import Decision, resolve
 

@@ -15,10 +15,11 @@ from confluent_kafka import Consumer as Client
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from pillarbox.brokers import Confirmed, open_publisher
+from pillarbox.brokers import Confirmed
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.kafka import topics as topic_ids
 from pillarbox.brokers.kafka.source import KafkaSource
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
 from pillarbox_lab.conformance.source_harness import SourceHarness
 from tests.conformance.test_consumer_kafka import Kafka

@@ -5,8 +5,8 @@ from uuid import uuid4
 from sqlalchemy import create_engine, text
 
 from pillarbox import install, relay_for
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox.testing import MemoryPublisher
 from tests.docs.guides import sql_blocks
 from tests.unit.events.test_partitions import VECTORS
 

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, ConsumerSettings, Event, Inbox, Outbox, Received, install, relay_for
 from pillarbox.db.engines import relay_engine
-from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.errors import StatementRejectedError
 from pillarbox.relay.polling.detectors import create_detector
 from pillarbox.retention.lock import create_prune_lock
 from tests.own_pgbouncer import IGNORES_OPTIONS, REFUSES_OPTIONS, pooled_url
@@ -131,7 +131,7 @@ def test_a_prepared_statement_conflict_names_the_pooler_as_the_cause(pooled_url:
     @consumer.on("order.created")
     async def apply(event: Received, session: AsyncSession) -> None: ...
 
-    with pytest.raises(DatabaseUnavailableError, match="A pooler runs each transaction in a different session"):
+    with pytest.raises(StatementRejectedError, match="A pooler runs each transaction in a different session"):
         consumer.start()
 
 

@@ -17,7 +17,13 @@ from pillarbox.db import persistent_connection as relay_connection
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.doctor import Options, Verdict, examine
-from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, ImplicitCommitError
+from pillarbox.errors import (
+    AccessDeniedError,
+    DatabaseUnavailableError,
+    ImplicitCommitError,
+    StatementRejectedError,
+    UnorderedIdsError,
+)
 from tests.integration.cdc.harness import open_cdc_harness
 from tests.waiting import wait_until
 
@@ -41,7 +47,7 @@ def rewrite_sql() -> Iterator[dict[str, str]]:
 def test_a_rejected_statement_is_not_reported_as_an_unreachable_server(database_url: str) -> None:
     engine = relay_engine(database_url)
     with pytest.raises(
-        DatabaseUnavailableError, match=r"PB-157.*`SELECT unsupported\(\)` with error.*unsupported"
+        StatementRejectedError, match=r"PB-157.*`SELECT unsupported\(\)` with error.*unsupported"
     ) as error:
         Transactions(engine).read(lambda connection: connection.execute(text("SELECT unsupported()")))
     engine.dispose()
@@ -101,13 +107,13 @@ def test_a_cached_sequence_is_refused_by_init_writers_and_relays(postgres_url: s
     refusal = r"PB-156.*ALTER SEQUENCE shop_outbox_event_id_seq CACHE 1"
     with open_cdc_harness(postgres_url, log=False, prefix="shop_") as world:
         world.sql("ALTER SEQUENCE shop_outbox_event_id_seq CACHE 30000")
-        with pytest.raises(DatabaseUnavailableError, match=refusal):
+        with pytest.raises(UnorderedIdsError, match=refusal):
             world.add()
-        with pytest.raises(DatabaseUnavailableError, match=refusal), world.app.begin() as connection:
+        with pytest.raises(UnorderedIdsError, match=refusal), world.app.begin() as connection:
             Outbox(table_prefix="shop_", schema="public").add(connection, Event({}, type="t"), to="orders")
-        with pytest.raises(DatabaseUnavailableError, match=refusal):
+        with pytest.raises(UnorderedIdsError, match=refusal):
             world.drain()
-        with pytest.raises(DatabaseUnavailableError, match=refusal):
+        with pytest.raises(UnorderedIdsError, match=refusal):
             install(postgres_url, table_prefix="shop_")
         assert world.count("outbox_event") == 0
 
@@ -130,7 +136,7 @@ def test_a_server_that_identifies_as_tidb_needs_auto_id_cache_1(mysql_url: str, 
         # MySQL has no such table option, so a comment puts TiDB's text into SHOW CREATE TABLE.
         world.sql("ALTER TABLE outbox_event COMMENT '/*T![auto_id_cache] AUTO_ID_CACHE=100 */'")
         for action in (world.add, world.drain):
-            with pytest.raises(DatabaseUnavailableError, match=r"PB-156.*AUTO_ID_CACHE=1.*not been tested on TiDB"):
+            with pytest.raises(UnorderedIdsError, match=r"PB-156.*AUTO_ID_CACHE=1.*not been tested on TiDB"):
                 action()
         assert examine(Config(database=mysql_url), Options(only=["auto-increment"])).with_verdict(Verdict.FAIL)
         world.sql("ALTER TABLE outbox_event COMMENT '/*T![auto_id_cache] AUTO_ID_CACHE=1 */'")

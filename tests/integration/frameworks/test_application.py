@@ -233,7 +233,7 @@ def test_an_unresponsive_broker_does_not_block_startup_or_shutdown(
 def test_commands_read_their_configuration_from_the_app_object(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(
         "from pillarbox import *\n"
-        "from pillarbox.testing import MemoryPublisher\n"
+        "from pillarbox.brokers.memory.publisher import MemoryPublisher\n"
         "settings = RelaySettings(retry=RetryPolicy(max_attempts=3))\n"
         "box = Pillarbox('sqlite:///a.db', broker=MemoryPublisher(), table_prefix='a_', relay_settings=settings)\n"
     )

@@ -11,17 +11,17 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Event, Inbox, Outbox, faultpoints, sqlite_engine
 from pillarbox.db import clock
-from pillarbox.errors import ConfigError, EffectNotFoundError, InvalidEventError, SerializationError
-from pillarbox.inbox import (
-    SAME_KEY,
+from pillarbox.errors import (
+    ConfigError,
     EffectInDoubtError,
     EffectNotDoneError,
+    EffectNotFoundError,
     EffectRefusedError,
-    Effects,
-    Lookup,
-    effects_sql,
-    idempotency_key,
+    InvalidEventError,
+    SerializationError,
 )
+from pillarbox.inbox import SAME_KEY, Effects, Lookup, effects_sql
+from pillarbox.inbox.effect_calls import idempotency_key
 from pillarbox.inbox.effects_sql import delete_expired_effects
 from pillarbox.ops.effects import Decision, in_doubt, read_details, resolve
 from tests.integration.shop import Order, count_events, count_orders, on_drivers, unique_order_name

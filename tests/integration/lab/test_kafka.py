@@ -10,7 +10,8 @@ import pytest
 from confluent_kafka import Producer
 from msgspec.structs import replace
 
-from pillarbox.errors import ConfigError, LabError
+from pillarbox.errors import ConfigError
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.kafka.cluster import Cluster, private_cluster
 from pillarbox_lab.kafka.experiment import Experiment
 from pillarbox_lab.kafka.idempotence import RETRIED_IDEMPOTENT, RETRIED_PLAIN, SENT_AGAIN, run_idempotence_experiment

@@ -32,13 +32,15 @@ from pillarbox import (
     event_type,
     relay_for,
 )
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.config import load
 from pillarbox.db.engines import relay_engine, sqlite_engine
 from pillarbox.inbox.parking import Operator, act
 from pillarbox.schemas.payloads import add_schema_id, read_record_name
 from pillarbox.schemas.registry import SchemaRegistry
 from pillarbox.schemas.stored import STORED_AVRO
-from pillarbox.testing import FaultProxy, MemoryBroker, MemoryPublisher
+from pillarbox.testing import FaultProxy
 from pillarbox.wiring.relays import build_relay
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop

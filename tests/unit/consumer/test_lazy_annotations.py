@@ -9,9 +9,9 @@ from celery import Celery
 from sqlalchemy.orm import sessionmaker
 
 from pillarbox import Consumer, Received, celery, dramatiq, faststream, install, relay_for, sqlite_engine
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.errors import InvalidHandlerError
 from pillarbox.inbox import Effects
-from pillarbox.testing import MemoryPublisher
 
 if TYPE_CHECKING:
     from decimal import Decimal  # noqa: TC004

@@ -16,6 +16,7 @@ from pillarbox.errors import (
     MissingDependencyError,
     PillarboxError,
     SchemaMismatchError,
+    StatementRejectedError,
     TablesMissingError,
 )
 
@@ -101,7 +102,7 @@ def test_driver_errors_are_classified_by_code(error: Exception, kind: ErrorKind)
         (mysql(1049), TablesMissingError),
         (mysql(1146), TablesMissingError),
         (mysql(1054), SchemaMismatchError),
-        (mysql(1665), DatabaseUnavailableError),
+        (mysql(1665), StatementRejectedError),
         (exc.NoSuchModuleError("no plugin"), InvalidUrlError),
         (ModuleNotFoundError("No module named 'pymysql'", name="pymysql"), MissingDependencyError),
         (RuntimeError("'cryptography' package is required for sha256_password"), MissingDependencyError),

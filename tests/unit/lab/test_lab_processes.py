@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.errors import LabError
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.processes import Launcher, Process
 from pillarbox_lab.sandboxes import BrokerSandbox, DatabaseSandbox, broker_sandbox, database_sandbox
 from pillarbox_lab.sandboxes.reservations import remove_leftover_folders

@@ -1,6 +1,5 @@
 """Faults injected at named points: in this process, in a child process, and in an unmodified program."""
 
-import multiprocessing
 import signal
 import subprocess
 import sys
@@ -10,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from pillarbox import faultpoints
-from pillarbox.errors import FaultPointNotReachedError, LabError
+from pillarbox.errors import FaultPointNotReachedError
 from pillarbox.faultpoints import reach
-from pillarbox.testing.faults import fail_at, kill_at, stall_at
+from pillarbox.testing.faults import fail_at, stall_at
 
 WITH_FAULT = [sys.executable, "-m", "pillarbox.testing.faults"]
 PROGRAM = """
@@ -87,23 +86,6 @@ def test_a_stalled_thread_resumes_when_the_block_ends() -> None:
 def test_waiting_for_an_unreached_point_raises_an_error_with_its_name() -> None:
     with pytest.raises(FaultPointNotReachedError, match=r"shop\.paid"), stall_at("shop.paid") as stall:
         stall.wait(0.01)
-
-
-def _reach_kill_point() -> None:
-    with kill_at("shop.paid"):
-        reach("shop.paid")
-
-
-def test_a_child_process_is_killed_at_the_point() -> None:
-    child = multiprocessing.get_context("fork").Process(target=_reach_kill_point)
-    child.start()
-    child.join(10)
-    assert child.exitcode == -signal.SIGKILL
-
-
-def test_the_test_run_itself_is_not_killed() -> None:
-    with pytest.raises(LabError, match="test run itself"), kill_at("shop.paid"):
-        pass
 
 
 def test_an_unmodified_program_is_killed_the_nth_time_it_reaches_the_point(tmp_path: Path) -> None:

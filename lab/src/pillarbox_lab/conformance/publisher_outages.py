@@ -19,7 +19,7 @@ import pytest
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.errors import BrokerUnavailableError
+from pillarbox.errors import BrokerError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.testing.proxy import FaultProxy
@@ -154,7 +154,7 @@ class PublisherOutageConformance:
 
     def _open(self, publisher: Publisher) -> None:
         def open_like_a_relay() -> None:
-            with suppress(BrokerUnavailableError):
+            with suppress(BrokerError):
                 publisher.open()
 
         self._call(open_like_a_relay)

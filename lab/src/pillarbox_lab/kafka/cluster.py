@@ -16,7 +16,7 @@ from pathlib import Path
 from subprocess import DEVNULL, STDOUT, Popen, run
 from typing import Final
 
-from pillarbox.errors import LabError
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.kafka.topics import wait_for
 from pillarbox_lab.kafka_launcher import KafkaNode, broker_settings, controller_settings, registered_brokers
 from pillarbox_lab.ports import free_port

@@ -19,7 +19,7 @@ from uuid import uuid4
 
 from msgspec.structs import replace
 
-from pillarbox.errors import LabError
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.kafka.experiment import Experiment, Setting
 from pillarbox_lab.kafka.proxies import KafkaProxies
 from pillarbox_lab.kafka.topics import (

@@ -20,8 +20,9 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from pillarbox.errors import ConfigError, LabError, ListenError
+from pillarbox.errors import ConfigError, ListenError
 from pillarbox.testing.proxy import FaultProxy
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.ports import Address
 
 SETUP_HINT: Final = (

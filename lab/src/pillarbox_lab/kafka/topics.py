@@ -13,7 +13,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
     NewTopic,
 )
 
-from pillarbox.errors import LabError
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.kafka.experiment import ReplicaState, SentEvent, Setting
 from pillarbox_lab.sandboxes.kafka import last_stable_offsets, read_committed
 from pillarbox_lab.sandboxes.kafka_admin import RESOURCE_KIND, marker_config

@@ -25,9 +25,9 @@ from pillarbox.cdc.debezium.settings import NO_LOCK, NO_LOSS, ConnectorOptions, 
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.event_rows import read_highest_id
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import LabError
 from pillarbox.i18n import gettext
 from pillarbox_lab.connect_worker import LocalWorker
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.links import Link
 from pillarbox_lab.matrix.application_faults import inject_application_faults, send_alarms
 from pillarbox_lab.matrix.running_cell import RunningCell

@@ -12,9 +12,9 @@ from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from typing import Final
 
-from pillarbox.errors import LabError
 from pillarbox.i18n import gettext
 from pillarbox_lab.consumers import CONSUMER_STRATEGY_BY_ID
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.matrix.application_faults import send_alarms
 from pillarbox_lab.matrix.relay_faults import drain_outbox
 from pillarbox_lab.matrix.running_cell import CONSUMER_LEASE_SECONDS, RunningCell

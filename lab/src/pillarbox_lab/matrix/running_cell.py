@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Literal
 
-from pillarbox.errors import LabError
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.links import Link, open_broker_link, open_database_link
 from pillarbox_lab.matrix.schedule import ScheduledAlarm
 from pillarbox_lab.matrix.timeline import Timeline

@@ -15,10 +15,10 @@ from pillarbox.config.retry import RetryPolicy
 from pillarbox.consumer import Consumer, FailurePolicy, Received
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.db.schema import inbox_parked
-from pillarbox.errors import LabError
 from pillarbox.relay import RelaySettings
 from pillarbox.wiring.relays import relay_for
 from pillarbox_lab.alarms import Alarm, AlarmRaised, create_plain_engine, lab_alarm, lab_notification
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.model import Model
 from pillarbox_lab.processes.child import InjectedError
 from pillarbox_lab.sandboxes import BrokerSandbox, DatabaseSandbox

@@ -19,7 +19,7 @@ from typing import IO, Any
 
 from pillarbox.brokers.registry import get_adapter, is_registered
 from pillarbox.db.engines import relay_engine
-from pillarbox.errors import LabError
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.processes.child import Task
 from pillarbox_lab.processes.process import Process
 from pillarbox_lab.sandboxes.reservations import temporary_folder

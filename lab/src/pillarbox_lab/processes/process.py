@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from pillarbox.errors import LabError
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.model import EventId, Exit, Model
 
 PROCESS_TIMEOUT: Final = 30.0

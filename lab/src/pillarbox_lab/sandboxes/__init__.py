@@ -17,8 +17,9 @@ from importlib import import_module
 from typing import Any, Final
 
 from pillarbox.brokers.database.connection import is_database_broker
-from pillarbox.errors import InvalidUrlError, LabError
+from pillarbox.errors import InvalidUrlError
 from pillarbox.logs import get_logger
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.sandboxes.broker import BrokerSandbox
 from pillarbox_lab.sandboxes.database import (
     DatabaseSandbox,

@@ -27,8 +27,9 @@ from pillarbox.brokers.kafka.client import FetchSettings, create_consumer
 from pillarbox.brokers.kafka.reader import text_headers
 from pillarbox.brokers.kafka.topics import MIN_IN_SYNC, observe_topics
 from pillarbox.brokers.kafka.url import KafkaUrl
-from pillarbox.errors import BrokerUnavailableError, LabError
+from pillarbox.errors import BrokerError, BrokerUnavailableError
 from pillarbox.events.destination import Destination, Topic
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.model import EventId, NotVisible, Record
 from pillarbox_lab.ports import Address
 from pillarbox_lab.sandboxes.broker import measure_clock_offset
@@ -145,7 +146,7 @@ class KafkaSandbox:
                 self._admin.describe_configs([resource], request_timeout=REQUEST_TIMEOUT)[resource]
             )
             values = {name: entries[name].value for name in names if name in entries}
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             values = dict.fromkeys(names, NotVisible(error.message))
         metadata = fetch_metadata(self._admin)
         return {
@@ -190,7 +191,7 @@ def sandbox(url: str, reservation: Reservation) -> Iterator[KafkaSandbox]:
     config, admin = connect(url)
     try:
         replicas = min(3, len(fetch_metadata(admin).brokers))
-    except BrokerUnavailableError:
+    except BrokerError:
         delete_journal(reservation.name)  # nothing was created, so delete the local record of the reserved name
         raise
     settings = {MIN_IN_SYNC: "2"} if replicas == 3 else {}  # smaller clusters keep the broker's default

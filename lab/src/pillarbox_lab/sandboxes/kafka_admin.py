@@ -22,7 +22,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
 )
 
 from pillarbox.brokers.kafka.url import parse_kafka_url
-from pillarbox.errors import BrokerUnavailableError
+from pillarbox.errors import BrokerError, BrokerUnavailableError
 from pillarbox.logs import get_logger
 from pillarbox_lab.sandboxes.reservations import (
     abandoned_reservations,
@@ -150,7 +150,7 @@ def _delete_groups(admin: AdminClient, bases: Collection[str]) -> None:
     ).items():
         try:
             wait_for_result(future)
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             log.debug("Could not delete the group %s; the broker will expire it: %s", group, error)
 
 
@@ -181,6 +181,6 @@ def wait_for_result(future: Future[Any], tolerated: Collection[int] = ()) -> Any
         raise _unavailable(error) from error
 
 
-def _unavailable(error: KafkaException | TimeoutError) -> BrokerUnavailableError:
+def _unavailable(error: KafkaException | TimeoutError) -> BrokerError:
     reason = error.args[0].str() if isinstance(error, KafkaException) else "timed out"
     return BrokerUnavailableError(f"A Kafka admin request failed: {reason}.")

@@ -22,7 +22,7 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker
 from pillarbox.brokers.rabbitmq.errors import describe_error
 from pillarbox.brokers.rabbitmq.inspection import ManagementApi
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
+from pillarbox.errors import BrokerError, BrokerUnavailableError
 from pillarbox_lab.sandboxes.reservations import (
     OWNERSHIP_MARKER,
     abandoned_reservations,
@@ -152,6 +152,6 @@ class ManagementClient:
         if self._error is None:
             try:
                 return request(ManagementApi(self._url, time.monotonic() + _API_TIMEOUT))
-            except (AccessDeniedError, BrokerUnavailableError) as error:
+            except BrokerError as error:
                 self._error = ManagementUnavailableError(error.message.rstrip("."))
         raise self._error

@@ -29,8 +29,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from pillarbox.errors import LabError, PillarboxError
+from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
+from pillarbox_lab.errors import LabError
 
 log = get_logger("pillarbox_lab")
 

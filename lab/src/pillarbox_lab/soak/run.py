@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
-from pillarbox.errors import LabError
 from pillarbox.masking import mask_whole_url
+from pillarbox_lab.errors import LabError
 from pillarbox_lab.model import EventId, Model, NotVisible, Record
 from pillarbox_lab.processes import Launcher, modules_to_preload
 from pillarbox_lab.sandboxes import DatabaseSandbox, check_name_conflicts, database_sandbox, remove_leftovers

@@ -26,7 +26,13 @@ from pillarbox.db.raw_sql import fetch
 from pillarbox.db.schema import BROKER_TABLES
 from pillarbox.db.sharing import SharedPool, shared_pool, timeouts_within
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import BrokerUnavailableError, DatabaseBusyError, DatabaseUnavailableError, InvalidUrlError
+from pillarbox.errors import (
+    BrokerError,
+    BrokerUnavailableError,
+    DatabaseBusyError,
+    DatabaseError,
+    InvalidUrlError,
+)
 
 T = TypeVar("T")
 
@@ -86,7 +92,7 @@ def execute(connection: Connection, sql: str, *parameters: object) -> int:
     return connection.exec_driver_sql(sql.replace("?", dialect_of(connection).placeholder), parameters).rowcount
 
 
-def is_lock_conflict(error: BrokerUnavailableError) -> bool:
+def is_lock_conflict(error: BrokerError) -> bool:
     """Return whether the statement failed because of a lock. The connection is then still intact."""
     return isinstance(error.__cause__, DatabaseBusyError)
 
@@ -184,9 +190,9 @@ class BrokerDatabase:
             if isinstance(result, _Failover):
                 raise BrokerUnavailableError("A connection to the database was lost, or the server has changed.")
             return result
-        except BrokerUnavailableError:  # AccessDeniedError is both a database error and a broker error.
+        except BrokerError:  # AccessDeniedError is both a database error and a broker error.
             raise
-        except DatabaseUnavailableError as error:
+        except DatabaseError as error:
             raise BrokerUnavailableError(error.message, fix=error.how_to_fix) from error
 
     def _run_on_pool(self, pool: SharedPool, work: Callable[[Connection], T], connection: Connection) -> T | _Failover:

@@ -31,7 +31,7 @@ from pillarbox.brokers.database.topics import (
     notify_sql,
 )
 from pillarbox.db.dialects import POSTGRES
-from pillarbox.errors import BrokerUnavailableError
+from pillarbox.errors import BrokerError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.database")
@@ -160,7 +160,7 @@ class GroupMember:
         if self.has_joined and (missing := {id_: wanted[id_] for id_ in wanted.keys() - self.assignments.keys()}):
             try:
                 self._claim(missing)
-            except BrokerUnavailableError:
+            except BrokerError:
                 self.reset()  # Otherwise this member could own a partition that it neither reads nor releases.
                 raise
         if self.has_joined and wanted.keys() == self.assignments.keys():
@@ -236,7 +236,7 @@ class GroupMember:
             try:
                 self._database.write(self._register)
                 break
-            except BrokerUnavailableError as error:
+            except BrokerError as error:
                 if not (tries_left and is_lock_conflict(error)):
                     raise
         self.has_joined, self.renewed_at, self._previous_ids = True, now, [self.id]

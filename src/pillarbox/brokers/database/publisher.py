@@ -26,7 +26,7 @@ from pillarbox.brokers.publishing import (
 )
 from pillarbox.db.dialects import MYSQL, POSTGRES
 from pillarbox.db.naming import naming_of
-from pillarbox.errors import BrokerUnavailableError
+from pillarbox.errors import BrokerError
 from pillarbox.events.message import Message, to_headers
 
 _MAX_TOPIC_LENGTH: Final = 255
@@ -69,7 +69,7 @@ class DatabasePublisher:
         self._database.read(self._check_server)
         if self._restores:
             self._restores.broker_name = str(self._identity)  # It now includes the schema.
-            with suppress(BrokerUnavailableError):  # The outbox may be unavailable. Each batch repeats the check.
+            with suppress(BrokerError):  # The outbox may be unavailable. Each batch repeats the check.
                 self._restores.check()
         self._is_checked = True
 
@@ -98,7 +98,7 @@ class DatabasePublisher:
         try:
             if not self._is_checked:
                 self.open()
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             return [Unavailable(error.message)] * len(messages)
         batch, blocked_keys, records = MessageBatch(messages, unordered), BlockedKeys(), list[NewRecord]()
         for index, message in enumerate(messages):
@@ -134,7 +134,7 @@ class DatabasePublisher:
             published_before = self._restores.check() if self._restores else 0
             positions = self._database.read(append_at_once) if is_small and self._database.dialect is POSTGRES else []
             positions = positions or self._database.write(append_in_transaction)
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             outcomes: Sequence[Outcome] = [Unavailable(error.message)] * len(records)
             if may_repeat and time.monotonic() - started_at < self._timeout / 20:
                 # A deadlock or a stale connection is not an outage. If only the response was lost, this adds

@@ -14,7 +14,7 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.database.connection import BrokerDatabase
 from pillarbox.db import incidents
-from pillarbox.errors import BrokerUnavailableError
+from pillarbox.errors import BrokerError
 from pillarbox.logs import get_logger
 from pillarbox.wording import counted
 
@@ -56,7 +56,7 @@ class RestoreDetector:
         if time.monotonic() >= self._store_at:
             try:
                 self.outbox.write(partial(self._store, count=total))
-            except BrokerUnavailableError as error:  # A later batch tries again. The relay reports database outages.
+            except BrokerError as error:  # A later batch tries again. The relay reports database outages.
                 _log.warning("the broker's message count, which detects a restore, was not stored: %s", error)
             self._store_at = time.monotonic() + _STORE_INTERVAL
 

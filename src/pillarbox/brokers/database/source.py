@@ -16,7 +16,7 @@ from pillarbox.brokers.database.waking import GroupMonitor, monitor_member
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.sharing import POOL_TIMEOUT
-from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, TablesMissingError
+from pillarbox.errors import BrokerError, BrokerUnavailableError, InvalidConsumerError, TablesMissingError
 from pillarbox.logs import get_logger
 from pillarbox.wording import counted
 
@@ -81,7 +81,7 @@ class DatabaseSource:
         self._database.create_file()
         try:
             self._member.heartbeat()
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             if isinstance(error.__cause__, TablesMissingError):
                 raise BrokerUnavailableError(error.message, fix=f"{error.how_to_fix} {_WRONG_DATABASE_FIX}") from error
             raise
@@ -91,7 +91,7 @@ class DatabaseSource:
     def close(self) -> None:
         try:
             self._member.leave()
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             _log.warning("consumer %s could not leave its group, so its lease must expire: %s", self._consumer, error)
         finally:
             self._stack.close()
@@ -102,7 +102,7 @@ class DatabaseSource:
         """After a lost connection, continue at the stored offsets, because a failover may have lost messages."""
         try:
             yield
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             if is_lock_conflict(error):
                 self._member.request_heartbeat()  # It repeats a failed acknowledgment.
             else:
@@ -121,7 +121,7 @@ class DatabaseSource:
                 self._outage.record_success()
                 if messages:
                     return messages
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             self._reconnect_at = time.monotonic() + min(self._outage.record_failure(error, _RECONNECT_DELAY), 2.0)
         if (remaining := deadline - time.monotonic()) > 0:
             time.sleep(remaining)
@@ -216,7 +216,7 @@ class DatabaseSource:
     def owns(self, incoming: IncomingMessage) -> bool:
         """Check the lease first. A process that was frozen must not handle the messages that it had fetched."""
         if self._is_assigned(incoming.position) and not self._member.has_valid_lease():
-            with suppress(BrokerUnavailableError):  # The next poll reports the outage.
+            with suppress(BrokerError):  # The next poll reports the outage.
                 self._member.renew()
             if not self._member.has_valid_lease():
                 self._member.reset()

@@ -20,7 +20,7 @@ from pillarbox.brokers.subscriptions import (
     SubscriptionReport,
     seconds_until,
 )
-from pillarbox.errors import BrokerUnavailableError
+from pillarbox.errors import BrokerError, BrokerUnavailableError
 
 MAX_GROUPS: Final = 300
 """Kafka needs a request for each group to tell which topics it reads. Pillarbox's own groups are examined first."""
@@ -163,6 +163,6 @@ class _GroupReader(KafkaReader):
                             consumer.incremental_unassign([TopicPartition(*position)])
                             if not error and (milliseconds := message.timestamp()[1]) > 0:
                                 ages[position] = max(0.0, time.time() - milliseconds / 1_000)
-        except BrokerUnavailableError as failure:
+        except BrokerError as failure:
             self._problem = f"the age of the waiting messages cannot be read: {failure.message}"
         return ages

@@ -91,7 +91,7 @@ class TopicReplication(NamedTuple):
 
 
 def observe_topics(url: str, topics: Iterable[str], *, timeout: float = 10.0) -> tuple[TopicReplication, ...]:
-    """Return the replication of each topic that exists. See `pillarbox.brokers.inspect_kafka_topics`."""
+    """Return the replication of each topic that exists."""
     with closing(KafkaClients(parse_kafka_url(url, timeout=timeout))) as client:
         client.connect(timeout)
         try:

@@ -19,7 +19,7 @@ from pika.exceptions import ChannelClosedByBroker
 from pillarbox.brokers.rabbitmq.connection import Connection
 from pillarbox.brokers.rabbitmq.url import ALL_QUEUES, RabbitUrl, parse_rabbitmq_url
 from pillarbox.brokers.url import format_host, open_url
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, DeliveryLimitError, PillarboxError
+from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError, DeliveryLimitError, PillarboxError
 from pillarbox.events.destination import Destination
 
 # Delivery limits
@@ -113,7 +113,7 @@ class DestinationInfo(NamedTuple):
 
 
 def inspect(url: str, destinations: Sequence[Destination], *, timeout: float = 10.0) -> list[DestinationInfo]:
-    """Implement `pillarbox.brokers.inspect_rabbitmq_destinations`."""
+    """Ask the management API which queues each destination routes to, and how those queues could lose messages."""
     api = ManagementApi(parse_rabbitmq_url(url, connect_timeout=timeout), time.monotonic() + timeout)
     return [_inspect_destination(api, destination) for destination in destinations]
 
@@ -303,7 +303,7 @@ class ManagementApi:
         except (OSError, ValueError) as error:  # a URLError is an OSError
             raise self._unavailable_error(str(error)) from error
 
-    def _unavailable_error(self, reason: str) -> BrokerUnavailableError:
+    def _unavailable_error(self, reason: str) -> BrokerError:
         return BrokerUnavailableError(
             f"RabbitMQ's management API at {self._base_url} does not answer: {reason}.",
             fix="Run `rabbitmq-plugins enable rabbitmq_management` or use a `-management` Docker image, and open the"

@@ -11,7 +11,13 @@ from typing import Any, Final
 import redis
 
 from pillarbox.brokers import url as urls
-from pillarbox.errors import AccessDeniedError, BrokerMisconfiguredError, BrokerUnavailableError, InvalidUrlError
+from pillarbox.errors import (
+    AccessDeniedError,
+    BrokerError,
+    BrokerMisconfiguredError,
+    BrokerUnavailableError,
+    InvalidUrlError,
+)
 
 OPTIONS: Final = ("durable", "replicas", "maxmemory_policy", *urls.TLS_OPTIONS, urls.PASSWORD_FILE)
 _EXAMPLE: Final = "redis://user:password@localhost:6379/0"
@@ -147,7 +153,7 @@ class RedisClient:
                 raise self.translate_error(error) from error
             raise
 
-    def translate_error(self, error: Exception) -> BrokerUnavailableError:
+    def translate_error(self, error: Exception) -> BrokerError:
         """Convert an error of redis-py to an error with a code and a remedy."""
         text = str(error).rstrip(".")
         if is_access_denied(error):

@@ -33,7 +33,7 @@ from pillarbox.brokers.redis.client import Command, RedisClient, find_error, is_
 from pillarbox.brokers.redis.durability import ServerSettings
 from pillarbox.brokers.redis.entries import Fields, encode_message
 from pillarbox.brokers.url import format_addresses
-from pillarbox.errors import BrokerMisconfiguredError, BrokerUnavailableError
+from pillarbox.errors import BrokerError, BrokerMisconfiguredError
 from pillarbox.events.message import Message
 
 
@@ -68,7 +68,7 @@ class RedisPublisher:
             return [Unavailable(f"{self._client.name} has not replied to another thread's batch.")] * len(messages)
         try:
             return self._publish(MessageBatch(messages, unordered), self._prepare(deadline), deadline)
-        except BrokerUnavailableError as error:  # Nothing was written.
+        except BrokerError as error:  # Nothing was written.
             return [Unavailable(str(error))] * len(messages)
         finally:
             self._lock.release()
@@ -87,7 +87,7 @@ class RedisPublisher:
         client, settings = self._client, None
         if client.connected:
             # The server or a firewall may have closed an idle connection. If so, the next call opens a new one.
-            with suppress(BrokerUnavailableError):
+            with suppress(BrokerError):
                 settings = durability.read_settings(client, (time.monotonic() + deadline) / 2)
         settings = settings or durability.read_settings(client, deadline)
         if problems := list(durability.find_problems(settings, client.url)):
@@ -131,7 +131,7 @@ class RedisPublisher:
         try:
             replies = client.send([*commands, *durability.wait_commands(client.url, settings, deadline)], deadline)
             durability.require_durable(client, replies[len(commands) :])
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             stored = Unknown(str(error), destination_healthy=False)
         return {stream: self._find_failure(stream, replies[span]) or stored for stream, span in spans.items()}
 

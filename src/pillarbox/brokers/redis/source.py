@@ -17,7 +17,7 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.redis.client import Command, RedisClient
 from pillarbox.brokers.redis.entries import decode_entry, group_changes_key, group_state_key
 from pillarbox.db.outages import OutageTracker
-from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
+from pillarbox.errors import BrokerError, InvalidConsumerError
 from pillarbox.events.message import KEY
 from pillarbox.logs import get_logger
 
@@ -123,7 +123,7 @@ class RedisSource:
                 time.sleep(timeout)
             if not limit or self._received or self._wait_for_change(timeout):
                 self._fetch(limit)
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             self._start_outage(error)
             return []
         self._outage.record_success()
@@ -167,7 +167,7 @@ class RedisSource:
             if not self._waiter.finish(timeout):
                 return time.monotonic() >= self._fetch_at
             self._wait_outage.record_success()
-        except BrokerUnavailableError as error:  # If the server is unavailable, the fetch reports that.
+        except BrokerError as error:  # If the server is unavailable, the fetch reports that.
             self._wait_again_at = time.monotonic() + self._wait_outage.record_failure(error, _MIN_RECONNECT_DELAY)
         self._wait_ends_at = None
         return True
@@ -251,7 +251,7 @@ class RedisSource:
         self._fetch_at = 0.0
         self._received = deque(filter(_is_current, self._received))
 
-    def _start_outage(self, error: BrokerUnavailableError) -> None:
+    def _start_outage(self, error: BrokerError) -> None:
         """Start again with a new connection, because acknowledgments may be lost or the primary may have changed."""
         self._client.close()
         self._stop_waiting()
@@ -268,7 +268,7 @@ class RedisSource:
         commands: list[Command] = [["XACK", stream, self._consumer, *ids] for stream, ids in ids_by_stream.items()]
         try:
             self._client.call(*commands)
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             self._start_outage(error)
             raise
 
@@ -283,7 +283,7 @@ class RedisSource:
                 replies = self._client.send([*commands, *wake], time.monotonic() + min(self._client.timeout, 3.0))
                 # XADD fails if the server's memory is full. The others then notice when they renew their leases.
                 self._client.require_success(replies[: len(commands)])
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             _log.warning("consumer %s: other processes must wait for its lease to expire: %s", self._consumer, error)
         finally:
             self._client.close()

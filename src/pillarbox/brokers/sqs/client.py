@@ -17,7 +17,7 @@ from botocore.loaders import Loader
 from botocore.session import get_session
 
 from pillarbox.brokers.url import parse_broker_url, refuse_unknown_options
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError, SourceMissingError
+from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError, InvalidUrlError, SourceMissingError
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -88,7 +88,7 @@ class RequestError(Exception):
         super().__init__(message)
         self.cause: Cause = cause
 
-    def to_public(self) -> BrokerUnavailableError:
+    def to_public(self) -> BrokerError:
         """Return the error to show to the user."""
         if self.cause == "missing":
             # SQS also reports a queue as missing if the caller may not look it up.
@@ -243,7 +243,7 @@ def call_all(calls: Sequence[Callable[[], T]], timeout: float, concurrency: int 
 
 
 def call_within(timeout: float, call: Callable[[], T]) -> T:
-    """Return the result of ``call``. Raise a BrokerUnavailableError if it fails or takes over ``timeout`` seconds."""
+    """Return the result of ``call``. Raise a BrokerError if it fails or takes over ``timeout`` seconds."""
     (result,) = call_all([call], timeout)
     if isinstance(result, RequestError):
         raise result.to_public() from result

@@ -21,7 +21,7 @@ from pillarbox.cli.options import By, Inboxes, Reason, Yes, option
 from pillarbox.cli.outboxes import combine, without_errors
 from pillarbox.cli.output import Styled, print_json, print_lines
 from pillarbox.concurrency import map_concurrently
-from pillarbox.errors import ConfigError, DatabaseUnavailableError, PillarboxError
+from pillarbox.errors import ConfigError, DatabaseError, PillarboxError
 from pillarbox.masking import printable
 from pillarbox.wording import PROGRAM, adapt_commands, age, counted
 
@@ -212,7 +212,7 @@ def _watch(read: Callable[[], Result], interval: float, *, as_json: bool) -> NoR
     while True:
         try:
             result = read()
-        except DatabaseUnavailableError as error:
+        except DatabaseError as error:
             result = Result({"error": str(error)}, partial(str, error))
         if as_json:
             print_json(result.data)

@@ -13,7 +13,7 @@ from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import ErrorText, EventType, Inboxes, Key, Limit, Since, option, parse_time, positive_seconds
 from pillarbox.cli.outboxes import map_outboxes
 from pillarbox.cli.output import table
-from pillarbox.errors import DatabaseUnavailableError, PillarboxError
+from pillarbox.errors import DatabaseError, PillarboxError
 from pillarbox.wording import adapt_commands
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ def find(
 
     searches = {}
     for name, outcome in map_outboxes(outboxes, search).items():
-        if isinstance(outcome, PillarboxError) and not isinstance(outcome, DatabaseUnavailableError):
+        if isinstance(outcome, PillarboxError) and not isinstance(outcome, DatabaseError):
             raise outcome
         searches[name] = ops.SearchResult(error=outcome.message) if isinstance(outcome, PillarboxError) else outcome
     return _to_command_result(searches)

@@ -21,7 +21,7 @@ from pillarbox.db import backlog, clock, orphans
 from pillarbox.db.errors import translate_error
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.schema import outbox_attempt, sanitize_error
-from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.errors import DatabaseError
 from pillarbox.logs import get_logger
 from pillarbox.relay.journal import RelayState
 from pillarbox.relay.polling.lost_commits import RewindDetector, SeenEvent, report_rewind
@@ -162,7 +162,7 @@ class DatabaseJournal:
             return False
         try:
             failure = self.run(run_and_return_error)
-        except DatabaseUnavailableError as error:  # The relay's loop reports the outage.
+        except DatabaseError as error:  # The relay's loop reports the outage.
             log.debug("could not write the journal: %s", error)
             return False
         if failure is not None:

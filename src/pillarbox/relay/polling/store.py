@@ -72,8 +72,7 @@ class PollingStore:
     raise TablesMissingError (PB-006), SchemaMismatchError (PB-007) or ConfigError (PB-001). From then on, the store
     keeps two connections: one for the heartbeat thread, which renews the leases, and one for the main thread.
 
-    Every call may raise DatabaseUnavailableError (PB-004), DatabaseBusyError (PB-031) or AccessDeniedError (PB-008). It
-    is safe to repeat the call after these errors.
+    Every call may raise a DatabaseError. It is then safe to repeat the call.
 
     Args:
         engine: An engine from ``relay_engine``.

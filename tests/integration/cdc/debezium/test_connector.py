@@ -30,7 +30,7 @@ def settle_events_and_stop_connector(harness: DebeziumHarness) -> list[str]:
 def assert_a_snapshot_closes_the_gap(harness: DebeziumHarness, added: list[str]) -> None:
     assert "--snapshot" in harness.problems()["position-lost"]
     harness.debezium("settle", code=1).assert_stderr("PB-113")
-    harness.register(code=4).assert_stderr("PB-102", "--snapshot")
+    harness.register(code=1).assert_stderr("PB-102", "--snapshot")
     harness.register("--snapshot")
     harness.debezium("settle")
     assert (harness.sent(), harness.problems()) == (added, {})

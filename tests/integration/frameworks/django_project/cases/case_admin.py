@@ -14,12 +14,12 @@ from django.test import Client, TransactionTestCase, override_settings
 from django.urls import path
 
 from pillarbox import Event, relay_for
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected, Withheld
 from pillarbox.django import clear_tables, conf, engines, outbox, register_admin
 from pillarbox.django.admin import get_site
 from pillarbox.django.models import DeadLetter, OutboxEvent
 from pillarbox.inbox import parking
-from pillarbox.testing import MemoryPublisher
 from pillarbox.wiring.databases import config_for, open_tables
 
 from .case_adding import column
