@@ -28,9 +28,9 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.kafka_launcher import KafkaNode, registered_brokers
 from pillarbox_lab.ports import free_port
+from pillarbox_lab.proxy import FaultProxy
 from services.kafka import kafka_jars
 from services.layout import Layout
 from tests.certificates import Authority

@@ -11,8 +11,8 @@ from sqlalchemy import make_url
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.publisher_harness import Arrived
+from pillarbox_lab.proxy import FaultProxy
 
 QUEUE = Exchange("", "events")
 

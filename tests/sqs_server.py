@@ -15,9 +15,9 @@ import boto3
 
 from pillarbox.brokers.sqs.client import parse_aws_url
 from pillarbox.brokers.sqs.encoding import decode
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.ports import free_port
+from pillarbox_lab.proxy import FaultProxy
 from services.elasticmq import ElasticMQ
 from services.layout import PORTS_IN_A_BLOCK, Layout
 from services.moto import Moto

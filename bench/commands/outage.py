@@ -25,7 +25,7 @@ from bench.servers import (
     install_tables,
     log_progress,
 )
-from pillarbox.testing.proxy import FaultProxy
+from pillarbox_lab.proxy import FaultProxy
 
 RECOVERED_FRACTION = 0.8
 

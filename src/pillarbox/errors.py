@@ -73,7 +73,6 @@ __all__ = [
     "PayloadTooLargeError",
     "PillarboxError",
     "PillarboxWarning",
-    "ProxyClosedError",
     "ReadOnlyModelError",
     "RetryLaterError",
     "SchemaMismatchError",
@@ -208,7 +207,7 @@ class ObjectImportError(SetupError, code="PB-051"):
 
 
 class ListenError(SetupError, code="PB-080"):
-    """The health and metrics server, or a fault proxy, cannot listen on its address."""
+    """The dashboard, or the health and metrics server, cannot listen on its address."""
 
     fix = "Use a free port and an address of this machine: --http 127.0.0.1:9464."
 
@@ -704,12 +703,6 @@ class EventsSkippedError(OperationError, code="PB-135"):
 
 class FaultInjectionError(PillarboxError):
     """The base class for errors in the fault injection tools."""
-
-
-class ProxyClosedError(FaultInjectionError, code="PB-110"):
-    """A `FaultProxy`, which breaks network connections in tests, is closed or does not respond."""
-
-    fix = "Use the proxy inside its `with` block, or before calling close()."
 
 
 class FaultPointNotReachedError(FaultInjectionError, code="PB-111"):

@@ -20,7 +20,7 @@ from sqlalchemy import NullPool, create_engine, make_url
 
 from pillarbox import Event, Outbox
 from pillarbox.db.engines import relay_engine
-from pillarbox.testing.proxy import FaultProxy
+from pillarbox_lab.proxy import FaultProxy
 from services.layout import Layout
 from services.postgres import BINARIES
 from tests.acceptance.processes import Cli, Started

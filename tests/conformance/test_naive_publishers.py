@@ -12,9 +12,9 @@ import pytest
 from pillarbox.brokers import Confirmed, Outcome, Rejected, Unavailable, Unknown, publish_one_by_one
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from pillarbox_lab.conformance.publisher_outages import Proxied, PublisherOutageConformance
+from pillarbox_lab.proxy import FaultProxy
 
 
 class LineBroker(socketserver.ThreadingTCPServer):

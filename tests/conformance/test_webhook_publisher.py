@@ -8,10 +8,10 @@ import pytest
 from pillarbox.brokers.webhooks.publisher import WebhookPublisher
 from pillarbox.config.loading import parse_webhooks
 from pillarbox.events.destination import Destination, Topic
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_harness import Arrived, PublisherHarness
 from pillarbox_lab.conformance.publisher_outages import Proxied
+from pillarbox_lab.proxy import FaultProxy
 from tests.deadlines import FOREVER
 from tests.webhook_server import WebhookServer, webhook_server
 

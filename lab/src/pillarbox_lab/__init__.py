@@ -8,6 +8,7 @@ Start with `model`, which defines the lab's terms and data types. Each command h
 * `mistakes`: `pillarbox lab mistakes`, which runs common mistakes next to the correct code.
 * `demo`: `pillarbox demo`.
 
-The commands share `sandboxes` (temporary databases and topics) and `processes` (child processes that can be paused and
-killed). `conformance` and `memory_store` are for testing a broker adapter or a relay's store.
+The commands share `sandboxes` (temporary databases and topics), `processes` (child processes that can be paused and
+killed) and `proxy` (network faults).
+`conformance` and `memory_store` are for testing a broker adapter or a relay's store.
 """

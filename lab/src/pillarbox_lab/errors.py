@@ -9,6 +9,12 @@ class LabError(FaultInjectionError, code="PB-100"):
     fix = "Resolve the problem in the message. The lab has changed only what it created itself."
 
 
+class ProxyClosedError(FaultInjectionError, code="PB-110"):
+    """A `FaultProxy`, which breaks network connections in tests, is closed or does not respond."""
+
+    fix = "Use the proxy inside its `with` block, or before calling close()."
+
+
 class DemoFailedError(FaultInjectionError, code="PB-060"):
     """The demo's processes did not finish their work in time."""
 

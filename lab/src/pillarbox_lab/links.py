@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, Protocol
 
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.kafka.proxies import KafkaProxies, open_kafka_proxies
 from pillarbox_lab.model import NotVisible
 from pillarbox_lab.ports import Address
+from pillarbox_lab.proxy import FaultProxy
 from pillarbox_lab.sandboxes import DatabaseSandbox
 
 Link = FaultProxy | KafkaProxies

@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from pillarbox.test_mode import enable_test_mode
     from pillarbox.testing.exactly_once import assert_exactly_once_effect
     from pillarbox.testing.faults import fail_at, stall_at
-    from pillarbox.testing.proxy import FaultProxy
     from pillarbox.testing.recorder import CommittedEvent, CommittedEvents, OutboxRecorder
 
 _NAMES_BY_MODULE = {
@@ -22,7 +21,6 @@ _NAMES_BY_MODULE = {
     "pillarbox.test_mode": ["enable_test_mode"],
     "pillarbox.testing.exactly_once": ["assert_exactly_once_effect"],
     "pillarbox.testing.faults": ["fail_at", "stall_at"],
-    "pillarbox.testing.proxy": ["FaultProxy"],
     "pillarbox.testing.recorder": ["CommittedEvent", "CommittedEvents", "OutboxRecorder"],
 }
 
@@ -30,7 +28,6 @@ __all__ = [
     "FAULT_POINTS",
     "CommittedEvent",
     "CommittedEvents",
-    "FaultProxy",
     "OutboxRecorder",
     "assert_exactly_once_effect",
     "enable_test_mode",

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -18,7 +17,6 @@ import pytest
 from pillarbox import test_mode
 
 if TYPE_CHECKING:
-    from pillarbox.testing.proxy import FaultProxy
     from pillarbox.testing.recorder import OutboxRecorder
 
 
@@ -61,27 +59,6 @@ def pillarbox_outbox() -> Iterator[OutboxRecorder]:
     recorder = import_module("pillarbox.django.testing").DjangoRecorder() if in_django else OutboxRecorder()
     with recorder.listening():
         yield recorder
-
-
-@pytest.fixture
-def fault_proxy() -> Iterator[Callable[..., FaultProxy]]:
-    """Return a factory for proxies that break connections to a real server. They close when the test ends:
-
-        def test_an_order_survives_a_lost_response(fault_proxy):
-            proxy = fault_proxy("127.0.0.1", 5432)
-            engine = create_engine(proxy.through("postgresql+psycopg://shop@127.0.0.1:5432/shop"))
-            proxy.drop_responses()
-
-    See `pillarbox.testing.FaultProxy`.
-    """
-    from pillarbox.testing.proxy import FaultProxy
-
-    with ExitStack() as stack:
-
-        def make(host: str, port: int, *, listen_on: int = 0) -> FaultProxy:
-            return stack.enter_context(FaultProxy(host, port, listen_on=listen_on))
-
-        yield make
 
 
 @pytest.fixture

@@ -14,10 +14,10 @@ from pillarbox.brokers.redis import durability
 from pillarbox.brokers.registry import make_publisher, open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerMisconfiguredError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
 from pillarbox_lab.ports import free_port
+from pillarbox_lab.proxy import FaultProxy
 from services.redis import OLDEST_REDIS, REDIS, VALKEY
 from tests.certificates import Authority
 from tests.redis_server import OwnRedis, own_redis

@@ -23,8 +23,8 @@ from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, InvalidConsumerError, TablesMissingError
 from pillarbox.inbox.deduplication_sql import insert_record, insert_records_nowait
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, crash_at, write_effect
+from pillarbox_lab.proxy import FaultProxy
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.deadlines import FOREVER

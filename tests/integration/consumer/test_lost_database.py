@@ -8,8 +8,8 @@ from sqlalchemy import make_url
 
 from pillarbox import Received, RetryPolicy, install
 from pillarbox.db.consumer_engine import consumer_engine
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
+from pillarbox_lab.proxy import FaultProxy
 from tests.any_broker import open_broker
 from tests.deadlines import FOREVER
 

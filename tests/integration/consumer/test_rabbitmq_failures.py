@@ -15,8 +15,8 @@ from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
+from pillarbox_lab.proxy import FaultProxy
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 
 

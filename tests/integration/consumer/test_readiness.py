@@ -14,7 +14,7 @@ from pillarbox import Consumer, ConsumerSettings, Received, relay_for
 from pillarbox.consumer import monitoring
 from pillarbox.consumer.consumer import runtime_of
 from pillarbox.telemetry.server import ListenAddress
-from pillarbox.testing.proxy import FaultProxy
+from pillarbox_lab.proxy import FaultProxy
 from tests.acceptance.shop import Shop
 from tests.kafka_broker import KafkaBroker
 from tests.nats_server import Streams

@@ -17,8 +17,8 @@ from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.db import network_timeouts
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.inbox.deduplication_sql import insert_record
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, write_effect
+from pillarbox_lab.proxy import FaultProxy
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.own_pgbouncer import own_pgbouncer

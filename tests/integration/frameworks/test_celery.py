@@ -22,6 +22,7 @@ from pillarbox.celery.tasks import make_signature
 from pillarbox.config.models import Config
 from pillarbox.events.event import to_message
 from pillarbox.wiring.brokers import list_database_brokers
+from pillarbox_lab.proxy import FaultProxy
 from tests.integration.frameworks.celery_worker import application
 from tests.integration.frameworks.workers import installed_engine, log_work, logged_work, worker
 from tests.waiting import wait_until
@@ -264,10 +265,13 @@ def message_of(event, to, _due=None):
     return to_message(event, to, event_id=uuid4(), occurred_at=datetime.now(UTC))
 
 
-def test_the_publisher_declares_queues_rejects_events_and_recovers_from_an_outage(engine, rabbitmq_url, fault_proxy):
+def test_the_publisher_declares_queues_rejects_events_and_recovers_from_an_outage(engine, rabbitmq_url):
     url = make_url(rabbitmq_url)
-    proxy = fault_proxy(url.host, url.port)
-    with application(engine, proxy.through(rabbitmq_url)) as app, closing(CeleryPublisher(app, timeout=1)) as publisher:
+    with (
+        FaultProxy(url.host, url.port) as proxy,
+        application(engine, proxy.through(rabbitmq_url)) as app,
+        closing(CeleryPublisher(app, timeout=1)) as publisher,
+    ):
         task = message_of(*capture_events(app.tasks["describe"].s(1))[1][0])
         event = message_of(Event({}, type="order.placed"), Exchange("", "routed"))
         assert list(map(type, publisher.publish([event, task]))) == [Rejected, Confirmed]

@@ -13,8 +13,8 @@ from pillarbox.outbox.sql import insert
 from pillarbox.relay import Relay
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.sender import Sender
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.store_harness import event
+from pillarbox_lab.proxy import FaultProxy
 from services.process import ServiceError
 from tests.crash.relay_harness import RelayHarness
 from tests.crash.relay_order import in_topic

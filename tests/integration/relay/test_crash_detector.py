@@ -9,7 +9,7 @@ import pytest
 from pillarbox.db.engines import relay_engine
 from pillarbox.relay.polling.crash_detector import CHECK_INTERVAL, CHECKS_BEFORE_REVOKING, LockSession
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox.testing.proxy import FaultProxy
+from pillarbox_lab.proxy import FaultProxy
 from tests.crash.relay_harness import RelayHarness
 from tests.deadlines import FOREVER
 from tests.own_pgbouncer import own_pgbouncer

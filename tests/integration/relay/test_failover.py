@@ -17,7 +17,7 @@ from pillarbox import Event, Outbox, install
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.schema import outbox_metadata
 from pillarbox.errors import DatabaseUnavailableError
-from pillarbox.testing.proxy import FaultProxy
+from pillarbox_lab.proxy import FaultProxy
 from services.process import ServiceError
 from tests.integration.relay.helpers import running_relay
 from tests.own_mysql import own_mysql

@@ -7,7 +7,7 @@ from sqlalchemy import make_url
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome
 from pillarbox.events.message import Message
-from pillarbox.testing.proxy import FaultProxy
+from pillarbox_lab.proxy import FaultProxy
 from tests.crash.relay_harness import RelayHarness
 from tests.integration.relay.helpers import running_relay
 from tests.waiting import wait_until

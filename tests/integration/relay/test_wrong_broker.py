@@ -21,7 +21,7 @@ from pillarbox.errors import BrokerMismatchError
 from pillarbox.ops import audit
 from pillarbox.ops.status import Monitor, acknowledge
 from pillarbox.relay import Relay
-from pillarbox.testing.proxy import FaultProxy
+from pillarbox_lab.proxy import FaultProxy
 from tests.integration.cdc.harness import FAST_SETTINGS, CdcHarness, findings, open_cdc_harness
 from tests.nats_server import Streams, own_nats
 from tests.servers import bootstrap_of

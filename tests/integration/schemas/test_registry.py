@@ -40,8 +40,8 @@ from pillarbox.inbox.parking import Operator, act
 from pillarbox.schemas.payloads import add_schema_id, read_record_name
 from pillarbox.schemas.registry import SchemaRegistry
 from pillarbox.schemas.stored import STORED_AVRO
-from pillarbox.testing import FaultProxy
 from pillarbox.wiring.relays import build_relay
+from pillarbox_lab.proxy import FaultProxy
 from tests.acceptance.processes import Inline
 from tests.acceptance.shop import Shop
 from tests.deadlines import FOREVER

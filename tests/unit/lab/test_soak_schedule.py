@@ -6,8 +6,8 @@ from typing import get_args
 import pytest
 
 from pillarbox.errors import ConfigError
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.kafka.proxies import KafkaProxies
+from pillarbox_lab.proxy import FaultProxy
 from pillarbox_lab.soak.injector import split_command
 from pillarbox_lab.soak.schedule import (
     LONG_FREEZE_SECONDS,

@@ -1,54 +1,8 @@
-"""The plugin's fault injection and assertion fixtures, used from a separate pytest run."""
+"""The plugin's assertion fixture, used from a separate pytest run."""
 
 import pytest
 
 pytest_plugins = ["pytester"]
-
-PROXIES = """
-import socket, threading
-import pytest
-
-opened = []
-
-@pytest.fixture
-def server():
-    listener = socket.create_server(("127.0.0.1", 0))
-    def answer():
-        try:
-            while True:
-                connection, _ = listener.accept()
-                with connection:
-                    connection.sendall(connection.recv(100))
-        except OSError:
-            pass
-    thread = threading.Thread(target=answer)
-    thread.start()
-    yield listener.getsockname()[1]
-    listener.shutdown(socket.SHUT_RDWR)
-    listener.close()
-    thread.join(5)
-
-def ask(proxy):
-    with socket.create_connection(("127.0.0.1", proxy.port), 5) as client:
-        client.settimeout(0.2)
-        client.sendall(b"pay")
-        return client.recv(100)
-
-def test_two_links(fault_proxy, server):
-    first, second = fault_proxy("127.0.0.1", server), fault_proxy("127.0.0.1", server)
-    opened.extend([first, second])
-    assert first.through(f"amqp://shop:pw@127.0.0.1:{server}/x") == f"amqp://shop:pw@127.0.0.1:{first.port}/x"
-    first.drop_responses()
-    with pytest.raises(TimeoutError):
-        ask(first)
-    assert first.lost == 3
-    assert ask(second) == b"pay"
-
-def test_all_are_closed_when_the_test_is_over():
-    for proxy in opened:
-        with pytest.raises(ConnectionRefusedError):
-            ask(proxy)
-"""
 
 EFFECTS = """
 from uuid import UUID
@@ -70,11 +24,6 @@ def test_once(assert_exactly_once_effect):
 def test_twice(assert_exactly_once_effect):
     assert_exactly_once_effect(paid(A, A), payment.c.event_id, [A, B])
 """
-
-
-def test_the_fixture_creates_proxies_and_closes_them_when_the_test_ends(pytester: pytest.Pytester) -> None:
-    pytester.makepyfile(PROXIES)
-    pytester.runpytest_inprocess("-p", "no:cacheprovider").assert_outcomes(passed=2)
 
 
 def test_the_fixture_reports_missing_and_duplicated_effects_and_hides_its_own_traceback(

@@ -22,9 +22,9 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.errors import BrokerError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.publisher_harness import Arrived, PublisherUnderTest, message
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, confirmed_ids
+from pillarbox_lab.proxy import FaultProxy
 
 T = TypeVar("T")
 

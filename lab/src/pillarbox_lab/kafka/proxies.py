@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from pillarbox.errors import ConfigError, ListenError
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.errors import LabError
 from pillarbox_lab.ports import Address
+from pillarbox_lab.proxy import FaultProxy
 
 SETUP_HINT: Final = (
     "Give each broker a listener that advertises a port on this machine, and list all of them with "

@@ -13,8 +13,9 @@ from contextlib import suppress
 
 import pytest
 
-from pillarbox.errors import ListenError, ProxyClosedError
-from pillarbox.testing.proxy import FaultProxy, ProxiedConnection
+from pillarbox.errors import ListenError
+from pillarbox_lab.errors import ProxyClosedError
+from pillarbox_lab.proxy import FaultProxy, ProxiedConnection
 from tests.waiting import wait_until
 
 TIMEOUT = 20.0  # seconds to wait for something that must happen

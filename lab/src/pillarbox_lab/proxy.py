@@ -14,7 +14,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from urllib.parse import urlsplit, urlunsplit
 
-from pillarbox.errors import ListenError, ProxyClosedError
+from pillarbox.errors import ListenError
+from pillarbox_lab.errors import ProxyClosedError
 
 _CHUNK_SIZE = 65_536  # Bytes per read. A connection buffers at most three chunks in each direction.
 _BACKLOG = 100  # The length of the listening socket's accept queue.
