@@ -41,9 +41,8 @@ def test_every_error_name_ends_in_error_and_has_one_base(error: type[PillarboxEr
 
 def test_every_error_is_public_unless_only_commands_report_it() -> None:
     defined = {name for name, cls in vars(errors).items() if inspect.isclass(cls) and issubclass(cls, Exception)}
-    assert set(errors.__all__) == {
-        name for name in defined if not issubclass(vars(errors)[name], errors.OperationError)
-    }
+    command_only = {name for name in defined if issubclass(vars(errors)[name], errors.OperationError)}
+    assert set(errors.__all__) == defined - command_only
 
 
 def test_only_errors_that_end_without_an_operator_count_as_unavailable() -> None:

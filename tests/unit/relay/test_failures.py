@@ -15,7 +15,13 @@ import pytest
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome, Rejected, Unavailable
 from pillarbox.config.retry import RetryPolicy
-from pillarbox.errors import DatabaseUnavailableError, InvalidUrlError, SchemaMismatchError
+from pillarbox.errors import (
+    DatabaseError,
+    DatabaseUnavailableError,
+    InvalidUrlError,
+    SchemaMismatchError,
+    TablesMissingError,
+)
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings, crash_recovery
@@ -241,20 +247,20 @@ def test_usage_error_stops_the_relay() -> None:
         relay_on(MemoryOutbox(), MemoryPublisher(), calls).run()
 
 
-def test_relay_is_not_ready_while_the_database_is_unavailable() -> None:
+@pytest.mark.parametrize("error", [DatabaseUnavailableError, TablesMissingError])
+def test_relay_is_not_ready_while_the_database_cannot_be_used(error: type[DatabaseError]) -> None:
     outbox, calls, publisher = MemoryOutbox(), CallHooks(), MemoryPublisher()
     relay = relay_on(outbox, publisher, calls)
     with relay.started():
         wait_until(lambda: relay.health().ready)
-        calls.before.update(
-            dict.fromkeys(("renew", "has_work", "members", "read"), raises(DatabaseUnavailableError("unavailable")))
-        )
+        calls.before.update(dict.fromkeys(("renew", "has_work", "members", "read"), raises(error("unusable"))))
         wait_until(lambda: not relay.health().ready)
         for _ in range(40):
             time.sleep(0.005)
             assert not relay.health().ready
         calls.before.clear()
         wait_until(lambda: relay.health().ready)
+    assert relay.stats.database_errors > 0, "the loop waits, and does not crash"
 
 
 def test_a_relay_is_not_ready_while_it_cannot_record_what_it_sent() -> None:
