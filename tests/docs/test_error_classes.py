@@ -1,6 +1,7 @@
 """The exception classes follow the conventions that the error reference relies on."""
 
 import inspect
+import re
 
 import pytest
 
@@ -8,6 +9,7 @@ from pillarbox import errors
 from pillarbox.db.outages import is_transient
 from pillarbox.errors import PillarboxError
 from pillarbox_lab import errors as lab_errors
+from tests.paths import ROOT
 
 BASES = (
     errors.SetupError,
@@ -54,3 +56,9 @@ def test_only_errors_that_end_without_an_operator_count_as_unavailable() -> None
 def test_relays_and_consumers_wait_after_exactly_these_errors() -> None:
     codes = sorted(error.code.removeprefix("PB-") for error in CLASSES if is_transient(error.__new__(error)))
     assert codes == ["004", "005", "006", "007", "008", "009", "031", "042", "101", "102", "103", "156", "157", "170"]
+
+
+def test_no_handler_in_the_package_catches_only_temporary_errors() -> None:
+    """Catch `DatabaseError` or `BrokerError` instead. Otherwise a missing table or topic would stop the process."""
+    handler = re.compile(r"\b(except |suppress\().*\b(Database|Broker)UnavailableError")
+    assert [path for path in (ROOT / "src").rglob("*.py") if handler.search(path.read_text(encoding="utf-8"))] == []
