@@ -9,6 +9,12 @@ from services.process import ServiceError
 from tests.kafka_broker import KafkaBroker, kafka_broker
 
 
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Run the broker's tests first and together, so that only one of the parallel workers has to start a broker."""
+    items.sort(key=lambda item: "running_kafka" not in getattr(item, "fixturenames", ()))
+
+
 @pytest.fixture(scope="session")
 def running_kafka() -> Iterator[KafkaBroker]:
     try:

@@ -6,13 +6,18 @@ The ``matrix`` marker says which of these combinations CI needs::
     @pytest.mark.matrix("each_case")
 
 ``STRATEGIES`` lists the choices. With ``--reduce-matrix``, all other combinations get the marker ``long``. Plain
-``pytest`` runs every combination, and so does CI for a test without the marker.
+``pytest`` runs every combination.
+
+A test that needs a server and has no marker runs each case once. In ``DIALECT_PATHS``, it also runs at least once on
+both MySQL and PostgreSQL. Every other version, driver and broker of these tests runs at least once in each file.
+The conformance suites of ``pillarbox_lab`` run on every server, unless they have the marker.
 """
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
@@ -20,20 +25,27 @@ MAIN_DATABASES = ("mysql", "postgres")
 DATABASE_PARAMETER = re.compile(
     r"\b(sqlite|postgres|mysql\d*|mariadb\d*)\b(?:\+\w+|-\w*(?:sqlite|pg2?|mysql|mysqldb|asyncmy)\b)?"
 )
+DIALECT_PATHS = [
+    Path(__file__).parent / "integration" / path
+    for path in ("cdc", "db", "doctor", "inbox", "ops", "outbox", "relay", "retention")
+]
+"""The tests of code whose SQL differs between databases."""
 
 
 @dataclass(frozen=True, slots=True)
 class Combination:
-    """One run of a parametrized test. ``database`` does not include the driver."""
+    """One run of a parametrized test. ``servers`` is the database with its driver or broker, if the ID names one."""
 
     id: str
     case: str
     database: str
+    servers: str
 
     @classmethod
     def parse(cls, parameter_id: str) -> "Combination":
-        database = DATABASE_PARAMETER.search(parameter_id)
-        return cls(parameter_id, DATABASE_PARAMETER.sub("", parameter_id).strip("-"), database[1] if database else "")
+        found = DATABASE_PARAMETER.search(parameter_id)
+        servers, database = found.group(0, 1) if found else ("", "")
+        return cls(parameter_id, DATABASE_PARAMETER.sub("", parameter_id).strip("-"), database, servers)
 
 
 STRATEGIES: dict[str, Callable[[Combination], set[str]]] = {
@@ -43,6 +55,8 @@ STRATEGIES: dict[str, Callable[[Combination], set[str]]] = {
     "each_case_on_mysql_and_postgres": lambda run: (
         {run.case, run.case + run.database} if run.database in MAIN_DATABASES else {run.case}
     ),
+    # The cases take turns on MySQL and PostgreSQL. A test with a single case runs on both.
+    "each_case_and_dialect": lambda run: {run.case, run.database} if run.database in MAIN_DATABASES else {run.case},
     # For tests that start processes. The databases take turns.
     "each_case": lambda run: {run.case},
     "once": lambda run: {"any"},
@@ -67,6 +81,22 @@ def select(parameter_ids: Iterable[str], strategy: str, database_uses: Counter[s
     return selected
 
 
+def select_in_file(tests: Mapping[str, tuple[str, Sequence[str]]], unmarked: Collection[str]) -> dict[str, set[str]]:
+    """Return the parameter IDs that CI runs for each test of a file, given each test's strategy and parameter IDs.
+
+    A version, driver or broker that the strategies leave out is added to the first ``unmarked`` test that has it.
+    """
+    database_uses = Counter[str]()
+    selected = {test: select(ids, strategy, database_uses) for test, (strategy, ids) in tests.items()}
+    covered = {Combination.parse(parameter_id).servers for ids in selected.values() for parameter_id in ids}
+    for test, (_, ids) in tests.items():
+        for run in map(Combination.parse, ids if test in unmarked else ()):
+            if run.servers not in covered:
+                covered.add(run.servers)
+                selected[test].add(run.id)
+    return selected
+
+
 def in_rounds(always: int, long: int) -> pytest.MarkDecorator:
     """Parametrize a test's ``rounds`` argument with one value for CI and a larger one for ``make long``."""
     return pytest.mark.parametrize("rounds", [always, pytest.param(long, marks=pytest.mark.long)])
@@ -76,7 +106,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--reduce-matrix",
         action="store_true",
-        help="mark the combinations that a test's `matrix` marker does not require as `long`",
+        help="mark the combinations that CI does not need as `long`",
     )
 
 
@@ -84,14 +114,30 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if not config.getoption("--reduce-matrix"):
         return
-    tests: dict[tuple[str, str], dict[str, pytest.Item]] = defaultdict(dict)
+    files: dict[Path, dict[str, dict[str, pytest.Item]]] = defaultdict(lambda: defaultdict(dict))
     for item in items:
-        marker = item.get_closest_marker("matrix")
-        if marker and not item.get_closest_marker("long") and not item.get_closest_marker("fault"):
+        if strategy := _find_strategy(item):
             test, _, parameter_id = item.nodeid.partition("[")
-            tests[test, marker.args[0]][parameter_id] = item
-    database_uses: dict[str, Counter[str]] = defaultdict(Counter)
-    for (test, strategy), runs in tests.items():
-        file = test.partition("::")[0]
-        for parameter_id in runs.keys() - select(runs, strategy, database_uses[file]):
-            runs[parameter_id].add_marker(pytest.mark.long)
+            files[item.path][f"{test} {strategy}"][parameter_id.removesuffix("]")] = item
+    for tests in files.values():
+        first_runs = {test: next(iter(runs.values())) for test, runs in tests.items()}
+        selected = select_in_file(
+            {test: (_find_strategy(first_runs[test]), list(runs)) for test, runs in tests.items()},
+            unmarked={test for test, item in first_runs.items() if not item.get_closest_marker("matrix")},
+        )
+        for test, runs in tests.items():
+            for parameter_id in runs.keys() - selected[test]:
+                runs[parameter_id].add_marker(pytest.mark.long)
+
+
+def _find_strategy(item: pytest.Item) -> str:
+    """Return the name of the test's strategy, or an empty string if its combinations are not reduced."""
+    if item.get_closest_marker("long") or item.get_closest_marker("fault"):
+        return ""
+    if marker := item.get_closest_marker("matrix"):
+        return str(marker.args[0])
+    if not item.get_closest_marker("services") or not isinstance(item, pytest.Function):
+        return ""
+    if item.function.__module__.startswith("pillarbox_lab.conformance"):
+        return ""
+    return "each_case_and_dialect" if any(map(item.path.is_relative_to, DIALECT_PATHS)) else "each_case"

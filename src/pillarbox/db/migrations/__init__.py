@@ -23,10 +23,12 @@ from pillarbox.db import inspection
 
 def create_missing_tables(op: Operations, metadata: MetaData) -> None:
     """Create the tables and indexes of ``metadata`` that do not exist yet."""
+    bind = op.get_bind()
     for table in metadata.tables.values():
+        # MySQL has no CREATE INDEX IF NOT EXISTS. Reading the indexes is slow, so it is skipped for a new table.
+        may_have_indexes = table.indexes and not op.get_context().as_sql and inspection.has_table(bind, table.name)
+        existing = inspection.indexes(bind, table.name) if may_have_indexes else set()
         op.execute(CreateTable(table, if_not_exists=True))
-        # MySQL has no CREATE INDEX IF NOT EXISTS.
-        existing = set() if op.get_context().as_sql else inspection.indexes(op.get_bind(), table.name)
         for index in sorted(table.indexes, key=lambda index: str(index.name)):
             if index.name not in existing:
                 op.execute(CreateIndex(index))
