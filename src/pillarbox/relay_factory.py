@@ -116,7 +116,7 @@ def collect_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog
         with open_monitor(config, inboxes) as monitor:
             return monitor.backlog()
     except DatabaseUnavailableError as error:
-        return Backlog({}, {}, None, 0, 0, findings=[diagnose_database_error(str(error))])
+        return Backlog({}, {}, None, 0, 0, findings=[diagnose_database_error(error)])
 
 
 def open_pruning_engine(config: Config) -> AbstractContextManager[Engine]:

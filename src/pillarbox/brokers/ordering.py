@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from pillarbox.brokers.publishing import Confirmed, Outcome, Unavailable, Unknown, Withheld
+from pillarbox.brokers.publishing import Confirmed, Outcome, Unavailable, Unknown, Withheld, cause_of
 from pillarbox.events.message import Message
 
 OrderingKey = tuple[str, str]
@@ -134,8 +134,8 @@ def publish_one_by_one(
             reason = f"{type(error).__name__}: {error}"
             return [
                 *outcomes,
-                Unknown(reason, destination_healthy=False),
-                *[Unavailable(reason)] * len(messages[index + 1 :]),
+                Unknown(reason, destination_healthy=False, cause=cause_of(error)),
+                *[Unavailable(reason, cause=cause_of(error))] * len(messages[index + 1 :]),
             ]
         if not isinstance(outcome, Confirmed):
             blocked.block(key, message)

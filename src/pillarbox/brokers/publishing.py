@@ -9,10 +9,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Sequence
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
-from pillarbox.errors import UsedAfterForkError
+from pillarbox.errors import AccessDeniedError, PillarboxError, UsedAfterForkError
 from pillarbox.events.message import Message
+
+Cause = Literal["access-denied", "destination-missing", "too-few-replicas", "schema-registry"]
+"""The kind of an outage. The relay stores it, and `pillarbox status` reports the finding with the same name."""
 
 
 class Confirmed(NamedTuple):
@@ -41,6 +44,7 @@ class Rejected(NamedTuple):
             is missing or the user may not write to it. Publishing resumes automatically once the broker is fixed.
         route_wide: Like ``destination_wide``, but only for this routing key, for example because no queue is bound.
         known_outage: See `Unavailable`. It applies only together with ``route_wide``.
+        cause: See `Unavailable`. It applies only together with ``destination_wide`` or ``route_wide``.
 
     Example:
         if response.status_code == 413:
@@ -52,6 +56,7 @@ class Rejected(NamedTuple):
     destination_wide: bool = False
     route_wide: bool = False
     known_outage: bool = False
+    cause: Cause | None = None
 
 
 class Unavailable(NamedTuple):
@@ -64,6 +69,9 @@ class Unavailable(NamedTuple):
         broker_reachable: True if only this destination is unavailable. The relay then continues to publish to others.
         known_outage: True if the message cannot be the cause, for example because its Kafka partition has no leader.
             The failure then never counts as an attempt.
+        cause: Selects the finding of `pillarbox status`: ``"access-denied"``, ``"destination-missing"``,
+            ``"too-few-replicas"`` or ``"schema-registry"``. Derive it from the broker's error code, because the
+            broker's message can quote names from the event. Defaults to None, which gives a generic finding.
 
     Example:
         if response.status_code == 503:
@@ -73,6 +81,7 @@ class Unavailable(NamedTuple):
     reason: str
     broker_reachable: bool = False
     known_outage: bool = False
+    cause: Cause | None = None
 
 
 class Unknown(NamedTuple):
@@ -84,6 +93,7 @@ class Unknown(NamedTuple):
             that case the failure counts as an attempt only if the destination keeps accepting other messages.
         broker_reachable: True if the outage affects only this destination.
         known_outage: See `Unavailable`.
+        cause: See `Unavailable`.
 
     Example:
         try:
@@ -96,6 +106,7 @@ class Unknown(NamedTuple):
     destination_healthy: bool
     broker_reachable: bool = False
     known_outage: bool = False
+    cause: Cause | None = None
 
 
 class Withheld(NamedTuple):
@@ -294,6 +305,16 @@ class BrokerRegistry(Protocol):
             DatabaseUnavailableError: The check did not finish and can be repeated (PB-004).
         """
         ...
+
+
+def cause_of(error: BaseException) -> Cause | None:
+    """Return the cause for the outcomes of the messages that could not be published because of this error."""
+    return "access-denied" if isinstance(error, AccessDeniedError) else None
+
+
+def to_unavailable(error: PillarboxError) -> Unavailable:
+    """Return the outcome for a message that was not sent because of this error."""
+    return Unavailable(error.message, cause=cause_of(error))
 
 
 def check_not_forked(creator_pid: int, description: str) -> None:

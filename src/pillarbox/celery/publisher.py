@@ -22,6 +22,7 @@ from kombu.exceptions import EncodeError
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
+    Cause,
     Confirmed,
     IdentifiablePublisher,
     Outcome,
@@ -30,9 +31,10 @@ from pillarbox.brokers.publishing import (
     Rejected,
     Unavailable,
     Unknown,
+    to_unavailable,
 )
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.errors import BrokerUnavailableError, ConfigError, SerializationError
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, ConfigError, SerializationError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.event import Event
 from pillarbox.events.ids import EventIdGenerator
@@ -250,7 +252,7 @@ class CeleryPublisher:
         try:
             self._open_event_publisher(self.event_publisher)
         except BrokerUnavailableError as error:
-            return [Unavailable(error.message)] * len(messages)
+            return [to_unavailable(error)] * len(messages)
         return self.event_publisher.publish(messages, unordered)
 
     def _open_event_publisher(self, publisher: Publisher) -> None:
@@ -268,7 +270,8 @@ class CeleryPublisher:
             self._connection = connection.ensure_connection(max_retries=0)
         except Exception as error:
             connection.collect()
-            raise BrokerUnavailableError(f"Celery cannot connect to {connection.as_uri()}: {error}") from error
+            error_class = AccessDeniedError if _cause_of(error) == "access-denied" else BrokerUnavailableError
+            raise error_class(f"Celery cannot connect to {connection.as_uri()}: {error}") from error
 
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
@@ -308,8 +311,16 @@ class CeleryPublisher:
                 raise
             # For example, the broker is out of memory or read-only. `route_wide` tells the relay that the error affects
             # every message with this exchange and routing key.
-            return Rejected(f"{type(error).__name__}: {error}", permanent=False, route_wide=True)
+            return Rejected(
+                f"{type(error).__name__}: {error}", permanent=False, route_wide=True, cause=_cause_of(error)
+            )
         return Confirmed()
+
+
+def _cause_of(error: BaseException) -> Cause | None:
+    """Classify an error by its AMQP reply code. Kombu may have wrapped the client's error in its own."""
+    reply_code = getattr(error, "reply_code", None) or getattr(error.__cause__, "reply_code", None)
+    return "access-denied" if reply_code == 403 else "destination-missing" if reply_code == 404 else None
 
 
 def _is_task(message: Message) -> bool:

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from pillarbox.consumer.settings import ErrorAction, FailurePolicy
 from pillarbox.errors import EffectInDoubtError, EffectPendingError, EffectRefusedError, RetryLaterError
 from pillarbox.events.codec import error_text
-from pillarbox.inbox.parking import Failure
+from pillarbox.inbox.parking import Failure, FailureCause
 from pillarbox.masking import mask_text
 
 MAX_REASON_LENGTH: Final = 2_000
@@ -98,7 +98,8 @@ def decide_after_failure(error: BaseException, attempts: int, policy: FailurePol
     # A refused call can never succeed, so the key would wait forever.
     is_refused = delay is None and isinstance(error, EffectRefusedError)
     holds_key = policy.on_failure == "hold" and not is_refused
-    return Failure(format_reason(error), attempts, delay, format_traceback(error), holds_key)
+    cause: FailureCause | None = "effect-in-doubt" if isinstance(error, EffectInDoubtError) else None
+    return Failure(format_reason(error), attempts, delay, format_traceback(error), holds_key, cause=cause)
 
 
 def format_reason(error: BaseException) -> str:

@@ -116,7 +116,8 @@ class PoisonDetector:
         job = jobs[0]
         crashes = job.claim.crashes if job.claim else 0
         if crashes >= CRASHES_BEFORE_DEAD_LETTER:
-            return [(job, Park(Failure(_DEAD_LETTER_REASON, job.attempts, None, holds_key=self._holds_key)))]
+            failure = Failure(_DEAD_LETTER_REASON, job.attempts, None, holds_key=self._holds_key, cause="crash-loop")
+            return [(job, Park(failure))]
         if not self._enter(job, is_suspect=crashes >= CRASHES_BEFORE_ISOLATION):
             return [(job, _POSTPONE_BRIEFLY) for job in jobs]
         if job is self._suspect:

@@ -173,9 +173,9 @@ class Processor:
         first_seen_at = self.unknown_types.setdefault(name if is_tracked else "", now)
         remaining = policy.unknown_type_wait - max(now - first_seen_at, job.parked.age if job.parked else 0.0)
         if remaining <= 0:  # It holds no key, because a type that this consumer never handles would stop keys forever.
-            return Park(Failure(format_reason(error), job.attempts + 1, None, holds_key=False))
-        holds_key = policy.on_failure == "hold"
-        return Park(Failure(format_reason(error), job.attempts, remaining, holds_key=holds_key, missing_handler=name))
+            return Park(Failure(format_reason(error), job.attempts + 1, None, holds_key=False, cause="no-handler"))
+        failure = Failure(format_reason(error), job.attempts, remaining, missing_handler=name, cause="no-handler")
+        return Park(failure._replace(holds_key=policy.on_failure == "hold"))
 
     # Run the inbox transaction and the handlers
 

@@ -32,7 +32,7 @@ class QueryResult(Generic[T]):
     """A query's value or error. A result that has neither is still pending."""
 
     value: T | None = None
-    error: str = ""
+    error: PillarboxError | str = ""
 
     @property
     def pending(self) -> bool:
@@ -71,7 +71,7 @@ class CachedQuery(Generic[T]):
         try:
             self._result = QueryResult(read())
         except PillarboxError as error:
-            self._result = QueryResult(error=str(error))
+            self._result = QueryResult(error=error)
         except Exception as error:
             log.exception("a dashboard query failed")
             self._result = QueryResult(error=f"{type(error).__name__}: see the log of this process.")

@@ -55,7 +55,7 @@ class OutboxList:
             try:
                 statuses[name] = site.sources.status()
             except PillarboxError as error:
-                rows.append(OutboxHealth(name, None, str(error)))
+                rows.append(OutboxHealth(name, None, error))
         searches = {
             name: [self.sites[name].sources.find(criteria, None) for criteria in _parse_search(query["q"].strip())]
             for name in statuses

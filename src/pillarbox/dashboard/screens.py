@@ -17,7 +17,7 @@ from pillarbox.errors import InvalidEventIdError
 from pillarbox.i18n import gettext
 from pillarbox.ops import audit, coverage, dead_letters, holds, previews
 from pillarbox.ops.diagnose import runbooks
-from pillarbox.ops.diagnose.database import diagnose_database_error
+from pillarbox.ops.diagnose.database import count_rewound_minutes, diagnose_database_error
 from pillarbox.ops.find import parse_event_id
 from pillarbox.ops.sql.dead_letters import DeadLetterFilter
 from pillarbox.ops.sql.events import EventFilter
@@ -118,16 +118,17 @@ def log(sources: Sources, query: Fields) -> Context:
 def ghosts(sources: Sources, query: Fields) -> Context:
     """List the ghost messages: events that the broker has, but that are no longer in the outbox.
 
-    A finding (a detected problem) recommends a `pillarbox reconcile --since` command, and this screen makes the same
+    The finding "database-rewound" recommends a `pillarbox reconcile --since` command, and this screen makes the same
     comparison. Reading every event in the period is expensive, so users cannot change the recommended period.
     """
     status = sources.status().result()
     if status.value is None:
         return {"result": status, "command": "pillarbox reconcile"}
     for finding in status.value.findings:
-        if command := re.search(r"pillarbox reconcile --since (\d+)m", " ".join(finding.commands)):
-            report = sources.ghosts(finding.since, timedelta(minutes=int(command[1])))
-            return {"result": report.result(SHORT_WAIT_SECONDS), "command": command[0]}
+        if finding.cause == "database-rewound":
+            minutes = count_rewound_minutes(status.value.facts)
+            report = sources.ghosts(finding.since, timedelta(minutes=minutes))
+            return {"result": report.result(SHORT_WAIT_SECONDS), "command": f"pillarbox reconcile --since {minutes}m"}
     raise HttpError(404, gettext("Nothing is left to do here"))
 
 

@@ -7,7 +7,15 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, DatabaseUnavailableError, PillarboxError
+from pillarbox.errors import (
+    AccessDeniedError,
+    BrokerUnavailableError,
+    DatabaseUnavailableError,
+    LogMisconfiguredError,
+    LogPositionLostError,
+    PillarboxError,
+    SourceMismatchError,
+)
 from pillarbox.masking import mask_text
 
 REMINDER_INTERVAL: Final = 300.0
@@ -15,6 +23,13 @@ REMINDER_INTERVAL: Final = 300.0
 
 MAX_RETRY_DELAY: Final = 15.0
 """The longest delay between attempts, in seconds. The end of an outage is noticed within this time."""
+
+_CAUSES: Final = {
+    AccessDeniedError: "access-denied",
+    LogMisconfiguredError: "log-unreadable",
+    SourceMismatchError: "log-unreadable",
+    LogPositionLostError: "log-lost",
+}
 
 
 def is_transient(error: BaseException) -> bool:
@@ -36,6 +51,7 @@ class OutageTracker:
 
     Attributes:
         reason: The message of the latest error, or an empty string if there is no outage.
+        cause: The finding of `pillarbox status` for that error, such as "access-denied". None for an ordinary outage.
 
     Example:
         >>> times = iter([0.0, 80.0, 81.0])
@@ -57,12 +73,13 @@ class OutageTracker:
         self._next_reminder_at = 0.0
         self._outage_was_logged = False
         self.reason = ""
+        self.cause: str | None = None
 
-    def record_failure(self, error: BaseException | str, min_delay: float) -> float:
+    def record_failure(self, error: BaseException | str, min_delay: float, cause: str | None = None) -> float:
         """Record a failed attempt, and return the delay before the next one in seconds.
 
         The delay grows with the length of the outage. It grows faster if access is denied, because some servers lock
-        out users after too many failed logins.
+        out users after too many failed logins. ``cause`` is for an error that is only a message.
         """
         now = self._monotonic()
         with self._lock:
@@ -71,6 +88,7 @@ class OutageTracker:
                 self._started_at, self._attempts = now, 0
             self._attempts += 1
             self.reason = mask_text(str(error)) or type(error).__name__
+            self.cause = next((name for kind, name in _CAUSES.items() if isinstance(error, kind)), cause)
             duration = now - self._started_at
             # Log at once if the type of error changes during an outage. Otherwise log at most once per
             # REMINDER_INTERVAL, so that a series of short outages does not flood the log.
@@ -91,4 +109,4 @@ class OutageTracker:
             if self._started_at is not None and self._outage_was_logged:
                 duration = self._monotonic() - self._started_at
                 self._log.info("%s: %s is back after %.0f s", self._waiter, self._dependency, duration)
-            self._started_at, self._outage_was_logged, self.reason = None, False, ""
+            self._started_at, self._outage_was_logged, self.reason, self.cause = None, False, "", None

@@ -34,6 +34,7 @@ from pillarbox.events.partitions import UNORDERED
 from pillarbox.inbox.deduplication_sql import ROWS_PER_STATEMENT, insert_records
 
 ParkedState = Literal["RETRY", "DEAD", "HELD"]
+FailureCause = Literal["no-handler", "effect-in-doubt", "crash-loop"]
 Action = Literal["replay", "retry", "release", "discard", "erase"]
 
 STATES: Final[tuple[ParkedState, ...]] = ("DEAD", "HELD", "RETRY")
@@ -61,7 +62,7 @@ _EVENT_TYPES: Final = {
     "size": "integer",
     "attempts": "smallint",
     **dict.fromkeys(("state", "consumer", "event_id", "source", "origin", "event_type", "aggregate_type"), "text"),
-    **dict.fromkeys(("aggregate_id", "error", "traceback", "message_key", "headers", "payload"), "text"),
+    **dict.fromkeys(("aggregate_id", "cause", "error", "traceback", "message_key", "headers", "payload"), "text"),
 }
 _EVENT_COLUMNS: Final = ", ".join(_EVENT_TYPES)
 _INSERT_EVENTS: Final = f"INSERT INTO inbox_parked (key_position, parked_at, failed_at, {_EVENT_COLUMNS})"
@@ -78,6 +79,7 @@ class Failure(NamedTuple):
         delay: The seconds until the next attempt, or None if the event becomes a dead letter.
         holds_key: Whether the later events of the key wait for this event.
         missing_handler: The event type or task that the process has no handler for.
+        cause: The kind of failure, if `pillarbox status` has specific advice for it.
     """
 
     error: str
@@ -86,6 +88,7 @@ class Failure(NamedTuple):
     traceback: str = ""
     holds_key: bool = True
     missing_handler: str | None = None
+    cause: FailureCause | None = None
 
     @property
     def state(self) -> ParkedState:
@@ -269,7 +272,7 @@ def _to_row(consumer: str, event: NewEvent, ascii_only: bool, *, as_hex: bool) -
         *(event.key_hash, len(event.body) + len(headers), min(failure.attempts, MAX_ATTEMPTS) if failure else 0),
         *(failure.state if failure else "HELD", consumer, event.event_id, event.source),
         *(name and _escape(sanitize_text(name), ascii_only)[:_MAX_NAME_LENGTH] for name in names),
-        *(_format_errors(failure, ascii_only) if failure else ("", "")),
+        *(_format_errors(failure, ascii_only) if failure else (None, "", "")),
         *(json.dumps(event.key), headers, event.body.hex() if as_hex else event.body),
     )
     return dict(zip(_EVENT_TYPES, values, strict=True))
@@ -297,16 +300,16 @@ def record_failure(
     if new_hash != key_hash:
         _insert_holds(connection, consumer, {new_hash: (source, Schedule.after(failure))})
     sql = (
-        f"UPDATE inbox_parked SET key_hash = {new_hash:d}, state = '{failure.state}', error = ?, traceback = ?,"
-        f" attempts = {min(failure.attempts, MAX_ATTEMPTS):d}, failed_at = {dialect_of(connection).now}"
+        f"UPDATE inbox_parked SET key_hash = {new_hash:d}, state = '{failure.state}', cause = ?, error = ?,"
+        f" traceback = ?, attempts = {min(failure.attempts, MAX_ATTEMPTS):d}, failed_at = {dialect_of(connection).now}"
         f" WHERE {_ONE_EVENT}"
     )
     execute(connection, sql, *_format_errors(failure, ascii_only), event_id, consumer)
     return True
 
 
-def _format_errors(failure: Failure, ascii_only: bool) -> tuple[str, str]:
-    return _escape(failure.error, ascii_only), _escape(failure.traceback, ascii_only)
+def _format_errors(failure: Failure, ascii_only: bool) -> tuple[str | None, str, str]:
+    return failure.cause, _escape(failure.error, ascii_only), _escape(failure.traceback, ascii_only)
 
 
 def _escape(text: str, ascii_only: bool) -> str:

@@ -54,6 +54,7 @@ class ParkedFacts:
     Attributes:
         database: The URL of the consumer's database, without the password.
         errors: The error of the newest event in the states RETRY and DEAD, by state.
+        causes: The `inbox_parked.cause` of those events, if they have one.
         unknown_types: Some of the event types and tasks that are parked because they have no handler.
         parked_in_a_row: The events that were parked since the last success, or 0 if none of them has failed.
         since_success: The seconds since the consumer last applied an event, if that is known.
@@ -66,6 +67,7 @@ class ParkedFacts:
     unknown_types: Sequence[str] = ()
     parked_in_a_row: int = 0
     since_success: float | None = None
+    causes: Mapping[str, str] = field(default_factory=dict)
 
     def select(self, *states: str) -> list[ParkedGroup]:
         """Return the groups in these states, or all groups."""

@@ -66,7 +66,8 @@ class DeadLetter(NamedTuple):
     """A delivery (one event for one destination) that is no longer retried. `state` is DEAD or DISCARDED.
 
     If the event was deleted, `event_id` has the form `row:<row ID>`. For a consumer, `destination` is the topic or
-    queue that it reads, and `get_dead_letter` also returns the states RETRY and HELD.
+    queue that it reads, and `get_dead_letter` also returns the states RETRY and HELD. `cause` is the kind of
+    failure, as stored in `outbox_parked` or `inbox_parked`.
     """
 
     event_id: str
@@ -79,6 +80,7 @@ class DeadLetter(NamedTuple):
     replays: int
     state: str = "DEAD"
     consumer: str | None = None
+    cause: str | None = None
 
 
 class DeadLetterDetails(NamedTuple):
@@ -175,13 +177,24 @@ def from_outbox_row(row: DeadLetterRow) -> DeadLetter:
         aware(row.error_at),
         row.replays,
         row.state,
+        cause=row.cause,
     )
 
 
 def from_parked_row(row: ParkedRow, consumer: str) -> DeadLetter:
     event_type = row.event_type or ""
     return DeadLetter(
-        row.event_id, event_type, row.source, 0, row.attempts, row.error, row.error_at, row.replays, row.state, consumer
+        row.event_id,
+        event_type,
+        row.source,
+        0,
+        row.attempts,
+        row.error,
+        row.error_at,
+        row.replays,
+        row.state,
+        consumer,
+        row.cause,
     )
 
 

@@ -61,6 +61,7 @@ class RelayFacts(NamedTuple):
         reason: The error that explains `state`. Empty if there is none.
         last_active_at: When the relay last recorded a batch's outcome or renewed a lease. None if it does not own a
             partition.
+        cause: The kind of that error, such as "access-denied", if it is known.
     """
 
     relay_id: str
@@ -73,6 +74,7 @@ class RelayFacts(NamedTuple):
     reason: str
     partitions: Sequence[int]
     last_active_at: datetime | None
+    cause: str | None = None
 
 
 class PartitionFacts(NamedTuple):
@@ -103,7 +105,7 @@ class HoldFacts(NamedTuple):
 
     `mode` is "backoff" (the event will be retried), "dead" (it is a dead letter), "outage" (the destination is
     unavailable) or "drain" (the hold was released). `keys` is the number of holds. `reason` and `key` are each taken
-    from one hold in the group.
+    from one hold in the group. `cause` is the kind of outage, if there is one.
     """
 
     mode: str
@@ -112,6 +114,7 @@ class HoldFacts(NamedTuple):
     since: datetime
     reason: str
     key: str | None
+    cause: str | None = None
 
 
 class FailureGroup(NamedTuple):
@@ -120,6 +123,7 @@ class FailureGroup(NamedTuple):
     Attributes:
         state: DEAD, RETRY, or OUTAGE if they are waiting for their destination to recover.
         event_id: An example from the group. None if the events were deleted.
+        cause: The kind of failure, as stored in `outbox_parked`.
     """
 
     state: str
@@ -130,6 +134,7 @@ class FailureGroup(NamedTuple):
     keys: int
     since: datetime
     event_id: str | None
+    cause: str | None = None
 
 
 class BlockingSession(NamedTuple):
@@ -227,6 +232,7 @@ class Facts:
         database: The URL of the outbox's database, without the password.
         read_only: The URLs of the consumers' databases that are read-only. They are asked only if heartbeats are late.
         read_errors: The error for each part that could not be read. Those parts have their default values here.
+        needs_migration: Whether a part could not be read because tables are missing or have another schema version.
     """
 
     now: datetime
@@ -260,6 +266,7 @@ class Facts:
     database: str = ""
     read_only: Sequence[str] = ()
     read_errors: Mapping[str, str] = field(default_factory=dict)
+    needs_migration: bool = False
 
     def age(self, timestamp: datetime | None) -> float:
         """Return the seconds since `timestamp`, or 0 for None."""

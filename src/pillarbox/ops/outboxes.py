@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from pillarbox.errors import PillarboxError
 from pillarbox.ops.diagnose.database import diagnose_database_error
 from pillarbox.ops.facts import Finding
 from pillarbox.ops.status import Status
@@ -17,7 +18,7 @@ class OutboxHealth(NamedTuple):
 
     name: str
     status: Status | None
-    error: str = ""
+    error: PillarboxError | str = ""
 
     @property
     def findings(self) -> list[Finding]:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import Connection, bindparam, literal, or_, select, text, update
+from sqlalchemy import Connection, bindparam, literal, null, or_, select, text, update
 
 from pillarbox.db import clock, incidents, modes
 from pillarbox.db.dialects import dialect_of, with_index
@@ -86,10 +86,10 @@ class Redirect:
     ) -> Iterator[Any]:
         """Yield a partition's unsent deliveries, the oldest of each key first. Stop some time after `enough` rows."""
         in_json = _event.more_destinations.contains(json.dumps(self.old, ensure_ascii=False), autoescape=True)
-        parked_columns = select(*outbox_parked.c["state", "error"])
+        parked_columns = select(*outbox_parked.c["state", "cause", "error"])
         queries = {
             outbox_parked: parked_columns.where(outbox_parked.c.state.in_((*WAITING_STATES, "DEAD"))),
-            outbox_ready: select(literal("PENDING").label("state"), literal("").label("error")),
+            outbox_ready: select(literal("PENDING").label("state"), null().label("cause"), literal("").label("error")),
         }
         matches = 0
         for table, columns in queries.items():
@@ -132,12 +132,12 @@ class Redirect:
         # A row that an operator has discarded in the meantime must stay discarded.
         is_unsent, new_hash = outbox_parked.c.state != "DISCARDED", hash_of(self.new)
         update_parked(connection, [row for row in rows if row.state == "SCHEDULED"], destination_hash=new_hash)
-        held = {"state": "HELD", "due_at": None, "attempts": 0, "error": f"redirected from {self.old}"}
+        held = {"state": "HELD", "due_at": None, "attempts": 0, "cause": None, "error": f"redirected from {self.old}"}
         update_parked(connection, failed, where=is_unsent, destination_hash=new_hash, **held)
         _rename_destination(connection, rows, self.new)
         history = [
             {"id": row.id, "destination_no": row.destination_no, "attempts": row.attempts}
-            | {"error": row.error or f"waiting for {self.old}"}
+            | {"cause": row.cause, "error": row.error or f"waiting for {self.old}"}
             for row in rows
         ]
         write_audit_records(connection, history, self.by, REDIRECTED_PREFIX + self.reason)

@@ -26,7 +26,14 @@ from pillarbox.db.inspection import check_schema
 from pillarbox.db.orphans import find_known_orphans
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseUnavailableError
+from pillarbox.errors import (
+    ConfigError,
+    DatabaseBusyError,
+    DatabaseUnavailableError,
+    PillarboxError,
+    SchemaMismatchError,
+    TablesMissingError,
+)
 from pillarbox.inbox import heartbeats, parking
 from pillarbox.ops.consumer_health import is_running
 from pillarbox.ops.diagnose import CAUSES, MANUALLY_CLOSED_CAUSES, diagnose
@@ -132,7 +139,7 @@ class Monitor:
         reader = _PartialReader(self._engine)
         facts = self._read_facts(reader)
         counts: dict[str, int] = reader.read("counts", lambda connection: _count_states(connection, facts.backlog), {})
-        facts = replace(facts, read_errors=dict(reader.errors))
+        facts = reader.add_errors(facts)
         estimated = {*map(_public_state, facts.backlog.estimated if facts.backlog else ())}
         if counts.get("SENT", 0) > MAX_COUNTED_RECEIPTS:
             estimated.add("SENT")
@@ -177,7 +184,7 @@ class Monitor:
             # If a lock made the earlier reads time out, `reader` now skips all queries. So use a new reader.
             lock_reader = _PartialReader(self._engine, reader.errors)
             facts = replace(facts, locks=lock_reader.read("locks", find_blocking_sessions, []))
-        return replace(self._add_consumer_facts(facts, reader), read_errors=dict(reader.errors))
+        return reader.add_errors(self._add_consumer_facts(facts, reader))
 
     def _add_consumer_facts(self, facts: Facts, outbox_reader: _PartialReader) -> Facts:
         readers = {"inbox": outbox_reader}
@@ -230,12 +237,12 @@ class Monitor:
 class _PartialReader:
     """Runs each query once in its own transaction, and records a failure in `errors` instead of raising it."""
 
-    def __init__(self, engine: Engine, errors: dict[str, str] | None = None) -> None:
+    def __init__(self, engine: Engine, errors: dict[str, PillarboxError] | None = None) -> None:
         self.errors = {} if errors is None else errors
         self.database = mask_database_url(engine.url)
         self._transactions = Transactions(engine, tries=1)
         self._failed_seconds = 0.0
-        self._last_error = ""
+        self._last_error: PillarboxError  # It is set before a query can be skipped.
 
     def read(
         self,
@@ -254,9 +261,18 @@ class _PartialReader:
                 return self._transactions.read(query)
             except tolerate as error:
                 self._failed_seconds += time.monotonic() - started
-                self._last_error = f"[{error.code}] {error.message}"
+                self._last_error = error
         self.errors[name] = self._last_error
         return default
+
+    def add_errors(self, facts: Facts) -> Facts:
+        return replace(
+            facts,
+            read_errors={name: f"[{error.code}] {error.message}" for name, error in self.errors.items()},
+            needs_migration=any(
+                isinstance(error, TablesMissingError | SchemaMismatchError) for error in self.errors.values()
+            ),
+        )
 
 
 def acknowledge(connection: Connection, cause: str, *, by: str, reason: str, resolved: bool = False) -> None:

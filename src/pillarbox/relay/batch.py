@@ -20,7 +20,7 @@ from pillarbox.brokers.publishing import Outcome
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import is_ordered
 from pillarbox.relay.partitions import OwnedPartition
-from pillarbox.relay.store import EVERY_KEY, Delivery, DeliveryKey, Hold, OrderingKey, Parked, Sent
+from pillarbox.relay.store import EVERY_KEY, Delivery, DeliveryKey, FailureCause, Hold, OrderingKey, Parked, Sent
 
 T = TypeVar("T")
 
@@ -73,10 +73,10 @@ class Batch:
         for partition in self.partitions.values():
             partition.busy = busy
 
-    def dead_letter(self, delivery: Delivery, reason: str, *, hold: bool) -> None:
+    def dead_letter(self, delivery: Delivery, reason: str, cause: FailureCause, *, hold: bool) -> None:
         """Make a delivery a dead letter without publishing it. If ``hold`` is True, later events of its key wait."""
         self.deliveries = [other for other in self.deliveries if other.key != delivery.key]
-        self.parked.append(Parked(delivery.key, delivery.ordering_key, "DEAD", None, delivery.attempts, reason))
+        self.parked.append(Parked(delivery.key, delivery.ordering_key, "DEAD", None, delivery.attempts, reason, cause))
         if hold and is_ordered(delivery.message.key, delivery.key_hash):
             destination = delivery.message.destination
             self.holds.append(Hold(delivery.ordering_key, "dead", delivery.key.id, None, destination, reason))

@@ -138,7 +138,7 @@ class CrashRecovery:
             if is_poison(isolated_attempts, partition.crashes):
                 reason = f"crash-loop: {MAX_ISOLATED_CRASHES} relays crashed while publishing only this event"
                 hold = self.settings.on_failure == "hold"
-                batch.dead_letter(delivery, reason, hold=hold)
+                batch.dead_letter(delivery, reason, "crash-loop", hold=hold)
 
     def clear_suspects(self, now: float) -> None:
         """Store "nothing is in flight" when a blame window ends, so that a later crash is not blamed on the suspect."""

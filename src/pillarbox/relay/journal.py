@@ -36,6 +36,7 @@ class RelayState(NamedTuple):
 
     name: Literal["working", "broker-outage", "database-outage", "refused", "stalled", "wrong-broker"]
     reason: str = ""
+    cause: str | None = None  # See `OutageTracker.cause`.
 
 
 class Journal(Protocol):

@@ -266,7 +266,7 @@ def _row_ids(result: ReadResult) -> Mapping[int, Sequence[int]]:
 def _park_orphan(orphan: OrphanDelivery, destination_hash: int = 0) -> Parked:
     """Turn a delivery whose event is missing into a dead letter. It is never published, so later events do not wait."""
     ordering_key = OrderingKey(orphan.key.partition_no, orphan.key_hash, destination_hash)
-    return Parked(orphan.key, ordering_key, "DEAD", None, orphan.attempts, ORPHAN_REASON)
+    return Parked(orphan.key, ordering_key, "DEAD", None, orphan.attempts, ORPHAN_REASON, "event-missing")
 
 
 def _read_up_to(

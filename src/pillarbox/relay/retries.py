@@ -22,10 +22,20 @@ from typing import Literal, NamedTuple, assert_never
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import is_ordered
-from pillarbox.relay import store
 from pillarbox.relay.batch import AllSent, Batch, park_behind
 from pillarbox.relay.outages import MAX_CONSECUTIVE_REJECTIONS, MAX_PROBE_DELAY, partial_scope, route_scope
-from pillarbox.relay.store import EVERY_KEY, Attempt, Delivery, Hold, OrderingKey, Parked, Sent, SentParked
+from pillarbox.relay.store import (
+    EVERY_KEY,
+    Attempt,
+    Delivery,
+    FailureCause,
+    Hold,
+    OrderingKey,
+    OutageCause,
+    Parked,
+    Sent,
+    SentParked,
+)
 from pillarbox.retry import RetryPolicy
 
 OutcomeKind = Literal[
@@ -120,7 +130,7 @@ class Decision:
     freed: list[OrderingKey] = field(default_factory=list)  # Holds to remove, because they block no more rows.
     # For each partition, the lowest row ID among the batch's rows that were neither sent nor parked.
     first_remaining_ids: dict[int, int] = field(default_factory=dict)
-    broker_outage: str | None = None  # The error message, if the broker is unreachable.
+    broker_outage: _Failure | None = None  # The first outcome that shows that the broker is unreachable.
     broker_answered: bool = False
     unknown: int = 0  # The number of deliveries that the broker neither confirmed nor rejected.
     skipped: int = 0  # The number of failed deliveries that got no hold, because `on_failure` is "skip".
@@ -201,7 +211,7 @@ class _DecisionBuilder:
             return
         state, attempts, due_in = next_state(kind, delivery.attempts, rules.retry, rules.rng())
         if state == "UNCHANGED":
-            decision.broker_outage = decision.broker_outage or outcome.reason
+            decision.broker_outage = decision.broker_outage or outcome
             self._deferred.append((delivery, ordering_key))
             return
         assert state != "SENT"
@@ -217,7 +227,8 @@ class _DecisionBuilder:
             self._add_hold(delivery, ordering_key, "backoff" if state == "RETRY" else "dead", due_in, reason)
         else:
             decision.skipped += 1
-        decision.parked.append(Parked(delivery.key, ordering_key, state, due_in, attempts, reason))
+        cause: FailureCause = "rejected" if isinstance(outcome, Rejected) else "unconfirmed"
+        decision.parked.append(Parked(delivery.key, ordering_key, state, due_in, attempts, reason, cause))
 
     def _rejects_everything(self, destination: str) -> bool:
         """Return True if so many events were rejected in a row that the destination is the likely cause."""
@@ -245,7 +256,8 @@ class _DecisionBuilder:
             scope = partial_scope(destination)
         else:
             scope = destination
-        reason = f"{store.DESTINATION_REJECTS if was_rejected else store.DESTINATION_UNAVAILABLE}: {outcome.reason}"
+        reason = f"{'the destination rejects every event' if was_rejected else 'destination-outage'}: {outcome.reason}"
+        cause: OutageCause = outcome.cause or "destination-rejects"
         due_in = self._rules.probe_delay(scope)
         self._decision.destination_outages.setdefault(scope, outcome.reason)
         blocks_key = self._rules.on_failure == "hold" and is_ordered(delivery.message.key, delivery.key_hash)
@@ -256,11 +268,13 @@ class _DecisionBuilder:
         else:
             holds_key, holds_destination = was_rejected or blocks_key or self._batch.is_drain, False
         if holds_key:
-            self._add_hold(delivery, ordering_key, "outage", due_in, reason)
+            self._add_hold(delivery, ordering_key, "outage", due_in, reason, cause)
         if holds_destination:
             every_key = ordering_key._replace(key_hash=EVERY_KEY)
-            self._add_hold(delivery, every_key, "outage", min(due_in, MAX_PROBE_DELAY), reason)
-        self._decision.parked.append(Parked(delivery.key, ordering_key, "RETRY", due_in, delivery.attempts, reason))
+            self._add_hold(delivery, every_key, "outage", min(due_in, MAX_PROBE_DELAY), reason, cause)
+        self._decision.parked.append(
+            Parked(delivery.key, ordering_key, "RETRY", due_in, delivery.attempts, reason, cause)
+        )
 
     def _hold_slow_destination(self, delivery: Delivery, outcome: Withheld) -> None:
         """Hold the delivery's destination without reporting an outage. If its key is being drained, hold only that."""
@@ -294,6 +308,7 @@ class _DecisionBuilder:
         mode: Literal["backoff", "dead", "outage"],
         due_in: float | None,
         reason: str,
+        cause: OutageCause | None = None,
     ) -> None:
-        hold = Hold(ordering_key, mode, failed_delivery.key.id, due_in, failed_delivery.message.destination, reason)
-        self._decision.holds[ordering_key] = hold
+        head_id, destination = failed_delivery.key.id, failed_delivery.message.destination
+        self._decision.holds[ordering_key] = Hold(ordering_key, mode, head_id, due_in, destination, reason, cause)

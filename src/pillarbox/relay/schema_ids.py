@@ -61,7 +61,7 @@ def _convert(message: Message, registry: SchemaRegistry | None) -> Message | Rej
         return add_schema_id(message, registry)
     except (SchemaRegistryUnavailableError, MissingDependencyError) as error:
         # No attempt is counted, and the destination's other event types continue.
-        return Rejected(str(error), permanent=False, route_wide=True, known_outage=True)
+        return Rejected(str(error), permanent=False, route_wide=True, known_outage=True, cause="schema-registry")
     except SchemaRejectedError as error:
         return Rejected(str(error), permanent=False)
     except Exception as error:  # noqa: BLE001 - Another program may have written the row, and it must not stop the relay.

@@ -20,7 +20,7 @@ from pillarbox.brokers.publishing import (
     Outcome,
     PipelinedPublisher,
     Publisher,
-    Unavailable,
+    to_unavailable,
 )
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.message import Message
@@ -181,7 +181,7 @@ class Sender:
         try:
             self._before_publish()
         except BrokerUnavailableError as error:
-            outcomes: list[Outcome] = [Unavailable(error.message)] * len(batch.deliveries)
+            outcomes: list[Outcome] = [to_unavailable(error)] * len(batch.deliveries)
             return (lambda timeout: outcomes), False
         messages = get_messages(batch.deliveries)
         # UNORDERED is the highest bit of a key hash. It is set for events that were added with `ordered=False`.
@@ -204,7 +204,7 @@ class Sender:
         try:
             outcomes = wait_for_outcomes(_QUEUE_CHECK_INTERVAL if may_start_another else _CONFIRMATION_WAIT_SECONDS)
         except BrokerUnavailableError as error:
-            outcomes = [Unavailable(error.message)] * len(batch.deliveries)
+            outcomes = [to_unavailable(error)] * len(batch.deliveries)
         if outcomes is not None:  # None means that the wait timed out.
             self._started.popleft()
             self._update_broker_speed(len(outcomes), (time.time_ns() - started_ns) / 1e9)

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final, Literal, NamedTuple, Protocol
 
+from pillarbox.brokers.publishing import Cause
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of
 
@@ -32,9 +33,19 @@ No event can have caused a crash if the relay had nothing in flight. Such a cras
 count, provided that the count has reached this value.
 """
 
-DESTINATION_UNAVAILABLE: Final = "destination-outage"
-DESTINATION_REJECTS: Final = "the destination rejects every event"
-"""Prefixes of the error text of a row that waits for its destination to recover. `pillarbox status` looks for them."""
+OutageCause = Literal[Cause, "destination-rejects"]
+"""Why a delivery waits for its destination to recover. "destination-rejects" means that the publisher gave no cause."""
+
+FailureCause = Literal[OutageCause, "rejected", "unconfirmed", "crash-loop", "event-missing", "orphan", "lost"]
+"""The values of ``outbox_parked.cause``. Apart from the outages, they mean:
+
+* ``rejected``: the broker has not stored the message.
+* ``unconfirmed``: the broker did not answer.
+* ``crash-loop``: relays crashed while publishing only this event.
+* ``event-missing``: the event's row was deleted.
+* ``orphan``: the event was neither queued nor published.
+* ``lost``: the broker confirmed the message, and an operator has requeued it.
+"""
 
 _hash_destination: Final = lru_cache(maxsize=10_000)(hash_of)
 
@@ -99,6 +110,7 @@ class Hold(NamedTuple):
     due_in: float | None
     destination: str
     reason: str
+    cause: OutageCause | None = None
 
 
 class Span(NamedTuple):
@@ -202,6 +214,7 @@ class Parked(NamedTuple):
     due_in: float | None
     attempts: int
     error: str
+    cause: FailureCause | None = None
 
 
 class Attempt(NamedTuple):

@@ -23,7 +23,7 @@ from pillarbox.clock import Clock, SystemClock
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
-from pillarbox.relay.store import EVERY_KEY, DeliveryKey, OrderingKey
+from pillarbox.relay.store import EVERY_KEY, DeliveryKey, OrderingKey, OutageCause
 
 NEVER: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -67,6 +67,7 @@ class HoldRow:
     due_at: datetime | None
     destination: str
     reason: str
+    cause: OutageCause | None = None
 
 
 @dataclass(slots=True)

@@ -109,7 +109,7 @@ class MemorySettlement:
     def _write_hold(self, hold: Hold) -> None:
         due_at = None if hold.due_in is None else self.now + timedelta(seconds=hold.due_in)
         self.tables.holds[hold.ordering_key] = HoldRow(
-            hold.mode, hold.head_id, due_at, hold.destination, sanitize_error(hold.reason)
+            hold.mode, hold.head_id, due_at, hold.destination, sanitize_error(hold.reason), hold.cause
         )
 
     def _release_hold(self, ordering_key: OrderingKey) -> bool:

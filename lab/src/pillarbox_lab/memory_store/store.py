@@ -310,7 +310,7 @@ class MemoryStore:
         for ordering_key, row in sorted(self._tables.holds.items(), key=lambda item: item[0]):
             if ordering_key.partition_no in partition_nos:
                 due_in = None if row.due_at is None else max(0.0, (row.due_at - now).total_seconds())
-                yield Hold(ordering_key, row.mode, row.head_id, due_in, row.destination, row.reason)
+                yield Hold(ordering_key, row.mode, row.head_id, due_in, row.destination, row.reason, row.cause)
 
     def _move_due(self, leases: Sequence[Lease], limit: int) -> dict[int, int]:
         lowest_ids: dict[int, int] = {}

@@ -21,7 +21,6 @@ from pillarbox_lab.soak.queries import ProgressMonitor
 from pillarbox_lab.soak.roles import create_application_engine, device_names, make_transaction_writer
 from pillarbox_lab.soak.supervisor import Supervisor
 
-CRASH_LOOP_PREFIX: Final = "crash-loop"
 """The prefix of the error of a dead letter that a relay suspects of being a poison event."""
 
 _REPLAY_INTERVAL: Final = 5.0  # seconds
@@ -119,11 +118,7 @@ def replay_suspects(shop_url: str) -> int:
 
 def _find_and_replay_suspects(connection: Connection) -> int:
     dead_letters = list_dead_letters(connection, limit=500)
-    suspects = [
-        letter.event_id
-        for letter in dead_letters
-        if letter.state == "DEAD" and letter.error.startswith(CRASH_LOOP_PREFIX)
-    ]
+    suspects = [letter.event_id for letter in dead_letters if letter.state == "DEAD" and letter.cause == "crash-loop"]
     if not suspects:
         return 0
     reason = "the soak test killed the relays; this event did not crash them"

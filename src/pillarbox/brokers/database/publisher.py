@@ -23,6 +23,8 @@ from pillarbox.brokers.publishing import (
     Rejected,
     Unavailable,
     Unknown,
+    cause_of,
+    to_unavailable,
 )
 from pillarbox.db.dialects import MYSQL, POSTGRES
 from pillarbox.db.naming import naming_of
@@ -99,7 +101,7 @@ class DatabasePublisher:
             if not self._is_checked:
                 self.open()
         except BrokerUnavailableError as error:
-            return [Unavailable(error.message)] * len(messages)
+            return [to_unavailable(error)] * len(messages)
         batch, blocked_keys, records = MessageBatch(messages, unordered), BlockedKeys(), list[NewRecord]()
         for index, message in enumerate(messages):
             record = self._find_rejection(message) or _to_record(message)
@@ -135,7 +137,7 @@ class DatabasePublisher:
             positions = self._database.read(append_at_once) if is_small and self._database.dialect is POSTGRES else []
             positions = positions or self._database.write(append_in_transaction)
         except BrokerUnavailableError as error:
-            outcomes: Sequence[Outcome] = [Unavailable(error.message)] * len(records)
+            outcomes: Sequence[Outcome] = [to_unavailable(error)] * len(records)
             if may_repeat and time.monotonic() - started_at < self._timeout / 20:
                 # A deadlock or a stale connection is not an outage. If only the response was lost, this adds
                 # duplicates, as the relay's own retry would.
@@ -143,7 +145,7 @@ class DatabasePublisher:
             if isinstance(outcomes[0], Unavailable):
                 self._is_checked = False  # The server may restart with other settings.
                 if may_have_committed and not is_lock_conflict(error):
-                    return [Unknown(error.message, destination_healthy=False)] * len(records)
+                    return [Unknown(error.message, destination_healthy=False, cause=cause_of(error))] * len(records)
             return outcomes
         if self._restores:
             self._restores.record_published(published_before + len(records))

@@ -24,6 +24,7 @@ from confluent_kafka.cimpl import Consumer, Producer  # instrumentation librarie
 
 from pillarbox.brokers.kafka.url import KafkaUrl, gapless_config, isolated_config, parse_kafka_url
 from pillarbox.brokers.ordering import partition_of_key
+from pillarbox.brokers.publishing import Cause
 from pillarbox.errors import (
     AccessDeniedError,
     BrokerUnavailableError,
@@ -90,7 +91,7 @@ ProducerKind = Literal["gapless", "isolated", "metadata"]
 class TrackedProducer(Producer):
     """A producer that stores its fatal error. confluent-kafka reports the cause only once."""
 
-    fatal_message = ""
+    fatal_error: KafkaError | None = None
     reports_only_errors = False  # whether it was created with delivery.report.only.error
 
 
@@ -111,7 +112,8 @@ class KafkaClients:
         self._logged_codes: set[int] = set()
         os.register_at_fork(after_in_child=partial(_leak_clients_after_fork, weakref.ref(self)))
         self._throttled_until = -math.inf  # monotonic time
-        self.fatal_error = ""  # the fatal error of the last discarded producer, until consume_errors() clears it
+        # The fatal error of the last discarded producer, until consume_errors() clears it.
+        self.fatal_error: KafkaError | None = None
 
     def producer(self, kind: ProducerKind = "metadata") -> Producer:
         """Return the producer of this kind. Raise InvalidUrlError if librdkafka rejects an option of the URL."""
@@ -222,7 +224,7 @@ class KafkaClients:
         had_errors = bool(self._errors)
         self._logged_codes = set(self._errors)  # so that _on_error() does not log a continuing error again
         self._errors.clear()
-        self.fatal_error = ""
+        self.fatal_error = None
         return had_errors
 
     @property
@@ -235,6 +237,11 @@ class KafkaClients:
         """Whether the client reported that all brokers are down since the last `consume_errors`."""
         return KafkaError._ALL_BROKERS_DOWN in self._errors
 
+    @property
+    def cause(self) -> Cause | None:
+        """``"access-denied"`` if a broker rejected the credentials since the last `consume_errors`. Does not poll."""
+        return "access-denied" if self._errors.keys() & _AUTHENTICATION else None
+
     def was_throttled(self, seconds: float) -> bool:
         """Return whether a quota throttled this client within the last ``seconds``."""
         return time.monotonic() - self._throttled_until < seconds
@@ -242,7 +249,7 @@ class KafkaClients:
     def discard(self, kind: ProducerKind) -> None:
         """Discard a producer, so that a new one is created on next use. Call only with nothing in flight."""
         discarded = self._producers.pop(kind, None)
-        self.fatal_error = getattr(discarded, "fatal_message", "") or self.fatal_error
+        self.fatal_error = getattr(discarded, "fatal_error", None) or self.fatal_error
         if kind == "gapless":
             self.primed.clear()
 

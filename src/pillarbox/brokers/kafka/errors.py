@@ -9,7 +9,7 @@ from typing import Final
 
 from confluent_kafka import KafkaError
 
-from pillarbox.brokers.publishing import Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.publishing import Cause, Outcome, Rejected, Unavailable, Unknown
 
 TOO_LARGE: Final = frozenset({KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE})
 
@@ -23,6 +23,18 @@ RECORD_BATCH_ERRORS: Final = TOO_LARGE | _INVALID | {KafkaError.INVALID_TIMESTAM
 
 MISSING: Final = frozenset({KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError._UNKNOWN_PARTITION})
 """The topic or partition does not exist. The message is retried, because the topic may be created a little later."""
+
+CAUSES_BY_CODE: Final[dict[int, Cause]] = {
+    **dict.fromkeys(MISSING, "destination-missing"),
+    KafkaError.TOPIC_AUTHORIZATION_FAILED: "access-denied",
+    KafkaError.CLUSTER_AUTHORIZATION_FAILED: "access-denied",
+    KafkaError.SASL_AUTHENTICATION_FAILED: "access-denied",
+    KafkaError._AUTHENTICATION: "access-denied",
+    KafkaError.NOT_ENOUGH_REPLICAS: "too-few-replicas",
+    KafkaError.NOT_ENOUGH_REPLICAS_AFTER_APPEND: "too-few-replicas",
+    KafkaError.LEADER_NOT_AVAILABLE: "too-few-replicas",
+    KafkaError.NOT_LEADER_FOR_PARTITION: "too-few-replicas",
+}
 
 _PERMANENT: Final = (
     TOO_LARGE | _INVALID | {KafkaError.TOPIC_EXCEPTION, KafkaError._KEY_SERIALIZATION, KafkaError._VALUE_SERIALIZATION}
@@ -39,7 +51,7 @@ _ADVICE: Final = {
 }
 """After one of these errors, the broker rejects every message for the topic until an operator follows the advice."""
 
-_CAUSE: Final = {
+_EXPLANATIONS: Final = {
     KafkaError.INVALID_RECORD: "a compacted topic rejects events without a key, or the broker validates records",
 }
 
@@ -110,18 +122,23 @@ def classify_error(code: int, text: str, *, problem: str | None = None, broker_r
         problem: What is wrong with the topic, or None if it is healthy.
         broker_reachable: True if the cluster answered the request for the topic's metadata.
     """
+    cause = CAUSES_BY_CODE.get(code)
     if code in _PERMANENT:
-        return Rejected(f"{text} ({_CAUSE[code]})" if code in _CAUSE else text, permanent=True)
+        return Rejected(f"{text} ({_EXPLANATIONS[code]})" if code in _EXPLANATIONS else text, permanent=True)
     if code in _ADVICE:
-        return Rejected(f"{text}: {_ADVICE[code]}", permanent=False, destination_wide=True)
+        return Rejected(f"{text}: {_ADVICE[code]}", permanent=False, destination_wide=True, cause=cause)
     if code in MISSING:
-        return Rejected(text, permanent=False, destination_wide=True)
+        return Rejected(text, permanent=False, destination_wide=True, cause=cause)
     if code in _NOT_WRITTEN:
-        return Unavailable(text, broker_reachable=code in _PARTITION_ERRORS, known_outage=True)
+        return Unavailable(text, broker_reachable=code in _PARTITION_ERRORS, known_outage=True, cause=cause)
     reason = _PURGED.get(code, text)
     if problem is not None:
         return Unknown(
-            f"{reason}: {problem}", destination_healthy=False, broker_reachable=broker_reachable, known_outage=True
+            f"{reason}: {problem}",
+            destination_healthy=False,
+            broker_reachable=broker_reachable,
+            known_outage=True,
+            cause=cause,
         )
     is_outage = code in _OUTAGE or code == KafkaError._PURGE_QUEUE
-    return Unknown(reason, destination_healthy=not is_outage, known_outage=is_outage)
+    return Unknown(reason, destination_healthy=not is_outage, known_outage=is_outage, cause=cause)

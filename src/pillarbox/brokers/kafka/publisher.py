@@ -18,7 +18,7 @@ from confluent_kafka import KafkaException
 from pillarbox.brokers.kafka.batch import Failure, HeaderEncoder, KafkaBatch
 from pillarbox.brokers.kafka.client import KafkaClients
 from pillarbox.brokers.kafka.epochs import EpochSender
-from pillarbox.brokers.kafka.errors import MISSING, classify_error, needs_metadata
+from pillarbox.brokers.kafka.errors import CAUSES_BY_CODE, MISSING, classify_error, needs_metadata
 from pillarbox.brokers.kafka.sending import Pipeline, WaitResult, await_reports
 from pillarbox.brokers.kafka.topics import ReplicationLogger, TopicCache, TopicState
 from pillarbox.brokers.kafka.url import KafkaUrl, gapless_config, parse_kafka_url
@@ -160,11 +160,12 @@ class KafkaPublisher:
         try:
             state = self._fetch_state_with_retry(name, timeout)
         except KafkaException as error:
-            return Unavailable(f"Kafka at {self._url.redacted} does not answer: {self._client.reason(error)}")
+            reason = f"Kafka at {self._url.redacted} does not answer: {self._client.reason(error)}"
+            return Unavailable(reason, cause=self._client.cause)
         if state.rejection is not None:
             return state.rejection
         if self._had_recent_errors and state.unwritable and state.problem:
-            return Unavailable(state.problem, broker_reachable=True, known_outage=True)
+            return Unavailable(state.problem, broker_reachable=True, known_outage=True, cause=state.cause)
         return None
 
     def _fetch_state_with_retry(self, name: str, timeout: float) -> TopicState:
@@ -230,14 +231,17 @@ class KafkaPublisher:
             batch.outcomes[index] = state.rejection or self._classify_ambiguous_failure(failure, state)
 
     def _classify_ambiguous_failure(self, failure: Failure, state: TopicState) -> Outcome:
+        fatal = self._client.fatal_error
+        cause = (CAUSES_BY_CODE.get(fatal.code()) if fatal else None) or state.cause
         if failure.is_from_failed_producer:
-            return Unavailable(f"the producer had a fatal error: {self._client.fatal_error or failure.text}")
+            return Unavailable(f"the producer had a fatal error: {fatal.str() if fatal else failure.text}", cause=cause)
         problem, broker_reachable = state.problem, state.broker_reachable
         if problem is None and self._client.was_throttled(self._timeout):
             problem = "a quota of the cluster is throttling this client"
         outcome = classify_error(failure.code, failure.text, problem=problem, broker_reachable=broker_reachable)
-        if isinstance(outcome, Unknown) and self._client.fatal_error:
-            return outcome._replace(reason=f"{outcome.reason}: {self._client.fatal_error}")
+        if isinstance(outcome, Unknown):
+            reason = f"{outcome.reason}: {fatal.str()}" if fatal else outcome.reason
+            return outcome._replace(reason=reason, cause=cause or outcome.cause)
         return outcome
 
     def _fetch_state_or_unreachable(self, name: str, seconds: float) -> TopicState:
@@ -249,9 +253,8 @@ class KafkaPublisher:
             return self._unreachable_state(error)
 
     def _unreachable_state(self, error: KafkaException) -> TopicState:
-        return TopicState(
-            None, f"the cluster does not answer: {self._client.reason(error)}", True, broker_reachable=False
-        )
+        problem = f"the cluster does not answer: {self._client.reason(error)}"
+        return TopicState(None, problem, True, broker_reachable=False, cause=self._client.cause)
 
 
 def _header_encoder(cloudevents_source: str | None) -> HeaderEncoder:

@@ -147,7 +147,7 @@ def flush_reports(producer: Producer, batch: KafkaBatch, seconds: float) -> int:
     except KafkaException as error:  # a fatal error; each message still gets its own delivery report
         batch.producer_failed = True
         if isinstance(producer, TrackedProducer):
-            producer.fatal_message = error.args[0].str()
+            producer.fatal_error = error.args[0]
         return len(producer)
 
 

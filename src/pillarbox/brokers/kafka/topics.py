@@ -13,8 +13,9 @@ from confluent_kafka import KafkaError, KafkaException, TopicCollection, Uuid
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType, TopicMetadata  # type: ignore[attr-defined]
 
 from pillarbox.brokers.kafka.client import NO_SUCH_TOPIC, KafkaClients
+from pillarbox.brokers.kafka.errors import CAUSES_BY_CODE
 from pillarbox.brokers.kafka.url import parse_kafka_url
-from pillarbox.brokers.publishing import Rejected
+from pillarbox.brokers.publishing import Cause, Rejected
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.logs import get_logger
 
@@ -188,6 +189,7 @@ class TopicState(NamedTuple):
     problem: str | None  # describes the partitions that cannot accept messages; None if there are none
     unwritable: bool  # no partition can accept messages
     broker_reachable: bool = True  # False if the metadata request itself failed
+    cause: Cause | None = None  # the kind of `problem`
 
 
 class TopicCache:
@@ -216,7 +218,12 @@ class TopicCache:
         if code in _REJECTIONS:
             self.forget(name)
             text, permanent = _REJECTIONS[code]
-            rejection = Rejected(text.format(name=name), permanent=permanent, destination_wide=not permanent)
+            rejection = Rejected(
+                text.format(name=name),
+                permanent=permanent,
+                destination_wide=not permanent,
+                cause=CAUSES_BY_CODE.get(code),
+            )
             return TopicState(rejection, None, True)
         if metadata.partitions:
             self._found_at[name] = time.monotonic()
@@ -266,7 +273,7 @@ class TopicCache:
             f"{leaderless} of {len(partitions)} partitions of {name!r} have no leader,"
             f" and {under_replicated} have too few replicas in sync"
         )
-        return TopicState(None, text, leaderless + under_replicated == len(partitions))
+        return TopicState(None, text, leaderless + under_replicated == len(partitions), cause="too-few-replicas")
 
     def _get_or_fetch_min_in_sync(self, name: str) -> int:
         if name not in self._min_in_sync:

@@ -44,12 +44,15 @@ def classify_ack(response: Mapping[str, Any], subject: str) -> Outcome:
 
 def no_stream(subject: str) -> Rejected:
     """Return the outcome for a subject without a stream. An operator may create one, so the message is retried."""
-    return Rejected(f"no stream has the subject {subject!r}", permanent=False, route_wide=True)
+    return Rejected(
+        f"no stream has the subject {subject!r}", permanent=False, route_wide=True, cause="destination-missing"
+    )
 
 
 def no_leader(subject: str) -> Unavailable:
     """Return the outcome for a stream that exists but does not respond, because its leader or replicas are down."""
-    return Unavailable(f"the stream of {subject!r} has no leader now", broker_reachable=True, known_outage=True)
+    reason = f"the stream of {subject!r} has no leader now"
+    return Unavailable(reason, broker_reachable=True, known_outage=True, cause="too-few-replicas")
 
 
 def too_large(size: int, max_payload: int) -> Rejected:
@@ -61,7 +64,7 @@ def too_large(size: int, max_payload: int) -> Rejected:
 def forbidden(text: str) -> Rejected:
     """Return the outcome for a subject that the user may not publish to."""
     reason = f"not authorized: {text}: allow the relay's user to publish to this subject"
-    return Rejected(reason, permanent=False, route_wide=True)
+    return Rejected(reason, permanent=False, route_wide=True, cause="access-denied")
 
 
 def _classify_error(error: Mapping[str, Any], subject: str) -> Outcome:

@@ -33,6 +33,7 @@ from pillarbox.brokers.publishing import (
     Rejected,
     Unavailable,
     Unknown,
+    to_unavailable,
 )
 from pillarbox.brokers.url import format_addresses
 from pillarbox.errors import PillarboxError
@@ -146,7 +147,7 @@ class PublisherSession:
         try:
             connection = await self._ensure_connected()
         except PillarboxError as error:
-            self._fail_all(Unavailable(error.message))  # otherwise every message would try to connect and time out
+            self._fail_all(to_unavailable(error))  # otherwise every message would try to connect and time out
             return
         if queued.batch.outcomes[queued.position] is not None:
             return  # the batch expired while connecting
@@ -242,7 +243,7 @@ class PublisherSession:
         try:
             response = await connection.api_request("STREAM.NAMES", {"subject": subject}, min(2.0, self._timeout / 4))
         except PillarboxError as error:
-            return Unavailable(error.message, broker_reachable=not connection.ended.is_set())
+            return to_unavailable(error)._replace(broker_reachable=not connection.ended.is_set())
         return no_leader(subject) if response.get("streams") else no_stream(subject)
 
     # Timeouts

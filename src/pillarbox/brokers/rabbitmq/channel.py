@@ -21,6 +21,7 @@ from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailab
 from pillarbox.brokers.rabbitmq.encoding import encode_properties, publish_frames, routing_key_of
 from pillarbox.brokers.rabbitmq.errors import (
     ACCESS_REFUSED,
+    CAUSES_BY_REPLY_CODE,
     NACKED,
     NOT_FOUND,
     classify_channel_close,
@@ -270,7 +271,8 @@ class ExchangeChannel:
             if outcome.destination_wide:
                 self._fail_waiting(outcome)
         else:  # no message caused the close, so the broker might close every new channel too; do not retry
-            self._fail_waiting(Unavailable(f"the channel was closed: {reason}"))
+            cause = CAUSES_BY_REPLY_CODE.get(reason.reply_code)
+            self._fail_waiting(Unavailable(f"the channel was closed: {reason}", cause=cause))
         self.send_pending()
 
     def _handle_missing_exchange(self, in_flight: list[int], *, exchange_existed: bool) -> None:
@@ -461,5 +463,8 @@ class Topology:
 def _rejection_for_failed_declare(target: tuple[str, str], reason: ChannelClosedByBroker) -> Rejected:
     what = f"exchange {target[0]!r}" if target[0] else f"queue {target[1]!r}"
     return Rejected(
-        f"{what} cannot be declared: {reason.reply_text} ({reason.reply_code})", permanent=False, destination_wide=True
+        f"{what} cannot be declared: {reason.reply_text} ({reason.reply_code})",
+        permanent=False,
+        destination_wide=True,
+        cause=CAUSES_BY_REPLY_CODE.get(reason.reply_code),
     )

@@ -17,13 +17,14 @@ from pika.exceptions import (
     StreamLostError,
 )
 
-from pillarbox.brokers.publishing import Rejected
+from pillarbox.brokers.publishing import Cause, Rejected
 from pillarbox.brokers.url import UNTRUSTED_FIX
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, PillarboxError
 from pillarbox.events.message import Message
 
 NOT_FOUND: Final = 404
 ACCESS_REFUSED: Final = 403
+CAUSES_BY_REPLY_CODE: Final[dict[int, Cause]] = {ACCESS_REFUSED: "access-denied", NOT_FOUND: "destination-missing"}
 _PERMANENT: Final = frozenset({311, 406, 501, 502, 503})
 """The reply codes after which a retry cannot succeed.
 
@@ -43,12 +44,13 @@ def unroutable(message: Message, routing_key: str, reply_text: str) -> Rejected:
         f"unroutable ({reply_text}): {exchange} has no queue for routing key {routing_key!r}; bind a queue to it",
         permanent=False,
         route_wide=True,
+        cause="destination-missing",
     )
 
 
 def no_such_exchange(exchange: str) -> Rejected:
     """Return the outcome for a missing exchange. The message is retried, because the exchange may be declared later."""
-    return Rejected(f"no exchange {exchange!r}", permanent=False, destination_wide=True)
+    return Rejected(f"no exchange {exchange!r}", permanent=False, destination_wide=True, cause="destination-missing")
 
 
 def unencodable(error: Exception) -> Rejected:
@@ -61,7 +63,9 @@ def classify_channel_close(error: ChannelClosedByBroker, message: Message) -> Re
     if error.reply_code == ACCESS_REFUSED:
         route_wide = "access to topic" in error.reply_text  # topic permissions apply to routing keys
         text = f"{error.reply_text} ({error.reply_code}): grant the relay's user write permission"
-        return Rejected(text, permanent=False, destination_wide=not route_wide, route_wide=route_wide)
+        return Rejected(
+            text, permanent=False, destination_wide=not route_wide, route_wide=route_wide, cause="access-denied"
+        )
     text = f"{error.reply_text} ({error.reply_code}; the payload has {len(message.payload):,} bytes)"
     return Rejected(text, permanent=error.reply_code in _PERMANENT)
 

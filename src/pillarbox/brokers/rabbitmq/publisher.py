@@ -13,7 +13,7 @@ from pika.exceptions import AMQPError
 
 from pillarbox.brokers.loop_thread import ThreadedPublisher
 from pillarbox.brokers.ordering import OUT_OF_TIME, STOP_SENDING_FRACTION, ChainedBatch
-from pillarbox.brokers.publishing import BrokerIdentity, Outcome, PublisherCapabilities, Unavailable, Unknown
+from pillarbox.brokers.publishing import BrokerIdentity, Outcome, PublisherCapabilities, Unavailable, Unknown, cause_of
 from pillarbox.brokers.rabbitmq.channel import ExchangeChannel, Topology
 from pillarbox.brokers.rabbitmq.encoding import routing_key_of
 from pillarbox.brokers.rabbitmq.errors import describe_error, translate_connect_error
@@ -101,7 +101,8 @@ class PublisherSession:
         if not batch.pending:
             return
         if error is not None:
-            batch.fail_remaining(Unavailable(f"RabbitMQ at {self._url.redacted}: {describe_error(error)}"))
+            cause = cause_of(translate_connect_error(error, self._url.redacted))
+            batch.fail_remaining(Unavailable(f"RabbitMQ at {self._url.redacted}: {describe_error(error)}", cause=cause))
             return
         while len(self._channels) > max(MAX_CHANNELS, len(batch.messages)):
             self._channels.pop(next(iter(self._channels))).close()

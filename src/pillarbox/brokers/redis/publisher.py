@@ -26,6 +26,7 @@ from pillarbox.brokers.publishing import (
     Rejected,
     Unavailable,
     Unknown,
+    cause_of,
     check_not_forked,
 )
 from pillarbox.brokers.redis import durability
@@ -69,7 +70,7 @@ class RedisPublisher:
         try:
             return self._publish(MessageBatch(messages, unordered), self._prepare(deadline), deadline)
         except BrokerUnavailableError as error:  # Nothing was written.
-            return [Unavailable(str(error))] * len(messages)
+            return [Unavailable(str(error), cause=cause_of(error))] * len(messages)
         finally:
             self._lock.release()
             if self._closing:
@@ -132,7 +133,7 @@ class RedisPublisher:
             replies = client.send([*commands, *durability.wait_commands(client.url, settings, deadline)], deadline)
             durability.require_durable(client, replies[len(commands) :])
         except BrokerUnavailableError as error:
-            stored = Unknown(str(error), destination_healthy=False)
+            stored = Unknown(str(error), destination_healthy=False, cause=cause_of(error))
         return {stream: self._find_failure(stream, replies[span]) or stored for stream, span in spans.items()}
 
     def _find_failure(self, stream: str, replies: Sequence[Any]) -> Rejected | Unavailable | None:
@@ -140,11 +141,12 @@ class RedisPublisher:
         error = replies and (find_error(replies) or find_error(replies[-1]))
         if not isinstance(error, redis.RedisError):
             return None
-        reason = str(self._client.translate_error(error))
+        translated = self._client.translate_error(error)
         # Errors that the reply to EXEC lists for single commands concern the key, for example its type.
         if is_access_denied(error) or find_error(replies) is None:
-            return Rejected(f"Cannot write to the stream {stream!r}: {reason}", permanent=False, destination_wide=True)
-        return Unavailable(reason)
+            reason = f"Cannot write to the stream {stream!r}: {translated}"
+            return Rejected(reason, permanent=False, destination_wide=True, cause=cause_of(translated))
+        return Unavailable(str(translated))
 
 
 def _encode(message: Message, max_bytes: int) -> list[bytes] | Rejected:

@@ -181,16 +181,20 @@ class SnsPublisher(SqsPublisher):
 
 def to_outcome(error: RequestError) -> Rejected | Unavailable | Unknown:
     """Return the outcome for the messages of a failed request. Only an invalid message counts as an attempt."""
-    # `pillarbox status` recognizes a problem with credentials or permissions by the code of the public error.
+    # The public error adds advice on credentials and permissions.
     reason = mask_text(str(error.to_public() if error.cause in ("credentials", "denied") else error))
     match error.cause:
         case "invalid":
             return Rejected(reason, permanent=True)
-        case "missing" | "denied":
-            return Rejected(reason, permanent=False, destination_wide=True)
+        case "missing":
+            return Rejected(reason, permanent=False, destination_wide=True, cause="destination-missing")
+        case "denied":
+            return Rejected(reason, permanent=False, destination_wide=True, cause="access-denied")
         case "throttled":
             return Unavailable(reason, broker_reachable=True)
-        case "unreachable" | "credentials":
+        case "credentials":
+            return Unavailable(reason, cause="access-denied")
+        case "unreachable":
             return Unavailable(reason)
         case _:
             return Unknown(reason, destination_healthy=False)
@@ -267,6 +271,6 @@ class _BatchSender:
                 continue
             self._batch.fail([entry.position], outcome)
             if isinstance(outcome, Unavailable | Unknown) and not outcome.broker_reachable:
-                self._outage = Unavailable(outcome.reason)
+                self._outage = Unavailable(outcome.reason, cause=outcome.cause)
             elif isinstance(outcome, Unavailable) or (isinstance(outcome, Rejected) and outcome.destination_wide):
                 self._batch.fail([waiting.position for waiting in self._ready.pop(destination, ())], outcome)

@@ -18,7 +18,7 @@ import typer
 from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, confirm
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, Inboxes, Reason, Yes, option
-from pillarbox.cli.outboxes import combine, without_errors
+from pillarbox.cli.outboxes import combine
 from pillarbox.cli.output import Styled, print_json, print_lines
 from pillarbox.concurrency import map_concurrently
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, PillarboxError
@@ -76,9 +76,8 @@ def _read_outboxes(outboxes: Mapping[str, Config], inboxes: Sequence[str]) -> Re
             return monitor.status()
 
     outcomes = map_concurrently(read, outboxes)  # A monitor has short timeouts, so `map_outboxes` is not needed.
-    statuses = without_errors(outcomes)
     rows = sort_worst_first(
-        OutboxHealth(name, statuses.get(name), "" if name in statuses else str(outcome))
+        OutboxHealth(name, None, outcome) if isinstance(outcome, PillarboxError) else OutboxHealth(name, outcome)
         for name, outcome in outcomes.items()
     )
     results = {row.name: outcomes[row.name] for row in rows}
@@ -321,7 +320,7 @@ def _render_outboxes(outboxes: Sequence[OutboxHealth]) -> Iterator[str]:
             sections.setdefault((finding.cause, finding.subject, finding.title), []).append(outbox.name)
     for outbox in outboxes:
         if outbox.status is None:
-            yield from ("", f"== {outbox.name} ==", _colorize(outbox.error, "red"))
+            yield from ("", f"== {outbox.name} ==", _colorize(str(outbox.error), "red"))
             continue
         for finding in outbox.findings:
             if names := sections.pop((finding.cause, finding.subject, finding.title), None):

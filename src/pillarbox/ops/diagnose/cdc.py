@@ -7,7 +7,6 @@ or "". An incident is a problem that was recorded in the database. For the kinds
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Final
@@ -17,9 +16,6 @@ from pillarbox.ops.facts import Facts, Finding
 
 WAL_WARNING_BYTES: Final = 1 << 30
 """Warn when a replication slot retains this much WAL. Ten times as much is critical."""
-
-CDC_ERROR: Final = re.compile(r"PB-10[123]")
-"""The errors that these findings explain: log misconfigured (101), log position lost (102) and wrong source (103)."""
 
 
 def check_position_lost(facts: Facts) -> Iterator[Finding]:
@@ -42,7 +38,7 @@ def check_position_lost(facts: Facts) -> Iterator[Finding]:
 
 def check_log_unreadable(facts: Facts) -> Iterator[Finding]:
     """Report a log that cannot be read because of settings, privileges, a wrong `--source` or a lagging standby."""
-    relays = [relay for relay in facts.active_relays() if re.search("PB-10[13]", relay.reason)]
+    relays = [relay for relay in facts.active_relays() if relay.cause == "log-unreadable"]
     if relays:
         yield Finding(
             "log-unreadable",

@@ -3,36 +3,27 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Iterator
 from datetime import datetime, timedelta
-from typing import Final
 
-from pillarbox.errors import StatementRejectedError
+from pillarbox.errors import AccessDeniedError, StatementRejectedError
 from pillarbox.i18n import gettext
 from pillarbox.ops.consumer_health import GRACE_SECONDS
 from pillarbox.ops.diagnose.consumers import CRITICAL_SECONDS
 from pillarbox.ops.facts import Facts, Finding
 
-ACCESS_DENIED: Final = re.compile(
-    r"PB-008|(refused|rejected) (the user|user|access)|access[_ ]refused|(authori[sz]|authentic)ation[_ ]failed"
-    r"|not authori[sz]ed",
-    re.I,
-)
-"""Matches the errors of databases, brokers and publishers for invalid credentials or missing privileges."""
 
-
-def diagnose_database_error(error: str) -> Finding:
+def diagnose_database_error(error: Exception | str) -> Finding:
     """Return the finding for a database that could not be read at all."""
-    if ACCESS_DENIED.search(error):
+    if isinstance(error, AccessDeniedError):
         cause, title = "access-denied", gettext("The database denied access")
         advice = gettext("Correct the password or the privileges. Relays that use the same user are also affected.")
     else:
         cause, title = "database-unavailable", gettext("The outbox cannot be read")
         advice = gettext("Restore the database service, or correct the URL. The relays will resume automatically.")
-        if StatementRejectedError.code in error:
+        if isinstance(error, StatementRejectedError):
             advice = gettext("The database rejected a statement. Fix the problem named in its error message.")
-    return Finding(cause, "critical", title, advice, ["pillarbox config show"], [error])
+    return Finding(cause, "critical", title, advice, ["pillarbox config show"], [str(error)])
 
 
 def check_read_errors(facts: Facts) -> Iterator[Finding]:
@@ -41,7 +32,7 @@ def check_read_errors(facts: Facts) -> Iterator[Finding]:
         return
     errors = [*dict.fromkeys(facts.read_errors.values())]
     advice, command = gettext("There may be problems that are not shown here."), "pillarbox doctor"
-    if any("PB-006" in error or "PB-007" in error for error in errors):  # missing tables, or another schema version
+    if facts.needs_migration:
         advice = gettext("There may be problems that are not shown here. The tables are older than this release.")
         command = "pillarbox init"
     title = gettext("Could not read: {parts}", parts=", ".join(facts.read_errors))
@@ -111,11 +102,6 @@ def check_rewind(facts: Facts) -> Iterator[Finding]:
     losses = [incident for incident in incidents if incident.first_id <= incident.last_id]
     first_id = min((loss.first_id for loss in losses), default=1)
     last_id = max((loss.last_id for loss in losses), default=0)
-    # An incident's `subject` is the time of the newest event that survived. It is empty if no event survived.
-    affected_since = min(
-        datetime.fromisoformat(incident.subject) if incident.subject else incident.reported_at - timedelta(days=1)
-        for incident in incidents
-    )
     if losses:
         title = gettext("The database was rewound: rows {first:,} to {last:,} are lost", first=first_id, last=last_id)
         advice = gettext(
@@ -134,10 +120,20 @@ def check_rewind(facts: Facts) -> Iterator[Finding]:
         title,
         advice,
         commands=[
-            f"pillarbox reconcile --since {math.ceil(facts.age(affected_since) / 60) + 5}m",
+            f"pillarbox reconcile --since {count_rewound_minutes(facts)}m",
             "pillarbox ack database-rewound --resolved --reason TEXT",
         ],
         evidence=[f"relay {incident.reported_by} {incident.body}" for incident in incidents[:3]],
         since=min(incident.reported_at for incident in incidents),
         events=last_id - first_id + 1 or None,
     )
+
+
+def count_rewound_minutes(facts: Facts) -> int:
+    """Return how many minutes into the past the open rewinds may have affected events, with a margin."""
+    # An incident's `subject` is the time of the newest event that survived. It is empty if no event survived.
+    affected_since = min(
+        datetime.fromisoformat(incident.subject) if incident.subject else incident.reported_at - timedelta(days=1)
+        for incident in facts.open_incidents("database-rewound")
+    )
+    return math.ceil(facts.age(affected_since) / 60) + 5

@@ -7,34 +7,30 @@ neither queued nor published.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterator
 from difflib import SequenceMatcher
 from shlex import join
 from typing import Final
 
-from pillarbox.errors import SchemaRegistryUnavailableError
 from pillarbox.events.webhooks import is_webhook
 from pillarbox.i18n import gettext, ngettext
-from pillarbox.ops.diagnose.database import ACCESS_DENIED
 from pillarbox.ops.facts import LATE_SECONDS, Facts, Finding
 
 MAX_FINDINGS_PER_CAUSE: Final = 5
-
-_MISSING_DESTINATION: Final = re.compile(
-    r"unknown[_ ](topic|partition)|no (such )?(topic|exchange|queue|stream)|not exist|unroutable|not_found", re.I
-)
-_TOO_FEW_REPLICAS: Final = re.compile(r"replicas|in.sync|leader", re.I)
 
 
 def check_destinations(facts: Facts) -> Iterator[Finding]:
     """Report destinations that do not accept events although the broker is reachable."""
     backlogs = {backlog.name: backlog for backlog in facts.backlog.destinations} if facts.backlog else {}
-    outages = {group.destination: (group.error, group.since) for group in facts.failures if group.state == "OUTAGE"}
-    outages |= {hold.destination: (hold.reason, hold.since) for hold in facts.holds if hold.mode == "outage"}
+    groups = (group for group in facts.failures if group.state == "OUTAGE")
+    outages = {group.destination: (group.cause, group.error, group.since) for group in groups}
+    outages |= {
+        hold.destination: (hold.cause, hold.reason, hold.since) for hold in facts.holds if hold.mode == "outage"
+    }
     known = {*facts.known_destinations, *(consumer.source for consumer in facts.consumers)}
-    for name, (error, since) in [*outages.items()][:MAX_FINDINGS_PER_CAUSE]:
-        cause, title, fix = _classify_outage(name, error)
+    for name, (stored_cause, error, since) in [*outages.items()][:MAX_FINDINGS_PER_CAUSE]:
+        cause = stored_cause or "destination-rejects"
+        title, fix = _describe_outage(name, cause)
         backlog = backlogs.get(name)
         advice = gettext(
             "{fix} The events are then published within 15 s. Waiting does not count as an attempt.", fix=fix
@@ -84,27 +80,26 @@ def find_intended(name: str, known: Collection[str]) -> str | None:
     return closest if differences <= (2 if len(name) > 8 else 1) else None
 
 
-def _classify_outage(name: str, error: str) -> tuple[str, str, str]:
-    """Return the cause, title and fix for the error of the destination `name`."""
-    error = error.replace(f"'{name}'", "")  # a topic named "leaders" must not match a pattern
-    if f"[{SchemaRegistryUnavailableError.code}]" in error:
-        title = gettext("Events for {name!r} wait for the schema registry", name=name)
-        return "schema-registry", title, gettext("Fix the problem that the relay reports.")
-    if is_webhook(name):
-        title = gettext("Destination {name!r} rejects its events", name=name)
-        return "destination-rejects", title, gettext("Fix the endpoint, or its URL or secret in the relay's settings.")
-    if ACCESS_DENIED.search(error):
-        title = gettext("The relay is not allowed to publish to {name!r}", name=name)
-        return "access-denied", title, gettext("Grant the permission to the relay's user.")
-    if _MISSING_DESTINATION.search(error):
-        title = gettext("Destination {name!r} does not exist on the broker", name=name)
-        fix = gettext("Create the topic, stream or queue. On RabbitMQ, create the exchange and bind a queue to it.")
-        return "destination-missing", title, fix
-    if _TOO_FEW_REPLICAS.search(error):
-        title = gettext("Destination {name!r} has too few replicas", name=name)
-        return "too-few-replicas", title, gettext("Restart the brokers that are down.")
+def _describe_outage(name: str, cause: str) -> tuple[str, str]:
+    """Return the title and the fix for an outage of the destination `name`."""
+    match cause:
+        case "schema-registry":
+            title = gettext("Events for {name!r} wait for the schema registry", name=name)
+            return title, gettext("Fix the problem that the relay reports.")
+        case "access-denied":
+            title = gettext("The relay is not allowed to publish to {name!r}", name=name)
+            return title, gettext("Grant the permission to the relay's user.")
+        case "destination-missing":
+            title = gettext("Destination {name!r} does not exist on the broker", name=name)
+            fix = gettext("Create the topic, stream or queue. On RabbitMQ, create the exchange and bind a queue to it.")
+            return title, fix
+        case "too-few-replicas":
+            title = gettext("Destination {name!r} has too few replicas", name=name)
+            return title, gettext("Restart the brokers that are down.")
     title = gettext("Destination {name!r} rejects its events", name=name)
-    return "destination-rejects", title, gettext("Fix the problem that the broker reports.")
+    if is_webhook(name):
+        return title, gettext("Fix the endpoint, or its URL or secret in the relay's settings.")
+    return title, gettext("Fix the problem that the broker reports.")
 
 
 def check_dead_letters(facts: Facts) -> Iterator[Finding]:

@@ -100,7 +100,7 @@ def _check_dead_letters(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
             parked.count("DEAD"),
             name=parked.consumer,
         )
-        if "PB-044" in parked.errors.get("DEAD", ""):  # the error code for an effect in doubt
+        if parked.causes.get("DEAD") == "effect-in-doubt":
             advice = gettext("Resolve the external effect if it is still in doubt, then replay the events.")
         else:
             advice = gettext("Inspect the dead letters, fix the handler, then replay them.")
@@ -122,7 +122,7 @@ def _build_finding(
         cause,
         severity,
         title,
-        _choose_advice(parked, advice) if "Unknown" in parked.errors.get(state, "").partition(":")[0] else advice,
+        _choose_advice(parked, advice) if parked.causes.get(state) == "no-handler" else advice,
         _list_commands(state, parked, facts),
         [*filter(None, [parked.errors.get(state)])],
         since=facts.now - timedelta(seconds=max(group.age for group in affected)),

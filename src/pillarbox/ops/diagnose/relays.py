@@ -10,8 +10,6 @@ from itertools import groupby
 from typing import Final
 
 from pillarbox.i18n import gettext
-from pillarbox.ops.diagnose.cdc import CDC_ERROR
-from pillarbox.ops.diagnose.database import ACCESS_DENIED
 from pillarbox.ops.facts import LATE_SECONDS, Facts, Finding, RelayFacts
 from pillarbox.wording import age, counted
 
@@ -55,11 +53,11 @@ def check_reported_errors(facts: Facts) -> Iterator[Finding]:
     relays_by_cause: dict[str, list[RelayFacts]] = defaultdict(list)
     # `facts.relays[0]` is the most recently active relay. The state "refused" means that the database denied access.
     for relay in facts.active_relays() or [relay for relay in facts.relays[:1] if relay.state == "refused"]:
-        if CDC_ERROR.search(relay.reason):  # The checks in `cdc.py` report these errors.
+        if relay.cause in ("log-unreadable", "log-lost"):  # The checks in `cdc.py` report these errors.
             continue
         if relay.state == "wrong-broker":
             relays_by_cause["wrong-broker"].append(relay)
-        elif ACCESS_DENIED.search(relay.reason):
+        elif relay.cause == "access-denied":
             relays_by_cause["access-denied"].append(relay)
         elif relay.state == "broker-outage":
             relays_by_cause["broker-unavailable"].append(relay)

@@ -42,6 +42,7 @@ _SELECT_ROWS: Final = select(
     *_parked["event_id", "event_type", "source", "attempts", "error", "failed_at", "state", "key_hash"],
     _REPLAY_COUNT.label("replays"),
     _PARKED_AT.label("position"),
+    _parked.cause,
 )
 _REASON_PREFIXES: Final = {"retry": "retried: ", "release": "released: ", "discard": "discarded: ", "erase": "erased: "}
 
@@ -59,6 +60,7 @@ class ParkedRow(NamedTuple):
     key_hash: int
     replays: int
     position: Any
+    cause: str | None
 
 
 class ParkedMessage(NamedTuple):

@@ -21,16 +21,13 @@ from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, out
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import UNORDERED, hash_of
 from pillarbox.ops.sql.events import in_list
+from pillarbox.relay.store import FailureCause
 
 PAGE_SIZE: Final = 500
 _MAX_ROWS_SCANNED: Final = 8_000  # per statement, when a filter matches few dead letters
 _ROW_PREFIX: Final = "row:"
-_UNCONFIRMED_ERROR_PREFIXES: Final = ("unknown", "crash-loop", "orphan", "lost")
-"""If an error starts with one of these prefixes, the broker may have received the event.
-
-The prefixes mean that the broker did not answer ("unknown"), that relays crashed while publishing ("crash-loop"), that
-the event's rows were deleted ("orphan"), or that the broker confirmed the event but no longer has it ("lost").
-"""
+_POSSIBLY_DELIVERED: Final[tuple[FailureCause, ...]] = ("unconfirmed", "crash-loop", "event-missing", "orphan", "lost")
+"""After a failure with one of these causes, the broker may have received the event."""
 
 _parked: Final = outbox_parked.c
 _event: Final = outbox_event.c
@@ -45,7 +42,7 @@ _SELECT_ROWS: Final = select(
     *_parked["partition_no", "key_hash", "id", "destination_no", "attempts", "error", "error_at"],
     _REPLAY_COUNT,
     *_event["event_id", "event_type", "destination", "routing_key", "more_destinations"],
-    *_parked["state", "destination_hash"],
+    *_parked["state", "destination_hash", "cause"],
 ).select_from(outbox_parked.outerjoin(outbox_event, _event.id == _parked.id))
 
 
@@ -84,6 +81,7 @@ class DeadLetterRow(NamedTuple):
     more_destinations: str | None
     state: str
     destination_hash: int
+    cause: str | None
 
     @property
     def name(self) -> str:
@@ -131,17 +129,14 @@ def read_dead_by_row_ids(connection: Connection, row_ids: Iterable[int]) -> list
 
 
 def count_possibly_delivered(connection: Connection, rows: Sequence[DeadLetterRow]) -> int:
-    """Count the dead letters that the broker may have received, judging by their current and earlier errors."""
+    """Count the dead letters that the broker may have received, judging by their current and earlier failures."""
     row_ids, replay, attempt = sorted({row.id for row in rows}), outbox_replay.c, outbox_attempt.c
     replays = select(replay.id, replay.destination_no).where(
-        replay.id.in_(row_ids), or_(*map(replay.error.startswith, _UNCONFIRMED_ERROR_PREFIXES))
+        replay.id.in_(row_ids), replay.cause.in_(_POSSIBLY_DELIVERED)
     )
     attempts = select(attempt.id, attempt.destination_no).where(attempt.id.in_(row_ids), attempt.outcome == "unknown")
     unconfirmed_earlier = {tuple(key) for query in (replays, attempts.distinct()) for key in connection.execute(query)}
-    return sum(
-        row.error.startswith(_UNCONFIRMED_ERROR_PREFIXES) or (row.id, row.destination_no) in unconfirmed_earlier
-        for row in rows
-    )
+    return sum(row.cause in _POSSIBLY_DELIVERED or (row.id, row.destination_no) in unconfirmed_earlier for row in rows)
 
 
 def _read_by_names(connection: Connection, names: Sequence[str], condition: ColumnElement[bool]) -> list[DeadLetterRow]:

@@ -11,7 +11,7 @@ import itertools
 import re
 from collections import Counter, defaultdict
 from datetime import datetime, timedelta
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_args
 
 from sqlalchemy import Connection, DateTime, func, select, text
 
@@ -32,7 +32,7 @@ from pillarbox.db.ranges import count_events_in_ranges, estimate_log_backlog
 from pillarbox.db.schema import outbox_event, outbox_meta, outbox_partition, outbox_relay
 from pillarbox.events.destination import Destination
 from pillarbox.ops.facts import Backlog, FailureGroup, HoldFacts, PartitionFacts, RelayFacts
-from pillarbox.relay.store import DESTINATION_REJECTS, DESTINATION_UNAVAILABLE
+from pillarbox.relay.store import OutageCause
 
 SAMPLE_SIZE: Final = 1_000
 """The number of rows of each kind that a query examines, which bounds its cost on a large outbox."""
@@ -143,6 +143,7 @@ def read_relays(connection: Connection) -> list[RelayFacts]:
             reason=row.reason or "",
             partitions=sorted(renewals[row.relay_id]),
             last_active_at=max(renewals[row.relay_id].values(), default=None),
+            cause=row.cause,
         )
         for row in rows
     ]
@@ -205,17 +206,17 @@ def _read_overdue(connection: Connection) -> dict[int, datetime]:
 
 
 def read_hold_groups(connection: Connection) -> list[HoldFacts]:
-    """Return a sample of the holds, grouped by mode (such as "backoff" or "dead") and destination, oldest first."""
+    """Return a sample of the holds, grouped by mode (such as "dead"), destination and cause, oldest first."""
     # Holds on whole destinations have the lowest key hash (-1), so they are always in the sample.
     sample = combine_selects(
-        "SELECT mode, destination, since, head_id, SUBSTR(reason, 1, 500) AS reason FROM outbox_hold"
+        "SELECT mode, destination, cause, since, head_id, SUBSTR(reason, 1, 500) AS reason FROM outbox_hold"
         f" WHERE partition_no = {partition_no} ORDER BY key_hash LIMIT {SAMPLE_SIZE // 2}"
         for partition_no in range(connection.scalar(select(outbox_meta.c.partitions)) or 1)
     )
     query = text(
-        "SELECT g.mode, g.destination, g.holds, g.since, g.reason, e.event_key"
-        " FROM (SELECT mode, destination, COUNT(*) AS holds, MIN(since) AS since, MIN(reason) AS reason,"
-        f" MIN(head_id) AS id FROM ({sample}) h GROUP BY mode, destination) g"
+        "SELECT g.mode, g.destination, g.holds, g.since, g.reason, e.event_key, g.cause"
+        " FROM (SELECT mode, destination, cause, COUNT(*) AS holds, MIN(since) AS since, MIN(reason) AS reason,"
+        f" MIN(head_id) AS id FROM ({sample}) h GROUP BY mode, destination, cause) g"
         " LEFT JOIN outbox_event e ON e.id = g.id ORDER BY g.since LIMIT 200"
     )
     rows = connection.execute(query.columns(since=DateTime))
@@ -225,7 +226,7 @@ def read_hold_groups(connection: Connection) -> list[HoldFacts]:
 def read_failure_groups(connection: Connection) -> list[FailureGroup]:
     """Group the newest dead letters and retries by error message, ignoring the numbers in it. Largest group first."""
     sample = combine_selects(
-        "SELECT state, id, destination_no, key_hash, attempts, SUBSTR(error, 1, 500) AS error, error_at"
+        "SELECT state, id, destination_no, key_hash, attempts, cause, SUBSTR(error, 1, 500) AS error, error_at"
         f" FROM {index_range.from_clause} ORDER BY id DESC LIMIT {SAMPLE_SIZE}"
         for index_range in index_ranges(connection)
         if index_range.state in ("DEAD", "RETRY")
@@ -237,7 +238,7 @@ def read_failure_groups(connection: Connection) -> list[FailureGroup]:
     rows_by_group: dict[tuple[str, ...], list[Any]] = defaultdict(list)
     for row in connection.execute(query.columns(error_at=DateTime, recorded_at=DateTime)):
         destination = destination_of(row.destination_no, row.destination, None, row.more_destinations).name
-        is_outage = row.state == "RETRY" and row.error.startswith((DESTINATION_UNAVAILABLE, DESTINATION_REJECTS))
+        is_outage = row.state == "RETRY" and row.cause in get_args(OutageCause)
         # Leave out retries that have not failed yet, such as replayed events. An outage does not count as an attempt.
         if is_outage or row.attempts or row.state == "DEAD":
             state = "OUTAGE" if is_outage else row.state
@@ -246,7 +247,11 @@ def read_failure_groups(connection: Connection) -> list[FailureGroup]:
     for (state, destination, event_type, _), rows in rows_by_group.items():
         since = aware(min(row.error_at if state == "DEAD" else row.recorded_at or row.error_at for row in rows))
         first, keys = rows[0], len({row.key_hash for row in rows})
-        groups.append(FailureGroup(state, destination, event_type, first.error, len(rows), keys, since, first.event_id))
+        groups.append(
+            FailureGroup(
+                state, destination, event_type, first.error, len(rows), keys, since, first.event_id, first.cause
+            )
+        )
     return sorted(groups, key=lambda group: -group.events)
 
 

@@ -18,7 +18,6 @@ from pillarbox.db.clock import aware
 from pillarbox.db.dialects import with_index
 from pillarbox.db.inspection import has_table
 from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_replay
-from pillarbox.errors import UnknownEventTypeError
 from pillarbox.inbox import heartbeats
 from pillarbox.inbox.parking import STATES
 from pillarbox.ops.consumer_health import ParkedFacts, ParkedGroup, is_running
@@ -100,10 +99,12 @@ def _add_failures(connection: Connection, parked: ParkedFacts, now: datetime) ->
         query = query.where(_parked.state == state, _parked.consumer == parked.consumer)
         return query.order_by(_parked.parked_at.desc()).limit(limit)
 
-    errors = {state: connection.scalar(select_newest(state, 1, _ERROR)) or "" for state in ("RETRY", "DEAD")}
-    dead = select_newest("DEAD", PAGE_SIZE, _parked.event_type.label("name"), _ERROR.label("error")).subquery()
+    newest = {
+        state: connection.execute(select_newest(state, 1, _ERROR, _parked.cause)).first() for state in ("RETRY", "DEAD")
+    }
+    dead = select_newest("DEAD", PAGE_SIZE, _parked.event_type.label("name"), _parked.cause).subquery()
     waiting = select(_hold.missing_handler.label("name")).where(_hold.consumer == parked.consumer).subquery()
-    queries = select(waiting.c.name), select(dead.c.name).where(dead.c.error.startswith(UnknownEventTypeError.__name__))
+    queries = select(waiting.c.name), select(dead.c.name).where(dead.c.cause == "no-handler")
     names = {name for query in queries for name in connection.scalars(query.distinct().limit(_MAX_UNKNOWN_TYPES + 1))}
 
     # An event that has never failed is not a sign of trouble while its hold is claimed.
@@ -114,7 +115,8 @@ def _add_failures(connection: Connection, parked: ParkedFacts, now: datetime) ->
     counts = {row[0]: row[1] for row in connection.execute(query.group_by(_parked.state))}
     return replace(
         parked,
-        errors=errors,
+        errors={state: row[0] if row else "" for state, row in newest.items()},
+        causes={state: row.cause for state, row in newest.items() if row and row.cause},
         unknown_types=sorted(filter(None, names))[:_MAX_UNKNOWN_TYPES],
         parked_in_a_row=sum(counts.values()) if counts.keys() - {"HELD"} else 0,
         since_success=(now - succeeded_at).total_seconds() if succeeded_at else None,

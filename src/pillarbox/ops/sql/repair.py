@@ -55,6 +55,7 @@ ACTIONS_BY_PREFIX: Final = {
 
 _ORPHAN_ERROR: Final = "orphan: the event was not queued and had no receipt (rows deleted by hand?)"
 _PRIMARY_KEY: Final = ("partition_no", "key_hash", "id", "destination_no")
+_AUDITED_COLUMNS: Final = ("id", "destination_no", "attempts", "cause", "error")
 _parked: Final = outbox_parked.c
 
 
@@ -65,7 +66,7 @@ def check_operator_name(by: str) -> None:
 
 
 def write_audit_records(connection: Connection, rows: Sequence[Mapping[str, object]], by: str, reason: str) -> None:
-    """Insert rows that have the keys `id`, `destination_no`, `attempts` and `error` into `outbox_replay`."""
+    """Insert rows that have the keys `id`, `destination_no`, `attempts`, `cause` and `error` into `outbox_replay`."""
     common = {"replayed_by": sanitize_text(by), "reason": sanitize_text(reason)}
     connection.execute(insert(outbox_replay).values(replayed_at=text(clock.now(connection)), **common), rows)
 
@@ -131,10 +132,7 @@ def _update_dead_rows(
         heads = holds.lock(connection, map(ordering_key_of, page))
         if not (locked := _lock_unchanged(connection, page)):
             continue
-        audit_rows = [
-            {"id": row.id, "destination_no": row.destination_no, "attempts": row.attempts, "error": row.error}
-            for row in locked
-        ]
+        audit_rows = [{name: getattr(row, name) for name in _AUDITED_COLUMNS} for row in locked]
         write_audit_records(connection, audit_rows, by, reason)
         parameters = [
             {f"key_{name}": getattr(row, name) for name in _PRIMARY_KEY}
@@ -204,7 +202,7 @@ def skip_heads(connection: Connection, keys: Sequence[OrderingKey], *, by: str, 
             or_(_parked.destination_hash == key.destination_hash, _parked.destination_hash == 0),
             _parked.state.in_(("DEAD", "RETRY", "HELD")),
         )
-        query = select(_parked.id, _parked.destination_no, _parked.attempts, _parked.error).where(*is_head)
+        query = select(*_parked[_AUDITED_COLUMNS]).where(*is_head)
         if rows := [dict(row) for row in connection.execute(query.with_for_update()).mappings()]:
             write_audit_records(connection, rows, by, DISCARDED_PREFIX + reason)
             discarded = {"state": "DISCARDED", "due_at": None, "destination_hash": key.destination_hash}
@@ -221,7 +219,7 @@ def cancel(connection: Connection, event_id: str, *, by: str, reason: str) -> Ca
     deliveries = read_deliveries(connection, get_by_event_ids(connection, [event_id]))
     result = cancel_scheduled(ConnectionExecutor(connection), connection.dialect.name, event_id)
     rows = [
-        {"id": event.id, "destination_no": destination_no, "attempts": 0, "error": "scheduled"}
+        {"id": event.id, "destination_no": destination_no, "attempts": 0, "cause": None, "error": "scheduled"}
         for event, destination_no, state, *_ in deliveries
         if state == "SCHEDULED"
     ]
@@ -268,8 +266,8 @@ def _build_failure_columns(delivery: DeliveryState) -> dict[str, object]:
     """Return the columns that record why the delivery needs repair: it is an orphan, or its sent message was lost."""
     position = "" if delivery.offset is None else f" to {delivery.partition or 0}/{delivery.offset}"
     lost_error = f"lost: {delivery.relay} had sent it{position} at {delivery.at}"
-    error = _ORPHAN_ERROR if delivery.state == "ORPHAN" else lost_error
-    return {"id": delivery.event.id, "destination_no": delivery.destination_no, "attempts": 0, "error": error}
+    cause, error = ("orphan", _ORPHAN_ERROR) if delivery.state == "ORPHAN" else ("lost", lost_error)
+    return dict(zip(_AUDITED_COLUMNS, (delivery.event.id, delivery.destination_no, 0, cause, error), strict=True))
 
 
 def _delete_receipts(connection: Connection, deliveries: Sequence[DeliveryState]) -> None:

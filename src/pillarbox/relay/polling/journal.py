@@ -77,10 +77,11 @@ class DatabaseJournal:
         sql = (
             "UPDATE outbox_relay"
             f" SET state_since = CASE WHEN state = :state THEN state_since ELSE {clock.now(connection)} END,"
-            " state = :state, reason = :reason WHERE relay_id = :relay"
+            " state = :state, reason = :reason, cause = :cause WHERE relay_id = :relay"
         )
         reason = sanitize_error(state.reason)[:_MAX_ERROR_LENGTH]
-        if connection.execute(text(sql), {"state": state.name, "reason": reason, "relay": self.relay_id}).rowcount:
+        values = {"state": state.name, "reason": reason, "cause": state.cause, "relay": self.relay_id}
+        if connection.execute(text(sql), values).rowcount:
             self._stored_state = state
 
     def invalidate_state(self) -> None:

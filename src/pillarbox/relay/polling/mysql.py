@@ -218,22 +218,22 @@ class MysqlStatements(Statements):
 
     def write_parked(self, connection: Connection, rows: Sequence[Parked]) -> None:
         """Upsert the parked rows in as few statements as ``max_allowed_packet`` allows."""
-        row_sql = f"(%s,%s,%s,%s,%s,{_NOW_PLUS},%s,0,%s,%s,UTC_TIMESTAMP(6))"
+        row_sql = f"(%s,%s,%s,%s,%s,{_NOW_PLUS},%s,0,%s,%s,%s,UTC_TIMESTAMP(6))"
         for chunk in chunked_by_weight(rows, KEYS_PER_STATEMENT, _parked_row_bytes, _MAX_STATEMENT_BYTES):
             values: list[Any] = []
-            for key, ordering_key, state, due_in, attempts, error in chunk:
+            for key, ordering_key, state, due_in, attempts, error, cause in chunk:
                 values += (key.partition_no, ordering_key.key_hash, key.id, key.destination_no)
-                values += (state, _microseconds(due_in), attempts, ordering_key.destination_hash, error)
+                values += (state, _microseconds(due_in), attempts, ordering_key.destination_hash, error, cause)
             sql = f"{INSERT_PARKED} VALUES {','.join([row_sql] * len(chunk))}{self.overwrite_parked}"
             connection.exec_driver_sql(sql, tuple(values))
 
     def write_holds(self, connection: Connection, holds: Sequence[Hold]) -> None:
         """Upsert the holds in as few statements as ``max_allowed_packet`` allows."""
-        row_sql = f"(%s,%s,%s,%s,%s,{_NOW_PLUS},UTC_TIMESTAMP(6),%s,%s)"
+        row_sql = f"(%s,%s,%s,%s,%s,{_NOW_PLUS},UTC_TIMESTAMP(6),%s,%s,%s)"
         for chunk in chunked_by_weight(holds, KEYS_PER_STATEMENT, _hold_bytes, _MAX_STATEMENT_BYTES):
             values: list[Any] = []
-            for ordering_key, mode, head_id, due_in, destination, reason in chunk:
-                values += (*ordering_key, mode, head_id, _microseconds(due_in), destination, reason)
+            for ordering_key, mode, head_id, due_in, destination, reason, cause in chunk:
+                values += (*ordering_key, mode, head_id, _microseconds(due_in), destination, reason, cause)
             sql = f"{INSERT_HOLDS} VALUES {','.join([row_sql] * len(chunk))}{self.overwrite_holds}"
             connection.exec_driver_sql(sql, tuple(values))
 

@@ -43,13 +43,21 @@ def load_holds(connection: Connection, partition_nos: Sequence[int], *, drain_on
     sql = (
         "SELECT partition_no, key_hash, destination_hash, mode, head_id,"
         f" CASE WHEN due_at IS NULL THEN NULL WHEN {clock.is_in_future(connection, 'since')} THEN 0"
-        f" ELSE -{dialect.seconds_since('due_at')} END, destination, reason"
+        f" ELSE -{dialect.seconds_since('due_at')} END, destination, reason, cause"
         f" FROM outbox_hold{hint} WHERE partition_no IN ({sql_list(partition_nos)}){mode_filter}"
         " ORDER BY partition_no, key_hash, destination_hash"
     )
     return [
-        Hold(OrderingKey(*key), mode, head_id, None if due_in is None else max(0.0, float(due_in)), destination, reason)
-        for *key, mode, head_id, due_in, destination, reason in connection.execute(text(sql))
+        Hold(
+            OrderingKey(*key),
+            mode,
+            head_id,
+            None if due_in is None else max(0.0, float(due_in)),
+            destination,
+            reason,
+            cause,
+        )
+        for *key, mode, head_id, due_in, destination, reason, cause in connection.execute(text(sql))
     ]
 
 

@@ -170,16 +170,17 @@ class PostgresStatements(Statements):
             return
         connection.exec_driver_sql(
             f"{INSERT_PARKED} SELECT k.partition_no, k.key_hash, k.id, k.destination_no, k.state, {_DUE_AT},"
-            " k.attempts, 0, k.destination_hash, k.error, clock_timestamp()"
+            " k.attempts, 0, k.destination_hash, k.error, k.cause, clock_timestamp()"
             " FROM unnest(%s::smallint[], %s::bigint[], %s::smallint[], %s::bigint[], %s::bigint[], %s::smallint[],"
-            " %s::text[], %s::float8[], %s::text[])"
-            " AS k(partition_no, id, destination_no, key_hash, destination_hash, attempts, state, due_in, error)"
+            " %s::text[], %s::float8[], %s::text[], %s::text[])"
+            " AS k(partition_no, id, destination_no, key_hash, destination_hash, attempts, state, due_in, error, cause)"
             f"{self.overwrite_parked}",
             (
                 *_column_arrays([(*row.key, *row.ordering_key[1:], row.attempts) for row in rows]),
                 [row.state for row in rows],
                 [row.due_in for row in rows],
                 [row.error for row in rows],
+                [row.cause for row in rows],
             ),
         )
 
@@ -188,10 +189,10 @@ class PostgresStatements(Statements):
             return
         connection.exec_driver_sql(
             f"{INSERT_HOLDS} SELECT k.partition_no, k.key_hash, k.destination_hash, k.mode, k.head_id, {_DUE_AT},"
-            " clock_timestamp(), k.destination, k.reason"
+            " clock_timestamp(), k.destination, k.reason, k.cause"
             " FROM unnest(%s::smallint[], %s::bigint[], %s::bigint[], %s::bigint[], %s::text[], %s::float8[],"
-            " %s::text[], %s::text[])"
-            " AS k(partition_no, key_hash, destination_hash, head_id, mode, due_in, destination, reason)"
+            " %s::text[], %s::text[], %s::text[])"
+            " AS k(partition_no, key_hash, destination_hash, head_id, mode, due_in, destination, reason, cause)"
             f"{self.overwrite_holds}",
             (
                 *_column_arrays([(*hold.ordering_key, hold.head_id) for hold in holds]),
@@ -199,6 +200,7 @@ class PostgresStatements(Statements):
                 [hold.due_in for hold in holds],
                 [hold.destination for hold in holds],
                 [hold.reason for hold in holds],
+                [hold.cause for hold in holds],
             ),
         )
 

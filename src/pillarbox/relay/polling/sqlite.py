@@ -88,18 +88,20 @@ class SqliteStatements(Statements):
         _execute_many(connection, sql, rows)
 
     def write_parked(self, connection: Connection, rows: Sequence[Parked]) -> None:
-        sql = f"{INSERT_PARKED} VALUES (?, ?, ?, ?, ?, {_NOW_PLUS}, ?, 0, ?, ?, {_NOW}){self.overwrite_parked}"
+        sql = f"{INSERT_PARKED} VALUES (?, ?, ?, ?, ?, {_NOW_PLUS}, ?, 0, ?, ?, ?, {_NOW}){self.overwrite_parked}"
         values: list[tuple[Any, ...]] = []
-        for key, ordering_key, state, due_in, attempts, error in rows:
+        for key, ordering_key, state, due_in, attempts, error, cause in rows:
             primary_key = (key.partition_no, ordering_key.key_hash, key.id, key.destination_no)
-            values.append((*primary_key, state, _time_modifier(due_in), attempts, ordering_key.destination_hash, error))
+            values.append(
+                (*primary_key, state, _time_modifier(due_in), attempts, ordering_key.destination_hash, error, cause)
+            )
         _execute_many(connection, sql, values)
 
     def write_holds(self, connection: Connection, holds: Sequence[Hold]) -> None:
-        sql = f"{INSERT_HOLDS} VALUES (?, ?, ?, ?, ?, {_NOW_PLUS}, {_NOW}, ?, ?){self.overwrite_holds}"
+        sql = f"{INSERT_HOLDS} VALUES (?, ?, ?, ?, ?, {_NOW_PLUS}, {_NOW}, ?, ?, ?){self.overwrite_holds}"
         values: list[tuple[Any, ...]] = [
-            (*ordering_key, mode, head_id, _time_modifier(due_in), destination, reason)
-            for ordering_key, mode, head_id, due_in, destination, reason in holds
+            (*ordering_key, mode, head_id, _time_modifier(due_in), destination, reason, cause)
+            for ordering_key, mode, head_id, due_in, destination, reason, cause in holds
         ]
         _execute_many(connection, sql, values)
 

@@ -43,11 +43,11 @@ INSERT_RECEIPTS: Final = (
 )
 INSERT_PARKED: Final = (
     "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, due_at, attempts, isolated_attempts,"
-    " destination_hash, error, error_at)"
+    " destination_hash, error, cause, error_at)"
 )
 INSERT_HOLDS: Final = (
     "INSERT INTO outbox_hold"
-    " (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason)"
+    " (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason, cause)"
 )
 
 new_tuple: Any = tuple.__new__  # Faster than the constructor of a named tuple.
@@ -125,10 +125,10 @@ class Statements(ABC):
         )
         self.overwrite_parked = on_conflict(
             ", ".join(PARKED.columns),
-            ("state", "due_at", "attempts", "isolated_attempts", "destination_hash", "error", "error_at"),
+            ("state", "due_at", "attempts", "isolated_attempts", "destination_hash", "error", "cause", "error_at"),
         )
         self.overwrite_holds = on_conflict(
-            ", ".join(HOLDS.columns), ("mode", "head_id", "due_at", "destination", "reason")
+            ", ".join(HOLDS.columns), ("mode", "head_id", "due_at", "destination", "reason", "cause")
         )
 
     # Reading

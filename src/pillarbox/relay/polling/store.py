@@ -359,7 +359,7 @@ class PollingStore:
             )
 
     def _record_access_denied(self, connection: Connection, reason: str) -> None:
-        self.journal.write_state(connection, RelayState("refused", reason))
+        self.journal.write_state(connection, RelayState("refused", reason, "access-denied"))
 
     def _warn_if_locked(self, not_acquired: set[int]) -> None:
         """Warn once if two consecutive ``acquire`` calls failed to get free partitions, whose rows must be locked."""
