@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, assert_never
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.config.retry import RetryPolicy
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import is_ordered
 from pillarbox.relay.batch import AllSent, Batch, park_behind
@@ -36,7 +37,6 @@ from pillarbox.relay.store import (
     Sent,
     SentParked,
 )
-from pillarbox.retry import RetryPolicy
 
 OutcomeKind = Literal[
     "confirmed", "permanent", "retryable", "unavailable", "unknown", "unknown-in-outage", "destination-outage"
