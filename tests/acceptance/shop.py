@@ -14,6 +14,7 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.inbox import parking
 from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.store import FailureCause
 from pillarbox_lab.conformance.store_harness import ManualRelay, park
 
 
@@ -82,11 +83,13 @@ class Shop:
             parking.park(connection, consumer, events)
         engine.dispose()
 
-    def dead_letter_all(self, reason: str = "unroutable: no queue is bound") -> None:
+    def dead_letter_all(self, reason: str = "unroutable: no queue is bound", cause: FailureCause = "rejected") -> None:
         """Turn every ready event into a dead letter."""
         with self._relay() as relay:
             relay.settle(
-                parked=[park(delivery, "DEAD", error=reason)._replace(attempts=3) for delivery in relay.read()]
+                parked=[
+                    park(delivery, "DEAD", error=reason)._replace(attempts=3, cause=cause) for delivery in relay.read()
+                ]
             )
 
     def send_all(self) -> None:

@@ -40,7 +40,7 @@ def test_file_with_a_malformed_last_line_changes_nothing(inline: Inline, shop: S
 def test_errors_that_differ_only_in_numbers_are_grouped_together(inline: Inline, shop: Shop) -> None:
     for error in ("permanent: 1,048,577 bytes", "permanent: 2000 bytes", "unknown: timed out"):
         shop.add_events(2)
-        shop.dead_letter_all(error)
+        shop.dead_letter_all(error, "unconfirmed" if "timed out" in error else "rejected")
     report = inline.run("dead-letters", "list", "--group-by", "reason", "--json", env=shop.env).json
     assert [(reason["count"], reason["error_prefix"]) for reason in report["reasons"]] == [
         (4, "permanent: "),

@@ -86,7 +86,7 @@ def assert_only_poison_events_are_dead_lettered(
         wait_until(lambda: harness.dead_letters(consumer) and is_idle(), 300)
         letters = harness.dead_letters(consumer)
         assert {letter.event_id for letter in letters} == set(poison)
-        assert all("crash-loop" in letter.error for letter in letters)
+        assert all(letter.cause == "crash-loop" for letter in letters)
         assert {row.event_id for row in harness.parked(consumer, "HELD")} == held
         harness.act(consumer, "discard", *poison)
         wait_until(lambda: not harness.parked(consumer))

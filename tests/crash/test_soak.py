@@ -179,8 +179,8 @@ def test_verification_detects_tampered_tables() -> None:
     assert not verification.passed
 
 
-@pytest.mark.parametrize(("error", "replayed"), [("crash-loop: 3 relays died", 1), ("refused: too large", 0)])
-def test_only_suspected_poison_events_are_replayed(error: str, replayed: int) -> None:
+@pytest.mark.parametrize(("cause", "replayed"), [("crash-loop", 1), ("rejected", 0)])
+def test_only_suspected_poison_events_are_replayed(cause: str, replayed: int) -> None:
     with database_sandbox(None, "soak") as database:
         shop = create_application_engine(database.shop_url)
         create_devices(shop, 1)
@@ -189,11 +189,11 @@ def test_only_suspected_poison_events_are_replayed(error: str, replayed: int) ->
             connection.execute(
                 text(
                     "INSERT INTO outbox_parked"
-                    " (partition_no, key_hash, id, destination_no, state, attempts, error, error_at)"
-                    " SELECT partition_no, key_hash, id, destination_no, 'DEAD', 1, :error, CURRENT_TIMESTAMP"
+                    " (partition_no, key_hash, id, destination_no, state, attempts, cause, error, error_at)"
+                    " SELECT partition_no, key_hash, id, destination_no, 'DEAD', 1, :cause, '', CURRENT_TIMESTAMP"
                     " FROM outbox_ready"
                 ),
-                {"error": error},
+                {"cause": cause},
             )
             connection.execute(text("DELETE FROM outbox_ready"))
         assert replay_suspects(database.shop_url) == replayed

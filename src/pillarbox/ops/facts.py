@@ -15,6 +15,7 @@ from pillarbox.cdc.sources import LogFacts
 from pillarbox.db.backlog import DestinationBacklog, MinuteStats
 from pillarbox.db.incidents import SCHEDULED_RUN, Incident
 from pillarbox.db.orphans import Orphans
+from pillarbox.errors import PillarboxError
 from pillarbox.ops.consumer_health import ConsumerFacts, ParkedFacts, is_overdue
 
 LATE_SECONDS: Final = 5.0
@@ -232,7 +233,6 @@ class Facts:
         database: The URL of the outbox's database, without the password.
         read_only: The URLs of the consumers' databases that are read-only. They are asked only if heartbeats are late.
         read_errors: The error for each part that could not be read. Those parts have their default values here.
-        needs_migration: Whether a part could not be read because tables are missing or have another schema version.
     """
 
     now: datetime
@@ -265,8 +265,7 @@ class Facts:
     missed: Mapping[tuple[str, str], Sequence[MissedEvents]] = field(default_factory=dict)
     database: str = ""
     read_only: Sequence[str] = ()
-    read_errors: Mapping[str, str] = field(default_factory=dict)
-    needs_migration: bool = False
+    read_errors: Mapping[str, PillarboxError] = field(default_factory=dict)
 
     def age(self, timestamp: datetime | None) -> float:
         """Return the seconds since `timestamp`, or 0 for None."""

@@ -31,8 +31,6 @@ from pillarbox.errors import (
     DatabaseBusyError,
     DatabaseUnavailableError,
     PillarboxError,
-    SchemaMismatchError,
-    TablesMissingError,
 )
 from pillarbox.inbox import heartbeats, parking
 from pillarbox.ops.consumer_health import is_running
@@ -139,7 +137,7 @@ class Monitor:
         reader = _PartialReader(self._engine)
         facts = self._read_facts(reader)
         counts: dict[str, int] = reader.read("counts", lambda connection: _count_states(connection, facts.backlog), {})
-        facts = reader.add_errors(facts)
+        facts = replace(facts, read_errors=dict(reader.errors))
         estimated = {*map(_public_state, facts.backlog.estimated if facts.backlog else ())}
         if counts.get("SENT", 0) > MAX_COUNTED_RECEIPTS:
             estimated.add("SENT")
@@ -184,7 +182,7 @@ class Monitor:
             # If a lock made the earlier reads time out, `reader` now skips all queries. So use a new reader.
             lock_reader = _PartialReader(self._engine, reader.errors)
             facts = replace(facts, locks=lock_reader.read("locks", find_blocking_sessions, []))
-        return reader.add_errors(self._add_consumer_facts(facts, reader))
+        return replace(self._add_consumer_facts(facts, reader), read_errors=dict(reader.errors))
 
     def _add_consumer_facts(self, facts: Facts, outbox_reader: _PartialReader) -> Facts:
         readers = {"inbox": outbox_reader}
@@ -264,15 +262,6 @@ class _PartialReader:
                 self._last_error = error
         self.errors[name] = self._last_error
         return default
-
-    def add_errors(self, facts: Facts) -> Facts:
-        return replace(
-            facts,
-            read_errors={name: f"[{error.code}] {error.message}" for name, error in self.errors.items()},
-            needs_migration=any(
-                isinstance(error, TablesMissingError | SchemaMismatchError) for error in self.errors.values()
-            ),
-        )
 
 
 def acknowledge(connection: Connection, cause: str, *, by: str, reason: str, resolved: bool = False) -> None:

@@ -157,8 +157,8 @@ class TestErrors:
         ("status", "code", "expected"),
         [
             (400, "RequestThrottled", Unavailable("", broker_reachable=True)),
-            (400, "KmsAccessDenied", Rejected("", permanent=False, destination_wide=True)),
-            (403, "ExpiredToken", Unavailable("")),
+            (400, "KmsAccessDenied", Rejected("", permanent=False, destination_wide=True, cause="access-denied")),
+            (403, "ExpiredToken", Unavailable("", cause="access-denied")),
             (503, "ServiceUnavailable", Unknown("", destination_healthy=False)),
         ],
     )
@@ -174,7 +174,7 @@ class TestErrors:
     def test_destination_that_aws_calls_invalid_does_not_dead_letter_its_events(self) -> None:
         with failing_aws(403, "InvalidParameterValue") as (url, _), closing(make_publisher(url)) as publisher:
             (outcome,) = publisher.publish([message(Topic("orders"))])  # With the status 403, the lookup fails.
-        assert outcome == Rejected(outcome.reason, permanent=False, destination_wide=True)
+        assert outcome == Rejected(outcome.reason, permanent=False, destination_wide=True, cause="destination-missing")
 
     def test_credentials_file_is_read_again_after_the_credentials_were_refused(
         self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path

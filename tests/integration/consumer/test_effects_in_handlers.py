@@ -52,6 +52,7 @@ def test_effect_in_doubt_is_dead_lettered_and_its_replay_uses_the_recorded_resol
         running.wait_until(lambda: consumer.stats.dead == 1, WAIT)
         letter = read_dead_letter(engine)
         assert "PB-044" in letter.error
+        assert letter.cause == "effect-in-doubt"
         assert letter.attempts == 2, "one call that timed out, and one attempt that made no call"
         key = idempotency_key("billing", "e-1", "charge")
         with engine.begin() as connection:

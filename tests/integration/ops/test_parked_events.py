@@ -134,8 +134,8 @@ def test_running_events_are_not_a_problem(stock: Stock) -> None:
 @pytest.mark.parametrize(
     "failure",
     [
-        Failure("UnknownEventTypeError: no handler", 1, 9.0, missing_handler="order.paid"),
-        Failure("UnknownEventTypeError: no handler", 1, None),
+        Failure("UnknownEventTypeError: no handler", 1, 9.0, missing_handler="order.paid", cause="no-handler"),
+        Failure("UnknownEventTypeError: no handler", 1, None, cause="no-handler"),
     ],
     ids=["waiting", "dead"],
 )

@@ -22,6 +22,7 @@ from pillarbox.ops.sql.events import EventFilter
 from pillarbox.ops.sql.repair import replay_rows
 from pillarbox.ops.systems import InboxAccess, OutboxAccess, Systems
 from pillarbox.ops.trace import trace
+from pillarbox.relay.store import FailureCause
 from pillarbox_lab.conformance.store_harness import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
 
@@ -35,10 +36,10 @@ def transactions(outbox: SqlOutbox) -> Transactions:
     return Transactions(outbox.engine)
 
 
-def dead_letter_all(outbox: SqlOutbox, error: str = "permanent: no") -> None:
+def dead_letter_all(outbox: SqlOutbox, error: str = "permanent: no", cause: FailureCause = "rejected") -> None:
     relay = outbox.relay()
     relay.store.move_due(relay.leases, 1_000)
-    relay.settle(parked=[park(delivery, "DEAD", error=error) for delivery in relay.read()])
+    relay.settle(parked=[park(delivery, "DEAD", error=error)._replace(cause=cause) for delivery in relay.read()])
     relay.leave()
 
 
@@ -122,7 +123,7 @@ def test_held_event_shows_its_head_and_is_unblocked_when_the_head_is_requeued(
 
 def test_replay_ignores_events_that_failed_after_its_snapshot(outbox: SqlOutbox, transactions: Transactions) -> None:
     ids = outbox.add([event(key=str(n)) for n in range(4)])
-    dead_letter_all(outbox, "unknown: timed out")
+    dead_letter_all(outbox, "timed out", "unconfirmed")
     letters = transactions.read(lambda c: dead_letters.take_snapshot(c, DeadLetterFilter()))
     assert sum(dead_letters.replay(transactions, letters[:1], by="bert", reason="quicker")) == 1
     (new,) = outbox.add([event()])

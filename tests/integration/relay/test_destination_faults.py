@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any, NamedTuple
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -156,6 +157,32 @@ def test_destination_that_rejects_everything_loses_no_events(
         arrived = [event(event_id=event_id, key=key) for event_id, key in faulty.arrived()]
     assert active_relay.stats.dead == 0
     assert find_delivery_problems(harness, arrived) == []
+
+
+def test_cause_does_not_depend_on_a_routing_key_that_the_error_quotes(harness: RelayHarness, rabbitmq_url: str) -> None:
+    with rabbit_broker(rabbitmq_url) as broker:
+        message = event(destination="amq.topic", routing_key="payment.authorization_failed")
+        with harness.database.engine.begin() as connection:
+            insert.insert(connection, [insert.build_row(message, ())])
+        with running_relay(harness.url, make_publisher(broker.direct, timeout=5)) as active_relay:
+            wait_until(lambda: active_relay.stats.retried)
+            findings = Monitor(harness.database.engine).status().findings
+    assert [finding.cause for finding in findings if finding.subject == "amq.topic"] == ["destination-missing"]
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+@pytest.mark.parametrize("fixture", ["rabbitmq_url", "redis_url"])
+def test_rejected_broker_password_is_reported_as_access_denied(
+    harness: RelayHarness, fixture: str, request: pytest.FixtureRequest
+) -> None:
+    url = urlsplit(request.getfixturevalue(fixture))
+    wrong_url = url._replace(netloc=f"nobody:wrong@{url.hostname}:{url.port}").geturl()
+    with closing(make_publisher(wrong_url, timeout=5)) as publisher:
+        (outcome,) = publisher.publish([event()])
+    assert outcome.cause == "access-denied"
+    with running_relay(harness.url, make_publisher(wrong_url, timeout=5)):
+        monitor = Monitor(harness.database.engine)
+        wait_until(lambda: "access-denied" in {finding.cause for finding in monitor.status().findings})
 
 
 @contextmanager

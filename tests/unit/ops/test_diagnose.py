@@ -7,6 +7,7 @@ import pytest
 
 from pillarbox.db.backlog import MinuteStats
 from pillarbox.db.incidents import Incident
+from pillarbox.errors import DatabaseBusyError
 from pillarbox.masking import printable
 from pillarbox.ops.diagnose import diagnose
 from pillarbox.ops.facts import Backlog, BlockingSession, Facts, HoldFacts, PartitionFacts, RelayFacts
@@ -18,8 +19,12 @@ def ago(seconds: float) -> datetime:
     return NOW - timedelta(seconds=seconds)
 
 
-def relay(name: str = "a", last_seen: float = 1, state: str = "working", reason: str = "") -> RelayFacts:
-    return RelayFacts(name, "host", "1", ago(900), ago(last_seen - 60), state, ago(900), reason, [0], ago(last_seen))
+def relay(
+    name: str = "a", last_seen: float = 1, state: str = "working", reason: str = "", cause: str | None = None
+) -> RelayFacts:
+    return RelayFacts(
+        name, "host", "1", ago(900), ago(last_seen - 60), state, ago(900), reason, [0], ago(last_seen), cause
+    )
 
 
 def facts(*relays: RelayFacts, oldest_age: float | None = 30, crashes: int = 0, **more: object) -> Facts:
@@ -28,10 +33,11 @@ def facts(*relays: RelayFacts, oldest_age: float | None = 30, crashes: int = 0, 
     return Facts(NOW, backlog=backlog, relays=relays, partitions=[partition], **more)
 
 
-def refusing(reason: str, name: str = "orders") -> Facts:
-    return facts(relay(), oldest_age=None, holds=[HoldFacts("outage", name, 1, ago(9), reason, None)])
+def refusing(reason: str, name: str = "orders", cause: str = "destination-rejects") -> Facts:
+    return facts(relay(), oldest_age=None, holds=[HoldFacts("outage", name, 1, ago(9), reason, None, cause)])
 
 
+MISLEADING = "[PB-008] [PB-101] [PB-190] authorization failed: no topic, no leader"
 SENT = [MinuteStats(ago(60), "orders", 0, 0, 6000, 0)]
 CASES = {
     "idle relay between renewals": (facts(relay(last_seen=19), oldest_age=None), []),
@@ -41,15 +47,15 @@ CASES = {
     "one of two relays is unresponsive": (facts(relay(last_seen=19), relay("b")), ["critical relay-stalled"]),
     "relay reported an outage": (facts(relay("a", 19, "broker-outage", "down")), ["critical broker-unavailable"]),
     "wrong broker password": (
-        facts(relay("a", 1, "broker-outage", "Kafka refused the user name")),
+        facts(relay("a", 1, "broker-outage", "no", "access-denied")),
         ["critical access-denied"],
     ),
     "access denied and lease expired": (
-        facts(relay("a", 99, "refused", "[PB-008] denied")),
+        facts(relay("a", 99, "refused", "no", "access-denied")),
         ["critical access-denied", "critical no-relay"],
     ),
     "access denied but relay replaced": (
-        facts(relay("b"), relay("a", 99, "refused", "[PB-008] denied"), oldest_age=None),
+        facts(relay("b"), relay("a", 99, "refused", "no", "access-denied"), oldest_age=None),
         [],
     ),
     "a lock explains a stall": (
@@ -65,15 +71,17 @@ CASES = {
     "catching up": (facts(relay(), stats=SENT, write_rate=50), ["notice backlog"]),
     "falling behind": (facts(relay(), stats=SENT, write_rate=150), ["warning backlog"]),
     "unreadable relay table does not mean no relay": (
-        facts(oldest_age=None, read_errors={"relays": "slow"}),
+        facts(oldest_age=None, read_errors={"relays": DatabaseBusyError("slow")}),
         ["warning partial-view"],
     ),
-    "missing topic": (refusing("destination-outage: no topic 'orders'"), ["critical destination-missing"]),
-    "too few replicas": (refusing("Broker: Not enough in-sync replicas"), ["critical too-few-replicas"]),
-    "destination name is not parsed as a reason": (
-        refusing("'leaders' is full", "leaders"),
-        ["critical destination-rejects"],
+    "missing topic": (refusing("no", cause="destination-missing"), ["critical destination-missing"]),
+    "too few replicas": (refusing("no", cause="too-few-replicas"), ["critical too-few-replicas"]),
+    "a destination's error text selects no cause": (refusing(MISLEADING), ["critical destination-rejects"]),
+    "a relay's error text selects no cause": (
+        facts(relay("a", 1, "broker-outage", MISLEADING)),
+        ["critical broker-unavailable"],
     ),
+    "unreadable log": (facts(relay("a", 1, "database-outage", "no", "log-unreadable")), ["critical log-unreadable"]),
 }
 
 

@@ -194,7 +194,7 @@ def test_outage_parks_nothing_and_records_the_first_unpublished_id() -> None:
     decision = decide_batch(rows, [Confirmed(), outage, outage])
     assert (decision.first_remaining_ids, decision.broker_outage, decision.parked, len(decision.sent)) == (
         {0: 5},
-        "down",
+        outage,
         [],
         1,
     )

@@ -215,6 +215,7 @@ class ParkingConformance(HoldConformance):
         (dead,) = harness.parked(consumer)
         assert (dead.state, dead.event_type, harness.hold_count(consumer)) == ("DEAD", "thing.renamed", 1)
         assert "PB-048" in dead.error
+        assert dead.cause == "no-handler"
 
     @pytest.mark.parametrize("limit", [{"max_parked": 4}, {"max_parked_bytes": 28}])
     def test_consumer_stops_fetching_at_the_limit_until_events_are_removed(

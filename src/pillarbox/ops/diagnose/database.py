@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 
-from pillarbox.errors import AccessDeniedError, StatementRejectedError
+from pillarbox.errors import AccessDeniedError, SchemaMismatchError, StatementRejectedError, TablesMissingError
 from pillarbox.i18n import gettext
 from pillarbox.ops.consumer_health import GRACE_SECONDS
 from pillarbox.ops.diagnose.consumers import CRITICAL_SECONDS
@@ -30,9 +30,9 @@ def check_read_errors(facts: Facts) -> Iterator[Finding]:
     """Report that some facts could not be read, so the other findings may be incomplete."""
     if not facts.read_errors:
         return
-    errors = [*dict.fromkeys(facts.read_errors.values())]
+    errors = [*dict.fromkeys(f"[{error.code}] {error.message}" for error in facts.read_errors.values())]
     advice, command = gettext("There may be problems that are not shown here."), "pillarbox doctor"
-    if facts.needs_migration:
+    if any(isinstance(error, TablesMissingError | SchemaMismatchError) for error in facts.read_errors.values()):
         advice = gettext("There may be problems that are not shown here. The tables are older than this release.")
         command = "pillarbox init"
     title = gettext("Could not read: {parts}", parts=", ".join(facts.read_errors))
