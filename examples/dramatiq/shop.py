@@ -1,4 +1,4 @@
-"""Commit an order together with its billing message, and write the bill exactly once."""
+"""Commit an order with its billing message, and write the bill exactly once."""
 
 import os
 

@@ -21,8 +21,9 @@ class ItemCreated:
 
 
 engine = create_engine(os.getenv("DATABASE_URL", "sqlite:///shop.db"))
-pillarbox = Pillarbox(engine, broker=os.getenv("BROKER_URL", "database"), routes={ItemCreated: "items"})
-pillarbox.tables(SQLModel.metadata)  # create_all and Alembic now include the Pillarbox tables
+broker = os.getenv("BROKER_URL", "database")
+pillarbox = Pillarbox(engine, broker=broker, routes={ItemCreated: "items"})
+pillarbox.tables(SQLModel.metadata)  # for create_all() and Alembic
 app = FastAPI(lifespan=pillarbox.lifespan)  # each worker runs a relay
 
 

@@ -31,7 +31,10 @@ async def create_tables() -> None:
         await connection.run_sync(metadata.create_all)
 
 
-@broker.subscriber(RabbitQueue("orders", durable=True), ack_policy=AckPolicy.NACK_ON_ERROR)
+@broker.subscriber(
+    RabbitQueue("orders", durable=True),
+    ack_policy=AckPolicy.NACK_ON_ERROR,
+)
 @once("billing", sessions)
 async def bill(order: OrderPlaced, session: AsyncSession) -> None:
     await session.execute(bills.insert().values(order_id=order.id))

@@ -30,7 +30,7 @@ class ItemCreated:
 
 alchemy = SQLAlchemyAsyncConfig(
     connection_string=os.getenv("DATABASE_URL", "sqlite+aiosqlite:///shop.db"),
-    before_send_handler="autocommit",  # commits the row and the event if the response is successful
+    before_send_handler="autocommit",  # commits if the response is successful
     create_all=True,
 )
 broker = os.getenv("BROKER_URL", "database")
@@ -39,13 +39,18 @@ pillarbox.tables(BigIntBase.metadata)
 
 
 @post("/items")
-async def create(name: FromQuery[str], db_session: NamedDependency[AsyncSession]) -> dict[str, int]:
+async def create(
+    name: FromQuery[str],
+    db_session: NamedDependency[AsyncSession],
+) -> dict[str, int]:
     item = await Items(session=db_session).add(Item(name=name))
-    await pillarbox.add(db_session, Event(ItemCreated(item.id), aggregate=("item", item.id)))
+    event = Event(ItemCreated(item.id), aggregate=("item", item.id))
+    await pillarbox.add(db_session, event)
     return {"id": item.id}
 
 
-app = Litestar([create], plugins=[SQLAlchemyPlugin(alchemy), pillarbox.litestar_plugin()])
+plugins = [SQLAlchemyPlugin(alchemy), pillarbox.litestar_plugin()]
+app = Litestar([create], plugins=plugins)
 search = pillarbox.consumer("search", sources=["items"])
 
 

@@ -4,7 +4,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 
 def test_a_new_item_is_indexed(pillarbox_outbox, tmp_path):
-    alchemy.engine_instance = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/test.db")
+    url = f"sqlite+aiosqlite:///{tmp_path}/test.db"
+    alchemy.engine_instance = create_async_engine(url)
     alchemy.session_maker = None
     with TestClient(app) as client:
         response = client.post("/items?name=lamp")

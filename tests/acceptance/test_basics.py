@@ -52,7 +52,7 @@ def test_lab_commands_explain_how_to_install_the_lab(
     inline: Inline, monkeypatch: pytest.MonkeyPatch, command: list[str]
 ) -> None:
     monkeypatch.setattr(importlib.metadata, "entry_points", lambda **_: importlib.metadata.EntryPoints())
-    assert inline.run(*command).assert_stderr("[PB-003]", "pip install 'pillarbox[lab]'").code == 3
+    assert inline.run(*command).assert_stderr("[PB-003]", "pip install ./lab").code == 3
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)

@@ -118,7 +118,7 @@ class Reader:
                     self.running[-1].shown += later_output.splitlines()
                     self.running[-1].wait_for_output()
                 for entry in entries:
-                    line, *shown = entry.splitlines()
+                    line, *shown = entry.replace("\\\n", "").splitlines()
                     self.run(re.sub(r"\s+# .*", "", line), [line for line in shown if line.strip(". ")])
 
     def run(self, line: str, shown: list[str]) -> None:

@@ -1,7 +1,9 @@
 """The site's size and navigation, and the check that `make docs` runs on the built pages."""
 
 import re
+import tomllib
 from pathlib import Path
+from unicodedata import east_asian_width
 
 import pytest
 
@@ -16,6 +18,24 @@ def test_the_english_pages_have_at_most_53000_words() -> None:
     """The generated reference does not count, because the pages include it only when the site is built."""
     texts = [page.read_text(encoding="utf-8") for name, page in PAGES.items() if not name.startswith("zh/")]
     assert sum(len(text.split()) for text in texts) <= 53_000
+
+
+def test_the_examples_fit_the_page_without_scrolling() -> None:
+    """`site.css` makes room for 88 columns. A Chinese character takes two."""
+    too_wide = []
+    for page in (*PAGES.values(), *ROOT.glob("README*.md")):
+        for code in re.findall(r"^ *```\w*\n(.*?)^ *```$", page.read_text(encoding="utf-8"), re.M | re.S):
+            included = re.fullmatch(r'--8<-- "(.+)"\n', code)
+            for line in ((ROOT / included[1]).read_text(encoding="utf-8") if included else code).splitlines():
+                if sum(1 + (east_asian_width(character) in "WF") for character in line) > 88:
+                    too_wide.append(f"{page.relative_to(ROOT)}: {line}")
+    assert too_wide == []
+
+
+def test_the_site_and_the_dashboard_have_the_same_logo() -> None:
+    theme = tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["theme"]
+    logo = (ROOT / "src" / "pillarbox" / "dashboard" / "static" / "pillarbox.svg").read_bytes()
+    assert (DOCS / theme["logo"]).read_bytes() == (DOCS / theme["favicon"]).read_bytes() == logo
 
 
 def test_the_navigation_lists_every_page_once() -> None:

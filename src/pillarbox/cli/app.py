@@ -72,7 +72,7 @@ def make_app(requested: str | None = None) -> typer.Typer:
     app = typer.Typer(
         name="pillarbox",
         cls=_RootGroup,
-        help="A transactional outbox: publish committed events to a broker and process each of them once.",
+        help="A transactional outbox: publish committed events to a broker and handle them reliably.",
         epilog="Options override PILLARBOX_* environment variables, which override pillarbox.toml."
         " Run `pillarbox config show` to see the resulting settings.",
         no_args_is_help=True,
@@ -116,10 +116,10 @@ def _add_plugin_commands(app: typer.Typer) -> None:
 
 
 def _require_lab(context: typer.Context) -> None:
-    """Not installed. Run: pip install 'pillarbox[lab]'."""
+    """Not installed. Run `pip install ./lab` in a clone of Pillarbox."""
     raise MissingDependencyError(
         f"`pillarbox {context.info_name}` needs the package 'pillarbox-lab', which is not installed.",
-        fix="pip install 'pillarbox[lab]'",
+        fix="Run `pip install ./lab` in a clone of Pillarbox.",
     )
 
 

@@ -109,10 +109,9 @@ class Effects:
 
         Example:
             @consumer.on(OrderPlaced)
-            def pay(event: Received[OrderPlaced], session: Session) -> None:
-                total = event.payload.total
-                receipt = effects.call(event, "charge", lambda key: bank.charge(total, key), in_doubt=SAME_KEY)
-                session.add(Payment(receipt=receipt["id"]))
+            def pay(event: Received[OrderPlaced]) -> None:
+                charge = partial(bank.charge, event.payload.total)
+                effects.call(event, "charge", charge, in_doubt=SAME_KEY)
         """
         effect = make_effect_key(self.consumer, event, step)
         return self._caller.call(effect, function, in_doubt, not_done=not_done, max_attempts=max_attempts)

@@ -381,8 +381,8 @@ def test_members_and_lag_are_reported(harness: SourceHarness, server: OwnRedis) 
 
 
 def test_acl_rules_in_the_guide_allow_everything_that_pillarbox_does(server: OwnRedis) -> None:
-    (rules,) = re.findall(r"^ACL SETUSER .*", (GUIDES / "redis.md").read_text(), re.M)
-    server.client.execute_command(*rules.split())
+    for rules in re.findall(r"^ACL SETUSER .*", (GUIDES / "redis.md").read_text(), re.M):
+        server.client.execute_command(*rules.split())
     harness = SourceHarness(Redis(server.url.replace("//", "//shop:password@") + "/1"))
     harness.source = "orders"
     with harness.member(**STEADY) as member:

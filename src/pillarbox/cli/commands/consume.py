@@ -51,10 +51,10 @@ def consume(
     timeout: Timeout = None,
     interval: Interval = None,
 ) -> None:
-    """Run a consumer, which processes each event once.
+    """Run a consumer, which calls your handlers and skips duplicates.
 
     The database, broker, sources and shutdown timeout are arguments of the Consumer in your code. On SIGTERM or Ctrl-C,
-    the consumer finishes the running handler, acknowledges the processed events and exits.
+    the consumer finishes the running handlers, acknowledges the processed events and exits.
     """
     from pillarbox.consumer.consumer import runtime_of
     from pillarbox.consumer.handler_timeout import ShutdownInterrupted

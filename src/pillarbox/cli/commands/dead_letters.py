@@ -204,7 +204,7 @@ def replay_dead_letters(
 ) -> Result:
     """Retry dead letters, keeping their event IDs.
 
-    Each replay is recorded with your name and reason. With --consumer, only that consumer receives the messages again.
+    Each replay is recorded with your name and reason. With --consumer, only that consumer handles the events again.
     """
     has_filter = (event_type, destination, error, key) != (None, None, None, None)
     if bool(event_ids) + has_filter + select_all + (file is not None) != 1:

@@ -79,7 +79,7 @@ def resolve_effect(
         str | None, option("--done JSON", "The call succeeded with this response (null if there is none).")
     ] = None,
     not_done: Annotated[
-        bool, option("--not-done", "The call changed nothing. The consumer repeats it when the event is redelivered.")
+        bool, option("--not-done", "The call changed nothing. The consumer repeats it when you replay the event.")
     ] = False,
     refused: Annotated[
         bool,
