@@ -34,7 +34,7 @@ from pillarbox.brokers.publishing import (
     to_unavailable,
 )
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, ConfigError, SerializationError
+from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError, ConfigError, SerializationError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.event import Event
 from pillarbox.events.ids import EventIdGenerator
@@ -251,7 +251,7 @@ class CeleryPublisher:
         assert self.event_publisher is not None
         try:
             self._open_event_publisher(self.event_publisher)
-        except BrokerUnavailableError as error:
+        except BrokerError as error:
             return [to_unavailable(error)] * len(messages)
         return self.event_publisher.publish(messages, unordered)
 

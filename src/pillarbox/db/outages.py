@@ -9,8 +9,8 @@ from typing import Final
 
 from pillarbox.errors import (
     AccessDeniedError,
-    BrokerUnavailableError,
-    DatabaseUnavailableError,
+    BrokerError,
+    DatabaseError,
     LogMisconfiguredError,
     LogPositionLostError,
     PillarboxError,
@@ -33,8 +33,8 @@ _CAUSES: Final = {
 
 
 def is_transient(error: BaseException) -> bool:
-    """Return False for a usage or configuration error, which retrying cannot fix. Unknown errors count as transient."""
-    is_outage = isinstance(error, DatabaseUnavailableError | BrokerUnavailableError)
+    """Return whether the error can end without a restart of this process. Unknown errors count as transient."""
+    is_outage = isinstance(error, DatabaseError | BrokerError)
     return is_outage or not isinstance(error, PillarboxError | ImportError)
 
 

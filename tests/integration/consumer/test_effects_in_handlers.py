@@ -13,7 +13,9 @@ from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.inbox import EffectInDoubtError, EffectPendingError, EffectRefusedError, Effects, Lookup, idempotency_key
+from pillarbox.errors import EffectInDoubtError, EffectPendingError, EffectRefusedError
+from pillarbox.inbox import Effects, Lookup
+from pillarbox.inbox.effect_calls import idempotency_key
 from pillarbox.inbox.parking import Operator, act
 from pillarbox.ops.effects import Decision, resolve
 
@@ -23,7 +25,7 @@ HEADERS = {"id": "e-1", "eventType": "order.placed", "occurredAt": "2026-01-01T0
 
 def read_dead_letter(engine: Engine) -> Row[Any]:
     with engine.connect() as connection:
-        return connection.execute(text("SELECT error, attempts FROM inbox_parked WHERE state = 'DEAD'")).one()
+        return connection.execute(text("SELECT * FROM inbox_parked WHERE state = 'DEAD'")).one()
 
 
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)

@@ -19,12 +19,12 @@ import pytest
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.errors import BrokerUnavailableError
+from pillarbox.errors import BrokerError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.publisher_harness import Arrived, PublisherUnderTest, message
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, confirmed_ids
+from pillarbox_lab.proxy import FaultProxy
 
 T = TypeVar("T")
 
@@ -154,7 +154,7 @@ class PublisherOutageConformance:
 
     def _open(self, publisher: Publisher) -> None:
         def open_like_a_relay() -> None:
-            with suppress(BrokerUnavailableError):
+            with suppress(BrokerError):
                 publisher.open()
 
         self._call(open_like_a_relay)
