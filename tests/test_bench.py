@@ -80,6 +80,7 @@ class TestDrain:
         assert "function calls" in str(summary["profile"])
 
     @pytest.mark.usefixtures("postgres_url")  # Only requires the server; the benchmark creates its own databases.
+    @pytest.mark.long
     def test_product_and_raw_loop_drain_postgresql(self, capsys: pytest.CaptureFixture[str]) -> None:
         summary = run_drain(capsys, "--database", "postgres", "--broker", "null")
 
@@ -198,6 +199,7 @@ SLOW = dict.fromkeys(("relays", "latency", "idle", "parked", "outage", "steady")
 class TestEachCommand:
     @pytest.mark.usefixtures("postgres_url", "kafka_url", "rabbitmq_url")
     @pytest.mark.parametrize("command", [pytest.param(command, marks=SLOW.get(command, ())) for command in QUICK])
+    @pytest.mark.matrix("once")
     def test_command_runs_and_reports_machine_details(self, command: str, capsys: pytest.CaptureFixture[str]) -> None:
         assert main([command, *QUICK[command].split(), "--json"]) == 0
 

@@ -132,6 +132,7 @@ def test_a_killed_server_comes_back_with_what_was_committed(mysql57_url: str) ->
 
 
 @pytest.mark.fault
+@pytest.mark.long
 def test_a_killed_broker_is_gone_and_registers_again(kafka_admin: AdminClient) -> None:
     if "kafka" not in services.running():
         pytest.skip("the cluster was provided by the user, so the test must not kill it")

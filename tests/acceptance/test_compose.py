@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import pytest
 import yaml
 from sqlalchemy import NullPool, create_engine, text
 
@@ -66,6 +67,7 @@ class Service:
             process.wait(10)
 
 
+@pytest.mark.long
 def test_an_order_reaches_the_consumer_and_the_dashboard(postgres_url: str, rabbitmq4_url: str, tmp_path: Path) -> None:
     (application,) = re.findall(r"^COPY (\S+/) \./$", DOCKERFILE, re.M)
     folder = shutil.copytree(ROOT / application, tmp_path / "app")

@@ -3,6 +3,8 @@
 import signal
 import textwrap
 
+import pytest
+
 from tests.acceptance.processes import Cli
 from tests.acceptance.shop import Shop
 
@@ -40,6 +42,7 @@ def test_consumer_applies_published_events_and_exits_on_sigterm(cli: Cli, shop: 
     result.assert_stderr("consumer stock: reading orders")
 
 
+@pytest.mark.long
 def test_handler_that_exceeds_the_shutdown_timeout_is_rolled_back_with_exit_code_1(cli: Cli, shop: Shop) -> None:
     write_consumer_module(cli, shop, seconds=30, shutdown_timeout=0.3)
     shop.add_events(1)

@@ -65,5 +65,6 @@ def test_postgresql_to_nats(cli: Cli, postgres_url: str, nats_url: str) -> None:
         assert_delivered_end_to_end(cli, postgres_url, nats_url, subject, subject)
 
 
+@pytest.mark.long
 def test_postgresql_to_rabbitmq(cli: Cli, postgres_url: str, rabbitmq_url: str, queue: str) -> None:
     assert_delivered_end_to_end(cli, postgres_url, without_limit_check(rabbitmq_url), "orders", queue)

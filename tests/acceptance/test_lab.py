@@ -13,6 +13,7 @@ from tests.acceptance.processes import Cli, Inline
 from tests.unit.lab.samples import RUN_FACTS, ghost_cell, sample_run
 
 
+@pytest.mark.long
 def test_run_loses_events_without_an_outbox_but_not_with_one(cli: Cli) -> None:
     result = cli.run(
         *("lab", "run", "--window", "W2", "--strategy", "S2", "--strategy", "s5"),

@@ -73,6 +73,7 @@ def stop(process: Started) -> None:
 
 
 @pytest.mark.timeout(360)
+@pytest.mark.long
 def test_no_event_is_lost_repeated_or_reordered_by_the_move(
     cli: Cli, inline: Inline, postgres_url: str, kafka_url: str, make_topic: MakeTopic, request: pytest.FixtureRequest
 ) -> None:

@@ -6,11 +6,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.acceptance.processes import environment
 from tests.docs.test_documentation import ROOT
 from tests.rabbitmq_management import without_limit_check
 
 
+@pytest.mark.long
 def test_orders_and_stock_agree_after_kills(
     mysql_url: str, postgres_url: str, rabbitmq_url: str, tmp_path: Path
 ) -> None:

@@ -145,6 +145,7 @@ def test_bad_values_and_tables_without_partitions_are_refused(shop: Shop, inline
     assert inline.run("prune", "--partitions", env=shop.env).assert_stderr("PB-072").code == 3
 
 
+@pytest.mark.long
 def test_only_one_pruner_runs_at_a_time_and_a_killed_one_releases_the_lock(shop: Shop, cli: Cli) -> None:
     sent_long_ago(shop, 400)
     with cli.started("prune", "--batch", "10", "--rate", "20/s", env=shop.env) as first:

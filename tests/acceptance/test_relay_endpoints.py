@@ -80,6 +80,7 @@ def test_used_port_stops_the_relay_at_startup(cli: Cli, shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("value", ["nonsense", "127.0.0.1:99999", "127.0.0.1:-1", "::1:80"])
+@pytest.mark.matrix("once")
 def test_invalid_listen_address_is_rejected(cli: Cli, shop: Shop, value: str) -> None:
     result = cli.run("relay", "--http", value, env=shop.env)
     assert result.code == 3

@@ -74,6 +74,7 @@ def test_outbox_with_a_missing_table_does_not_affect_the_other_and_resumes_in_or
 
 
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)
+@pytest.mark.long
 def test_outbox_with_an_unavailable_broker_does_not_affect_the_other(
     cli: Cli, tmp_path: Path, database_url: str
 ) -> None:

@@ -87,6 +87,7 @@ def run_on_rabbitmq(engine: Engine, url: str, folder: Path, *, point: str, mode:
 
 
 @pytest.mark.parametrize(("point", "mode"), cases("rabbitmq"))
+@pytest.mark.matrix("once")
 def test_rabbitmq_consumer_killed_at_a_fault_point_applies_each_event_once(
     postgres: Engine, rabbitmq_url: str, tmp_path: Path, point: str, mode: str
 ) -> None:
@@ -103,6 +104,7 @@ def test_async_consumer_killed_at_a_fault_point_applies_each_event_once(
 
 
 @pytest.mark.parametrize(("point", "mode"), cases("kafka"))
+@pytest.mark.matrix("once")
 def test_kafka_consumer_killed_at_a_fault_point_applies_each_event_once(
     mysql: Engine,
     kafka_url: str,

@@ -107,6 +107,7 @@ def test_publishing_continues_when_one_kafka_broker_is_killed(kafka_url: str, to
 
 @pytest.mark.fault
 @pytest.mark.timeout(180)
+@pytest.mark.long
 def test_publishing_continues_when_one_kafka_broker_is_frozen(kafka_url: str, topic: Destination) -> None:
     with closing(open_publisher(kafka_url)) as publisher, BackgroundPublisher(publisher, topic) as background:
         with inject_fault(stopped, KAFKA[1]):
@@ -118,6 +119,7 @@ def test_publishing_continues_when_one_kafka_broker_is_frozen(kafka_url: str, to
 @pytest.mark.fault
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("fault", [pytest.param(killed, marks=pytest.mark.long), stopped], ids=["killed", "frozen"])
+@pytest.mark.long
 def test_losing_two_kafka_brokers_is_an_outage_and_the_publisher_recovers(
     kafka_url: str, topic: Destination, fault: Callable[..., "Iterator[None]"]
 ) -> None:
@@ -130,6 +132,7 @@ def test_losing_two_kafka_brokers_is_an_outage_and_the_publisher_recovers(
 
 @pytest.mark.fault
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_losing_all_kafka_brokers_is_an_outage_and_the_publisher_recovers(kafka_url: str, topic: Destination) -> None:
     with closing(open_publisher(kafka_url)) as publisher, BackgroundPublisher(publisher, topic) as background:
         with inject_fault(killed, *KAFKA):

@@ -36,6 +36,7 @@ def assert_passed(result: SoakResult) -> None:
     assert result.verification.applied - result.verification.repeated_calls == result.verification.business
 
 
+@pytest.mark.long
 def test_short_soak_without_servers_finds_no_losses_ghosts_or_repeated_effects(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "pillarbox", "lab", "soak", "--minutes", "0.07", "--kill-every", "300ms", "--json"]
     command += ["--relays", "2", "--rate", "60", "--keys", "10", "--drain", "60", "--out", str(tmp_path)]

@@ -86,7 +86,7 @@ def test_invariants_hold_on_a_database(harnesses: list[SqlHarness], rounds: int)
 @pytest.mark.services
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("server", SERVERS)
-@pytest.mark.matrix("each_case")
+@pytest.mark.long
 def test_invariants_hold_when_relay_processes_are_killed_and_paused(
     harnesses: list[SqlHarness], tmp_path: Path
 ) -> None:

@@ -99,6 +99,7 @@ def test_cell_records_its_settings_and_the_command_to_repeat_it(run: Run) -> Non
     assert run.facts.versions["Python"]
 
 
+@pytest.mark.long
 def test_same_seed_injects_the_same_faults_in_the_same_order() -> None:
     options = LabOptions(windows=("W1",), strategies=("S1",), rounds=2, seed=21)
     first, second = run_lab(options).cells[0], run_lab(options).cells[0]
@@ -121,7 +122,7 @@ print(json.dumps([run.complete, [str(cell.key) for cell in run.cells if cell.ran
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-@pytest.mark.matrix("once")
+@pytest.mark.long
 def test_interrupted_run_keeps_finished_cells_and_cleans_up(
     number: signal.Signals, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

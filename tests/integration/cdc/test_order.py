@@ -40,6 +40,7 @@ def harnesses(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ma
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_a_few_rounds_with_kills_and_source_switches(harnesses: MakeHarnesses) -> None:
     report(run_rounds(harnesses(3, 3), seeds(3_000, 6)))
 

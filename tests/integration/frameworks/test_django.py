@@ -84,21 +84,28 @@ class Project:
         return {"cwd": self.folder, "env": os.environ | env | {"PYTHONPATH": python_path(*path)}}
 
 
-@pytest.mark.timeout(480)
+@pytest.mark.timeout(240)
 @pytest.mark.parametrize(
     ("database_name", "driver"),
     [("sqlite", ""), ("postgres", "psycopg"), ("postgres", "psycopg2"), ("mysql", "pymysql"), ("mariadb", "mysqldb")],
     indirect=["database_name"],
 )
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        pytest.param("case_a*.py", marks=pytest.mark.matrix("each_case_on_mysql_and_postgres")),
+        pytest.param("case_c*.py", marks=pytest.mark.matrix("each_case")),
+        pytest.param("case_[!ac]*.py", marks=pytest.mark.matrix("each_case")),
+    ],
+    ids=["adding_and_admin", "consuming_and_checks", "others"],
+)
 def test_the_cases_pass_under_djangos_runner(
-    database_url: str, driver: str, tmp_path: Path, request: pytest.FixtureRequest
+    database_url: str, driver: str, pattern: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     if driver == "mysqldb":
         request.getfixturevalue("mysqldb")
     project = Project(tmp_path, database_url, driver)
-    for pattern in ("case_[a-c]*.py", "case_[!a-c]*.py"):  # Each half must finish within the timeout of a process.
-        assert "Ran 0 tests" not in project.manage("test", "cases", f"--pattern={pattern}", "--keepdb")
+    assert "Ran 0 tests" not in project.manage("test", "cases", f"--pattern={pattern}", "--keepdb")
 
 
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres"], indirect=True)
@@ -142,6 +149,7 @@ def test_the_fixture_works_with_pytest_django_and_without_migrations(tmp_path: P
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("database_name", ["postgres", pytest.param("mysql", marks=pytest.mark.long)], indirect=True)
+@pytest.mark.long
 def test_kills_of_producer_relay_and_consumer_leave_one_reservation_for_each_order(
     database_url: str, rabbitmq_url: str, tmp_path: Path
 ) -> None:

@@ -64,6 +64,7 @@ def source(request, broker_name, broker_url):
         pytest.param("rabbitmq4", "rabbit", marks=pytest.mark.long),
     ],
 )
+@pytest.mark.matrix("once")
 def test_a_kill_after_the_commit_and_a_failure_leave_one_effect_each(
     client, broker_url, source, postgres_url, tmp_path
 ):

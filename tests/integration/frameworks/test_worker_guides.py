@@ -21,6 +21,7 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize("framework", ["celery", "faststream"])
+@pytest.mark.matrix("once")
 def test_the_test_in_a_guide_passes_on_its_example(framework, postgres_url, tmp_path):
     shutil.copy(ROOT / "examples" / framework / "shop.py", tmp_path)
     write_files(framework, tmp_path)

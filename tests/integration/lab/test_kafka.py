@@ -64,6 +64,7 @@ def test_retry_with_idempotence_creates_no_duplicates(proxied_kafka: KafkaBroker
 
 
 @pytest.mark.services
+@pytest.mark.long
 def test_resend_from_a_new_session_creates_duplicates_despite_idempotence(
     proxied_kafka: KafkaBroker, via: KafkaProxies
 ) -> None:

@@ -28,6 +28,7 @@ def assert_expected_outcomes(run: Run) -> None:
     assert {str(cell.key): cell.surprises for cell in planned if cell.surprises} == {}
 
 
+@pytest.mark.long
 def test_mysql_and_kafka_lose_events_after_commit_except_with_the_outbox(mysql_url: str, kafka_url: str) -> None:
     cells = run_cells(mysql_url, kafka_url, "W2-S2", "B4-S4", "W2-S5")
     assert cells["W2-S2"].count(Outcome.LOSS) == 2

@@ -106,6 +106,7 @@ def relay_through_proxy(harness: RelayHarness, proxied: ProxiedBroker) -> Iterat
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("database_name", ["postgres", pytest.param("mysql", marks=pytest.mark.long)], indirect=True)
+@pytest.mark.long
 def test_broker_that_responds_late_or_never_loses_no_events_and_keeps_their_order(
     harness: RelayHarness, proxied: ProxiedBroker
 ) -> None:

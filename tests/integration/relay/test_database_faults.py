@@ -56,6 +56,7 @@ def fairly_shared(harness: RelayHarness, names: tuple[str, ...]) -> bool:
     return sum(counts) == harness.scalar("SELECT COUNT(*) FROM outbox_partition") and max(counts) - min(counts) <= 1
 
 
+@pytest.mark.long
 def test_terminating_connections_thirty_times_loses_no_events(harness: RelayHarness, broker: MemoryPublisher) -> None:
     def cut() -> None:
         rng = Random(3)

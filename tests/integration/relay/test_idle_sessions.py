@@ -24,7 +24,7 @@ LOCKED = [key for key in KEYS if partition_of(hash_of(key)) < 8]
 
 
 @pytest.mark.parametrize("database_name", ["mysql", "mysql57", "postgres"], indirect=True)
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.matrix("each_case")
 def test_partitions_of_a_frozen_relay_are_taken_when_the_server_ends_its_session(
     harness: RelayHarness, broker: MemoryPublisher, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -12,6 +12,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pika
+import pytest
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
@@ -45,6 +46,7 @@ def limit_memory(limit: int) -> Callable[[], None]:
     return apply
 
 
+@pytest.mark.long
 def test_events_that_together_exceed_the_memory_limit_are_published_and_consumed(
     rabbitmq_url: str, tmp_path: Path
 ) -> None:

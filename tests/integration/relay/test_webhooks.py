@@ -127,6 +127,7 @@ def check_slow_endpoints_delay_only_themselves(shop: Shop, server: WebhookServer
     ["postgres", *(pytest.param(name, marks=pytest.mark.long) for name in ("sqlite", "mysql", "mariadb"))],
     indirect=True,
 )
+@pytest.mark.long
 def test_slow_and_failing_endpoints_delay_only_themselves(database_url: str, server: WebhookServer) -> None:
     shop = Shop(database_url)
     check_slow_endpoints_delay_only_themselves(shop, server)

@@ -40,6 +40,7 @@ while not ((step := pruner.step()).finished or step.locked_out):
 
 
 @pytest.mark.parametrize("point", ["prune.before-commit", "prune.after-batch", "prune.after-archive"])
+@pytest.mark.matrix("once")
 def test_killed_pruner_loses_no_events_and_the_next_one_continues(outbox: SqlOutbox, point: str) -> None:
     specs = [*[EventSpec(["SENT"], [60]) for _ in range(30)], *random_events(60, 3), EventSpec(["SENT"], [1])]
     insert_events(outbox, specs)

@@ -14,6 +14,7 @@ from tests.prometheus import DEPLOY, assert_alerts_fire, promtool
 
 
 @pytest.mark.integration  # downloads promtool
+@pytest.mark.long
 def test_each_alert_fires_for_its_cause_and_none_fires_during_a_rolling_update() -> None:
     promtool("test", "rules", DEPLOY / "alerts.test.yaml")
 

@@ -314,7 +314,7 @@ def test_writers_and_relays_refuse_the_tables_of_an_earlier_checkout(engine: Eng
 
 
 @on_databases("sqlite", "postgres", "mysql", "mysql57", "mariadb102")
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.long
 def test_an_install_or_migration_killed_at_any_statement_is_completed_by_the_next_one(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
