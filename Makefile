@@ -11,7 +11,7 @@ help:  ## List the targets
 demo: $(VENV)/.run  ## Compare three ways to publish events while processes are killed (needs no server)
 	@$(VENV)/bin/pillarbox demo $(ARGS)
 
-test: $(VENV)/.dev  ## Run the tests that need no server and no root (under 3 minutes on two cores)
+test: $(VENV)/.test  ## Run the tests that need no server and no root (under 3 minutes on two cores)
 	@env -u PYTHONDONTWRITEBYTECODE $(PY) -m pytest $(QUICK_TESTS) $(ARGS)
 
 test-matrix: $(VENV)/.dev  ## Run `make test` on each Python version, and with the lowest dependencies; ARGS="-s lowest" picks one
@@ -39,7 +39,7 @@ alarms: $(VENV)/.dev  ## Run the alarms example with a live view; ARGS=--kill ki
 telemetry: $(VENV)/.dev  ## Measure sensor readings with and without the outbox; updates examples/alarms/telemetry.md
 	@$(PY) -m services run mysql kafka mosquitto -- $(PY) -m examples.alarms.experiment.telemetry $(ARGS)
 
-check: $(VENV)/.dev  ## Check lint, formatting, types and import rules (needs no server)
+check: $(VENV)/.check  ## Check lint, formatting, types and import rules (needs no server)
 	@$(VENV)/bin/ruff check .
 	@$(VENV)/bin/ruff format --check .
 	@$(VENV)/bin/mypy
@@ -60,8 +60,8 @@ services-down: $(VENV)/.dev  ## Stop the databases and brokers, and keep their d
 bench: $(VENV)/.dev  ## Run a benchmark on real servers; ARGS=--help lists the benchmarks
 	@$(PY) -m services run -- $(PY) -m bench $(ARGS)
 
-long: $(VENV)/.dev  ## Run the slow tests, which the other test targets skip
-	@$(PY) -m services run -- $(PY) -m pytest --durations=10 --reduce-matrix -m long $(ARGS)
+long: $(VENV)/.dev  ## Run the slow tests in parts, skipping parts that have passed; PARTS="crash relay" picks some
+	@env -u PYTHONDONTWRITEBYTECODE $(PY) -m services run -- $(PY) -m tests.long $(PARTS) --pytest $(ARGS)
 
 browser: $(VENV)/.browser docs  ## Test the dashboard, its accessibility and the site's search in Chromium
 	@$(PY) -m services run -- $(PY) -m pytest -m long tests/integration/dashboard tests/docs/test_search.py $(ARGS)
@@ -79,16 +79,12 @@ clean:  ## Stop the servers and delete their data, .venv and the caches (downloa
 	@rm -rf $(VENV) build dist site .cache .nox htmlcov .coverage .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# Two stamps: the demo needs the packages of run.txt alone, and `make test` adds those of dev.txt to the same folder.
-# A stamp that is older than its lock means packages of another version: then the folder is made anew.
-$(VENV)/.run: requirements/run.txt pyproject.toml lab/pyproject.toml requirements/venv
-	@PYTHON="$(PYTHON)" requirements/venv $(VENV) run
+# Each target installs only the sets of packages that it needs. The stamp of a set is a copy of its lock file.
+# If any lock file changes, requirements/venv may create the folder again, so all stamps depend on all of them.
+SETS := run test check dev docs browser
+$(SETS:%=$(VENV)/.%): $(VENV)/.%: $(SETS:%=requirements/%.txt) pyproject.toml lab/pyproject.toml requirements/venv
+	@PYTHON="$(PYTHON)" requirements/venv $(VENV) $*
 
-$(VENV)/.dev: requirements/dev.txt pyproject.toml lab/pyproject.toml requirements/venv
-	@PYTHON="$(PYTHON)" requirements/venv $(VENV) dev
-
-$(VENV)/.browser: requirements/browser.txt $(VENV)/.dev
-	@$(PY) -m pip install --quiet --require-hashes -r $< && touch $@
-
-$(VENV)/.docs: requirements/docs.txt $(VENV)/.dev
-	@$(PY) -m pip install --quiet --require-hashes -r $< && touch $@
+$(VENV)/.check: $(VENV)/.test
+$(VENV)/.docs: $(VENV)/.run
+$(VENV)/.browser: $(VENV)/.dev

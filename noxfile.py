@@ -22,7 +22,7 @@ nox.options.error_on_missing_interpreters = True
 @nox.session(python=PYTHONS)
 def tests(session: nox.Session) -> None:
     """Run `make test` with the locked dependencies."""
-    install_project(session, "requirements/dev.txt")
+    install_project(session, "requirements/test.txt")
     run_tests(session)
 
 

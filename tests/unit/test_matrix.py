@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from tests.matrix import select
+from tests.matrix import select, select_in_file
 
 DATABASES = ["sqlite", "postgres-psycopg", "postgres-psycopg2", "mysql-pymysql", "mysql57", "mariadb102"]
 
@@ -29,3 +29,15 @@ def test_a_test_for_an_old_version_only_still_runs() -> None:
 
 def test_databases_take_turns_when_each_case_runs_once() -> None:
     assert selected("each_case", DATABASES) == {("a", "postgres-psycopg"), ("b", "mysql-pymysql")}
+
+
+def test_cases_take_turns_on_both_dialects_and_a_single_case_runs_on_both() -> None:
+    assert selected("each_case_and_dialect", DATABASES) == {("a", "postgres-psycopg"), ("b", "mysql-pymysql")}
+    assert select(DATABASES, "each_case_and_dialect", Counter()) == {"postgres-psycopg", "mysql-pymysql"}
+
+
+def test_every_version_and_driver_runs_once_in_a_file_of_unmarked_tests() -> None:
+    tests = dict.fromkeys(["first", "second"], ("each_case", DATABASES))
+    runs = select_in_file(tests, unmarked=tests)
+    assert sorted([*runs["first"], *runs["second"]]) == sorted(DATABASES)
+    assert select_in_file(tests, unmarked=()) == {"first": {"postgres-psycopg"}, "second": {"mysql-pymysql"}}
