@@ -695,7 +695,7 @@ class ConnectorFailedError(OperationError, code="PB-113"):
 class EventsSkippedError(OperationError, code="PB-135"):
     """Debezium has read past some events in the transaction log without publishing them to Kafka."""
 
-    fix = "Remove the cause, then run `pillarbox debezium register --snapshot` and `pillarbox debezium settle`."
+    fix = "Remove the cause, then run `pillarbox debezium register --snapshot` and `pillarbox debezium confirm`."
 
 
 # Fault injection ------------------------------------------------------------------------------------------------------

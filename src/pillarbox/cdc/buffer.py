@@ -4,8 +4,8 @@
 were committed and adds them to an `EventBuffer`, where they stay until the outcome of publishing them is known. Both
 classes have size limits. When the limits are reached, reading stops, and the unread log stays on the database server.
 
-An event is *recorded* once the database tracks it in one of two ways. A *range* marks consecutive row IDs as published.
-A *ready row* (a row in ``outbox_ready``) makes the relay publish the event by polling, instead of from this buffer.
+An event is *recorded* once the database tracks it in one of two ways. A range marks consecutive row IDs as published. A
+ready row makes the relay publish the event by polling, instead of from this buffer.
 """
 
 from __future__ import annotations

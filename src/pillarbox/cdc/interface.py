@@ -66,19 +66,19 @@ class LogRetention(NamedTuple):
 
     Attributes:
         lost: Why the log can no longer be read from that position. Empty if it can.
-        behind: The bytes of log between that position and the end.
-        room: The bytes that can still be written before the server invalidates the position. None means no limit.
-        expires: The age in seconds at which the server deletes log files. None means never.
+        unread_bytes: The bytes of log between that position and the end.
+        bytes_until_lost: How much more can be written before the server invalidates the position. None means no limit.
+        retention_seconds: The age in seconds at which the server deletes log files. None means never.
         failover: Why a failover could lose the position. Empty if it is safe.
-        withheld: Why the server is not sending new changes at the moment. Empty if it is sending them.
+        pause_reason: Why the server is not sending new changes at the moment. Empty if it is sending them.
     """
 
     lost: str = ""
-    behind: int = 0
-    room: int | None = None
-    expires: float | None = None
+    unread_bytes: int = 0
+    bytes_until_lost: int | None = None
+    retention_seconds: float | None = None
     failover: str = ""
-    withheld: str = ""
+    pause_reason: str = ""
 
 
 class LogStream(Protocol):

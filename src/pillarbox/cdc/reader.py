@@ -1,9 +1,9 @@
 """Read events from the transaction log into the buffer, and write checkpoints.
 
-A *checkpoint* saves the log position, and records the published events as *ranges* of consecutive row IDs. Most events
+A checkpoint saves the log position, and records the published events as ranges of consecutive row IDs. Most events
 therefore need no database write of their own. Some events need more state: those that failed, wait behind a failed
-event, may have crashed the relay, or have several destinations. The reader *enqueues* them: it inserts *ready rows* in
-``outbox_ready``, the table that relays poll. From then on they are handled exactly as in polling mode.
+event, may have crashed the relay, or have several destinations. The reader *enqueues* them: it inserts ready rows for
+them. From then on they are handled exactly as in polling mode.
 
 A *chunk* is the result of one read of the log. An *audit* checks that the table's unpublished events appear in the log.
 """

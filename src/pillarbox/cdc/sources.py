@@ -1,7 +1,4 @@
-"""Select the `LogSource` that reads a database's transaction log, and report the status of that log to operators.
-
-The *checkpoint* is the stored log position from which a relay resumes reading.
-"""
+"""Select the `LogSource` that reads a database's transaction log, and report the status of that log to operators."""
 
 from __future__ import annotations
 
@@ -33,22 +30,22 @@ class LogFacts(NamedTuple):
         position: The checkpointed log position.
         age: Seconds since that checkpoint was written.
         lost: Why the log can no longer be read from that position. Empty if it can.
-        behind: The bytes of log between that position and the end.
-        room: The bytes that can still be written before the server invalidates the position. None means no limit.
-        expires: The age in seconds at which the server deletes log files. None means never.
+        unread_bytes: The bytes of log between that position and the end.
+        bytes_until_lost: How much more can be written before the server invalidates the position. None means no limit.
+        retention_seconds: The age in seconds at which the server deletes log files. None means never.
         failover: Why a failover could lose the position. Empty if it is safe.
-        withheld: Why the server is not sending new changes at the moment. Empty if it is sending them.
+        pause_reason: Why the server is not sending new changes at the moment. Empty if it is sending them.
     """
 
     slot: str
     position: str
     age: float
     lost: str = ""
-    behind: int = 0
-    room: int | None = None
-    expires: float | None = None
+    unread_bytes: int = 0
+    bytes_until_lost: int | None = None
+    retention_seconds: float | None = None
     failover: str = ""
-    withheld: str = ""
+    pause_reason: str = ""
 
 
 def get_log_source(engine: Engine) -> LogSource:
@@ -110,7 +107,7 @@ def drop_slot_over(engine: Engine, max_bytes: int, *, dry_run: bool = False) -> 
     """
     transactions = Transactions(engine)
     facts = transactions.read(read_log_facts)
-    if facts is None or not facts.slot or (behind := transactions.read(inspect_checkpoint).behind) <= max_bytes:
+    if facts is None or not facts.slot or (behind := transactions.read(inspect_checkpoint).unread_bytes) <= max_bytes:
         return ""
     usage = f"The slot {facts.slot} retained {behind / 2**20:,.0f} MiB of WAL"
     if dry_run:

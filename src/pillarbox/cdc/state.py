@@ -1,6 +1,6 @@
 """The database state of the relay that reads the transaction log: its checkpoint, and which events it has published.
 
-The relay can also hand an event over to polling, by inserting *ready rows* into the queue table ``outbox_ready``.
+The relay can also hand an event over to polling, by inserting ready rows.
 """
 
 from __future__ import annotations

@@ -4,11 +4,8 @@
 `pillarbox.relay.store.Store`, which documents the methods. A relay uses a `ModeSwitchingStore`, which
 forwards each call to the implementation for the outbox's current mode.
 
-A *delivery* is one event for one destination. Events from the log wait in an in-memory *buffer*, and a periodic
-*checkpoint* stores the log position and which events were published. A delivery that needs state of its own gets a
-*ready row* (in ``outbox_ready``, the table that relays poll), or is *parked* (in ``outbox_parked``) while it waits for
-a retry or is a dead letter. If the log no longer has the stored position, a *recovery* inserts ready rows for all
-unpublished events. To *settle* a batch is to record the outcomes of publishing it.
+Events from the log wait in an in-memory buffer until a checkpoint records them. A delivery that needs state of its own
+gets a ready row or a parked row.
 """
 
 from __future__ import annotations
@@ -32,13 +29,13 @@ from pillarbox.relay.batch import group_ids_by_partition
 from pillarbox.relay.polling.statements import ALWAYS
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import (
+    DanglingDelivery,
     Delivery,
     DeliveryKey,
     Hold,
     Lease,
     Members,
     OrderingKey,
-    OrphanDelivery,
     Partition,
     PendingWork,
     Progress,
@@ -320,7 +317,7 @@ class LogStore(_SharedOperations):
                 if reader.drop_deleted(result, partition_nos):
                     return self._read_merged(reader, partition_nos, limit, max_bytes)
                 return result
-        return ReadResult(deliveries=(), orphans=(), more=False)
+        return ReadResult(deliveries=(), dangling=(), more=False)
 
     def has_work(self, spans: Sequence[Span]) -> PendingWork:
         """Check the tables and the buffer for work."""
@@ -438,7 +435,7 @@ class LogStore(_SharedOperations):
             polled = self._polling_store.read_if(ALWAYS, spans, limit, max_bytes, ())
             # If a lease was lost, `polled` can be empty even though rows exist. The fence then raises StepDownError.
             self._database.read(reader.fence.check)
-            if keys := [delivery.key for delivery in polled.deliveries] + [orphan.key for orphan in polled.orphans]:
+            if keys := [row.key for row in polled.deliveries] + [row.key for row in polled.dangling]:
                 reader.buffer.remove(reader.buffer.get(keys))
                 return _merge_by_id(polled, reader.buffer.read(partition_nos, sys.maxsize, sys.maxsize), limit)
             reader.partitions_to_poll.difference_update(to_poll)
@@ -499,13 +496,13 @@ def _merge_by_id(polled: ReadResult, buffered: ReadResult, limit: int) -> ReadRe
 
     If some ready rows were not read yet, the result ends at the last one that was read. Otherwise a later buffered
     event could be published before them. ``buffered`` must contain all buffered events of the partitions, because the
-    buffer is not sorted by row ID. An *orphan* is a ready row whose event is missing from the event table.
+    buffer is not sorted by row ID.
     """
-    polled_rows: list[Delivery | OrphanDelivery] = [*polled.deliveries, *polled.orphans]
+    polled_rows: list[Delivery | DanglingDelivery] = [*polled.deliveries, *polled.dangling]
     rows = sorted([*polled_rows, *buffered.deliveries], key=lambda row: row.key)
     if polled.more:
         last_key = max(row.key for row in polled_rows)
         rows = [row for row in rows if row.key <= last_key]
     deliveries = [row for row in rows[:limit] if isinstance(row, Delivery)]
-    orphans = [row for row in rows[:limit] if not isinstance(row, Delivery)]
-    return ReadResult(deliveries, orphans, polled.more or len(rows) > limit)
+    dangling = [row for row in rows[:limit] if not isinstance(row, Delivery)]
+    return ReadResult(deliveries, dangling, polled.more or len(rows) > limit)

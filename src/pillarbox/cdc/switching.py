@@ -4,10 +4,8 @@ Applications and relays can keep running during a switch. A step that changes wh
 their leases, in the same transaction. If a switch is killed, no event is lost, and the next run continues from where it
 stopped. If two switches run at the same time, the one that started later wins.
 
-To *queue* an event is to insert its *ready rows* in ``outbox_ready``, the table that relays poll. A *writer* is an
-application transaction that adds events. A *slot* is a PostgreSQL replication slot. A *fence* lists a relay's leases,
-so that a transaction can check that the relay still holds them. A *recovery* moves the log position to the current end
-of the log, and queues all unpublished events from the table.
+To *queue* an event is to insert its ready rows. A *writer* is an application transaction that adds events. A *fence*
+lists a relay's leases, so that a transaction can check that the relay still holds them.
 """
 
 from __future__ import annotations

@@ -154,7 +154,7 @@ class RelayRunner:
         return dict(totals)
 
     def count_remaining(self) -> int:
-        """Count the deliveries (one for each event and destination) that are still waiting to be published."""
+        """Count the deliveries that are still waiting to be published."""
         with open_tables(self.plan.config) as transactions:
             states = transactions.read(read_backlog).states
         return sum(count for state, count in states.items() if state not in DEAD_STATES)

@@ -91,7 +91,7 @@ class Action:
 
 _NOTHING_TO_DO: Final = Preview("", 0, None, {})
 
-# Findings (the problems that `pillarbox status` reports)
+# Findings
 
 
 def _preview_findings(sources: Sources, query: Fields) -> Preview:
@@ -116,7 +116,7 @@ def _close(sources: Sources, submission: Submission) -> Outcome:
     return _acknowledge(sources, submission, resolved=True)
 
 
-# Dead letters, and orphans (events that are neither queued nor published)
+# Dead letters, and orphans
 
 
 def _get_database(sources: Sources, inbox: str, consumer: str | None) -> Transactions:
@@ -204,7 +204,7 @@ def _cancel(sources: Sources, submission: Submission) -> Outcome:
     return Outcome(1) if sources.transactions.write(cancel) else Outcome(0, "too_late")
 
 
-# Holds. A hold blocks the later events of an ordering key after one event, called the head, has failed.
+# Holds.
 
 
 def _preview_hold(sources: Sources, query: Fields) -> Preview:

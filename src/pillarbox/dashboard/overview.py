@@ -1,7 +1,4 @@
-"""Compute the graphs and tables of the overview screen. These functions do no I/O.
-
-A finding is a problem that `pillarbox status` reports, and its cause is the kind of problem.
-"""
+"""Compute the graphs and tables of the overview screen. These functions do no I/O."""
 
 from __future__ import annotations
 
@@ -173,7 +170,7 @@ def build_destination_rows(status: Status) -> list[DestinationRow]:
     facts = status.facts
     backlogs = {backlog.name: backlog for backlog in facts.backlog.destinations} if facts.backlog else {}
     dead_groups = [group for group in facts.failures if group.state == "DEAD"]
-    # A hold blocks a key after a failure. The failed event is a dead letter ("dead") or will be retried ("backoff").
+    # The failed event is a dead letter ("dead") or will be retried ("backoff").
     holds = [hold for hold in facts.holds if hold.mode in ("dead", "backoff")]
     # If there are many dead letters, the groups cover only the newest ones. Scale their sizes up to the real total.
     scale = max(1.0, facts.count("DEAD") / max(1, sum(group.events for group in dead_groups)))

@@ -118,7 +118,7 @@ def log(sources: Sources, query: Fields) -> Context:
 def ghosts(sources: Sources, query: Fields) -> Context:
     """List the ghost messages: events that the broker has, but that are no longer in the outbox.
 
-    A finding (a detected problem) recommends a `pillarbox reconcile --since` command, and this screen makes the same
+    A finding recommends a `pillarbox reconcile --since` command, and this screen makes the same
     comparison. Reading every event in the period is expensive, so users cannot change the recommended period.
     """
     status = sources.status().result()

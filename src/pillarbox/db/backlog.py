@@ -1,8 +1,6 @@
 """Measure the backlog, and keep its per-minute history in `outbox_stats`. Relays and the operator tools both use this.
 
-The backlog is counted in *deliveries*: an event has one for each destination. A delivery is a *ready row* if it can be
-published now. Otherwise it is a *parked row*. For example, a delivery that is blocked by an earlier failure is
-parked in state HELD.
+The backlog is counted in deliveries, not in events.
 
 The queries read only the first and last rows of an index range, so their cost does not grow with the backlog.
 """

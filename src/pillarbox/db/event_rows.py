@@ -1,11 +1,4 @@
-"""Look up, lock and delete events by row ID. The pruner, the relay and the CDC reader share these queries.
-
-The *row ID* is the auto-increment ``outbox_event.id``. It is different from the event ID, which is a UUID.
-
-A delivery (one event for one destination) has a *ready row* in ``outbox_ready`` if it can be published now, and a
-*parked row* in ``outbox_parked`` if it cannot. In both cases it is *queued*. After the broker has confirmed the
-delivery, it has a *receipt* instead.
-"""
+"""Look up, lock and delete events by row ID. The pruner, the relay and the CDC reader share these queries."""
 
 from __future__ import annotations
 

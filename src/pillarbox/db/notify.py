@@ -5,8 +5,9 @@ keep writers from queuing for that lock, a transaction notifies only if it gets 
 waiting. Of several concurrent transactions, only one notifies. The relay finds the events of the others because it
 polls frequently after each notification.
 
-The transaction also needs one of two advisory locks that all outboxes of the database share. So many busy outboxes do
-not queue either, and one busy outbox does not keep the others from notifying.
+The transaction also needs one of two advisory locks that all outboxes of the database share. This limits how many
+transactions notify at the same time, however many outboxes there are. There are two locks, so that other outboxes can
+still notify while one outbox is busy.
 
 Each lock's key includes the second in which the transaction began. A transaction that stays open for a long time
 therefore does not stop later transactions from notifying.

@@ -1,8 +1,8 @@
-"""Detect orphans (events that are neither queued nor published) without scanning the whole table each time.
+"""Detect orphans without scanning the whole table each time.
 
 A status query, such as ``pillarbox status``, checks only the newest events. In addition, one relay scans the older
 events, one *window* (a range of ``outbox_event.id`` values) at a time. For each window with orphans, the relay stores
-an *incident* (a row in ``outbox_incident``), so that status queries also report older orphans.
+an incident, so that status queries also report older orphans.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def _is_read_by_relays(connection: Connection) -> bool:
 def _find_orphan_ids(connection: Connection, first_id: int, last_id: int) -> list[int]:
     """Return the row IDs of the orphans in this range.
 
-    One statement reads the events, the queues and the receipts (records of publishing), so all come from one snapshot.
+    One statement reads the events, the queues and the receipts, so all come from one snapshot.
     """
     in_window = f"id BETWEEN {first_id:d} AND {last_id:d}"
     selects = [

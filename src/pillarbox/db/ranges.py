@@ -1,14 +1,13 @@
 """Queries on ``outbox_range``, which records the events that were published from the transaction log.
 
-A *receipt* records that the broker has confirmed a delivery (one event sent to one destination). A *range* is one
-receipt for many consecutive row IDs.
+A range is one receipt for many consecutive row IDs.
 
-When relays read the transaction log, the application inserts only the event, without *ready rows* (rows of
-``outbox_ready``, the queue that relays poll). Such a *log-only* event is always in exactly one of three states:
+When relays read the transaction log, the application inserts only the event, without ready rows. Such a *log-only*
+event is always in exactly one of three states:
 
 * *Untracked*: no other table refers to it. It has not been published yet.
 * In a range: it has been published.
-* Tracked like any other event, by ready rows, receipts, or *parked rows* (deliveries that wait in ``outbox_parked``).
+* Tracked like any other event, by ready rows, receipts, or parked rows.
 
 The tables therefore always show which events were published, even if the transaction log is lost.
 

@@ -2,9 +2,9 @@
 
 The documentation is generated from the comments here. An uncommented column reuses the last comment for the same name.
 
-A *delivery* is one event for one destination. The queue tables, ``outbox_ready`` and ``outbox_parked``, have one row
-for each unpublished delivery (a *ready row* or a *parked row*). They have no foreign key to ``outbox_event``. With such
-a key, deleting an event would lock index gaps in the nearly empty ``outbox_ready`` and block the application's inserts.
+The queue tables, ``outbox_ready`` and ``outbox_parked``, have one row for each unpublished delivery. They have no
+foreign key to ``outbox_event``. With such a key, deleting an event would lock index gaps in the nearly empty
+``outbox_ready`` and block the application's inserts.
 
 To avoid deadlocks, every transaction locks rows in this order: ``outbox_partition``, ``outbox_hold``, the queue tables
 (by primary key), ``outbox_event``, ``outbox_receipt``. In the inbox, ``inbox_hold`` is locked before ``inbox_parked``.
@@ -547,7 +547,7 @@ inbox_effect = Table(
     Column("attempts", Integer, nullable=False),  # The number of attempts so far.
     Column("claim", _ascii(32), nullable=False),  # A random token that identifies the current attempt.
     Column("started_at", _TIMESTAMP, nullable=False),  # When the call was started.
-    Column("settled_at", _TIMESTAMP, nullable=True),  # When its outcome was recorded.
+    Column("finished_at", _TIMESTAMP, nullable=True),  # When its outcome was recorded.
     Column("answer", _LONG_TEXT, nullable=True),  # The call's result, as JSON.
     Column("refusal", _LONG_TEXT, nullable=True),  # Why the other system refused the call.
     Column("error", _LONG_TEXT, nullable=True),

@@ -1,8 +1,7 @@
 """The view ``outbox_status``. It is for people and reports; relays never read it.
 
-The view has one row for each delivery (one event for one destination). A delivery is stored as a *ready row* in
-``outbox_ready`` while it can be published, as a *parked row* in ``outbox_parked`` while it cannot, and as a *receipt*
-once it is published. For events published from the transaction log, one ``outbox_range`` row replaces many receipts.
+The view has one row for each delivery. For events published from the transaction log, one ``outbox_range`` row replaces
+many receipts.
 
 The column ``status`` is one of:
 

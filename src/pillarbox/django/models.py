@@ -69,7 +69,7 @@ class OutboxEvent(_ReadOnlyModel):
 
 
 class DeadLetter(_ReadOnlyModel):
-    """A delivery (one event for one destination) that the relay has stopped retrying.
+    """A delivery that the relay has stopped retrying.
 
     ``id`` is the event's row ID. It is not unique, because an event can have a dead letter for each destination.
     """

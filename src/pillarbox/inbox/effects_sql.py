@@ -1,4 +1,4 @@
-"""The SQL for ``inbox_effect``, which records *effects*: calls that an event handler makes to external services.
+"""The SQL for ``inbox_effect``, which records external effects.
 
 Each function runs in the caller's transaction.
 
@@ -131,11 +131,11 @@ def reset_start_time(connection: Connection, effect_id: str) -> None:
 def complete_effect(
     connection: Connection, effect_id: str, *, answer: str | None = None, refusal: str | None = None
 ) -> EffectRecord:
-    """Store the outcome and its time (``settled_at``) unless the effect already has an outcome. Return the row."""
+    """Store the outcome and its time (``finished_at``) unless the effect already has an outcome. Return the row."""
     connection.execute(
         update(inbox_effect)
         .where(_columns.effect_id == effect_id, _columns.state != "done")
-        .values(state="done", answer=answer, refusal=refusal, error=None, settled_at=_now_sql(connection))
+        .values(state="done", answer=answer, refusal=refusal, error=None, finished_at=_now_sql(connection))
     )
     record = find_effect(connection, effect_id)
     assert record is not None
@@ -242,11 +242,11 @@ def resolve(
     """
     now = _now_sql(connection)
     error = connection.execute(select(_columns.error).where(_columns.effect_id == effect_id)).scalar_one_or_none()
-    state, settled_at = ("not_done", None) if verdict == "not_done" else ("done", now)
+    state, finished_at = ("not_done", None) if verdict == "not_done" else ("done", now)
     result = connection.execute(
         update(inbox_effect)
         .where(_columns.effect_id == effect_id, _columns.state == expected_state)
-        .values(state=state, claim=claim, answer=answer, refusal=refusal, settled_at=settled_at)
+        .values(state=state, claim=claim, answer=answer, refusal=refusal, finished_at=finished_at)
     )
     if not result.rowcount:
         return False

@@ -1,7 +1,4 @@
-"""Read the health of consumers from their inboxes.
-
-An effect is a handler's call to an external system, such as a payment. It is "in doubt" if its outcome is unknown.
-"""
+"""Read the health of consumers from their inboxes."""
 
 from __future__ import annotations
 

@@ -6,8 +6,8 @@ consumer's dead letters instead, and the connection must lead to the database of
 A bulk action has two steps. `take_snapshot` records which dead letters match, so that the operator can confirm their
 number. `replay` or `discard` then changes exactly those dead letters. Events that fail after the snapshot are left out.
 
-A delivery is one event for one destination, so an event can have several dead letters. Operators refer to a dead letter
-by a name: its event ID, or `row:<row ID>` if the event was deleted.
+An event can have one dead letter for each destination. Operators refer to a dead letter by a name: its event ID, or
+`row:<row ID>` if the event was deleted.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ _POLL_INTERVAL: Final = 0.2
 
 
 class DeadLetter(NamedTuple):
-    """A delivery (one event for one destination) that is no longer retried. `state` is DEAD or DISCARDED.
+    """A delivery that is no longer retried. `state` is DEAD or DISCARDED.
 
     If the event was deleted, `event_id` has the form `row:<row ID>`. For a consumer, `destination` is the topic or
     queue that it reads, and `get_dead_letter` also returns the states RETRY and HELD.
@@ -294,7 +294,7 @@ class NameLookup(NamedTuple):
     Attributes:
         not_dead: Names that are not dead letters, each with the event's actual state.
         without_event: Dead letters whose event was deleted. They can only be discarded.
-        orphans: Events that exist but are neither queued nor published. They can be replayed or discarded.
+        orphans: The orphans, which can be replayed or discarded.
         waiting: The events in `not_dead` that wait to be published. They can only be discarded.
     """
 

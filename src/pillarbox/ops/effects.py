@@ -1,7 +1,4 @@
-"""List and resolve external effects that are in doubt.
-
-An external effect is a consumer's call to another service. The effect is in doubt if the call's outcome is unknown.
-"""
+"""List and resolve external effects that are in doubt."""
 
 from __future__ import annotations
 

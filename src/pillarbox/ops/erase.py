@@ -2,8 +2,6 @@
 
 The events' rows remain with an empty payload, so that `trace` and `reconcile` can still account for the events. They
 also keep their aggregate ID, so an erasure that was interrupted can be repeated.
-
-A delivery is one event for one destination. An effect is a consumer's stored call to another service.
 """
 
 from __future__ import annotations
@@ -192,7 +190,7 @@ class Erasure:
                 raise UnsentEventsError(
                     f"The aggregate has {counted(len(pending_ids), 'event')} that will be published from the"
                     " transaction log. Such events cannot be canceled.",
-                    fix="Try again when they are published. With Debezium, run `pillarbox debezium settle` first.",
+                    fix="Try again when they are published. With Debezium, run `pillarbox debezium confirm` first.",
                 )
         return unsent
 

@@ -1,7 +1,6 @@
 """A snapshot of an outbox's state (`Facts`), and the problems derived from it (`Finding`).
 
-All timestamps are in UTC and come from the database's clock. A delivery is one event for one destination. An incident
-is a row of `outbox_incident`, in which a relay reports a problem or an operator responds to one.
+All timestamps are in UTC and come from the database's clock.
 """
 
 from __future__ import annotations
@@ -99,7 +98,7 @@ class PartitionFacts(NamedTuple):
 
 
 class HoldFacts(NamedTuple):
-    """A group of holds with the same mode and destination. A hold blocks the events that come after a failed event.
+    """A group of holds with the same mode and destination.
 
     `mode` is "backoff" (the event will be retried), "dead" (it is a dead letter), "outage" (the destination is
     unavailable) or "drain" (the hold was released). `keys` is the number of holds. `reason` and `key` are each taken
@@ -208,7 +207,7 @@ class Facts:
 
     Attributes:
         mode: How the outbox is published: by relays that poll or read the transaction log, or by Debezium.
-        orphans: The events that are neither queued nor published, if any are known.
+        orphans: The known orphans, if there are any.
         schemas_without_relay: Other PostgreSQL schemas whose outbox has events, but was never read by a relay.
         stats: The per-minute statistics of the last hour.
         write_rate: The number of events added per second in the last few seconds.

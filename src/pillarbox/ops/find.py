@@ -23,7 +23,7 @@ TimeOrAge = datetime | timedelta
 
 @dataclass(frozen=True, slots=True)
 class SearchResult:
-    """The deliveries of the matching events. An event has one delivery for each of its destinations.
+    """The deliveries of the matching events.
 
     Attributes:
         searched_back_to: How far back the search got: the time when the oldest examined event was added.

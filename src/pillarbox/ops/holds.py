@@ -1,8 +1,5 @@
 """List, retry, release and skip holds.
 
-After an event has failed, a hold blocks the later events with the same ordering key. The failed event is the hold's
-head. A hold can also block all events of a failing destination.
-
 The functions work on the relay's holds. With the argument `consumer`, they work on that consumer's holds instead.
 `destination` is then a topic or queue that the consumer reads, and the database must be that of its inbox. Every
 action needs `by` and `reason`, for the audit log.

@@ -1,8 +1,4 @@
-"""Show which deliveries a dashboard action would affect. Nothing here changes the database.
-
-A delivery is one event for one destination. After a delivery fails, a hold blocks the later deliveries with the same
-key, which are then "held".
-"""
+"""Show which deliveries a dashboard action would affect. Nothing here changes the database."""
 
 from __future__ import annotations
 
@@ -150,7 +146,7 @@ def preview_hold(
 
 
 def preview_orphans(transactions: Transactions) -> list[DeliveryState]:
-    """Return the oldest orphans, which are deliveries that are neither queued nor published.
+    """Return the oldest orphans.
 
     The search covers only the range of row IDs in which `find_known_orphans` finds orphans.
     """

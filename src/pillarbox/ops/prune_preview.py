@@ -26,7 +26,7 @@ _PAGE_SIZE: Final = 1_000
 
 
 class StateCount(NamedTuple):
-    """The deliveries in one state. A delivery is one event for one destination.
+    """The deliveries in one state.
 
     Attributes:
         deliveries: The number of deliveries.

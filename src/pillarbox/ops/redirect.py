@@ -1,8 +1,7 @@
 """Change the destination of unsent events, for example because its name is misspelled.
 
-A delivery is one event for one destination. A hold blocks the later events of a key or a destination. The redirected
-deliveries stay in `outbox_parked`, behind a released hold on the new destination. The relay therefore treats them like
-events after an outage: it publishes them in order, and before the newer events of that destination.
+The redirected deliveries stay in `outbox_parked`, behind a released hold on the new destination. The relay therefore
+treats them like events after an outage: it publishes them in order, and before the newer events of that destination.
 """
 
 from __future__ import annotations

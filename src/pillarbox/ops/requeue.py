@@ -1,7 +1,4 @@
-"""Queue events again: orphans (neither queued nor published), and events that the broker lost after confirming them.
-
-The functions work on deliveries. A delivery is one event for one destination.
-"""
+"""Queue events again: orphans, and events that the broker lost after confirming them."""
 
 from __future__ import annotations
 

@@ -141,7 +141,7 @@ class Monitor:
     def backlog(self) -> Backlog:
         """Return the findings and numbers for the metrics. `states` is empty if nothing could be counted."""
         facts = self._read_facts(_PartialReader(self._engine))
-        holds: Counter[str] = Counter()  # A hold blocks the events that come after a failed event.
+        holds: Counter[str] = Counter()
         for group in facts.holds:
             holds[group.mode] += group.keys
         backlog = facts.backlog or Backlog(states={}, holds={}, oldest_age=None, relays=0, unowned=0)

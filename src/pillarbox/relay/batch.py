@@ -1,7 +1,4 @@
-"""A batch: the deliveries that are read, published and recorded together. A delivery is one event for one destination.
-
-A ready row (in `outbox_ready`) can be published now. A parked row (in `outbox_parked`) has failed or has to wait. A
-hold blocks the events that come after a failed event, to keep them in order.
+"""A batch: the deliveries that are read, published and recorded together.
 
 ``Columns`` and ``AllSent`` are an optimization for events from the transaction log. They avoid creating objects for
 each event when the broker confirms the whole batch. Creating those objects takes about a fifth of the relay's CPU time.

@@ -15,9 +15,6 @@ turning an ordinary event into a dead letter:
 * A relay must first run without crashing for a while (the warm-up period) before it publishes a suspect.
 * A crash counts against a suspect only if it happens shortly after the suspect was published (the blame window).
 * If a relay crashes with nothing in flight, no event is the cause, so a high crash count is reset.
-
-This module uses two more terms. To settle events means to record their outcomes in the database. A hold blocks the
-events that come after a failed event.
 """
 
 from __future__ import annotations

@@ -128,8 +128,6 @@ class LivenessTracker:
 class RelayStats:
     """Counts what a relay has done since it started. The counters are safe to read from any thread.
 
-    A delivery is one event for one destination.
-
     Attributes:
         claimed: Deliveries passed to the publisher.
         sent: Deliveries that the broker confirmed and the relay recorded as sent.

@@ -1,7 +1,6 @@
 """The in-memory index of a partition's holds.
 
-A hold blocks the later events of one key, or of a whole destination, after an event has failed. The blocked events wait
-in `outbox_parked`. A hold is due when the relay should try to publish them again. `Hold.mode` is one of:
+A hold is due when the relay should try to publish them again. `Hold.mode` is one of:
 
 * "backoff": the failed event, whose row ID is `Hold.head_id`, will be retried.
 * "dead": the failed event is a dead letter, so only an operator can release the hold.

@@ -2,9 +2,9 @@
 
 These tasks:
 
-* move retries and scheduled events that are due to ``outbox_ready``, the table of rows that can be published now,
-* load the holds that operators have released (a hold blocks a key's later events; a released one has mode "drain"),
-* advance each partition's low watermark, the row ID above which reads start, and
+* move retries and scheduled events that are due to ``outbox_ready``,
+* load the holds that operators have released,
+* advance each partition's low watermark, and
 * sweep for stragglers: rows of ``outbox_ready`` below a watermark, which a normal read would never find.
 """
 

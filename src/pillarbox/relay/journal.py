@@ -1,8 +1,7 @@
 """The journal: the state, failed attempts and statistics that a relay records for operators.
 
 Publishing never depends on the journal. The main thread buffers the entries, and the heartbeat thread (which also
-renews the leases) writes the buffer to the database. The statistics count deliveries: an event has one delivery for
-each of its destinations.
+renews the leases) writes the buffer to the database. The statistics count deliveries, not events.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ class Journal(Protocol):
         """Add the sent and dead-lettered deliveries of each destination to the statistics of the current minute."""
 
     def run_leader_tasks(self) -> bool:
-        """Measure the backlog, search for events that are neither queued nor published, and delete old entries.
+        """Measure the backlog, search for orphans, and delete old entries.
 
         Only one relay, the leader, calls this method, once per second.
         """

@@ -1,8 +1,4 @@
-"""The in-memory state of the partitions that a relay owns.
-
-Events wait in `outbox_ready`, and a partition's low watermark is the row ID above which the relay reads that table.
-When an event fails, a hold blocks the later events of its key or destination. Those events move to `outbox_parked`.
-"""
+"""The in-memory state of the partitions that a relay owns."""
 
 from __future__ import annotations
 

@@ -2,11 +2,8 @@
 
 The reader takes turns among the partitions. It also alternates between two kinds of rows:
 
-* Ready rows, in `outbox_ready`. A read starts after the partition's low watermark, a row ID up to which no rows remain.
-* Parked rows, which wait in `outbox_parked` because of a hold: a block on their key or destination after a failure.
-  Publishing them when the hold is due is called draining, and a batch of them is a drain.
-
-Each row is a delivery: one event for one destination. An orphan is a delivery whose event is missing.
+* Ready rows. A read starts after the partition's low watermark.
+* Parked rows whose hold is due. Publishing them is called *draining*, and a batch of them is a *drain*.
 """
 
 from __future__ import annotations
@@ -19,9 +16,9 @@ from typing import Final, NamedTuple
 from pillarbox.relay import crash_recovery
 from pillarbox.relay.batch import Batch, get_messages, group_ids_by_partition, park_behind
 from pillarbox.relay.partitions import OwnedPartition, OwnedPartitions
-from pillarbox.relay.store import Delivery, Hold, OrderingKey, OrphanDelivery, Parked, ReadResult, Store
+from pillarbox.relay.store import DanglingDelivery, Delivery, Hold, OrderingKey, Parked, ReadResult, Store
 
-ORPHAN_REASON: Final = "orphan: the event row is missing (deleted by hand?), so there is nothing to publish"
+DANGLING_REASON: Final = "orphan: the event row is missing (deleted by hand?), so there is nothing to publish"
 
 _MAX_HOLDS_PER_BATCH: Final = 200
 
@@ -153,7 +150,7 @@ class BatchReader:
             # Each crash also halves the byte limit, in case the relay ran out of memory.
             group_size = crash_recovery.group_size(partition.crashes, limit)
             result, batch = self._read_ready([partition], group_size, max(1, max_bytes >> partition.crashes))
-            first_ids = [row.key.id for row in result.deliveries[:1]] + [row.key.id for row in result.orphans[:1]]
+            first_ids = [row.key.id for row in result.deliveries[:1]] + [row.key.id for row in result.dangling[:1]]
             crash_recovery.end_if_recovered(partition, min(first_ids, default=None), now)
             partition.recovery_checked = True
             if partition.in_recovery and partition.warmup_until > now:  # The relay must first run for a while.
@@ -221,7 +218,7 @@ class BatchReader:
             result = self.store.read_parked(hold.ordering_key, share, max_bytes - size)
             draining[hold.ordering_key] = result.more
             deliveries += result.deliveries
-            parked += [_park_orphan(orphan, hold.ordering_key.destination_hash) for orphan in result.orphans]
+            parked += [_park_dangling(delivery, hold.ordering_key.destination_hash) for delivery in result.dangling]
             size += sum(len(delivery.message.payload) for delivery in result.deliveries)
         return Batch({partition.number: partition}, deliveries, parked, {}, draining, size)
 
@@ -242,7 +239,7 @@ def build_ready_batch(
     """
     row_ids = _row_ids(result)
     partitions = {number: read_partitions[number] for number in row_ids}
-    parked = [_park_orphan(orphan) for orphan in result.orphans]
+    parked = [_park_dangling(delivery) for delivery in result.dangling]
     deliveries = result.deliveries
     if any(partition.holds for partition in partitions.values()):
         deliveries = []
@@ -260,13 +257,13 @@ def build_ready_batch(
 
 
 def _row_ids(result: ReadResult) -> Mapping[int, Sequence[int]]:
-    return group_ids_by_partition([*result.deliveries, *result.orphans] if result.orphans else result.deliveries)
+    return group_ids_by_partition([*result.deliveries, *result.dangling] if result.dangling else result.deliveries)
 
 
-def _park_orphan(orphan: OrphanDelivery, destination_hash: int = 0) -> Parked:
+def _park_dangling(delivery: DanglingDelivery, destination_hash: int = 0) -> Parked:
     """Turn a delivery whose event is missing into a dead letter. It is never published, so later events do not wait."""
-    ordering_key = OrderingKey(orphan.key.partition_no, orphan.key_hash, destination_hash)
-    return Parked(orphan.key, ordering_key, "DEAD", None, orphan.attempts, ORPHAN_REASON)
+    ordering_key = OrderingKey(delivery.key.partition_no, delivery.key_hash, destination_hash)
+    return Parked(delivery.key, ordering_key, "DEAD", None, delivery.attempts, DANGLING_REASON)
 
 
 def _read_up_to(

@@ -1,13 +1,10 @@
 """Deciding what happens to each delivery after a publish: it is sent, retried, held or dead-lettered.
 
-An event has one delivery for each destination. One rule preserves order: if the broker does not confirm a delivery, it
-stays in the outbox together with all later deliveries of its ordering key.
+One rule preserves order: if the broker does not confirm a delivery, it stays in the outbox together with all later
+deliveries of its ordering key.
 
-* Deliveries that can be published now are in ``outbox_ready``. To park a delivery is to move it to ``outbox_parked``.
-* A hold blocks an ordering key, or a whole destination, after a failure. The blocked deliveries are parked.
-* A drain is a batch of parked deliveries. It is published when their hold's delay has passed or the hold is released.
-* An outage's scope is a label for what is unavailable: "orders" for a whole destination, "orders (eu)" for one of its
-  routing keys, or literally "orders (some keys)" if the destination accepts some events but is unavailable for others.
+An outage's scope is a label for what is unavailable: "orders" for a whole destination, "orders (eu)" for one of its
+routing keys, or literally "orders (some keys)" if the destination accepts some events but is unavailable for others.
 
 This module does not do any I/O, so every combination of outcomes can be tested without a broker or a database.
 """

@@ -1,7 +1,4 @@
-"""The thread that publishes batches, so that the main thread can read the next one and record earlier results.
-
-A batch consists of deliveries. A delivery is one event for one destination.
-"""
+"""The thread that publishes batches, so that the main thread can read the next one and record earlier results."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Settling a batch: writing its outcomes to the store, updating the partitions and counters, and logging failures.
-
-Rows that cannot be published now are parked (moved from `outbox_ready` to `outbox_parked`). A hold blocks the events
-that come after a failed event. A drain is a batch of parked rows whose hold has become due.
-"""
+"""Settling a batch: writing its outcomes to the store, updating the partitions and counters, and logging failures."""
 
 from __future__ import annotations
 

@@ -1,15 +1,6 @@
 """The `Store` protocol, through which a relay leases partitions, reads deliveries and records their outcomes.
 
 ``polling/`` implements it by querying the outbox tables, and ``pillarbox.cdc`` by reading the transaction log.
-
-A delivery is one event for one destination. It is in one of three states:
-
-* ready to publish, in ``outbox_ready``,
-* parked, in ``outbox_parked``, because it is scheduled for later, has failed, or waits for a failed event, or
-* sent, which a receipt (a row of ``outbox_receipt``) records.
-
-To settle a delivery means to record the outcome of publishing it. A hold is a record that blocks the events that come
-after a failed event, to keep them in order. A partition's low watermark is the row ID after which its reads start.
 """
 
 from __future__ import annotations
@@ -51,7 +42,7 @@ class DeliveryKey(NamedTuple):
 
 
 class Delivery(NamedTuple):
-    """One event for one destination, as read for publishing."""
+    """A delivery, as read for publishing."""
 
     key: DeliveryKey
     key_hash: int
@@ -64,7 +55,7 @@ class Delivery(NamedTuple):
         return OrderingKey(self.key.partition_no, self.key_hash, _hash_destination(self.message.destination))
 
 
-class OrphanDelivery(NamedTuple):
+class DanglingDelivery(NamedTuple):
     """A delivery whose event row is missing. It becomes a dead letter, so that operators notice the loss."""
 
     key: DeliveryKey
@@ -113,7 +104,7 @@ class ReadResult(NamedTuple):
     """The rows of one read, sorted by ``DeliveryKey``. ``more`` is False if no rows follow the last one."""
 
     deliveries: Sequence[Delivery]
-    orphans: Sequence[OrphanDelivery]
+    dangling: Sequence[DanglingDelivery]
     more: bool
 
 

@@ -1,9 +1,9 @@
 """Archive events before they are deleted, either in two tables or by calling a function that the application provides.
 
-An event has one *delivery* per destination. ``outbox_archive`` holds the events, and ``outbox_archive_delivery`` holds
-the outcome of each delivery, taken from ``outbox_receipt`` (published) or ``outbox_parked`` (dead or discarded). The
-database copies the rows in the transaction that deletes them, so no payload crosses the network. Pillarbox never reads
-the archive tables, and they have no secondary index. You can move, export, partition or truncate them at any time.
+``outbox_archive`` holds the events, and ``outbox_archive_delivery`` holds the outcome of each delivery, taken from
+``outbox_receipt`` (published) or ``outbox_parked`` (dead or discarded). The database copies the rows in the transaction
+that deletes them, so no payload crosses the network. Pillarbox never reads the archive tables, and they have no
+secondary index. You can move, export, partition or truncate them at any time.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Drop whole table partitions, if a DBA has partitioned ``outbox_event`` or ``outbox_receipt`` by RANGE (id).
 
-A *receipt* records that an event was published to one destination. It *expires* when the retention period has passed.
-
 Dropping a partition is cheap and does not write rows to the transaction log. However, it needs a brief exclusive lock
 on the table. The drop therefore waits for every open transaction that has used the table, up to the lock timeout.
 

@@ -1,8 +1,5 @@
 """Delete expired events in small batches.
 
-A *receipt* records that an event was published to one destination. An event has expired when all its receipts are older
-than the retention period. Here, *orphans* are row IDs that still have receipts or dead letters, but no event.
-
 A run consists of *phases*, such as deleting published events and deleting dead letters. Each phase goes through the row
 IDs once, in ascending order. A run does not have to store its progress: the oldest events have the lowest IDs and are
 deleted first, so a new run automatically starts at the remaining events.
@@ -218,7 +215,7 @@ class Pruner:
             ids, next_after = _limit_bytes(prunable.events, next_after)
             self._call_archive(self._settings.archive, ids)
             # Delete only the archived events. Other candidates may have become prunable since the check.
-            allowed = {*ids, *prunable.orphans}
+            allowed = {*ids, *prunable.dangling}
             candidates = [candidate for candidate in candidates if candidate.id in allowed]
         return self._database.write(
             partial(self._delete_sent, candidates=candidates, scope=scope, next_after=next_after)
@@ -248,7 +245,7 @@ class Pruner:
         ids, next_after = _limit_bytes(prunable.events, next_after)
         receipts = {event.id: event.destinations for event in prunable.events[: len(ids)]}
         receipts |= {
-            row_id: count for row_id, count in prunable.orphans.items() if next_after is None or row_id <= next_after
+            row_id: count for row_id, count in prunable.dangling.items() if next_after is None or row_id <= next_after
         }
         if self._settings.archive == ARCHIVE_TO_TABLE:
             copy_to_archive(connection, ids)
@@ -270,7 +267,7 @@ class Pruner:
             prunable = self._database.read(partial(find_prunable_dead, ids=ids, scope=scope, lock=False))
             ids, next_after = _limit_bytes(prunable.events, next_after)
             self._call_archive(self._settings.archive, ids)
-            ids = sorted([*ids, *prunable.orphans])
+            ids = sorted([*ids, *prunable.dangling])
         return self._database.write(partial(self._delete_dead, ids=ids, scope=scope, next_after=next_after))
 
     def _delete_dead(
@@ -281,7 +278,7 @@ class Pruner:
         ids, next_after = _limit_bytes(prunable.events, next_after)
         if self._settings.archive == ARCHIVE_TO_TABLE:
             copy_to_archive(connection, ids)
-        to_delete = {*ids, *prunable.orphans}
+        to_delete = {*ids, *prunable.dangling}
         receipts = {row_id: count for row_id, count in prunable.receipts.items() if row_id in to_delete}
         with self._minimal_row_image(connection):
             delete_parked(connection, [key for key in prunable.parked if key.id in to_delete])

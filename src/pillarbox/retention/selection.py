@@ -1,12 +1,8 @@
 """Find the events that can be deleted safely.
 
-A receipt is the record that an event was published to one destination. It expires after the retention period. An event
-can be deleted when every destination has an expired receipt, unless the event has been requeued. If dead letters have a
-retention period, a destination may have an expired dead letter (discarded or not) instead of an expired receipt.
-
-A *delivery* is one event for one destination. It has a *ready row* in ``outbox_ready`` if it can be published now, and
-a *parked row* in ``outbox_parked`` if it is dead, discarded or waiting. A dead letter may have a *hold*: a row in
-``outbox_hold`` that blocks the later events of its key. The hold's ``head_id`` is the row ID of that dead letter.
+A receipt *expires* after the retention period. An event can be deleted when every destination has an expired receipt,
+unless the event has been requeued. If dead letters have a retention period, a destination may have an expired dead
+letter (discarded or not) instead of an expired receipt.
 
 To avoid deadlocks, these queries and all other code lock rows in the order: hold, parked row, event, receipt.
 """
@@ -121,11 +117,11 @@ class PrunableSent(NamedTuple):
 
     Attributes:
         events: The events, in the order of their row IDs.
-        orphans: Leftover receipts of events that no longer exist, as a mapping from row ID to number of receipts.
+        dangling: Leftover receipts of events that no longer exist, as a mapping from row ID to number of receipts.
     """
 
     events: list[EventRow]
-    orphans: dict[int, int]
+    dangling: dict[int, int]
 
 
 class ParkedKey(NamedTuple):
@@ -150,14 +146,14 @@ class PrunableDead(NamedTuple):
 
     Attributes:
         events: The events, in the order of their row IDs.
-        orphans: The row IDs whose event was deleted manually. The other attributes include their remaining rows.
+        dangling: The row IDs whose event was deleted manually. The other attributes include their remaining rows.
         parked: The parked rows to delete.
         receipts: For each row ID, the number of destinations whose receipts have to be deleted.
         holds: The holds to release, each with the row ID of the dead letter that caused it.
     """
 
     events: list[EventRow]
-    orphans: list[int]
+    dangling: list[int]
     parked: list[ParkedKey]
     receipts: dict[int, int]
     holds: dict[HoldKey, int]
@@ -245,10 +241,10 @@ def find_prunable_sent(
     ids = sorted(receipt_counts)
     events = read_events(connection, ids, lock=scope.lock_clause if lock else "")
     queued = find_queued_ids(connection, ids, scope.partitions)
-    orphans = _find_deleted_ids(connection, receipt_counts.keys() - {event.id for event in events} - queued)
+    dangling = _find_deleted_ids(connection, receipt_counts.keys() - {event.id for event in events} - queued)
     return PrunableSent(
         [event for event in events if event.destinations == receipt_counts[event.id] and event.id not in queued],
-        {row_id: receipt_counts[row_id] for row_id in orphans},
+        {row_id: receipt_counts[row_id] for row_id in dangling},
     )
 
 
@@ -295,11 +291,11 @@ def find_prunable_dead(connection: Connection, ids: Sequence[int], scope: PruneS
         if event.id not in in_use
         and {key.destination_no for key in parked[event.id]} | receipts[event.id] == set(range(event.destinations))
     ]
-    orphans = _find_deleted_ids(connection, parked.keys() - {event.id for event in events} - in_use)
-    prunable = {*(event.id for event in finished), *orphans}
+    dangling = _find_deleted_ids(connection, parked.keys() - {event.id for event in events} - in_use)
+    prunable = {*(event.id for event in finished), *dangling}
     return PrunableDead(
         finished,
-        orphans,
+        dangling,
         sorted(key for row_id in prunable for key in parked[row_id]),
         {row_id: max(receipts[row_id]) + 1 for row_id in prunable if receipts[row_id]},
         {hold: row_id for hold, row_id in unused_holds.items() if row_id in prunable},

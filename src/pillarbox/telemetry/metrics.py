@@ -1,10 +1,5 @@
 """The Prometheus metrics of relays, outboxes and consumers.
 
-An event has one delivery for each of its destinations. After a delivery fails, its ordering key or its destination is
-on hold: later deliveries are parked (moved to a table of waiting rows). A relay settles a delivery by recording its
-outcome. A partition's low watermark is the row ID after which the relay starts reading. A finding is a problem that
-`pillarbox status` reports.
-
 `prometheus_client` is an optional dependency, so this module imports it lazily.
 """
 
@@ -340,7 +335,7 @@ def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]
         "relays": {"": backlog.relays},
         "between_runs": {"": float(backlog.between_runs)},
         "partitions_unowned": {"": backlog.unowned},
-        "log_retained_bytes": {"": backlog.log.behind if backlog.log else 0},
+        "log_retained_bytes": {"": backlog.log.unread_bytes if backlog.log else 0},
         "log_position_age_seconds": {"": backlog.log.age if backlog.log else 0},
         "refresh_age_seconds": {"": reading.age},
         "refresh_duration_seconds": {"": reading.duration},

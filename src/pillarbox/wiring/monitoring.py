@@ -41,7 +41,7 @@ def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[M
 def collect_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
     """Read the backlog for the metrics, on a new connection.
 
-    If the database is unavailable, do not raise. Return an empty backlog with a finding (a diagnosed problem).
+    If the database is unavailable, do not raise. Return an empty backlog with a finding.
     """
     from pillarbox.ops.diagnose.database import diagnose_database_error
     from pillarbox.ops.facts import Backlog

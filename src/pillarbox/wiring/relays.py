@@ -39,7 +39,7 @@ def build_relay(config: Config, relay_id: str | None = None, *, wait_for_databas
 
     Args:
         config: The configuration.
-        relay_id: The ID stored in the relay's leases and receipts (records of published events). Defaults to a new ID.
+        relay_id: The ID stored in the relay's leases and receipts. Defaults to a new ID.
         wait_for_database: If False, check the database and its tables now and raise any error. By default, nothing
             is checked now, and the running relay waits until both are available. An invalid URL always raises an error.
     """

@@ -48,7 +48,10 @@ def test_offset_does_not_cover_an_unfinished_snapshot_or_transaction() -> None:
         ({}, []),
         ({"state": ConnectorState("RUNNING")}, [("not-running", True)]),
         ({"log": ConnectorLog("invalidated")}, [("position-lost", True)]),
-        ({"log": ConnectorLog(behind=2**31, is_slot_active=False)}, [("far-behind", False), ("not-reading", False)]),
+        (
+            {"log": ConnectorLog(unread_bytes=2**31, is_slot_active=False)},
+            [("far-behind", False), ("not-reading", False)],
+        ),
         ({"mode": "polling", "needs_relay": True}, [("two-publishers", True), ("needs-relay", False)]),
         ({"misconfiguration": "binlog_format is MIXED"}, [("server-misconfigured", True)]),
     ],

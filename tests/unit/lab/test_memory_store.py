@@ -180,13 +180,13 @@ def test_former_owner_reads_nothing_because_its_holds_are_stale(outbox: MemoryOu
     assert [delivery.key.id for delivery in read(second)] == [3]
 
 
-def test_delivery_without_an_event_is_read_as_an_orphan(outbox: MemoryOutbox) -> None:
+def test_delivery_without_an_event_is_read_as_dangling(outbox: MemoryOutbox) -> None:
     outbox.add([message(1)])
     outbox.delete_event_row(1)
     store = registered_store(outbox)
     acquire_partition(store)
     result = store.read([Span(0, 0)], 10, 1_000, ())
-    assert (result.deliveries, [delivery.key.id for delivery in result.orphans]) == ([], [1])
+    assert (result.deliveries, [delivery.key.id for delivery in result.dangling]) == ([], [1])
 
 
 def test_settlement_can_be_repeated_after_its_response_was_lost(outbox: MemoryOutbox) -> None:

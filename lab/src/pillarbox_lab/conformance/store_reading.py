@@ -118,14 +118,14 @@ class ReadingConformance:
         sizes = {(delivery.message.key, len(delivery.message.payload)) for delivery in deliveries}
         assert sizes == {("a", 0), ("b", 5), ("b", 50_000)}
 
-    def test_a_row_without_its_event_is_an_orphan(self, harness: StoreHarness) -> None:
+    def test_a_row_without_its_event_is_dangling(self, harness: StoreHarness) -> None:
         first, lost, last = harness.add(3, key="k")
         harness.under_test.delete_event_row(lost)
         relay = harness.relay()
         relay.acquire()
         reading = relay.store.read([Span(partition_of(hash_of("k")), 0)], 10, MAX_BYTES, ())
         assert [delivery.key.id for delivery in reading.deliveries] == [first, last]
-        assert [(orphan.key.id, orphan.key_hash) for orphan in reading.orphans] == [(lost, hash_of("k"))]
+        assert [(delivery.key.id, delivery.key_hash) for delivery in reading.dangling] == [(lost, hash_of("k"))]
 
     def test_late_commit_is_read_before_later_events_of_its_key(self, harness: StoreHarness) -> None:
         """IDs are not committed in order.

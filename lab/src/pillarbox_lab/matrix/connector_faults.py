@@ -120,7 +120,7 @@ class _Workers:
         self.deliver([after_restart])
 
     def record_receipts(self, engine: Engine) -> None:
-        """Record the events that are in Kafka as sent in the outbox, as `pillarbox debezium settle` does."""
+        """Record the events that are in Kafka as sent in the outbox, as `pillarbox debezium confirm` does."""
         url, transactions = self._cell.broker.url, Transactions(engine)
         reader_factory = load_topic_reader_factory(url)
         assert reader_factory is not None

@@ -2,11 +2,6 @@
 
 `MemoryStore` operates on these tables. Together they are the executable specification of
 `pillarbox.relay.store.Store`, and tests check that the SQL stores behave in the same way.
-
-A *delivery* is one event for one of its destinations. It is *ready* if a relay may publish it now, and *parked* if it
-waits or has failed. A *hold* blocks the later deliveries of an ordering key, and its *head* is the event that caused
-it. A hold is *draining* while the relay publishes the deliveries that the hold had blocked. An *orphan* is a delivery
-whose event row is missing. A *receipt* records that a delivery was sent.
 """
 
 from __future__ import annotations
@@ -150,7 +145,7 @@ class Tables:
         return [(key, row) for _, key, row in sorted(rows, key=lambda item: item[:2])]
 
     def message(self, key: DeliveryKey) -> Message | None:
-        """Return a delivery's message, or None if the delivery is an orphan."""
+        """Return a delivery's message, or None if the delivery is dangling."""
         messages = self.events.get(key.id, ())
         return messages[key.destination_no] if key.destination_no < len(messages) else None
 
@@ -262,7 +257,7 @@ class MemoryOutbox:
             return transaction.add(messages, extra_destinations, available_in=available_in, ordered=ordered)
 
     def delete_event_row(self, row_id: int) -> None:
-        """Delete an event but not its deliveries, which become orphans."""
+        """Delete an event but not its deliveries, which are then dangling."""
         with self.tables.lock:
             del self.tables.events[row_id]
 

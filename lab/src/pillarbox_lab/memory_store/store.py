@@ -16,13 +16,13 @@ from typing import Literal, TypeVar
 
 from pillarbox.relay.store import (
     ISOLATION_THRESHOLD,
+    DanglingDelivery,
     Delivery,
     DeliveryKey,
     Hold,
     Lease,
     Members,
     OrderingKey,
-    OrphanDelivery,
     Partition,
     PartitionState,
     PendingWork,
@@ -289,7 +289,7 @@ class MemoryStore:
 
     def _read_result(self, rows: list[_Row], limit: int, max_bytes: int, held: frozenset[int]) -> ReadResult:
         deliveries: list[Delivery] = []
-        orphans: list[OrphanDelivery] = []  # deliveries whose event row is missing
+        dangling: list[DanglingDelivery] = []  # deliveries whose event row is missing
         rows_read = total_bytes = 0
         for key, key_hash, attempts, isolated_attempts in rows[:limit]:
             message = self._tables.message(key)
@@ -300,10 +300,10 @@ class MemoryStore:
                 break
             rows_read += 1
             if message is None:
-                orphans.append(OrphanDelivery(key, key_hash, attempts, isolated_attempts))
+                dangling.append(DanglingDelivery(key, key_hash, attempts, isolated_attempts))
             else:
                 deliveries.append(Delivery(key, key_hash, attempts, isolated_attempts, message))
-        return ReadResult(deliveries, orphans, rows_read < len(rows))
+        return ReadResult(deliveries, dangling, rows_read < len(rows))
 
     def _holds(self, partition_nos: Collection[int]) -> Iterable[Hold]:
         now = self.outbox.clock.now()

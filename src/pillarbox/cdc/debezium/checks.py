@@ -1,7 +1,7 @@
 """Diagnose a Debezium connector from the status that Kafka Connect and the database report. This does no I/O.
 
-Debezium does not record what it has published. `pillarbox debezium settle` does that: it finds the events in Kafka, and
-marks them as published in the outbox.
+Debezium does not record what it has published. `pillarbox debezium confirm` does that: it finds the events in Kafka,
+and marks them as published in the outbox.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ class ConnectorStatus:
         state: The connector's state, or None if it does not exist in Kafka Connect.
         offset: The connector's stored offset, or None if it has none yet.
         log: The database server's view of the connector's position in the transaction log.
-        unsettled: The approximate number of events that have no receipt (the record that an event was published).
+        unconfirmed: The approximate number of events that have no receipt.
         changed_settings: The required settings that someone has changed, each with the value that it should have.
         needs_relay: Whether some events need a relay, because they are parked (set aside, for example for a retry),
             were replayed, have a second destination, are webhooks or need a schema ID.
         misconfiguration: Why the database server's log cannot be read. Empty if it can.
-        skipped: The events that the last `pillarbox debezium settle` did not find in Kafka.
+        skipped: The events that the last `pillarbox debezium confirm` did not find in Kafka.
         counts_as_standby: Whether PostgreSQL may treat the connector as a synchronous standby, and wait for it.
     """
 
@@ -62,7 +62,7 @@ class ConnectorStatus:
     state: ConnectorState | None
     offset: Offset | None
     log: ConnectorLog
-    unsettled: int
+    unconfirmed: int
     changed_settings: Mapping[str, str]
     needs_relay: bool
     misconfiguration: str
@@ -108,7 +108,7 @@ def describe_skipped(skipped: SkippedEvents) -> Problem:
         f"The connector has passed {counted(skipped.events, 'event')} that Kafka does not have (rows {skipped.first_id}"
         f" to {skipped.last_id}). They stay PENDING and are not pruned. {_SKIP_CAUSES}",
         "Remove the cause (`pillarbox runbook debezium-skipped`). Then run `pillarbox debezium register --snapshot`"
-        " to publish the events, and `pillarbox debezium settle`.",
+        " to publish the events, and `pillarbox debezium confirm`.",
     )
 
 
@@ -118,7 +118,7 @@ def describe_overdue(event_ids: Sequence[str]) -> Problem:
         "events-overdue",
         f"Kafka does not have at least {counted(len(event_ids), 'event')} written more than {OVERDUE_SECONDS:g} s"
         f" ago, for example {event_ids[0]}. The connector is behind, or it has skipped them. {_SKIP_CAUSES}",
-        "Run `pillarbox debezium settle`. It waits for the connector and reports the events that were skipped.",
+        "Run `pillarbox debezium confirm`. It waits for the connector and reports the events that were skipped.",
         fatal=False,
     )
 
@@ -130,7 +130,7 @@ def _find_database_problems(status: ConnectorStatus) -> Iterator[Problem]:
         yield SYNCHRONOUS_STANDBY
     if status.log.lost:
         yield Problem("position-lost", status.log.lost, _SNAPSHOT_FIX)
-    if (behind := status.log.behind or 0) > _FAR_BEHIND_BYTES:
+    if (behind := status.log.unread_bytes or 0) > _FAR_BEHIND_BYTES:
         fix = "Make sure that the connector is running and catches up before the disk is full or the log expires."
         yield Problem("far-behind", f"The connector still needs {behind / 2**30:.1f} GiB of log.", fix, fatal=False)
     if status.needs_relay:

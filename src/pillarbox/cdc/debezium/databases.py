@@ -12,7 +12,7 @@ from typing import Any, Final
 from sqlalchemy import URL, Connection
 
 from pillarbox.brokers.url import parse_broker_url
-from pillarbox.cdc.debezium.receipts import IS_UNSETTLED
+from pillarbox.cdc.debezium.receipts import IS_UNCONFIRMED
 from pillarbox.cdc.mysql.position import count_bytes_after, read_file_sizes, to_offset
 from pillarbox.db.inspection import can_be_synchronous, detect_capabilities
 from pillarbox.db.naming import add_prefix, naming_of
@@ -54,12 +54,12 @@ class ConnectorLog:
 
     Attributes:
         lost: Why the connector cannot continue from its offset. Empty if it can.
-        behind: The bytes of log that the connector still needs, or None if that is unknown.
+        unread_bytes: The bytes of log that the connector still needs, or None if that is unknown.
         is_slot_active: Whether the connector's replication slot is in use, or None if there is no slot.
     """
 
     lost: str = ""
-    behind: int | None = None
+    unread_bytes: int | None = None
     is_slot_active: bool | None = None
 
 
@@ -190,7 +190,7 @@ class _Mysql(DatabaseKind):
         file, position, file_sizes = offset["file"], offset["pos"], read_file_sizes(connection)
         if file_sizes.get(file, -1) < position:
             return ConnectorLog(f"The server no longer has {file}:{position}. Its oldest file is {min(file_sizes)}.")
-        return ConnectorLog(behind=count_bytes_after(file_sizes, file, position))
+        return ConnectorLog(unread_bytes=count_bytes_after(file_sizes, file, position))
 
     def _translate_tls_mode(self, mode: str) -> str | None:
         return MYSQL_MODES[mode].lower()
@@ -213,8 +213,8 @@ def locate_table(connection: Connection) -> CapturedTable:
         raise InvalidUrlError(f"Debezium cannot read {server}.", fix="Run `pillarbox relay` instead.")
     ((database, schema),) = fetch(connection, kind.location_query)
     prefix = f"{connection.dialect.identifier_preparer.quote_identifier(schema)}.{naming.prefix}"
-    # IS_UNSETTLED is true for an event that is neither recorded as published nor set aside for a relay to handle.
-    snapshot = add_prefix(f"SELECT e.* FROM outbox_event e WHERE {IS_UNSETTLED} ORDER BY e.id", prefix)
+    # IS_UNCONFIRMED is true for an event that is neither recorded as published nor set aside for a relay to handle.
+    snapshot = add_prefix(f"SELECT e.* FROM outbox_event e WHERE {IS_UNCONFIRMED} ORDER BY e.id", prefix)
     return CapturedTable(kind, database, schema, naming.name("outbox_event"), snapshot, read_connection_tls(connection))
 
 

@@ -1,7 +1,6 @@
-"""Register, check, settle and remove the Debezium connector of an outbox. This implements `pillarbox debezium`.
+"""Manage the Debezium connector of an outbox, and confirm its events. This implements `pillarbox debezium`.
 
-To *settle* is to look up events in Kafka and write a *receipt* for each, which records the event as published. The
-*slot* is PostgreSQL's replication slot. It has the same name as the connector.
+The connector's replication slot on PostgreSQL has the same name as the connector.
 """
 
 from __future__ import annotations
@@ -111,7 +110,7 @@ class ConnectorManager:
         required = required_settings(self.name, self.table)
 
         def read_status(connection: Connection) -> ConnectorStatus:
-            settled_id = receipts.read_settled_id(connection)
+            confirmed_id = receipts.read_confirmed_id(connection)
             misconfiguration = self._describe_misconfiguration(connection)
             return ConnectorStatus(
                 name=self.name,
@@ -119,11 +118,11 @@ class ConnectorManager:
                 state=state,
                 offset=offset,
                 log=ConnectorLog() if misconfiguration else self.table.kind.inspect_log(connection, self.name, offset),
-                unsettled=0 if settled_id is None else max(0, read_highest_id(connection) - settled_id),
+                unconfirmed=0 if confirmed_id is None else max(0, read_highest_id(connection) - confirmed_id),
                 changed_settings={
                     key: value for key, value in required.items() if settings and settings.get(key) != value
                 },
-                needs_relay=_needs_relay(connection, settled_id or 0),
+                needs_relay=_needs_relay(connection, confirmed_id or 0),
                 misconfiguration=misconfiguration,
                 skipped=receipts.read_skipped(connection),
                 counts_as_standby=self.table.kind.counts_as_standby(connection),
@@ -140,7 +139,7 @@ class ConnectorManager:
                 problems.append(checks.describe_overdue(missing))
         return problems
 
-    def settle(self, reader: TopicReader, timeout: float) -> int:
+    def confirm(self, reader: TopicReader, timeout: float) -> int:
         """Wait for the connector to read all events committed so far. Write a receipt for each event found in Kafka.
 
         Returns:
@@ -185,7 +184,7 @@ class ConnectorManager:
         while not target <= (parse_offset(self._read_offset_or_fail()) or -1) <= self._read_end_offset():
             if time.monotonic() > deadline:
                 raise ConnectorFailedError(
-                    f"The connector {self.name} has not caught up within {timeout:g} s; nothing was settled.",
+                    f"The connector {self.name} has not caught up within {timeout:g} s; nothing was confirmed.",
                     fix="Increase --timeout. If the offset does not move, check Kafka and the worker's log.",
                 )
             # On an idle MySQL server, the offset moves past the last transaction only when a new transaction follows.
@@ -198,7 +197,7 @@ class ConnectorManager:
     def _read_offset_or_fail(self) -> Offset | None:
         """Return the connector's offset, or raise ConnectorFailedError if the connector has a fatal problem."""
         status = self.status()
-        # Ignore events that were skipped earlier. Otherwise `settle` could never run to clear that problem.
+        # Ignore events that were skipped earlier. Otherwise `confirm` could never run to clear that problem.
         for problem in checks.find_problems(replace(status, skipped=None)):
             if problem.fatal:
                 raise ConnectorFailedError(problem.message, fix=problem.fix)
@@ -215,14 +214,14 @@ class ConnectorManager:
         return ""
 
 
-def _needs_relay(connection: Connection, settled_id: int) -> bool:
+def _needs_relay(connection: Connection, confirmed_id: int) -> bool:
     """Return True if the outbox has work that only a relay can do, such as retries, dead letters or delayed events.
 
-    That includes additional destinations, webhooks, events that need a schema ID, and settled events (row IDs up to
-    ``settled_id``) that were queued again.
+    That includes additional destinations, webhooks, events that need a schema ID, and confirmed events (row IDs up to
+    ``confirmed_id``) that were queued again.
     """
     parked = "SELECT 1 FROM outbox_parked WHERE state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD') LIMIT 1"
-    ready = f"SELECT 1 FROM outbox_ready WHERE destination_no > 0 OR id <= {settled_id:d} LIMIT 1"
+    ready = f"SELECT 1 FROM outbox_ready WHERE destination_no > 0 OR id <= {confirmed_id:d} LIMIT 1"
     unsupported = (
         "SELECT 1 FROM outbox_ready r JOIN outbox_event e ON e.id = r.id"
         f" WHERE LEFT(e.destination, {len(DESTINATION_PREFIX)}) = '{DESTINATION_PREFIX}'"

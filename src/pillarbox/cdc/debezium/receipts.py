@@ -1,12 +1,11 @@
 """Write receipts for the events that Debezium has published, so that they count as sent and can be deleted.
 
-A *receipt* is a row of ``outbox_receipt`` that records an event as published. An event is *unsettled* while no outcome
-is recorded for it. It gets its receipt only after Pillarbox has found its record in Kafka. The connector's offset is
-not enough proof: Debezium silently skips events that are missing from the transaction log or that it cannot decode.
+An event is *unconfirmed* while no outcome is recorded for it. It gets its receipt only after Pillarbox has found its
+record in Kafka. The connector's offset is not enough proof: Debezium silently skips events that are missing from the
+transaction log or that it cannot decode.
 
 While Debezium publishes an outbox, no relay reads the log, so two columns of ``outbox_log`` are reused. ``slot`` holds
-the connector's name, and ``first_id`` holds the row ID (the auto-increment ``outbox_event.id``) up to which all events
-have a recorded outcome.
+the connector's name, and ``first_id`` holds the row ID up to which all events have a recorded outcome.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from pillarbox.db.status_view import range_column
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import SourceMismatchError, SourceMissingError
 
-IS_UNSETTLED: Final = (
+IS_UNCONFIRMED: Final = (
     f"NOT EXISTS (SELECT 1 FROM outbox_receipt r WHERE r.id = e.id) AND ({range_column('last_id')}) IS NULL"
     " AND NOT EXISTS (SELECT 1 FROM outbox_parked p"
     " WHERE p.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'DISCARDED', 'CANCELED') AND p.id = e.id)"
@@ -43,8 +42,8 @@ _PAGE_SIZE: Final = 2_000
 _VALID_EVENT_ID: Final = re.compile(r"[!-~]{1,36}")
 
 
-class UnsettledEvent(NamedTuple):
-    """An event without a recorded outcome (see `IS_UNSETTLED`). ``id`` is its row ID."""
+class UnconfirmedEvent(NamedTuple):
+    """An event without a recorded outcome (see `IS_UNCONFIRMED`). ``id`` is its row ID."""
 
     id: int
     event_id: str
@@ -73,25 +72,25 @@ def write_receipts(
         `pillarbox status` and `pillarbox debezium check` find them.
     """
     written = 0
-    for topic, records in _read_topics(reader, _iterate_unsettled(transactions, highest_id)):
+    for topic, records in _read_topics(reader, _iterate_unconfirmed(transactions, highest_id)):
         written += transactions.write(partial(_insert_receipts, topic=topic, records=records, highest_id=highest_id))
     skipped = None
-    for event in _iterate_unsettled(transactions, highest_id):
+    for event in _iterate_unconfirmed(transactions, highest_id):
         count, first_id = (skipped.events, skipped.first_id) if skipped else (0, event.id)
         skipped = SkippedEvents(count + 1, first_id, event.id)
     transactions.write(partial(_write_progress, highest_id=highest_id, skipped=skipped))
     return written, skipped
 
 
-def sample_overdue_events(connection: Connection, seconds: float) -> list[UnsettledEvent]:
-    """Return up to one page of the newest unsettled events that were written more than ``seconds`` ago."""
-    is_overdue = f"id > {_require_settled_id(connection):d} AND {clock.age(connection, 'recorded_at')} > {seconds:f}"
+def sample_overdue_events(connection: Connection, seconds: float) -> list[UnconfirmedEvent]:
+    """Return up to one page of the newest unconfirmed events that were written more than ``seconds`` ago."""
+    is_overdue = f"id > {_require_confirmed_id(connection):d} AND {clock.age(connection, 'recorded_at')} > {seconds:f}"
     page = f"SELECT id FROM outbox_event WHERE {is_overdue} ORDER BY id DESC LIMIT {_PAGE_SIZE}"
     ((first, last),) = fetch(connection, f"SELECT MIN(id), MAX(id) FROM ({page}) p")
-    return [] if last is None else _read_unsettled(connection, f"e.id BETWEEN {first:d} AND {last:d}")
+    return [] if last is None else _read_unconfirmed(connection, f"e.id BETWEEN {first:d} AND {last:d}")
 
 
-def find_missing_in_kafka(reader: TopicReader, events: Sequence[UnsettledEvent]) -> list[str]:
+def find_missing_in_kafka(reader: TopicReader, events: Sequence[UnconfirmedEvent]) -> list[str]:
     """Return the IDs of the events that are not in their topics. This changes nothing."""
     missing = dict.fromkeys((event.topic, event.event_id) for event in events)
     for topic, records in _read_topics(reader, events):
@@ -102,50 +101,56 @@ def find_missing_in_kafka(reader: TopicReader, events: Sequence[UnsettledEvent])
     return [event_id for _, event_id in missing]
 
 
-def read_settled_id(connection: Connection) -> int | None:
+def read_confirmed_id(connection: Connection) -> int | None:
     """Return the row ID up to which all events have an outcome, or None if Debezium does not publish this outbox."""
     log_state = read_log_state(connection) if read_mode(connection) == modes.DEBEZIUM else None
     return None if log_state is None else log_state.first_id
 
 
 def read_skipped(connection: Connection) -> SkippedEvents | None:
-    """Return the events that the last `pillarbox debezium settle` did not find in Kafka."""
+    """Return the events that the last `pillarbox debezium confirm` did not find in Kafka."""
     rows = incidents.newest(
         connection, incidents.DEBEZIUM_SKIPPED, 1
     )  # Its ``subject`` column holds the number of events.
     return SkippedEvents(int(rows[0].subject), rows[0].first_id, rows[0].last_id) if rows else None
 
 
-def _iterate_unsettled(transactions: Transactions, highest_id: int) -> Iterator[UnsettledEvent]:
+def _iterate_unconfirmed(transactions: Transactions, highest_id: int) -> Iterator[UnconfirmedEvent]:
     after: int | None = 0
     while after is not None:
-        events, after = transactions.read(partial(_read_unsettled_page, after=after, highest_id=highest_id))
+        events, after = transactions.read(partial(_read_unconfirmed_page, after=after, highest_id=highest_id))
         yield from events
 
 
-def _read_unsettled_page(
+def _read_unconfirmed_page(
     connection: Connection, after: int, highest_id: int
-) -> tuple[list[UnsettledEvent], int | None]:
-    """Return the unsettled events on the page of rows that follows the row ID ``after``.
+) -> tuple[list[UnconfirmedEvent], int | None]:
+    """Return the unconfirmed events on the page of rows that follows the row ID ``after``.
 
     The second result is the last row ID of that page, or None if there are no more rows.
     """
-    after = max(after, _require_settled_id(connection))
+    after = max(after, _require_confirmed_id(connection))
     page = f"SELECT id FROM outbox_event WHERE id > {after:d} AND id <= {highest_id:d} ORDER BY id LIMIT {_PAGE_SIZE}"
     ((last,),) = fetch(connection, f"SELECT MAX(id) FROM ({page}) p")
-    return ([], None) if last is None else (_read_unsettled(connection, f"e.id > {after:d} AND e.id <= {last:d}"), last)
+    if last is None:
+        return [], None
+    return _read_unconfirmed(connection, f"e.id > {after:d} AND e.id <= {last:d}"), last
 
 
-def _read_unsettled(connection: Connection, condition: str) -> list[UnsettledEvent]:
+def _read_unconfirmed(connection: Connection, condition: str) -> list[UnconfirmedEvent]:
     columns = "e.id, e.event_id, e.destination, e.recorded_at"
-    rows = fetch(connection, f"SELECT {columns} FROM outbox_event e WHERE {condition} AND {IS_UNSETTLED} ORDER BY e.id")
+    rows = fetch(
+        connection, f"SELECT {columns} FROM outbox_event e WHERE {condition} AND {IS_UNCONFIRMED} ORDER BY e.id"
+    )
     return [
-        UnsettledEvent(row_id, event_id, topic, clock.aware(recorded_at))
+        UnconfirmedEvent(row_id, event_id, topic, clock.aware(recorded_at))
         for row_id, event_id, topic, recorded_at in rows
     ]
 
 
-def _read_topics(reader: TopicReader, events: Iterable[UnsettledEvent]) -> Iterator[tuple[str, Sequence[StoredRecord]]]:
+def _read_topics(
+    reader: TopicReader, events: Iterable[UnconfirmedEvent]
+) -> Iterator[tuple[str, Sequence[StoredRecord]]]:
     """Read each topic of these events, from the time of its oldest event to its end."""
     oldest: dict[str, datetime] = {}
     for event in events:
@@ -160,7 +165,7 @@ def _read_topics(reader: TopicReader, events: Iterable[UnsettledEvent]) -> Itera
 
 
 def _insert_receipts(connection: Connection, topic: str, records: Sequence[StoredRecord], highest_id: int) -> int:
-    """Insert a receipt for each unsettled event up to ``highest_id`` that is in ``records``. Return their number."""
+    """Insert a receipt for each unconfirmed event up to ``highest_id`` that is in ``records``. Return their number."""
     _lock_log_state(connection)
     # Records from other producers may have invalid event IDs. Ignore those IDs, because the database may be unable to
     # compare them with an ASCII column.
@@ -170,7 +175,7 @@ def _insert_receipts(connection: Connection, topic: str, records: Sequence[Store
     rows = fetch(
         connection,
         "SELECT e.id, e.event_id, e.destination FROM outbox_event e"
-        f" WHERE e.event_id IN ({', '.join(['%s'] * len(by_id))}) AND {IS_UNSETTLED}",
+        f" WHERE e.event_id IN ({', '.join(['%s'] * len(by_id))}) AND {IS_UNCONFIRMED}",
         tuple(by_id),
     )
     matches = {
@@ -203,14 +208,14 @@ def _write_progress(connection: Connection, highest_id: int, skipped: SkippedEve
     A skipped event still has to be published, and the status view shows it as PENDING only if its row ID is higher.
     """
     _lock_log_state(connection)
-    settled_id = skipped.first_id - 1 if skipped else highest_id
-    connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {settled_id:d} WHERE first_id < {settled_id:d}")
+    confirmed_id = skipped.first_id - 1 if skipped else highest_id
+    connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {confirmed_id:d} WHERE first_id < {confirmed_id:d}")
     kind = incidents.DEBEZIUM_SKIPPED
     if skipped is None:
         incidents.remove(connection, kind)
     else:
         ids = (skipped.first_id, skipped.last_id)
-        incidents.write(connection, kind, by="debezium settle", subject=str(skipped.events), ids=ids, incident_id=kind)
+        incidents.write(connection, kind, by="debezium confirm", subject=str(skipped.events), ids=ids, incident_id=kind)
 
 
 def _lock_log_state(connection: Connection) -> None:
@@ -219,13 +224,13 @@ def _lock_log_state(connection: Connection) -> None:
     Raise SourceMismatchError if it has already been switched.
     """
     fetch(connection, "SELECT 1 FROM outbox_log FOR UPDATE")
-    _require_settled_id(connection)
+    _require_confirmed_id(connection)
 
 
-def _require_settled_id(connection: Connection) -> int:
-    if (settled_id := read_settled_id(connection)) is None:
+def _require_confirmed_id(connection: Connection) -> int:
+    if (confirmed_id := read_confirmed_id(connection)) is None:
         raise SourceMismatchError(
             "The outbox was switched back to relays in the meantime.",
             fix="No action is needed. The relays publish the remaining events.",
         )
-    return settled_id
+    return confirmed_id

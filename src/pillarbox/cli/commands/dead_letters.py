@@ -1,8 +1,8 @@
 """`pillarbox dead-letters`: list, show, replay and discard dead letters.
 
 There are two kinds of dead letters. Events that a relay could not publish stay in the outbox's tables. Messages that a
-consumer could not process are in the tables of its inbox. `--consumer` selects the second kind.
-An orphan is an event that is neither queued nor published. `replay` and `discard` also accept the IDs of orphans.
+consumer could not process are in the tables of its inbox. `--consumer` selects the second kind. `replay` and `discard`
+also accept the IDs of orphans.
 """
 
 from __future__ import annotations

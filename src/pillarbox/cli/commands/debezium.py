@@ -1,7 +1,7 @@
 """`pillarbox debezium`: manage a Debezium connector on Kafka Connect, which publishes the outbox instead of a relay.
 
-The connector does not record what it has published. `debezium settle` does that later: it looks for the events in
-Kafka, and writes a receipt (a row of `outbox_receipt`) for each event that it finds.
+The connector does not record what it has published. `debezium confirm` does that later: it looks for the events in
+Kafka, and writes a receipt for each event that it finds.
 """
 
 from __future__ import annotations
@@ -119,8 +119,8 @@ def show_status(context: CommandContext, connect: ConnectUrl, name: Name = None)
         "state": f"{state.connector}, task {state.task or 'missing'}, on {state.worker}" if state else "not registered",
         "outbox mode": status.mode,
         "offset": status.offset and json.dumps(status.offset),
-        "bytes of log needed": status.log.lost or status.log.behind,
-        "ids not settled": status.unsettled,  # Roughly how many events are not yet recorded as published.
+        "bytes of log needed": status.log.lost or status.log.unread_bytes,
+        "ids not confirmed": status.unconfirmed,  # Roughly how many events are not yet recorded as published.
     }
     return Result(asdict(status), lambda: table((), rows.items()))
 
@@ -139,9 +139,9 @@ def check(context: CommandContext, connect: ConnectUrl, name: Name = None) -> Re
     return Result({"problems": [*map(asdict, problems)]}, lambda: lines or "No problems found.", code)
 
 
-@app.command("settle")
+@app.command("confirm")
 @command(*OUTBOX_OPTIONS, "broker")
-def settle(
+def confirm(
     context: CommandContext,
     connect: ConnectUrl,
     timeout: Annotated[
@@ -153,8 +153,8 @@ def settle(
     Only events with a receipt can be pruned. The exit code is 1 if an event is missing from Kafka.
     """
     with _open_manager(context, connect) as manager, closing(_open_topic_reader(context)) as reader:
-        settled = manager.settle(reader, timeout)
-    return Result({"settled": settled}, lambda: f"Settled {counted(settled, 'event')}.")
+        confirmed = manager.confirm(reader, timeout)
+    return Result({"confirmed": confirmed}, lambda: f"Confirmed {counted(confirmed, 'event')}.")
 
 
 @app.command("remove")

@@ -1,7 +1,5 @@
 """`pillarbox holds`: list, retry, release and skip holds.
 
-A hold blocks the later events of an ordering key or a destination while an earlier event cannot be published.
-That earlier event is the hold's head. A hold in the mode "drain" has been released, but some of its events still wait.
 `--consumer` selects the holds of a consumer, which block a key while an earlier event cannot be processed.
 """
 

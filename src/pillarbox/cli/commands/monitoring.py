@@ -92,7 +92,7 @@ def metrics(
 
 
 class _Exporter:
-    """Refreshes the backlog metrics between scrapes. Logs when a finding (a detected problem) appears or disappears."""
+    """Refreshes the backlog metrics between scrapes. Logs when a finding appears or disappears."""
 
     def __init__(self, caches: Mapping[str, BacklogCache]) -> None:
         self._caches = caches

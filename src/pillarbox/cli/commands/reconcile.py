@@ -1,7 +1,7 @@
 """`pillarbox reconcile` and `pillarbox requeue`: find lost or duplicated events, and publish lost events again.
 
-A receipt is the outbox's record that the broker confirmed an event. A business row is a row in the application's own
-tables. A report is "balanced" if nothing is wrong, and its "gaps" are the systems that could not be checked.
+A business row is a row in the application's own tables. A report is "balanced" if nothing is wrong, and its "gaps" are
+the systems that could not be checked.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""`pillarbox status`, `runbook` and `ack`: show an outbox's findings, explain them and acknowledge them.
-
-A finding is a problem that Pillarbox has detected, together with its evidence and advice.
-"""
+"""`pillarbox status`, `runbook` and `ack`: show an outbox's findings, explain them and acknowledge them."""
 
 from __future__ import annotations
 

@@ -168,7 +168,7 @@ def _render_trace(result: Trace) -> list[Table | str]:
 
 
 def delivery_to_json(delivery: DeliveryState) -> dict[str, object]:
-    """Merge the fields of a delivery (one event for one destination) and of its event into one JSON object."""
+    """Merge the fields of a delivery and of its event into one JSON object."""
     name, routing_key = delivery.destination
     fields = delivery.event._asdict() | delivery._asdict() | {"destination": name, "routing_key": routing_key}
     return {field: value for field, value in fields.items() if field not in ("event", "destinations")}

@@ -1,7 +1,4 @@
-"""Checks of each kind of broker's settings, and of messages that bypass the outbox.
-
-A receipt is the row in which a relay records that it has published an event.
-"""
+"""Checks of each kind of broker's settings, and of messages that bypass the outbox."""
 
 from __future__ import annotations
 

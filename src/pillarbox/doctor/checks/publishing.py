@@ -1,10 +1,4 @@
-"""Checks of the relays and their tables.
-
-A receipt is the row that records a published event. A lease gives one relay a partition for a limited time. The
-lease's fencing token and nonce (a random number) let the database reject writes from the partition's previous owner.
-A relay settles a batch by recording its results. Events wait in `outbox_ready` if they can be published now, and in
-`outbox_parked` if they are scheduled, have failed, or are blocked by a failed event.
-"""
+"""Checks of the relays and their tables."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Queries about Pillarbox's own tables: their definitions, and samples of their rows.
-
-`outbox_ready` is the queue that relays poll. A receipt (`outbox_receipt`) records that an event was published.
-"""
+"""Queries about Pillarbox's own tables: their definitions, and samples of their rows."""
 
 from __future__ import annotations
 

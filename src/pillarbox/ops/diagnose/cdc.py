@@ -1,8 +1,7 @@
-"""Findings (detected problems) for outboxes whose events are read from the database's transaction log ("the log").
+"""Findings for outboxes whose events are read from the database's transaction log ("the log").
 
-`facts.log` describes that log. Its fields `lost`, `withheld` and `failover` each contain the description of a problem,
-or "". An incident is a problem that was recorded in the database. For the kinds of incident that this module reads,
-`incident.subject` is the number of affected events.
+`facts.log` describes that log. For the kinds of incident that this module reads, `incident.subject` is the number of
+affected events.
 """
 
 from __future__ import annotations
@@ -54,14 +53,14 @@ def check_log_unreadable(facts: Facts) -> Iterator[Finding]:
             since=min(relay.state_since for relay in relays),
             events=facts.count("READY"),
         )
-    elif facts.log is not None and facts.log.withheld:
+    elif facts.log is not None and facts.log.pause_reason:
         yield Finding(
             "log-unreadable",
             "critical",
             gettext("The server withholds its log from the relay until a standby has received it"),
             gettext("Start that standby, or remove its slot from synchronized_standby_slots. No event is lost."),
             commands=["pillarbox runbook log-unreadable"],
-            evidence=[facts.log.withheld],
+            evidence=[facts.log.pause_reason],
             events=facts.count("READY"),
         )
 
@@ -75,12 +74,12 @@ def check_log_retention(facts: Facts) -> Iterator[Finding]:
     if log is None:
         return
     lag_seconds = max(log.age, *(facts.age(partition.oldest) for partition in facts.partitions), 0.0)
-    retention_seconds = log.expires  # How long MySQL keeps a binary log file (None: no limit).
+    retention_seconds = log.retention_seconds
     evidence = [f"the position was last stored {log.age:,.0f} s ago"]
-    # PostgreSQL: `behind` is the unread WAL in bytes, and `room` is how much more the slot may retain (None: no limit).
-    if log.slot and (log.behind >= WAL_WARNING_BYTES or (log.room is not None and log.room < log.behind)):
-        title = gettext("Replication slot {slot} retains {size:,} MiB of WAL", slot=log.slot, size=log.behind >> 20)
-        limit = "is not set: the disk is the limit" if log.room is None else f"leaves {log.room >> 20:,} MiB"
+    unread, remaining = log.unread_bytes, log.bytes_until_lost
+    if log.slot and (unread >= WAL_WARNING_BYTES or (remaining is not None and remaining < unread)):
+        title = gettext("Replication slot {slot} retains {size:,} MiB of WAL", slot=log.slot, size=unread >> 20)
+        limit = "is not set: the disk is the limit" if remaining is None else f"leaves {remaining >> 20:,} MiB"
         evidence.append(f"max_slot_wal_keep_size {limit}")
     elif retention_seconds is not None and lag_seconds > retention_seconds / 2 and not log.lost:
         title = gettext("The binary log may be purged before it is read")
@@ -89,7 +88,7 @@ def check_log_retention(facts: Facts) -> Iterator[Finding]:
         return
     yield Finding(
         "log-retention",
-        "critical" if log.behind >= 10 * WAL_WARNING_BYTES else "warning",
+        "critical" if log.unread_bytes >= 10 * WAL_WARNING_BYTES else "warning",
         title,
         gettext("Get a relay publishing again. If that takes too long, switch to polling, which does not use the log."),
         commands=["pillarbox relay", "pillarbox init --source polling"],
@@ -140,7 +139,7 @@ def check_position_recovered(facts: Facts) -> Iterator[Finding]:
 def check_debezium_skipped(facts: Facts) -> Iterator[Finding]:
     """Report events that Debezium skipped.
 
-    The finding disappears when `pillarbox debezium settle` finds the events, or when the outbox switches to relays.
+    The finding disappears when `pillarbox debezium confirm` finds the events, or when the outbox switches to relays.
     """
     for incident in facts.incidents:
         if incident.kind == "debezium-skipped" and facts.mode == "debezium":
@@ -151,7 +150,7 @@ def check_debezium_skipped(facts: Facts) -> Iterator[Finding]:
                 gettext("The events are still in the outbox. Fix the cause, then publish them with a snapshot."),
                 commands=[
                     "pillarbox debezium register --snapshot --connect URL",
-                    "pillarbox debezium settle --connect URL",
+                    "pillarbox debezium confirm --connect URL",
                 ],
                 evidence=[f"the events are in rows {incident.first_id:,} to {incident.last_id:,}"],
                 since=incident.reported_at,

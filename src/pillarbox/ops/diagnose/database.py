@@ -1,4 +1,4 @@
-"""Findings (the problems that `pillarbox status` reports) about the database: outages, locks and lost commits."""
+"""Findings about the database: outages, locks and lost commits."""
 
 from __future__ import annotations
 

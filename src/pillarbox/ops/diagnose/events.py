@@ -1,9 +1,4 @@
-"""Findings about events that are stuck although the relays work normally.
-
-A finding is a problem that `pillarbox status` reports, with advice. An event is held if it waits for a failed event
-with the same key or destination. A hold records that the key or destination is blocked. An orphan is an event that is
-neither queued nor published.
-"""
+"""Findings about events that are stuck although the relays work normally."""
 
 from __future__ import annotations
 
@@ -222,7 +217,7 @@ def check_retries(facts: Facts) -> Iterator[Finding]:
 
 
 def check_orphans(facts: Facts) -> Iterator[Finding]:
-    """Report events that are neither queued nor published. No relay will read them."""
+    """Report orphans. No relay will read them."""
     if orphans := facts.orphans:
         yield Finding(
             "orphans",

@@ -1,6 +1,5 @@
 """Decide whether the observations of one event (its occurrences in each system) are consistent. This does no I/O.
 
-An event has one delivery for each destination. A receipt is the outbox's record that the broker confirmed a delivery.
 The outbox is read before the broker. So if an event has a receipt and the broker does not have it, the event is lost
 and not merely in flight.
 
@@ -129,7 +128,7 @@ def _filter_by_system(observations: Sequence[Observation], system: str) -> list[
 
 
 def _classify_unpublished(delivery: Observation) -> Discrepancy | BenignReason:
-    if delivery.state in ("ORPHAN", "DEAD"):  # ORPHAN: the delivery is neither queued nor published.
+    if delivery.state in ("ORPHAN", "DEAD"):
         kind = DiscrepancyKind(delivery.state.lower())
         return Discrepancy(kind, delivery.event_id, delivery.name, delivery.detail, delivery.destination_no)
     is_final = delivery.state in ("DISCARDED", "CANCELED", "ERASED")

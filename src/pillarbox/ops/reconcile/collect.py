@@ -313,7 +313,7 @@ class Collector:
         self._read_resumable(f"records of {consumer} in {database.name}", read_batches)
 
     def _read_effects(self, database: InboxAccess, state: str) -> None:
-        """Store the effects (handlers' calls to external systems) that are in this state.
+        """Store the effects that are in this state.
 
         Effects that were "started" less than `Scope.grace` seconds ago are omitted, because they may still be running.
         """

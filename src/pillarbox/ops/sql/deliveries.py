@@ -1,8 +1,7 @@
-"""Determine the state of deliveries. A delivery is one event for one destination.
+"""Determine the state of deliveries.
 
-A delivery normally has a ready row (waiting for a relay), a parked row (such as a retry or a dead letter), or a receipt
-(published). These are its "delivery rows". Events that are published from the transaction log have no delivery rows:
-one row of `outbox_range` covers many consecutive events. A delivery that is neither queued nor published is an orphan.
+A delivery normally has a *delivery row*: a ready row, a parked row or a receipt. Events that are published from the
+transaction log have no delivery rows: one row of `outbox_range` covers many consecutive events.
 
 These queries use index lookups instead of the `outbox_status` view, which older servers would evaluate in full.
 Ready rows, parked rows and receipts are read in one statement, and therefore from one snapshot. With separate
@@ -37,7 +36,7 @@ _ORPHAN: Final[_StateFields] = ("ORPHAN",)
 
 
 class DeliveryState(NamedTuple):
-    """The state of one event for one destination.
+    """The state of one delivery.
 
     Attributes:
         state: As in the `outbox_status` view, except that PROCESSING is reported as PENDING.
@@ -94,7 +93,7 @@ def read_state_names(connection: Connection, row_ids: Sequence[int]) -> dict[int
 
 
 def find_orphans_in_window(connection: Connection, window: range) -> list[DeliveryState]:
-    """Return the deliveries that are neither queued nor published, among the events whose row IDs are in `window`."""
+    """Return the orphans among the events whose row IDs are in `window`."""
     event, receipt = outbox_event.c, outbox_receipt.c
     # The query excludes the common case: an event with a single destination and a receipt.
     has_more_destinations = event.more_destinations.is_not(None)

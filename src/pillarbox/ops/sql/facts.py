@@ -1,9 +1,4 @@
-"""Read the facts for `pillarbox status`: relays, partitions, holds, failures and counts by state.
-
-A delivery is one event for one destination. It is stored in `outbox_ready` if it can be published now, in
-`outbox_parked` if it is scheduled, failed or blocked, and in `outbox_receipt` once it is published. A hold blocks the
-later events of a key or a destination after an event has failed.
-"""
+"""Read the facts for `pillarbox status`: relays, partitions, holds, failures and counts by state."""
 
 from __future__ import annotations
 

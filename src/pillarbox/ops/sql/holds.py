@@ -1,8 +1,5 @@
 """List, lock and release holds.
 
-A hold blocks the later events of a key or a destination after an event has failed. The failed event is the hold's head.
-Each blocked delivery (one event for one destination) is a row of `outbox_parked`.
-
 Releasing a hold does not update the blocked events. It only sets the hold's mode to `drain` and its `due_at` to now,
 which tells the relay that owns the partition to publish the events.
 

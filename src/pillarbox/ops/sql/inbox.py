@@ -1,8 +1,5 @@
 """Read inbox records and external effects for the operator tools.
 
-An inbox record shows that a consumer has applied (processed) an event. An external effect is a consumer's call to
-another service. The effect is in doubt if the call's outcome is unknown.
-
 Inbox records have no index on time, and effects have no index on the event ID. Queries on those columns therefore scan
 at most `SCAN_SIZE` rows per statement.
 """

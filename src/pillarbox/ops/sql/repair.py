@@ -1,14 +1,11 @@
 """Replay, discard, skip and requeue deliveries in the caller's transaction. Each change is recorded in `outbox_replay`.
 
-A delivery is one event for one destination. It is an orphan if it is neither queued nor published. A published
-delivery has a receipt (a row of `outbox_receipt`).
+A replayed or requeued delivery becomes a row of `outbox_parked` that is due now. It is not inserted into the queue
+`outbox_ready`, because the relay's scan of that table may already have passed its row ID. The relay moves the due row
+to `outbox_ready` itself, and moves its scan back so that it finds the row.
 
-A replayed or requeued delivery becomes a row of `outbox_parked` (the table of retries and dead letters) that is due
-now. It is not inserted into the queue `outbox_ready`, because the relay's scan of that table may already have passed
-its row ID. The relay moves the due row to `outbox_ready` itself, and moves its scan back so that it finds the row.
-
-When an event fails, a hold blocks the later events of its key. The failed event is the hold's head. Replaying,
-discarding or requeuing a head releases its hold. The relay publishes a replayed head before the later events.
+Replaying, discarding or requeuing the head of a hold releases the hold. The relay publishes a replayed head before the
+later events.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Change unsent deliveries that a running relay may already have read. A delivery is one event for one destination."""
+"""Change unsent deliveries that a running relay may already have read."""
 
 from __future__ import annotations
 

@@ -3,8 +3,7 @@
 The systems are queried in the order in which the event passes through them. So if one system reports that it has passed
 the event on, the next system already has the event when it is queried.
 
-A delivery is one event for one destination. An effect is a consumer's recorded call to an external service. A `Gap`
-names a system that could not be checked, and the reason.
+A `Gap` names a system that could not be checked, and the reason.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""Turn the facts about one event into a timeline and a verdict. These functions do no I/O.
-
-An event has one delivery for each destination. A published delivery has a receipt, which records its position at the
-broker. A HELD delivery is blocked by an earlier failure. An ORPHAN is neither queued nor published. A consumer has
-"applied" an event when it has processed it. An effect is a handler's call to an external system.
-"""
+"""Turn the facts about one event into a timeline and a verdict. These functions do no I/O."""
 
 from __future__ import annotations
 
@@ -121,7 +116,7 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
     deliveries = facts.outbox.deliveries if facts.outbox else ()
     if facts.outbox and facts.outbox.by_debezium and deliveries[0].state == "PENDING":
         summary = gettext("Committed. Debezium may have published it already; receipts are written later.")
-        yield Verdict("pending", summary, "pillarbox debezium settle")
+        yield Verdict("pending", summary, "pillarbox debezium confirm")
     for state in ("ORPHAN", "DEAD", "HELD", "RETRY", "PENDING", "DISCARDED"):
         yield from (_unpublished_verdict(delivery) for delivery in deliveries if delivery.state == state)
     for delivery, presence in facts.at_broker:

@@ -1,8 +1,8 @@
 """The INSERT statements behind ``Outbox.add``. This module does not validate, encode or commit.
 
-Each event becomes one row in ``outbox_event``, plus one *delivery* row for each destination. Deliveries go to
-``outbox_ready`` (the queue that relays poll), or to ``outbox_parked`` (deliveries that must wait) if the event is
-scheduled for later. On every database, row IDs increase in the order in which the events are passed.
+Each event becomes one row in ``outbox_event``, plus one row for each destination. Deliveries go to ``outbox_ready``, or
+to ``outbox_parked`` if the event is scheduled for later. On every database, row IDs increase in the order in which the
+events are passed.
 
 ==========  ===========  ==================================================================
 Database    One event    Several events

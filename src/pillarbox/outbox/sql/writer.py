@@ -1,7 +1,7 @@
 """Insert events in the way that the outbox's mode requires, even while an operator is changing the mode.
 
-In polling mode, each event gets *ready rows* in ``outbox_ready``, the table that relays poll. In a *log-only* mode,
-events are read from the database's transaction log instead, and get no ready rows.
+In polling mode, each event gets ready rows. In a *log-only* mode, events are read from the database's transaction log
+instead, and get no ready rows.
 
 An event with ready rows is published in every mode, but a log-only event is published only while the log is being read.
 A writer therefore caches a log-only mode for only ``modes.CACHE_SECONDS``, and checks it again *after* the insert. The

@@ -1,10 +1,9 @@
-"""Stores a relay's journal: the state, failed attempts and statistics that the relay records for operators.
+"""Stores a relay's journal.
 
 The tables are `outbox_relay`, `outbox_attempt` and `outbox_stats`. Each write is tried only once, because it runs on
 the heartbeat thread, which also has to renew the leases. The `record_` methods return False if the write failed.
 
-This module also reports two problems: orphans (events that are neither queued nor published), and rewinds (commits
-that the database lost in a restore or failover).
+This module also reports orphans and rewinds.
 """
 
 from __future__ import annotations

@@ -183,7 +183,6 @@ def acquire(
     else:
         results = _acquire_with_lock_timeout(connection, statements, claim, rows, max_event_id, timed_out)
     acquired = [partition for partition in results if partition is not None]
-    # A hold blocks the later events of a key or destination after one event has failed.
     holds = load_holds(connection, [partition.lease.partition_no for partition in acquired])
     return [
         partition._replace(

@@ -4,7 +4,7 @@ A rewound database reuses the row IDs of the lost commits, while the leases stil
 would mistake new events for events that it has already sent, and would skip IDs that it has already passed. The relay
 therefore remembers the newest event that it has read, and keeps checking that this event still exists. While it does,
 its row ID and all lower IDs cannot be reused. After a connection error, the relay also checks that its latest receipt
-still exists. A receipt records that a delivery (one event for one destination) was published.
+still exists.
 """
 
 from __future__ import annotations

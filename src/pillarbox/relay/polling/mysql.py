@@ -1,8 +1,5 @@
 """The SQL with which a relay polls the outbox on MySQL and MariaDB. The base class `Statements` describes each method.
 
-A delivery is one event for one destination. Its row is in `outbox_ready` (queued) or `outbox_parked` (failed or
-waiting), until a receipt records that it was published. A hold blocks the events that come after a failed event.
-
 Primary key values are written into the statements as literals, which is faster than any driver's parameters.
 
 If a table looks small, the optimizer prefers a full scan, which then waits for rows that writers have locked.

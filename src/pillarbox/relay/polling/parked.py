@@ -1,7 +1,6 @@
 """Queries on ``outbox_parked``, the deliveries that cannot be published now, and on ``outbox_hold``.
 
-A delivery is one event for one destination. After a failure, a hold blocks the later deliveries of a key or a
-destination, which are parked in the state HELD. Parked rows that become due move to ``outbox_ready`` to be published.
+Parked rows that become due move to ``outbox_ready`` to be published.
 """
 
 from __future__ import annotations

@@ -1,9 +1,5 @@
 """The PostgreSQL statements of a relay that polls the outbox tables.
 
-A delivery is one event for one destination. It waits in `outbox_ready`, or in `outbox_parked` if it cannot be published
-now. After publishing, a row in `outbox_receipt` replaces the delivery. When an event fails, a hold blocks the later
-events that have the same key and destination.
-
 Primary keys are passed as one array per column, and each key is resolved to a row address (`ctid`) with one index
 lookup. A plain join would let the planner scan the whole table. A LATERAL subquery with `OFFSET 0` prevents that,
 because the planner cannot reorder such a subquery.

@@ -17,7 +17,7 @@ from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import fetch
 from pillarbox.relay.polling.parked import any_due_sql
 from pillarbox.relay.polling.statements import ALWAYS, Condition, SizedRow, Statements, in_span_sql, sql_list
-from pillarbox.relay.store import EVERY_KEY, Delivery, OrderingKey, OrphanDelivery, PendingWork, ReadResult, Span
+from pillarbox.relay.store import EVERY_KEY, DanglingDelivery, Delivery, OrderingKey, PendingWork, ReadResult, Span
 
 _INITIAL_PAYLOAD_ESTIMATE: Final = 65_536.0
 
@@ -98,21 +98,21 @@ class DeliveryReader:
             return ReadResult(cast("list[Delivery]", rows), [], more)
 
         deliveries: list[Delivery] = []
-        orphans: list[OrphanDelivery] = []
+        dangling: list[DanglingDelivery] = []
         used_bytes = 0
         for row, size in sized_rows:
             if used_bytes and used_bytes + size > max_bytes:  # Stop here, so that no smaller event overtakes this one.
-                return ReadResult(deliveries, orphans, True)
+                return ReadResult(deliveries, dangling, True)
             message = row.message
             if message is not None and message.payload is None:
                 payload = self._statements.read_payload(connection, row.key.id)
                 message = None if payload is None else message._replace(payload=payload)
-            if message is None:  # The event has been deleted, which makes this delivery an orphan.
-                orphans.append(OrphanDelivery(*row[:4]))
+            if message is None:  # The event has been deleted, which leaves this delivery dangling.
+                dangling.append(DanglingDelivery(*row[:4]))
             else:
                 used_bytes += size
                 deliveries.append(Delivery(*row[:4], message))
-        return ReadResult(deliveries, orphans, more)
+        return ReadResult(deliveries, dangling, more)
 
 
 def poll(

@@ -1,9 +1,5 @@
 """Settling a batch: writing its outcomes in one transaction, for each partition whose lease is still valid.
 
-A `Settlement` lists the outcomes of deliveries (one event for one destination). A delivery starts as a *ready* row in
-`outbox_ready`. If it is sent, a *receipt* replaces the row. If it fails or has to wait, it becomes a *parked* row in
-`outbox_parked`. A *hold* blocks the later events of a key after a failure; `Settlement.freed` lists holds to remove.
-
 The fast path assumes that every lease is valid, every row exists and no delivery has a receipt yet. If a row count or a
 constraint shows otherwise, the transaction is rolled back. The slow path then checks each row.
 

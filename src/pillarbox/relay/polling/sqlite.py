@@ -2,9 +2,6 @@
 
 Statements handle one row or ID range at a time. SQLite runs in-process, so batching would not save any network calls.
 Row locks are not needed, because a writing transaction locks the whole database.
-
-A receipt records a published event. A parked row is an event that has to wait, for example for a retry. A hold blocks
-the later events of an ordering key after an event has failed. The hold's ``head_id`` is the failed event's row ID.
 """
 
 from __future__ import annotations

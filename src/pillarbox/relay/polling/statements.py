@@ -1,9 +1,5 @@
 """The base class for the database-specific SQL of a relay that polls the outbox tables.
 
-A delivery is one event for one destination. It is "ready" (in ``outbox_ready``), "parked" (in ``outbox_parked``:
-scheduled, failed or blocked), or published (it has a receipt in ``outbox_receipt``). After a failure, a hold blocks the
-later events of a key or a destination. To settle a batch means to record the results of publishing it.
-
 The statements on the hot path are written separately for each database, because their query plans must not depend on
 table statistics. Callers pass keys in sorted order, so that all transactions lock rows in the same order.
 """

@@ -1,9 +1,4 @@
-"""``PollingStore``, which implements the relay's ``Store`` protocol by querying the outbox tables.
-
-A delivery is one event for one destination. To settle a batch means to record the results of publishing it. A parked
-delivery is scheduled, has failed, or is blocked by a hold, which stops a key's later events after a failure.
-A rewind means that the database has lost commits, for example in a failover or a restore.
-"""
+"""``PollingStore``, which implements the relay's ``Store`` protocol by querying the outbox tables."""
 
 from __future__ import annotations
 
@@ -212,7 +207,7 @@ class PollingStore:
         """
         only_if = self.rewind_detector.not_rewound(self._statements.dialect.placeholder, enabled=self._is_idle)
         result = self.read_if(only_if, spans, limit, max_bytes, held)
-        self._is_idle = self._is_idle and not (result.deliveries or result.orphans)
+        self._is_idle = self._is_idle and not (result.deliveries or result.dangling)
         return result
 
     def read_if(

@@ -18,21 +18,21 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 on_postgres_and_mysql = pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 
 
-def settle_events_and_stop_connector(harness: DebeziumHarness) -> list[str]:
+def confirm_events_and_stop_connector(harness: DebeziumHarness) -> list[str]:
     harness.register()
-    harness.debezium("settle")  # without the lock, an event may be in both snapshot and stream
+    harness.debezium("confirm")  # without the lock, an event may be in both snapshot and stream
     added = harness.add(3)
-    assert harness.debezium("settle").json == {"settled": 3}
+    assert harness.debezium("confirm").json == {"confirmed": 3}
     harness.connector.stop()
     return added
 
 
 def assert_a_snapshot_closes_the_gap(harness: DebeziumHarness, added: list[str]) -> None:
     assert "--snapshot" in harness.problems()["position-lost"]
-    harness.debezium("settle", code=1).assert_stderr("PB-113")
+    harness.debezium("confirm", code=1).assert_stderr("PB-113")
     harness.register(code=1).assert_stderr("PB-102", "--snapshot")
     harness.register("--snapshot")
-    harness.debezium("settle")
+    harness.debezium("confirm")
     assert (harness.sent(), harness.problems()) == (added, {})
 
 
@@ -49,7 +49,7 @@ def test_events_arrive_in_order_after_a_switch_to_debezium_and_back(
         harness.register()
         wait_until(lambda: len(harness.sent()) == 5, seconds=120, interval=0.3)
         added += harness.add(4)
-        assert harness.debezium("settle").json == {"settled": 7}
+        assert harness.debezium("confirm").json == {"confirmed": 7}
         assert (harness.sent(), harness.problems()) == (added, {})
         assert harness.sql("SELECT status FROM outbox_status") == ["SENT"] * 9
         assert "task RUNNING" in harness.run("debezium", "status", "--connect", harness.connect).out
@@ -85,9 +85,9 @@ def switch_and_switch_back_while_writing(harness: DebeziumHarness, *, lock: bool
         writer = pool.submit(write)
         try:
             harness.register(lock=lock)
-            harness.debezium("settle")
+            harness.debezium("confirm")
             harness.register("--snapshot", lock=lock)
-            harness.debezium("settle")
+            harness.debezium("confirm")
             harness.debezium("remove")
         finally:
             done.set()
@@ -97,21 +97,21 @@ def switch_and_switch_back_while_writing(harness: DebeziumHarness, *, lock: bool
 
 
 @on_postgres_and_mysql
-def test_nothing_is_settled_past_a_transaction_that_is_still_open(harness: DebeziumHarness) -> None:
+def test_nothing_is_confirmed_past_a_transaction_that_is_still_open(harness: DebeziumHarness) -> None:
     harness.register()
     with harness.engine.begin() as connection:
         Outbox().add(connection, Event({}, type="slow"), harness.topic)
         harness.add()
-        harness.debezium("settle", "--timeout", "2", code=4).assert_stderr("still open")
-    assert harness.debezium("settle").json == {"settled": 2}
+        harness.debezium("confirm", "--timeout", "2", code=4).assert_stderr("still open")
+    assert harness.debezium("confirm").json == {"confirmed": 2}
 
 
 @on_postgres_and_mysql
 def test_connector_that_lost_its_offset_publishes_the_events_without_a_receipt(harness: DebeziumHarness) -> None:
-    added = settle_events_and_stop_connector(harness) + harness.add(2)
+    added = confirm_events_and_stop_connector(harness) + harness.add(2)
     harness.connector.reset_offset()
     harness.connector.start()
-    harness.debezium("settle")
+    harness.debezium("confirm")
     assert harness.sent() == added
 
 
@@ -126,12 +126,12 @@ def test_an_event_that_is_too_large_stops_the_connector_and_is_not_lost(
 
     set_max_message_size(200_000)
     harness.register()
-    harness.debezium("settle")
+    harness.debezium("confirm")
     added = harness.add(1, "x" * 300_000) + harness.add()
-    harness.debezium("settle", code=1).assert_stderr("RecordTooLargeException", "max.message.bytes")
+    harness.debezium("confirm", code=1).assert_stderr("RecordTooLargeException", "max.message.bytes")
     set_max_message_size(1_000_000)
     harness.register()
-    assert harness.debezium("settle").json == {"settled": 2}
+    assert harness.debezium("confirm").json == {"confirmed": 2}
     assert set(harness.sent()) == set(added)
 
 
@@ -146,7 +146,7 @@ def test_failed_login_leaves_the_outbox_in_polling_mode(harness: DebeziumHarness
 
 def test_manually_changed_settings_and_a_dropped_slot_are_detected(harness_for: OpenHarness, postgres_url: str) -> None:
     with harness_for(postgres_url) as harness:
-        added = settle_events_and_stop_connector(harness) + harness.add(2)
+        added = confirm_events_and_stop_connector(harness) + harness.add(2)
         harness.connector.configure(harness.connector.settings() | {"errors.tolerance": "all"})
         assert "settings-changed" in harness.problems()
         harness.sql(f"SELECT pg_drop_replication_slot('{harness.connector.name}')")
@@ -158,7 +158,7 @@ def test_manually_changed_settings_and_a_dropped_slot_are_detected(harness_for: 
 def test_heartbeats_advance_an_idle_slot_and_an_invalidated_slot_is_detected(harness_for: OpenHarness) -> None:
     with own_postgres(wal_level="logical", max_slot_wal_keep_size="64MB") as server, harness_for(server.url) as harness:
         harness.register()
-        harness.debezium("settle")
+        harness.debezium("confirm")
         (end,) = harness.sql("SELECT pg_switch_wal()")
         wait_until(
             lambda: harness.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'"),
@@ -176,7 +176,7 @@ def test_heartbeats_advance_an_idle_slot_and_an_invalidated_slot_is_detected(har
 
 def test_purged_binary_log_is_detected(harness_for: OpenHarness) -> None:
     with own_mysql() as server, harness_for(server.url) as harness:
-        added = settle_events_and_stop_connector(harness) + harness.add(2)
+        added = confirm_events_and_stop_connector(harness) + harness.add(2)
 
         def purged() -> bool:  # fails until the server notices that the connector has disconnected
             server.execute("FLUSH BINARY LOGS")
@@ -189,24 +189,24 @@ def test_purged_binary_log_is_detected(harness_for: OpenHarness) -> None:
 
 def test_deleted_schema_history_is_detected(harness_for: OpenHarness, mysql_url: str) -> None:
     with harness_for(mysql_url) as harness:
-        added = settle_events_and_stop_connector(harness) + harness.add(2)
+        added = confirm_events_and_stop_connector(harness) + harness.add(2)
         delete_topics_of(f"{harness.connector.name}.history", harness.kafka)
         harness.register(code=1).assert_stderr("PB-113")
         assert "--snapshot" in harness.problems()["task-failed"]
         harness.register("--snapshot")
-        harness.debezium("settle")
+        harness.debezium("confirm")
         assert harness.sent() == added
 
 
 def assert_skipped_events_are_reported_and_recovered(harness: DebeziumHarness, skipped: list[str]) -> None:
     later = harness.add()
-    harness.debezium("settle", code=1).assert_stderr("PB-135", f"{len(skipped)} events")
+    harness.debezium("confirm", code=1).assert_stderr("PB-135", f"{len(skipped)} events")
     assert "--snapshot" in harness.problems()["events-skipped"]
     assert harness.run("prune", "--keep", "0s").code == 0
     assert harness.sql("SELECT event_id FROM outbox_status WHERE status = 'PENDING' ORDER BY id") == skipped
 
     harness.register("--snapshot")
-    assert harness.debezium("settle").json == {"settled": len(skipped)}
+    assert harness.debezium("confirm").json == {"confirmed": len(skipped)}
     assert harness.problems() == {}
     assert set(harness.sent()) >= {*skipped, *later}
 
@@ -218,7 +218,7 @@ def assert_skipped_events_are_reported_and_recovered(harness: DebeziumHarness, s
 )
 def test_events_of_a_session_that_logs_no_rows_get_no_receipt(harness: DebeziumHarness, setting: str) -> None:
     harness.register()
-    harness.debezium("settle")
+    harness.debezium("confirm")
     application = create_engine(harness.url, connect_args={"init_command": f"SET SESSION {setting}"})
     with application.begin() as connection:
         skipped = [str(event.id) for event in Outbox().add_all(connection, [Event({}, type="t")] * 2, harness.topic)]
@@ -233,7 +233,7 @@ def test_events_temporarily_excluded_from_the_publication_get_no_receipt(
 ) -> None:
     with harness_for(postgres_url) as harness:
         harness.register()
-        harness.debezium("settle")
+        harness.debezium("confirm")
         harness.sql(f"ALTER PUBLICATION {harness.connector.name} {change}")
         skipped = harness.add(2)
         assert "position-lost" in harness.problems()
@@ -243,7 +243,7 @@ def test_events_temporarily_excluded_from_the_publication_get_no_receipt(
 
 def test_events_from_before_a_re_created_slot_get_no_receipt(harness_for: OpenHarness, postgres_url: str) -> None:
     with harness_for(postgres_url) as harness:
-        added = settle_events_and_stop_connector(harness) + harness.add(2)
+        added = confirm_events_and_stop_connector(harness) + harness.add(2)
         wait_until(
             lambda: (
                 not harness.sql(
@@ -257,7 +257,7 @@ def test_events_from_before_a_re_created_slot_get_no_receipt(harness_for: OpenHa
         harness.sql(f"SELECT pg_create_logical_replication_slot('{harness.connector.name}', 'pgoutput')")
         harness.register(code=1).assert_stderr("PB-113")
         assert "--snapshot" in harness.problems()["task-failed"]
-        harness.debezium("settle", code=1).assert_stderr("PB-113")
+        harness.debezium("confirm", code=1).assert_stderr("PB-113")
         harness.register("--snapshot")
-        assert harness.debezium("settle").json == {"settled": 2}
+        assert harness.debezium("confirm").json == {"confirmed": 2}
         assert harness.sent() == added
