@@ -18,7 +18,7 @@ from pillarbox.relay.batch import Batch, get_messages, group_ids_by_partition, p
 from pillarbox.relay.partitions import OwnedPartition, OwnedPartitions
 from pillarbox.relay.store import DanglingDelivery, Delivery, Hold, OrderingKey, Parked, ReadResult, Store
 
-DANGLING_REASON: Final = "orphan: the event row is missing (deleted by hand?), so there is nothing to publish"
+DANGLING_REASON: Final = "the event row is missing (deleted by hand?), so there is nothing to publish"
 
 _MAX_HOLDS_PER_BATCH: Final = 200
 
@@ -263,7 +263,7 @@ def _row_ids(result: ReadResult) -> Mapping[int, Sequence[int]]:
 def _park_dangling(delivery: DanglingDelivery, destination_hash: int = 0) -> Parked:
     """Turn a delivery whose event is missing into a dead letter. It is never published, so later events do not wait."""
     ordering_key = OrderingKey(delivery.key.partition_no, delivery.key_hash, destination_hash)
-    return Parked(delivery.key, ordering_key, "DEAD", None, delivery.attempts, DANGLING_REASON)
+    return Parked(delivery.key, ordering_key, "DEAD", None, delivery.attempts, DANGLING_REASON, "event-missing")
 
 
 def _read_up_to(

@@ -194,7 +194,7 @@ def test_outage_parks_nothing_and_records_the_first_unpublished_id() -> None:
     decision = decide_batch(rows, [Confirmed(), outage, outage])
     assert (decision.first_remaining_ids, decision.broker_outage, decision.parked, len(decision.sent)) == (
         {0: 5},
-        "down",
+        outage,
         [],
         1,
     )
@@ -265,7 +265,7 @@ def test_an_event_without_a_key_fails_without_a_hold_since_nothing_can_follow_it
     assert [(parked.key.id, parked.state) for parked in decision.parked] == [(1, "RETRY"), (2, "DEAD")]
     assert (decision.holds, decision.skipped) == ({}, 0)
     batch = Batch({0: owned()}, rows[1:])
-    batch.dead_letter(rows[1], "stops the relay", hold=True)
+    batch.dead_letter(rows[1], "stops the relay", "crash-loop", hold=True)
     assert (batch.holds, [entry.state for entry in batch.parked]) == ([], ["DEAD"])
 
 
