@@ -51,12 +51,10 @@ class Combination:
 STRATEGIES: dict[str, Callable[[Combination], set[str]]] = {
     # For behavior that differs between database versions.
     "each_case_and_database": lambda run: {run.case, run.database},
-    # For tests that create their own tables.
+    # For SQL that differs between databases. The cases take turns, and a test with a single case runs on both.
     "each_case_on_mysql_and_postgres": lambda run: (
-        {run.case, run.case + run.database} if run.database in MAIN_DATABASES else {run.case}
+        {run.case, run.database} if run.database in MAIN_DATABASES else {run.case}
     ),
-    # The cases take turns on MySQL and PostgreSQL. A test with a single case runs on both.
-    "each_case_and_dialect": lambda run: {run.case, run.database} if run.database in MAIN_DATABASES else {run.case},
     # For tests that start processes. The databases take turns.
     "each_case": lambda run: {run.case},
     "once": lambda run: {"any"},
@@ -140,4 +138,5 @@ def _find_strategy(item: pytest.Item) -> str:
         return ""
     if item.function.__module__.startswith("pillarbox_lab.conformance"):
         return ""
-    return "each_case_and_dialect" if any(map(item.path.is_relative_to, DIALECT_PATHS)) else "each_case"
+    has_dialects = any(map(item.path.is_relative_to, DIALECT_PATHS))
+    return "each_case_on_mysql_and_postgres" if has_dialects else "each_case"

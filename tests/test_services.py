@@ -43,6 +43,7 @@ def test_other_mysql_servers_have_the_expected_versions(
 
 
 @pytest.mark.parametrize("database_name", DATABASES, indirect=True)
+@pytest.mark.matrix("each_case_and_database")
 def test_only_the_newer_servers_skip_locked_rows(database_name: str, database_url: str) -> None:
     engine = create_engine(database_url)
     with engine.begin() as connection:

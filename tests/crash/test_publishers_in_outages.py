@@ -118,7 +118,7 @@ def test_publishing_continues_when_one_kafka_broker_is_frozen(kafka_url: str, to
 
 @pytest.mark.fault
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("fault", [pytest.param(killed, marks=pytest.mark.long), stopped], ids=["killed", "frozen"])
+@pytest.mark.parametrize("fault", [killed, stopped], ids=["killed", "frozen"])
 @pytest.mark.long
 def test_losing_two_kafka_brokers_is_an_outage_and_the_publisher_recovers(
     kafka_url: str, topic: Destination, fault: Callable[..., "Iterator[None]"]

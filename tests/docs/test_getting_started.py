@@ -33,6 +33,7 @@ def test_the_readme_example_handles_its_event_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["sqlalchemy", "django", "fastapi"])
+@pytest.mark.matrix("once")
 def test_a_quick_start_handles_its_sync_and_its_async_event_once(name: str, tmp_path: Path) -> None:
     assert follow_page(GETTING_STARTED / f"{name}.md", tmp_path, BIN) == 2
 

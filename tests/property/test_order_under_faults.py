@@ -79,6 +79,7 @@ def test_invariants_hold_in_memory() -> None:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("server", SERVERS)
 @in_rounds(12, long=30)
+@pytest.mark.matrix("each_case")
 def test_invariants_hold_on_a_database(harnesses: list[SqlHarness], rounds: int) -> None:
     report(run_rounds(harnesses, seeds(1_000, rounds)))
 

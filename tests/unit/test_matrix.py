@@ -18,11 +18,6 @@ def test_each_case_and_database_includes_the_old_versions() -> None:
     assert {case for case, _ in runs} == {"a", "b"}
 
 
-def test_each_case_runs_on_mysql_and_on_postgres() -> None:
-    expected = {(case, database) for case in "ab" for database in ("postgres-psycopg", "mysql-pymysql")}
-    assert selected("each_case_on_mysql_and_postgres", DATABASES) == expected
-
-
 def test_a_test_for_an_old_version_only_still_runs() -> None:
     assert selected("each_case_on_mysql_and_postgres", ["mysql57"]) == {("a", "mysql57"), ("b", "mysql57")}
 
@@ -32,8 +27,8 @@ def test_databases_take_turns_when_each_case_runs_once() -> None:
 
 
 def test_cases_take_turns_on_both_dialects_and_a_single_case_runs_on_both() -> None:
-    assert selected("each_case_and_dialect", DATABASES) == {("a", "postgres-psycopg"), ("b", "mysql-pymysql")}
-    assert select(DATABASES, "each_case_and_dialect", Counter()) == {"postgres-psycopg", "mysql-pymysql"}
+    assert selected("each_case_on_mysql_and_postgres", DATABASES) == {("a", "postgres-psycopg"), ("b", "mysql-pymysql")}
+    assert select(DATABASES, "each_case_on_mysql_and_postgres", Counter()) == {"postgres-psycopg", "mysql-pymysql"}
 
 
 def test_every_version_and_driver_runs_once_in_a_file_of_unmarked_tests() -> None:

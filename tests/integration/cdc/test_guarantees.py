@@ -157,6 +157,7 @@ def test_erasing_the_last_event_of_a_range_leaves_the_others_sent(harness: CdcHa
     assert harness.states() == {"SENT": 2}
 
 
+@pytest.mark.matrix("each_case")
 def test_two_outboxes_of_one_database_each_have_their_own_source(harness: CdcHarness) -> None:
     with open_cdc_harness(harness.url, prefix="shop_", log=False) as shop:
         with pytest.raises(SourceMismatchError, match="init --source log"):

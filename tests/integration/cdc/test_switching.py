@@ -47,6 +47,7 @@ def test_switch_to_polling_waits_for_a_transaction_with_log_only_events(harness:
     assert harness.drain(source="polling") == [1, 2]
 
 
+@pytest.mark.matrix("each_case")
 def test_writer_that_missed_the_switch_to_polling_still_creates_a_ready_row(
     harness: CdcHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,6 +118,7 @@ def test_status_counts_events_waiting_in_the_log_as_pending_and_not_as_orphans(h
     assert Monitor(harness.engine).status().facts.orphans[:3] == (1, 5, 5)
 
 
+@pytest.mark.matrix("each_case")
 def test_relay_configured_for_the_other_source_owns_no_partitions_until_the_source_matches(harness: CdcHarness) -> None:
     only_log, only_polling = harness.relay(source="log"), harness.relay(source="polling", lease=3, broker_timeout=1)
     with only_log.started(), only_polling.started():

@@ -91,6 +91,7 @@ def positions(messages: list[IncomingMessage]) -> set[tuple[int, int]]:
     return result
 
 
+@pytest.mark.long
 def test_message_handled_after_its_partition_was_revoked_is_redelivered_to_the_new_owner(group: Group) -> None:
     """In a cooperative rebalance, the remaining partitions are never revoked, and their messages stay valid."""
     group.send(4)

@@ -58,6 +58,7 @@ def test_waiting_for_a_lock_times_out(outbox: SqlOutbox) -> None:
     engine.dispose()
 
 
+@pytest.mark.matrix("each_case_and_database")
 def test_a_slow_statement_times_out(outbox: SqlOutbox) -> None:
     if outbox.dialect == "sqlite":
         return  # there is no server to wait for
@@ -84,6 +85,7 @@ def test_the_client_times_out_when_postgresql_does_not_respond(postgres_url: str
     engine.dispose()
 
 
+@pytest.mark.matrix("each_case_and_database")
 def test_an_unreachable_database_is_reported_as_unavailable(outbox: SqlOutbox) -> None:
     unreachable_url = "sqlite:////no/such/folder/x.db"
     if outbox.dialect != "sqlite":
@@ -91,6 +93,7 @@ def test_an_unreachable_database_is_reported_as_unavailable(outbox: SqlOutbox) -
     assert type(connection_error(unreachable_url)) is DatabaseUnavailableError
 
 
+@pytest.mark.matrix("each_case_and_database")
 def test_wrong_credentials_are_reported_as_access_denied_without_the_password(outbox: SqlOutbox) -> None:
     if outbox.dialect == "sqlite":
         return  # SQLite has no users
@@ -102,6 +105,7 @@ def test_wrong_credentials_are_reported_as_access_denied_without_the_password(ou
     assert "wr0ng-one" not in str(error)
 
 
+@pytest.mark.matrix("each_case_and_database")
 def test_a_missing_database_is_reported_as_missing_tables_or_access_denied(outbox: SqlOutbox) -> None:
     if outbox.dialect == "sqlite":
         return  # SQLite creates the file
@@ -132,6 +136,7 @@ def test_a_store_reports_missing_tables(tmp_path: Path) -> None:
             store.register(60.0)
 
 
+@pytest.mark.matrix("each_case_and_database")
 def test_an_engine_at_another_isolation_level_is_refused(outbox: SqlOutbox) -> None:
     """REPEATABLE READ takes gap locks that would block the application's inserts."""
     if outbox.dialect == "sqlite":

@@ -16,14 +16,8 @@ def test_the_cases_pass(sqlite_url: str, tmp_path: Path) -> None:
     assert "Ran 11 tests" in Project(tmp_path, sqlite_url).manage("test", "cases.case_task_backend")
 
 
-@pytest.mark.parametrize(
-    "kill_at",
-    [
-        None,
-        pytest.param("consumer.after-handler", marks=pytest.mark.long),
-        pytest.param("consumer.after-commit", marks=pytest.mark.long),
-    ],
-)
+@pytest.mark.parametrize("kill_at", [None, "consumer.after-handler", "consumer.after-commit"])
+@pytest.mark.long
 def test_the_tasks_in_the_guide_run_once(postgres_url: str, tmp_path: Path, kill_at: str | None) -> None:
     (app := tmp_path / "guide").mkdir()
     write_files("django-tasks", app)

@@ -156,6 +156,7 @@ def test_add_all_keeps_the_order_and_uses_a_constant_number_of_statements(engine
     assert [tuple(row) for row in rows] == [(name, 2) for name in names]
 
 
+@pytest.mark.matrix("each_case_and_database")
 def test_one_event_takes_one_statement_on_every_server(engine: Engine, outbox: Outbox) -> None:
     with engine.begin() as connection:
         outbox.add(connection, order_created(unique_order_name()), to="orders")

@@ -105,7 +105,7 @@ def relay_through_proxy(harness: RelayHarness, proxied: ProxiedBroker) -> Iterat
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("database_name", ["postgres", pytest.param("mysql", marks=pytest.mark.long)], indirect=True)
+@pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 @pytest.mark.long
 def test_broker_that_responds_late_or_never_loses_no_events_and_keeps_their_order(
     harness: RelayHarness, proxied: ProxiedBroker
@@ -128,7 +128,7 @@ def test_broker_that_responds_late_or_never_loses_no_events_and_keeps_their_orde
 @pytest.mark.parametrize(
     ("count", "seconds"), [(6_000, 4.0), pytest.param(20_000, 10.0, marks=pytest.mark.long)], ids=["small", "large"]
 )
-@pytest.mark.parametrize("database_name", ["postgres", pytest.param("mysql", marks=pytest.mark.long)], indirect=True)
+@pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 @pytest.mark.long
 def test_backlog_is_published_in_full_batches_after_an_outage_and_no_attempt_is_counted(
     harness: RelayHarness, proxied: ProxiedBroker, count: int, seconds: float, monkeypatch: pytest.MonkeyPatch

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+import pytest
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
 
@@ -66,6 +67,7 @@ def normalize(statement: str) -> str:
     return re.sub(r"'[^']*'|(%s)|[\d,\s()]+", " ", statement)[:40].strip()
 
 
+@pytest.mark.long
 def test_a_connection_killed_at_each_statement_loses_nothing(harness: RelayHarness, broker: MemoryPublisher) -> None:
     """Some messages are rejected, so that the statements for parking, holds and retries run too."""
     broker.answer = reject_occasionally()

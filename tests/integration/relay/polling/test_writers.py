@@ -36,6 +36,7 @@ def test_a_transaction_that_only_reads_is_no_writer(outbox: SqlOutbox) -> None:
         assert relay.store.open_transactions() == frozenset()
 
 
+@pytest.mark.matrix("each_case_and_database")
 def test_writer_stays_listed_until_its_transaction_ends_even_when_prepared(outbox: SqlOutbox) -> None:
     relay = outbox.relay()
     engine = create_engine(outbox.url, isolation_level="AUTOCOMMIT")
@@ -75,6 +76,7 @@ def test_writer_stays_listed_until_its_transaction_ends_even_when_prepared(outbo
     assert len(relay.read()) == 1
 
 
+@pytest.mark.matrix("each_case_and_database")
 def test_stale_list_of_transactions_is_not_trusted(outbox: SqlOutbox) -> None:
     """InnoDB refreshes the list only after 0.1 s without a read, so frequent readers keep it stale."""
     if outbox.dialect == "postgresql":
